@@ -6,7 +6,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup check fix proto build test upgrade sim sweep meta planted chaos chaos-all demo cluster bench bench-quick bench-nodes bench-micro bench-guard doc deny package install-test
+.PHONY: help setup check fix proto build test upgrade sim sweep meta planted chaos chaos-all demo cluster bench bench-quick bench-nodes bench-tls bench-micro bench-guard doc deny package install-test
 
 # ccache stands in for the C++ compiler by coming first in PATH; where it is not installed the folder is not there and nothing
 # changes. CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
@@ -106,6 +106,10 @@ bench-quick: setup ## Puts and gets per second, latency and CPU per operation, i
 bench-nodes: setup ## What it costs that nodes come and go: catch-up, join, decommission, hand-overs, restarts, overwritten keys (release profile; a quarter of an hour, 30 GB)
 	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
 	"$${CARGO_TARGET_DIR:-target}/release/bench" nodes $(ARGS)
+
+bench-tls: setup ## What TLS and rights cost, as ratios to an open cluster (release profile; two minutes)
+	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
+	"$${CARGO_TARGET_DIR:-target}/release/bench" tls $(ARGS)
 
 bench-micro: setup ## One operation of each hot path, timed with criterion (release profile; ARGS="storage/get" for some)
 	$(CARGO) build $(LOCKED) --release -p kontiki-micro

@@ -43,6 +43,7 @@ pub mod processes;
 pub mod quick;
 pub mod report;
 pub mod stall;
+pub mod tls;
 pub mod usage;
 pub mod workload;
 

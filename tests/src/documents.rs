@@ -8,3 +8,6 @@ struct Embedding;
 
 #[doc = include_str!("../../docs/testing.md")]
 struct Testing;
+
+#[doc = include_str!("../../docs/security.md")]
+struct Security;

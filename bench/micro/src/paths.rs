@@ -3,6 +3,7 @@
 //!
 //! To add a path, add a line to [`ALL`] and a function that prepares it, then run `make bench-guard ARGS=--record`.
 
+mod access;
 mod client;
 mod cluster;
 mod encoding;
@@ -60,6 +61,12 @@ impl<F: FnMut() -> Result<(), Failure>> Operation for F {
 pub(crate) const ALL: &[Path] = &[
     Path { name: "types/encode", operation: "encode a command of 64 puts", count: 200, kind: Kind::Alone(encoding::encode) },
     Path { name: "types/decode", operation: "decode it, borrowed", count: 200, kind: Kind::Alone(encoding::decode) },
+    Path {
+        name: "types/rights",
+        operation: "judge a put of a user with 64 grants",
+        count: 2000,
+        kind: Kind::Alone(access::judge),
+    },
     Path {
         name: "storage/log-append",
         operation: "write an entry of 64 puts to the raft log, without fsync",

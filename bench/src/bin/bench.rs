@@ -13,7 +13,7 @@ use kontiki_bench::keys::Distribution;
 use kontiki_bench::nodes::{self, Experiment};
 use kontiki_bench::operation::Operation;
 use kontiki_bench::quick::{self, Plan};
-use kontiki_bench::{Failure, floor, processes};
+use kontiki_bench::{Failure, floor, processes, tls};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// As in `kontiki`: a node may run in this process.
@@ -36,6 +36,14 @@ enum Command {
     Quick(Quick),
     /// Catch-up of a wiped replica, join, decommission, planned hand-overs, restarts, overwriting: each figure with its limit. About a quarter of an hour
     Nodes(Nodes),
+    /// What TLS and rights cost: a closed cluster beside an open one, in turns
+    Tls {
+        /// Turns of each cell
+        #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u64).range(1..=100))]
+        rounds: u64,
+        #[command(flatten)]
+        common: Common,
+    },
     /// A process of `compare`: the least that a replicated put can cost
     #[command(hide = true)]
     Floor(Floor),
@@ -292,6 +300,7 @@ fn main() -> ExitCode {
             Command::Compare(compare) => bounded(compare.give_up_after, run_compare(compare)).await,
             Command::Floor(Floor { listen, followers, file, .. }) if followers.is_empty() => floor::follow(listen, file),
             Command::Floor(leader) => floor::lead(&leader.listen, &leader.followers, &leader.file, leader.value_bytes).await,
+            Command::Tls { rounds, common } => bounded(3600, run_tls(*rounds, common)).await,
             Command::Quick(quick) => bounded(quick.give_up_after, run(quick)).await,
             Command::Nodes(nodes) => bounded(nodes.give_up_after, run_nodes(nodes)).await,
         }
@@ -383,6 +392,11 @@ async fn run_compare(asked: &Compare) -> Result<(), Failure> {
         Output::Json => println!("{}", report.json()?),
     }
     Ok(())
+}
+
+async fn run_tls(rounds: u64, common: &Common) -> Result<(), Failure> {
+    let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
+    tls::run(&processes::server_binary(common.server.clone())?, &directory, rounds, &|line| println!("{line}")).await
 }
 
 async fn run_nodes(asked: &Nodes) -> Result<(), Failure> {

@@ -1,6 +1,7 @@
 //! The command line, in two steps: `typed` parses it into `low`, and `high` is the checked form. Commands see only
 //! `high`, so a mistake in the last argument is found before the first byte is sent.
 
+pub mod access;
 pub mod high;
 pub mod low;
 pub mod server;

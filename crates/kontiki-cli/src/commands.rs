@@ -1,6 +1,8 @@
 //! The commands. Each gets checked arguments and a connected client, and prints its result and nothing else.
 
+mod access;
 mod backup;
+mod cert;
 mod cluster;
 mod export;
 mod import;
@@ -12,6 +14,7 @@ mod recover;
 mod restore;
 mod server;
 mod unheeded;
+mod user;
 
 use std::time::Duration;
 
@@ -19,17 +22,29 @@ use clap::CommandFactory as _;
 use kontiki::ErrorKind;
 use kontiki_client::{Client, ClientOptions};
 
+use crate::args::access::CertCommand;
 use crate::args::{HighArgs, LowArgs, Task};
 use crate::failure::Failure;
 use crate::output::{Output, Stop};
+use crate::settings::{CredentialSources, Credentials};
 
 /// Does what was asked.
 pub async fn run(args: HighArgs) -> Result<(), Stop> {
-    let HighArgs { endpoints, output, encoding, timeout, task, .. } = args;
+    let HighArgs { endpoints, credentials, output, encoding, timeout, task, .. } = args;
     let output = Output { format: output, encoding };
-    let connect = || connect(&endpoints, timeout);
+    let credentials = || CredentialSources::of_client(&credentials)?.load();
+    let connect = async || connect(&endpoints, timeout, credentials()?).await;
     match task {
         Task::Server(settings) => server::run(*settings).await,
+        Task::Secret => cert::secret(output),
+        Task::Cert(CertCommand::Ca) => cert::authority(output, credentials()?.secret),
+        Task::Cert(CertCommand::Node { files, host }) => cert::node(output, credentials()?.secret, &files, &host),
+        Task::Cert(CertCommand::User(files)) => {
+            let credentials = credentials()?;
+            cert::user(credentials.secret.clone(), &self::connect(&endpoints, timeout, credentials).await?, output, &files).await
+        }
+        Task::User(command) => user::run(&connect().await?, output, command).await,
+        Task::Access(command) => access::run(&connect().await?, output, command).await,
         Task::Completions(shell) => completions(shell),
         Task::ManPages(dir) => man_pages::write(&dir),
         Task::Get { key, raw, level } => keys::get(&connect().await?, output, key, raw, level).await,
@@ -45,8 +60,8 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::Export(export) => export::run(&connect().await?, output, export).await,
         Task::Backup(asked) => backup::run(&connect().await?, output, asked).await,
         Task::VerifyBackup { dir, bases } => backup::verify(output, dir, bases).await,
-        Task::Restore(asked) => restore::run(output, asked).await,
-        Task::Recover(asked) => recover::run(output, asked).await,
+        Task::Restore(asked) => restore::run(output, asked, !credentials()?.is_empty()).await,
+        Task::Recover(asked) => recover::run(output, asked, !credentials()?.is_empty()).await,
         Task::Status => cluster::status(&connect().await?, output).await,
         Task::Partitions => cluster::partitions(&connect().await?, output).await,
         Task::Nodes => node::list(&connect().await?, output).await,
@@ -56,8 +71,9 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
     }
 }
 
-async fn connect(endpoints: &[String], timeout: Duration) -> Result<Client, Stop> {
-    let options = ClientOptions { timeout, ..ClientOptions::default() };
+async fn connect(endpoints: &[String], timeout: Duration, credentials: Credentials) -> Result<Client, Stop> {
+    let Credentials { secret, token, certificates, node_names } = credentials;
+    let options = ClientOptions { timeout, secret, token, certificates, node_names, ..ClientOptions::default() };
     let connected = Client::connect_with(endpoints.iter().cloned(), options).await;
     connected.map_err(|error| match error.kind() {
         ErrorKind::Unavailable => {

@@ -18,6 +18,8 @@ pub enum Exit {
     Ambiguous = 4,
     /// Files, data directory, a taken address.
     Storage = 5,
+    /// The caller is not known or lacks a right, or no node is trusted.
+    Denied = 6,
     /// A defect of Kontiki.
     Internal = 70,
     /// Stopped by a signal (128 + SIGINT, as shells have it).
@@ -99,6 +101,7 @@ pub fn exit_of(kind: ErrorKind) -> Exit {
         // A session that is gone: whether the request was applied is not known any more.
         ErrorKind::Ambiguous | ErrorKind::Session => Exit::Ambiguous,
         ErrorKind::Storage => Exit::Storage,
+        ErrorKind::Denied => Exit::Denied,
         // ErrorKind may grow; what is not known here is told as it is and counts as a defect.
         _ => Exit::Internal,
     }
@@ -132,6 +135,7 @@ mod tests {
             (ErrorKind::Ambiguous, 4),
             (ErrorKind::Session, 4),
             (ErrorKind::Storage, 5),
+            (ErrorKind::Denied, 6),
             (ErrorKind::Config, 2),
             (ErrorKind::Internal, 70),
         ];

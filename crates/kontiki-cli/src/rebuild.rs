@@ -16,8 +16,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use kontiki::access::{AccessChange, Mode, Rules};
 use kontiki::env::create_dir;
-use kontiki::{Error, ErrorKind, LISTEN_ANYWHERE, Node, NodeOptions, PartitionId, Version, WriteBatch, WriteReply, key};
+use kontiki::{Error, ErrorKind, Node, NodeOptions, PartitionId, Secret, SecurityOptions, Version, WriteBatch, WriteReply, key};
 use kontiki_client::Client;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -82,6 +83,8 @@ pub struct Plan {
     pub replicas: u32,
     /// Every version of the new cluster is greater.
     pub above: Version,
+    /// Its users, and whether it is closed.
+    pub rules: Rules,
 }
 
 /// A node that is being filled.
@@ -101,10 +104,12 @@ impl Rebuild {
             Cut::Even(count) => (count, Vec::new()),
             Cut::At(keys) => (1, keys),
         };
+        // A cluster that is created with a secret is closed. The directory keeps nothing of the secret, so any will do.
+        let secret = (plan.rules.head.mode == Mode::Closed).then(Secret::generate).transpose()?;
         let options = NodeOptions {
             data_dir: place.scratch(NODE),
             cluster_name: plan.cluster_name,
-            listen: LISTEN_ANYWHERE.to_owned(),
+            security: SecurityOptions { secret, ..SecurityOptions::default() },
             partitions,
             boundaries,
             replicas: plan.replicas,
@@ -114,7 +119,25 @@ impl Rebuild {
         let client = node.client().with_timeout(PATIENCE);
         let rebuild = Self { place, node, client };
         rebuild.unless_broken(rebuild.prepare(plan.above)).await?;
+        rebuild.unless_broken(rebuild.add_users(plan.rules)).await?;
         Ok(rebuild)
+    }
+
+    async fn add_users(&self, rules: Rules) -> Result<(), Failure> {
+        for (key, node) in rules.head.revoked {
+            say(&format!(
+                "kontiki: the new cluster accepts the key {key} of the removed {node} again; exclude it by --node-names, or change the authority"
+            ));
+        }
+        for (name, user) in rules.users {
+            for key in user.keys.iter().copied().map(Some).chain(user.keys.is_empty().then_some(None)) {
+                self.client.change_access(AccessChange::AddUser { user: name.clone(), key }).await?;
+            }
+            if !user.grants.is_empty() {
+                self.client.grant(name, user.grants).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn prepare(&self, above: Version) -> Result<(), Failure> {

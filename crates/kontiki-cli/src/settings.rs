@@ -6,6 +6,7 @@
 //!   settings file ────┴─> text, with its source (`given`) ── one parser for each setting ──> ServerSettings
 //! ```
 
+mod credentials;
 mod file;
 mod given;
 
@@ -17,6 +18,7 @@ use bytes::Bytes;
 use clap::ValueEnum as _;
 use kontiki::{NodeId, limits};
 
+pub use credentials::{CredentialSources, Credentials};
 pub use file::Lines;
 use file::{Line, SettingsFile};
 use given::{Given, Source, Sources, one_of};
@@ -67,6 +69,12 @@ pub struct ServerSettings {
     pub cut: Option<Cut>,
     /// The cluster's name; empty: the one that the data directory has.
     pub cluster_name: String,
+    /// Where its secret or certificates are.
+    pub credentials: CredentialSources,
+    /// Whether metrics need no key.
+    pub http_open: bool,
+    /// How old the rules may be.
+    pub rules_max_age: Option<Duration>,
     /// The log filter of the settings file.
     pub log: Option<String>,
     /// The log's form, by the settings file.
@@ -116,7 +124,10 @@ impl ServerSettings {
 
     fn merge(args: ServerArgs, file: SettingsFile, path: &Path, encoding: Encoding) -> Result<Self, Failure> {
         let from = Sources { from_environment: &args.from_environment, file: path };
-        let data = data(args.data, file.data, path)?;
+        let credentials = CredentialSources::of_server(&args, &file, path)?;
+        let data = path_setting(args.data, file.data, path)?.ok_or_else(|| {
+            Failure::config("no data directory is given: say --data DIR, KONTIKI_DATA, or data = \"DIR\" in the settings file")
+        })?;
         let node_id = from.one("node_id", args.node_id, file.node_id);
         let members = from.several("members", args.members, file.members);
         let (members, join) = one_of(members, from.several("join", args.join, file.join))?;
@@ -162,6 +173,9 @@ impl ServerSettings {
             snapshot_rate: read(from.one("snapshot_rate", args.snapshot_rate, file.snapshot_rate), amounts::rate)?,
             disk_reserve: read(from.one("disk_reserve", args.disk_reserve, file.disk_reserve), amounts::bytes)?,
             cut,
+            credentials,
+            http_open: read(from.one("http_open", args.http_open, file.http_open), amounts::switch)?.unwrap_or(false),
+            rules_max_age: read(from.one("rules_max_age", args.rules_max_age, file.rules_max_age), amounts::duration)?,
             doubts: [&zone, &cluster_name].into_iter().flatten().filter_map(quoted).collect(),
             zone: zone.map_or_else(String::new, |zone| zone.line()),
             cluster_name: cluster_name.map_or_else(String::new, |name| name.line()),
@@ -181,17 +195,13 @@ fn quoted(name: &Given) -> Option<String> {
     Some(format!("{name} is {}, and the quotes are a part of the name", name.line()))
 }
 
-fn data(typed: Option<OsString>, file: Option<Line>, path: &Path) -> Result<PathBuf, Failure> {
+/// The path of a flag or variable, else that of the settings file at `path`.
+fn path_setting(typed: Option<OsString>, file: Option<Line>, path: &Path) -> Result<Option<PathBuf>, Failure> {
     let typed = typed.filter(|typed| !typed.is_empty()).map(|typed| (typed, Path::new("")));
     // A path in a file is meant from where the file lies, not from where the program was started.
     let folder = path.parent().unwrap_or(Path::new(""));
     let in_file = || file.filter(|Line(line)| !line.is_empty()).map(|Line(line)| (OsString::from(line), folder));
-    let Some((given, folder)) = typed.or_else(in_file) else {
-        return Err(Failure::config(
-            "no data directory is given: say --data DIR, KONTIKI_DATA, or data = \"DIR\" in the settings file",
-        ));
-    };
-    paths::setting(&given, folder).map_err(Failure::config)
+    typed.or_else(in_file).map(|(given, folder)| paths::setting(&given, folder).map_err(Failure::config)).transpose()
 }
 
 #[cfg(test)]

@@ -1,10 +1,11 @@
 //! The client that an application calls. It takes and returns user keys; the router, below it, works on internal keys.
 //!
 //! ```text
-//!   admin  scan  changes  reads  writes     calls, each an `impl Client`
+//!   access admin scan changes reads writes  calls, each an `impl Client`
 //!     Client                                connecting, the token, the map
 //! ```
 
+pub(crate) mod access;
 mod admin;
 pub(crate) mod batch;
 pub(crate) mod changes;
@@ -17,13 +18,14 @@ pub(crate) mod writes;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use kontiki_types::access::OnBehalf;
 use kontiki_types::{CallError, ClusterId, Error, ErrorKind, NamespaceId, NodeId, PartitionId, PartitionMap, Token, Version};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use self::public_error::public;
-use crate::dial::{Dial, TcpDial};
+use crate::dial::{Dial, TcpDial, secured};
 use crate::endpoint::Endpoint;
 use crate::options::ClientOptions;
 use crate::remote::{KnownCluster, Remote, Unusable};
@@ -67,6 +69,8 @@ pub struct Client {
     timeout: Duration,
     /// The namespace of all keys that it is given.
     namespace: NamespaceId,
+    /// The callers whose rights count, if not the client's own.
+    on_behalf: Option<Arc<OnBehalf>>,
 }
 
 /// Refreshes the map from time to time, until the client is dropped. Calls that reach the right leader do not learn of
@@ -128,9 +132,10 @@ impl Client {
                 "no address is given; give the client at least one, such as 127.0.0.1:7601",
             ));
         }
+        let dial = secured(dial, &options)?;
         for addr in &seeds {
             // A wrong address is an error at once, not at the end of the timeout.
-            Remote::new(addr, Arc::clone(&dial), &options)
+            Remote::over(addr, Arc::clone(&dial), &options)
                 .map_err(|error| Error::with_source(ErrorKind::Config, error.to_string(), error))?;
         }
         let shared = Arc::new_cyclic(|client| {
@@ -145,7 +150,7 @@ impl Client {
     /// The client inside a node: calls to `node` go to `local` as function calls, all others through `dial`. After the
     /// node was stopped, the client goes on with the other nodes; if none of them serves, its calls soon fail with
     /// `ErrorKind::Stopped`. The first call fetches the map. Must be used inside a tokio runtime. Invalid options are
-    /// replaced by the defaults.
+    /// replaced by the defaults. `dial` secures the connections: the credentials of the options are not used.
     pub fn embedded(node: NodeId, local: Arc<dyn Endpoint>, dial: Arc<dyn Dial>, options: ClientOptions) -> Self {
         let options = if options.check().is_ok() { options } else { ClientOptions::default() };
         let known = KnownCluster::is(local.cluster());
@@ -162,7 +167,7 @@ impl Client {
     }
 
     fn over(shared: Arc<Shared>, options: &ClientOptions) -> Self {
-        Self { shared, timeout: options.timeout, namespace: NamespaceId::DEFAULT }
+        Self { shared, timeout: options.timeout, namespace: NamespaceId::DEFAULT, on_behalf: None }
     }
 
     /// The same client with another timeout for each whole call.
@@ -176,7 +181,7 @@ impl Client {
 
     /// Begins a call. The router gets everything that applies to a whole call in this one value.
     fn call(&self) -> Call {
-        Call::new(self.timeout)
+        Call::new(self.timeout).on_behalf(self.on_behalf.clone())
     }
 
     fn observe(&self, partition: PartitionId, version: Version) {
@@ -210,7 +215,7 @@ impl Client {
 }
 
 fn remotes(dial: Arc<dyn Dial>, options: ClientOptions, known: KnownCluster) -> Connect {
-    Box::new(move |addr| match Remote::new(addr, Arc::clone(&dial), &options) {
+    Box::new(move |addr| match Remote::over(addr, Arc::clone(&dial), &options) {
         Ok(remote) => Arc::new(remote.of(known.clone())),
         Err(error) => Arc::new(Unusable(error)),
     })

@@ -1,19 +1,24 @@
 //! The network seam of the client: makes connections to nodes. Production uses TCP; simulations pass their own network.
 
 use std::io;
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite};
+use kontiki_tls::{Credentials, Guard, Io, Tls};
+use kontiki_types::Error;
+use parking_lot::Mutex;
 
-/// A connection.
-pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
+use crate::options::ClientOptions;
 
 /// Makes connections.
 pub trait Dial: Send + Sync + 'static {
     /// Connects to `addr` (`host:port`). Needs no timeout: the caller has one (`ClientOptions::connect_timeout`).
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>>;
+
+    /// How connections in this network are secured with some credentials: by TLS, unless it is simulated.
+    fn guard(&self, credentials: Credentials) -> Result<Arc<dyn Guard>, Error> {
+        Ok(Arc::new(Tls::new(credentials)?))
+    }
 }
 
 /// Connects by TCP, without Nagle's algorithm, which would delay small requests.
@@ -28,5 +33,33 @@ impl Dial for TcpDial {
             stream.set_nodelay(true)?;
             Ok(Box::new(stream) as Box<dyn Io>)
         })
+    }
+}
+
+/// `dial` with the credentials of the options, if they have any. A client with credentials never falls back to plaintext.
+pub(crate) fn secured(dial: Arc<dyn Dial>, options: &ClientOptions) -> Result<Arc<dyn Dial>, Error> {
+    let credentials = options.credentials();
+    if credentials.is_empty() {
+        return Ok(dial);
+    }
+    Ok(Arc::new(Secured { guard: dial.guard(credentials)?, dial, warned: Mutex::default() }))
+}
+
+struct Secured {
+    dial: Arc<dyn Dial>,
+    guard: Arc<dyn Guard>,
+    /// The last warning that was logged.
+    warned: Mutex<Option<String>>,
+}
+
+impl Dial for Secured {
+    fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+        if let Some(warning) = self.guard.own().warning
+            && self.warned.lock().replace(warning.clone()).as_ref() != Some(&warning)
+        {
+            tracing::warn!("{warning}");
+        }
+        let (dialling, guard) = (self.dial.dial(addr.clone()), self.guard.clone());
+        Box::pin(async move { guard.connect(dialling.await?, &addr).await })
     }
 }

@@ -9,9 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use kontiki_types::access::{AccessChange, AuditRow, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
 use kontiki_types::{
-    CallError, ClusterId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, SessionId, Version, Write, WriteReply,
+    CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, SessionId, Version, Write,
+    WriteReply,
 };
 
 use self::cluster_change::{ClusterChange, Joined};
@@ -19,6 +22,13 @@ use self::status::NodeStatus;
 
 /// An endpoint's answer: an owned future, which can move to another task.
 pub type Answer<T> = BoxFuture<'static, Result<T, CallError>>;
+
+/// The items of a streaming call, which has no timeout once it is open. It ends without an error only if it is complete.
+pub type Answers<T> = BoxStream<'static, Result<T, CallError>>;
+
+fn unsupported<T: Send + 'static>() -> Answer<T> {
+    Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no access control"))))
+}
 
 /// Whether an endpoint can be reached, by what its last call has shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +80,43 @@ pub trait Endpoint: Send + Sync + 'static {
     fn change_cluster(&self, change: ClusterChange, timeout: Duration) -> Answer<Option<Joined>> {
         let _ = (change, timeout);
         Box::pin(std::future::ready(Err(CallError::unavailable("this node cannot change the cluster"))))
+    }
+
+    /// The same node, for calls that are judged as those of other callers. `None` if it cannot judge them.
+    fn on_behalf(&self, _callers: &Arc<OnBehalf>) -> Option<Arc<dyn Endpoint>> {
+        None
+    }
+
+    /// The newest rules (leader of the system partition only).
+    fn users(&self, _with_users: bool, _timeout: Duration) -> Answer<Users> {
+        unsupported()
+    }
+
+    /// Changes the rules, unless an equal change was made since version `after`, and returns the version that has the
+    /// change (leader of the system partition only).
+    fn change_access(&self, _change: AccessChange, _after: u64, _timeout: Duration) -> Answer<u64> {
+        unsupported()
+    }
+
+    /// Waits until the node judges by a version of the rules, also after a restart.
+    fn await_rules(&self, _version: u64, _timeout: Duration) -> Answer<()> {
+        unsupported()
+    }
+
+    /// Checks that the caller may write every key of a range.
+    fn check_write(&self, _range: KeyRange, _timeout: Duration) -> Answer<()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// What the node has refused.
+    fn refusals(&self, _timeout: Duration) -> Answer<Refusals> {
+        unsupported()
+    }
+
+    /// Streams the audit rows behind number `after`; with `follow`, also those to come (leader of the system partition
+    /// only).
+    fn audit(&self, _after: u64, _follow: bool, _timeout: Duration) -> Answer<Answers<AuditRow>> {
+        unsupported()
     }
 
     /// The node's cluster, if known without a call.

@@ -55,15 +55,17 @@ mod options;
 mod remote;
 mod router;
 
+pub use client::access::AccessChanged;
 pub use client::batch::WriteBatch;
 pub use client::changes::{ChangesOptions, ChangesPage};
 pub use client::scan::{Page, PageStream, ScanOptions, ScanStream};
 pub use client::writes::Deletion;
 pub use client::{Client, Seen};
-pub use dial::{Dial, Io, TcpDial};
+pub use dial::{Dial, TcpDial};
 pub use endpoint::cluster_change::{ClusterChange, Join, Joined};
 pub use endpoint::status::{NodeStatus, PartitionStatus};
-pub use endpoint::{Answer, Contact, Endpoint};
+pub use endpoint::{Answer, Answers, Contact, Endpoint};
+pub use kontiki_tls::{Certificates, Io, Issued, Pem, Secret, UserToken};
 pub use options::ClientOptions;
 pub use remote::Remote;
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kontiki_tls::{Certificates, Credentials, Secret, UserToken};
 use kontiki_types::{Error, ErrorKind};
 
 /// Settings of a [`crate::Client`].
@@ -34,6 +35,15 @@ pub struct ClientOptions {
     pub breaker_open: Duration,
     /// The seed of the jitter and of the choice among replicas, for reproducible runs. Default: random.
     pub seed: Option<u64>,
+    /// The token of a user. With a token, certificates or the secret the client uses only TLS, and shows the first of
+    /// these that it has. Default: none.
+    pub token: Option<UserToken>,
+    /// The authorities by which the client recognises nodes, and its own certificate, if it has one. Default: none.
+    pub certificates: Option<Certificates>,
+    /// The cluster's secret, which makes the client `root`. Default: none.
+    pub secret: Option<Secret>,
+    /// The names that make a certificate that of a node, such as `*.kv.example`. Default: the host that is dialled.
+    pub node_names: Vec<String>,
 }
 
 impl Default for ClientOptions {
@@ -50,6 +60,10 @@ impl Default for ClientOptions {
             breaker_failures: 3,
             breaker_open: Duration::from_secs(1),
             seed: None,
+            token: None,
+            certificates: None,
+            secret: None,
+            node_names: Vec::new(),
         }
     }
 }
@@ -76,6 +90,11 @@ impl ClientOptions {
             return Err(Error::new(ErrorKind::Config, message));
         }
         Ok(())
+    }
+
+    pub(crate) fn credentials(&self) -> Credentials {
+        let Self { token, certificates, secret, node_names, .. } = self.clone();
+        Credentials { token, certificates, secret, node_names, node: None }
     }
 
     /// The given seed, or a random one.

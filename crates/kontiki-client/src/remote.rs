@@ -8,9 +8,11 @@
 //! ```
 
 mod breaker;
+mod calls;
 mod cluster_change;
 mod pipeline;
 mod silence;
+mod unusable;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,33 +22,30 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
+use kontiki_proto::v1::access_client::AccessClient;
 use kontiki_proto::v1::cluster_client::ClusterClient;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
-use kontiki_proto::{CLUSTER_METADATA, NODE_METADATA, convert, error, v1};
-use kontiki_types::command::Route;
+use kontiki_proto::{CALLER_METADATA, CLUSTER_METADATA, NODE_METADATA, error};
 use kontiki_types::limits::MESSAGE_BYTES_MAX;
-use kontiki_types::{
-    CallError, ClusterId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, SessionId, Version, Write,
-    WriteReply,
-};
+use kontiki_types::{CallError, ClusterId, NodeId, Reject};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::io::InspectReader;
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Uri};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Status};
 use tower::service_fn;
 
 use self::breaker::{Breaker, Outcome};
 use self::pipeline::{Carried, Lane, Pipeline};
 use self::silence::{Heard, Silence};
-use crate::dial::Dial;
+pub(crate) use self::unusable::Unusable;
+use crate::dial::{Dial, secured};
+use crate::endpoint::Contact;
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
-use crate::endpoint::status::NodeStatus;
-use crate::endpoint::{Answer, Contact, Endpoint};
 use crate::options::ClientOptions;
 
 /// Bytes in flight on one stream: a scan page and a large value pass without waiting for a window update.
@@ -87,6 +86,8 @@ impl KnownCluster {
 pub struct Remote {
     node: Arc<Node>,
     known: KnownCluster,
+    /// The encoded callers that each call names; empty: none.
+    on_behalf: Bytes,
 }
 
 /// The state that all calls to the node share.
@@ -96,6 +97,7 @@ struct Node {
     behind: Option<NodeId>,
     kv: KvClient<Channel>,
     cluster: ClusterClient<Channel>,
+    access: AccessClient<Channel>,
     pipeline: Pipeline,
     breaker: Mutex<Breaker>,
     last: LastCall,
@@ -159,20 +161,25 @@ impl Node {
     fn new(
         addr: Arc<str>,
         behind: Option<NodeId>,
-        (kv, cluster): (KvClient<Channel>, ClusterClient<Channel>),
+        (kv, cluster, access): (KvClient<Channel>, ClusterClient<Channel>, AccessClient<Channel>),
         breaker: Breaker,
         silence: Silence,
         home: Arc<Home>,
     ) -> Self {
         let (pipeline, last, breaker) = (Pipeline::default(), LastCall::default(), Mutex::new(breaker));
         let (unreached, onward) = (Mutex::default(), Mutex::default());
-        Self { addr, behind, kv, cluster, pipeline, breaker, last, silence, unreached, onward, home }
+        Self { addr, behind, kv, cluster, access, pipeline, breaker, last, silence, unreached, onward, home }
     }
 }
 
 impl Remote {
     /// The node at `addr` (`host:port`). The first call connects. Must be called inside a tokio runtime.
     pub fn new(addr: &str, dial: Arc<dyn Dial>, options: &ClientOptions) -> Result<Self, CallError> {
+        Self::over(addr, secured(dial, options).map_err(|error| Reject::invalid(error.message()))?, options)
+    }
+
+    /// As [`Remote::new`], where `dial` applies the credentials already.
+    pub(crate) fn over(addr: &str, dial: Arc<dyn Dial>, options: &ClientOptions) -> Result<Self, CallError> {
         let uri: Uri = format!("http://{addr}")
             .parse()
             .map_err(|error| Reject::invalid(format!("address `{addr}` is not host:port ({error}); give it as 10.0.0.7:7601")))?;
@@ -202,10 +209,11 @@ impl Remote {
         let kv = KvClient::new(channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let access = AccessClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let cluster = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let breaker = Breaker::new(options.breaker_failures, options.breaker_open);
-        let node = Node::new(dialed, None, (kv, cluster), breaker, silence, Home::here());
-        Ok(Self { node: Arc::new(node), known: KnownCluster::default() })
+        let node = Node::new(dialed, None, (kv, cluster, access), breaker, silence, Home::here());
+        Ok(Self { node: Arc::new(node), known: KnownCluster::default(), on_behalf: Bytes::new() })
     }
 
     /// The same node, with knowledge of the cluster that it shares with others.
@@ -219,10 +227,13 @@ impl Remote {
         self.of(KnownCluster::is(Some(cluster)))
     }
 
-    /// A request with its timeout and the metadata of [`Remote::addressed`].
+    /// A request with its timeout, its callers and the metadata of [`Remote::addressed`].
     pub(crate) fn request<T>(&self, message: T, timeout: Duration) -> Request<T> {
         let mut request = self.addressed(message);
         request.set_timeout(timeout);
+        if !self.on_behalf.is_empty() {
+            request.metadata_mut().insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&self.on_behalf));
+        }
         request
     }
 
@@ -239,7 +250,7 @@ impl Remote {
         request
     }
 
-    /// As [`Endpoint::change_cluster`], but the node forwards the request to the one that decides.
+    /// As [`crate::Endpoint::change_cluster`], but the node forwards the request to the one that decides.
     pub async fn change_cluster_anywhere(&self, change: ClusterChange, timeout: Duration) -> Result<Option<Joined>, CallError> {
         self.clone().change(change, false, timeout).await
     }
@@ -257,9 +268,9 @@ impl Remote {
             let place = self.node.pipeline.enter();
             let mut question = question;
             if place.has_company {
-                let bytes = question.encoded_len();
+                let bytes = question.encoded_len() + self.on_behalf.len();
                 if let Some(lane) = self.lane().filter(|_| Lane::takes(bytes)) {
-                    match lane.carry(question, bytes, since, until).await {
+                    match lane.carry(question, self.on_behalf.clone(), bytes, since, until).await {
                         Carried::Sent(result) => return result,
                         Carried::Kept(kept) => question = kept,
                     }
@@ -302,7 +313,7 @@ impl Remote {
         let since = Instant::now();
         if !breaker.lock().admit(since) {
             return Err(match unreached.lock().clone() {
-                Some(replaced @ CallError::Reject(_)) => replaced,
+                Some(lasting @ (CallError::Reject(_) | CallError::Denied(_))) => lasting,
                 why => CallError::unavailable(format!(
                     "{addr} could not be reached just now ({}); it is tried again soon (its circuit breaker is open)",
                     why.map_or_else(String::new, |why| why.to_string())
@@ -330,11 +341,6 @@ impl Remote {
             Err(_) => Err(CallError::unavailable(format!("{addr} did not answer within {timeout:?}"))),
         }
     }
-}
-
-/// The error for an answer of the wrong kind.
-fn mixed_up(applies: bool) -> CallError {
-    error::from_status(&Status::internal("the answer is of another kind than the request"), applies)
 }
 
 /// What a status shows about the node. An error of the node itself is an answer, a timeout of the transport is none.
@@ -377,196 +383,5 @@ fn with_addr(addr: &str, error: CallError) -> CallError {
         CallError::Retry(Retry::Unavailable { reason }) => CallError::unavailable(format!("{addr}: {reason}")),
         CallError::Ambiguous(Ambiguous { reason }) => CallError::ambiguous(format!("{addr}: {reason}")),
         other => other,
-    }
-}
-
-/// The node leaves a large key out of the error; the condition's index tells which key it was.
-fn with_key(error: CallError, write: &Write<Bytes>) -> CallError {
-    match error {
-        CallError::Reject(Reject::ConditionFailed { index, key, version }) if key.is_empty() => {
-            let known = write.conditions.get(index as usize).map(|condition| Bytes::copy_from_slice(condition.key()));
-            Reject::ConditionFailed { index, key: known.unwrap_or(key), version }.into()
-        }
-        other => other,
-    }
-}
-
-impl Endpoint for Remote {
-    fn write(&self, route: Route, write: Write<Bytes>, timeout: Duration) -> Answer<WriteReply> {
-        let this = self.clone();
-        Box::pin(async move {
-            let question = Question::Write(convert::write_request(route, &write)?);
-            match this.ask(question, timeout, true).await.map_err(|error| with_key(error, &write))? {
-                Answered::Write(response) => convert::write_reply(response),
-                _ => Err(mixed_up(true)),
-            }
-        })
-    }
-
-    fn open_session(&self, route: Route, timeout: Duration) -> Answer<SessionId> {
-        let this = self.clone();
-        Box::pin(async move {
-            let message = v1::OpenSessionRequest { key: Bytes::new(), route: Some(convert::route_to(route)) };
-            let mut kv = this.node.kv.clone();
-            let request = this.request(message, timeout);
-            let call = async move { kv.open_session(request).await.map(Response::into_inner) };
-            Ok(convert::session(this.call(timeout, false, call).await?.session)?)
-        })
-    }
-
-    fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
-        let this = self.clone();
-        Box::pin(async move {
-            let question = match read {
-                Read::Get { keys } if keys.len() == 1 => Question::Get(convert::get_request(route, &level, &keys[0])?),
-                Read::Get { keys } => Question::BatchGet(convert::batch_get_request(route, &level, &keys)?),
-                Read::Clock => Question::Clock(convert::clock_request(route, &level, Version::ZERO)),
-                // A page is large, so it is a call of its own.
-                Read::Scan(scan) => {
-                    let mut kv = this.node.kv.clone();
-                    let message = convert::scan_request(route, &level, &scan)?;
-                    let request = this.request(message, timeout);
-                    let call = async move {
-                        let mut pages = kv.scan(request).await?.into_inner();
-                        pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
-                    };
-                    return convert::reply_of_scan(this.call(timeout, false, call).await?);
-                }
-                Read::Changes(changes) => {
-                    let ReadLevel::Snapshot(at) = level else {
-                        return Err(Reject::invalid("changes are read at a snapshot version").into());
-                    };
-                    let mut kv = this.node.kv.clone();
-                    let message = convert::changes_request(route, at, &changes)?;
-                    let request = this.request(message, timeout);
-                    let call = async move {
-                        let mut pages = kv.changes(request).await?.into_inner();
-                        pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
-                    };
-                    return convert::reply_of_changes(this.call(timeout, false, call).await?);
-                }
-            };
-            match this.ask(question, timeout, false).await? {
-                Answered::Get(response) => convert::reply_of_get(response),
-                Answered::BatchGet(response) => convert::reply_of_batch_get(response),
-                Answered::Clock(response) => convert::reply_of_clock(response),
-                _ => Err(mixed_up(false)),
-            }
-        })
-    }
-
-    fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version> {
-        let this = self.clone();
-        Box::pin(async move {
-            let question = Question::Clock(convert::clock_request(route, &ReadLevel::Linearizable, to));
-            match this.ask(question, timeout, false).await? {
-                Answered::Clock(response) => Ok(convert::reply_of_clock(response)?.clock),
-                _ => Err(mixed_up(false)),
-            }
-        })
-    }
-
-    fn map(&self, timeout: Duration) -> Answer<PartitionMap> {
-        let this = self.clone();
-        Box::pin(async move {
-            let mut cluster = this.node.cluster.clone();
-            let request = this.request(v1::PartitionsRequest {}, timeout);
-            let known = this.known.clone();
-            let call = async move { cluster.partitions(request).await };
-            let response = this.call(timeout, false, call).await?;
-            known.learn(response.metadata());
-            convert::partition_map(response.into_inner())
-        })
-    }
-
-    fn status(&self, timeout: Duration) -> Answer<NodeStatus> {
-        let this = self.clone();
-        Box::pin(async move {
-            let mut cluster = this.node.cluster.clone();
-            let request = this.request(v1::StatusRequest {}, timeout);
-            let call = async move { cluster.status(request).await.map(Response::into_inner) };
-            let status = this.call(timeout, false, call).await?.status;
-            status.ok_or_else(|| Reject::invalid("the response carries no status"))?.try_into()
-        })
-    }
-
-    fn transfer_leader(&self, partition: PartitionId, to: NodeId, timeout: Duration) -> Answer<()> {
-        let this = self.clone();
-        Box::pin(async move {
-            let message = v1::TransferLeaderRequest { partition_id: partition.0, to_node_id: to.0, local_only: true };
-            let mut cluster = this.node.cluster.clone();
-            let request = this.request(message, timeout);
-            let call = async move { cluster.transfer_leader(request).await.map(Response::into_inner) };
-            this.call(timeout, false, call).await.map(|_| ())
-        })
-    }
-
-    fn change_cluster(&self, change: ClusterChange, timeout: Duration) -> Answer<Option<Joined>> {
-        let this = self.clone();
-        Box::pin(async move { this.change(change, true, timeout).await })
-    }
-
-    fn cluster(&self) -> Option<ClusterId> {
-        self.known.get()
-    }
-
-    fn contact(&self) -> Contact {
-        if self.node.home.is_gone() { Contact::Over } else { self.node.last.contact() }
-    }
-
-    fn toward(&self, node: NodeId) -> Option<Arc<dyn Endpoint>> {
-        let this = self.node.as_ref();
-        if this.behind.is_some() {
-            return None;
-        }
-        let through = || {
-            let addr = format!("{node} through {}", this.addr).into();
-            let clients = (this.kv.clone(), this.cluster.clone());
-            let silence = Silence::new(this.silence.heard.clone(), this.silence.lasts_max);
-            Arc::new(Node::new(addr, Some(node), clients, this.breaker.lock().another(), silence, this.home.clone()))
-        };
-        let node = this.onward.lock().entry(node).or_insert_with(through).clone();
-        Some(Arc::new(Self { node, known: self.known.clone() }))
-    }
-
-    fn is_reachable(&self) -> bool {
-        self.node.breaker.lock().would_admit(Instant::now())
-    }
-}
-
-/// An invalid address. Every call fails with the reason.
-pub(crate) struct Unusable(pub(crate) CallError);
-
-impl Unusable {
-    fn fail<T: Send + 'static>(&self) -> Answer<T> {
-        let error = self.0.clone();
-        Box::pin(async move { Err(error) })
-    }
-}
-
-impl Endpoint for Unusable {
-    fn write(&self, _: Route, _: Write<Bytes>, _: Duration) -> Answer<WriteReply> {
-        self.fail()
-    }
-    fn open_session(&self, _: Route, _: Duration) -> Answer<SessionId> {
-        self.fail()
-    }
-    fn read(&self, _: Route, _: ReadLevel, _: Read, _: Duration) -> Answer<ReadReply> {
-        self.fail()
-    }
-    fn advance_clock(&self, _: Route, _: Version, _: Duration) -> Answer<Version> {
-        self.fail()
-    }
-    fn map(&self, _: Duration) -> Answer<PartitionMap> {
-        self.fail()
-    }
-    fn status(&self, _: Duration) -> Answer<NodeStatus> {
-        self.fail()
-    }
-    fn transfer_leader(&self, _: PartitionId, _: NodeId, _: Duration) -> Answer<()> {
-        self.fail()
-    }
-    fn is_reachable(&self) -> bool {
-        false
     }
 }

@@ -9,6 +9,7 @@
 //!
 //! Keys are internal keys here, and errors are `CallError`s; the client converts both for the application.
 
+mod access;
 mod call;
 mod choose;
 mod map_cache;
@@ -18,6 +19,7 @@ mod refresh;
 mod replaced;
 mod retry;
 mod session;
+mod stream;
 mod write;
 
 use std::sync::Arc;
@@ -26,7 +28,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use kontiki_types::command::Route;
-use kontiki_types::{CallError, NodeId, PartitionId, PartitionMap, Reject, Retry, SessionId, Version};
+use kontiki_types::{CallError, Level, NodeId, PartitionId, PartitionMap, Reject, Retry, SessionId, Version};
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -149,7 +151,7 @@ impl Router {
     fn is_hopeless(&self, error: &CallError) -> bool {
         match error {
             CallError::Reject(Reject::OtherCluster { .. }) => self.replaced.is_certain(),
-            error => matches!(error, CallError::Reject(_)),
+            error => matches!(error, CallError::Reject(_) | CallError::Denied(_)),
         }
     }
 
@@ -186,11 +188,17 @@ impl Router {
                     continue;
                 }
             };
+            if view.map.level < Level::ACCESS && call.on_behalf.as_ref().is_some_and(|callers| callers.is_limited()) {
+                // An older node would ignore the limit.
+                self.refresh_and_pause(call, view.generation, "acting as a user needs cluster level 3").await?;
+                continue;
+            }
             let descriptor = &view.map.partitions[at];
             let Some((node, endpoint)) = self.choose(&view.map, descriptor, aim, call) else {
                 self.refresh_and_pause(call, view.generation, "the map names no node with an address for the partition").await?;
                 continue;
             };
+            let endpoint = call.through(endpoint)?;
             let route = Route { partition: descriptor.id, epoch: descriptor.epoch };
             return Ok((Target { partition: descriptor.id, route, node, endpoint, view }, asked));
         }

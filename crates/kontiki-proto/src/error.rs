@@ -15,7 +15,7 @@ mod detail;
 use std::error::Error as StdError;
 use std::time::Duration;
 
-use kontiki_types::{CallError, Error, ErrorKind, Fault, Reject, Retry, key};
+use kontiki_types::{CallError, Denial, Denied, Error, ErrorKind, Fault, Reject, Retry, key};
 use prost::Message;
 use prost_types::Any;
 use tonic::{Code, Status};
@@ -72,6 +72,7 @@ fn of_kind(error: &Error) -> CallError {
         ErrorKind::Unavailable | ErrorKind::Stopped => CallError::unavailable(reason),
         ErrorKind::Overloaded => Retry::Overloaded { what: reason, limit: 0, retry_after_ms: RETRY_AFTER_MS }.into(),
         ErrorKind::Ambiguous => CallError::ambiguous(reason),
+        ErrorKind::Denied => Denial::PermissionDenied.because(reason).into(),
         // `ErrorKind` may get new variants; an unknown one is a defect.
         _ => Fault::Invariant(reason).into(),
     }
@@ -152,6 +153,8 @@ fn code_and_reason(error: &CallError) -> (Code, &'static str) {
             Retry::Overloaded { .. } => (Code::ResourceExhausted, "OVERLOADED"),
         },
         CallError::Ambiguous(_) => (Code::Unknown, "AMBIGUOUS"),
+        CallError::Denied(Denied { reason: Denial::PermissionDenied, .. }) => (Code::PermissionDenied, "PERMISSION_DENIED"),
+        CallError::Denied(_) => (Code::Unauthenticated, "UNAUTHENTICATED"),
         CallError::Fault(fault) => match fault {
             Fault::Io { .. } => (Code::Internal, "FAULT_IO"),
             Fault::Corrupt { .. } => (Code::DataLoss, "FAULT_CORRUPT"),
@@ -167,13 +170,14 @@ fn code_and_reason(error: &CallError) -> (Code, &'static str) {
 ///
 /// | status | read | write |
 /// |---|---|---|
+/// | the node is not trusted | denied | denied: nothing was sent |
 /// | the connection could not be made | unavailable | unavailable: nothing was sent |
 /// | `INVALID_ARGUMENT`, `OUT_OF_RANGE` (message too large), `UNIMPLEMENTED`, `UNAUTHENTICATED`, `PERMISSION_DENIED` | invalid | invalid: refused unread |
 /// | `RESOURCE_EXHAUSTED` | overloaded | overloaded: refused by a limit of the connection |
 /// | one of these with a source: the connection broke, for a reason with the same code | unavailable | **ambiguous** |
 /// | anything else (`UNAVAILABLE`, `CANCELLED`, `DEADLINE_EXCEEDED`, `INTERNAL`, `UNKNOWN`, ...) | unavailable | **ambiguous** |
 pub fn from_status(status: &Status, may_apply: bool) -> CallError {
-    if let Some(error) = from_details(status) {
+    if let Some(error) = from_details(status).or_else(|| untrusted(status)) {
         return error;
     }
     let reason = told(status);
@@ -225,6 +229,13 @@ fn from_details(status: &Status) -> Option<CallError> {
     let rpc = pb::Status::decode(status.details()).ok()?;
     let packed = rpc.details.iter().find(|any| any.type_url == DETAIL_URL)?;
     detail::decode(v1::ErrorDetail::decode(packed.value.as_slice()).ok()?)
+}
+
+/// The refusal of this process, if it has ended the handshake.
+fn untrusted(status: &Status) -> Option<CallError> {
+    let mut causes = std::iter::successors(status.source(), |error| (*error).source());
+    let denied = causes.find_map(|error| error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref::<Denied>())?;
+    Some(denied.clone().into())
 }
 
 /// Whether the request was certainly not sent, because no connection could be made.

@@ -18,6 +18,9 @@ pub const CLUSTER_METADATA: &str = "kontiki-cluster";
 /// receiving node forwards the request and returns the answer.
 pub const NODE_METADATA: &str = "kontiki-node";
 
+/// Metadata with the callers on whose behalf a node makes a call: an encoded `kontiki_types::access::OnBehalf`.
+pub const CALLER_METADATA: &str = "kontiki-caller-bin";
+
 pub mod codec;
 pub mod convert;
 pub mod error;

@@ -47,7 +47,12 @@ mod tests {
 
     fn put(value: usize) -> v1::StreamCall {
         let put = v1::PutRequest { key: "k".into(), value: vec![7; value].into(), ..Default::default() };
-        v1::StreamCall { id: u64::MAX, timeout_ms: u32::MAX, request: Some(v1::stream_call::Request::Put(put)) }
+        v1::StreamCall {
+            id: u64::MAX,
+            timeout_ms: u32::MAX,
+            request: Some(v1::stream_call::Request::Put(put)),
+            ..Default::default()
+        }
     }
 
     #[test]

@@ -8,7 +8,13 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 
-const FILES: [&str; 4] = ["kontiki/v1/kv.proto", "kontiki/v1/cluster.proto", "kontiki/v1/peer.proto", "kontiki/v1/error.proto"];
+const FILES: [&str; 5] = [
+    "kontiki/v1/kv.proto",
+    "kontiki/v1/cluster.proto",
+    "kontiki/v1/peer.proto",
+    "kontiki/v1/error.proto",
+    "kontiki/v1/access.proto",
+];
 
 /// Compiles the proto files into a folder with protox, a protobuf compiler in Rust.
 fn generate(proto: &Path, out: &Path) {

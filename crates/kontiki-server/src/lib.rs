@@ -4,10 +4,10 @@
 //!   start/       starts and stops a node, and holds what runs
 //!   services/    gRPC and HTTP            route: none ──> Client ──┐    embedded Client
 //!                                         route: some ─┐          v        │
-//!   local.rs     this process as an endpoint           └──────> Local <────┘   limits, admission, epoch, then the group
+//!   local.rs     this process as an endpoint           └──────> Local <────┘   limits, rights, admission, epoch, group
 //!   cluster/     loops: bootstrap, reconcile, map_sync, placement, membership, level, ...
 //!   transport/   connections, and Raft messages to peers
-//!   state/       what the node knows and counts: the map, its status, metrics
+//!   state/       what the node knows and counts: the map, the rules, its status, metrics
 //!   directory/   owner and incarnation of the data directory
 //!   base/        the seams (env), options, small files
 //! ```
@@ -28,6 +28,7 @@ mod transport;
 pub use base::env;
 pub use base::layout::IDENTITY_FILE;
 pub use base::options::{AdmissionOptions, LISTEN_ANYWHERE, NodeOptions};
+pub use base::security::SecurityOptions;
 pub use directory::identity::{Identity, cluster_id};
 pub use directory::offline;
 pub use start::builder::NodeBuilder;

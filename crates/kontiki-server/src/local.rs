@@ -3,38 +3,59 @@
 //!
 //! ```text
 //!   client (embedded) ──┐                                    ┌──> group.write ──> proposer ... reply
-//!   Kv service (route) ─┴─> Local: limits, admission, epoch ─┴──> group.read
+//!   Kv service (route) ─┴─> Local: limits, rights, admission ┴──> group.read
 //! ```
 //!
 //! Every request is checked before anything is done, and every call ends: with an answer, an error, or at its deadline.
 
+mod access;
+
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use kontiki_client::{Answer, ClusterChange, Contact, Endpoint, Joined, NodeStatus};
+use kontiki_client::{Answer, Answers, ClusterChange, Contact, Endpoint, Joined, NodeStatus};
 use kontiki_raft::Group;
+use kontiki_types::access::{AccessChange, AuditRow, Need, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
 use kontiki_types::read::ReadData;
 use kontiki_types::{
-    Bytes, CallError, ClusterId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Retry, SessionId,
-    Version, Write, WriteReply, limits,
+    Bytes, CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Retry,
+    SessionId, Version, Write, WriteReply, limits,
 };
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::changes;
+use crate::cluster::{access_change, changes};
+use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 
 /// This node, called by function. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Local {
     this: ThisNode,
+    /// The caller of all its calls.
+    origin: Origin,
 }
 
 impl Local {
     /// An endpoint for this process.
     pub(crate) fn new(this: ThisNode) -> Self {
-        Self { this }
+        Self { this, origin: Origin::EMBEDDED }
+    }
+
+    /// The same node for another caller.
+    pub(crate) fn called_from(&self, origin: Origin) -> Self {
+        Self { this: self.this.clone(), origin }
+    }
+
+    /// The caller.
+    pub(crate) fn origin(&self) -> &Origin {
+        &self.origin
+    }
+
+    fn judge(&self, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
+        self.this.judge(&self.origin, method, need)
     }
 
     /// The node that answers.
@@ -57,6 +78,7 @@ impl Local {
 
     async fn write_now(&self, route: Route, mut write: Write<Bytes>) -> Result<WriteReply, CallError> {
         limits::check_write(&write)?;
+        self.judge("write", Need::Write(&write))?;
         let _admitted = self.this.admission().write(write.size_bytes())?;
         let group = self.group(route)?;
         write.epoch = route.epoch;
@@ -65,11 +87,17 @@ impl Local {
 
     async fn read_now(&self, route: Route, level: &ReadLevel, read: &Read, wait: Duration) -> Result<ReadReply, CallError> {
         limits::check_read(read)?;
+        let judged_by = (!self.this.is_exempt(&self.origin)).then(|| self.this.access().version());
+        self.judge("read", Need::Read(route.partition, read))?;
         if let ReadLevel::AtLeast(token) = level {
             self.this.check_cluster(token.cluster)?;
         }
         let _admitted = self.this.admission().read(read)?;
         let reply = self.group(route)?.read(level, read, wait).await?;
+        // A read may wait for minutes, and must not return what was written after a revocation.
+        if !self.this.is_exempt(&self.origin) && judged_by != Some(self.this.access().version()) {
+            self.judge("read", Need::Read(route.partition, read))?;
+        }
         if let ReadData::Values(rows) = &reply.data
             && rows.len() > 1
         {
@@ -91,6 +119,9 @@ impl Local {
             return Err(CallError::unavailable(format!("{} is stopping; ask another node", self.this.node())));
         }
         let since = Instant::now();
+        if self.this.lags_behind(&self.origin) {
+            Box::pin(self.this.catch_up(&self.origin)).await?;
+        }
         let result = tokio::select! {
             biased;
             done = timeout(within, work) => match done {
@@ -112,7 +143,10 @@ impl Endpoint for Local {
 
     fn open_session(&self, route: Route, timeout: Duration) -> Answer<SessionId> {
         let local = self.clone();
-        let work = async move |local: &Self| local.group(route)?.open_session().await;
+        let work = async move |local: &Self| {
+            local.judge("open_session", Need::Partition(route.partition))?;
+            local.group(route)?.open_session().await
+        };
         async move { local.bounded("open_session", timeout, work(&local), CallError::unavailable).await }.boxed()
     }
 
@@ -124,7 +158,10 @@ impl Endpoint for Local {
 
     fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version> {
         let local = self.clone();
-        let work = async move |local: &Self| local.group(route)?.advance_clock(to).await;
+        let work = async move |local: &Self| {
+            local.judge_advance(route.partition, to).await?;
+            local.group(route)?.advance_clock(to).await
+        };
         // Advancing a clock is idempotent, so a late answer is no ambiguity.
         async move { local.bounded("advance_clock", timeout, work(&local), CallError::unavailable).await }.boxed()
     }
@@ -135,7 +172,41 @@ impl Endpoint for Local {
     }
 
     fn status(&self, _: Duration) -> Answer<NodeStatus> {
-        std::future::ready(Ok(self.this.now())).boxed()
+        std::future::ready(self.judge("Cluster/Status", Need::Observe).map(|()| self.this.now())).boxed()
+    }
+
+    fn on_behalf(&self, callers: &Arc<OnBehalf>) -> Option<Arc<dyn Endpoint>> {
+        Some(Arc::new(self.called_from(self.origin.naming(callers.clone()))))
+    }
+
+    fn users(&self, with_users: bool, timeout: Duration) -> Answer<Users> {
+        let local = self.clone();
+        async move { local.bounded("users", timeout, local.users_now(with_users), CallError::unavailable).await }.boxed()
+    }
+
+    fn change_access(&self, change: AccessChange, after: u64, timeout: Duration) -> Answer<u64> {
+        let local = self.clone();
+        let work = async move |local: &Self| access_change::change(&local.this, &local.origin, &change, after).await;
+        async move { local.bounded("change_access", timeout, work(&local), CallError::ambiguous).await }.boxed()
+    }
+
+    fn await_rules(&self, version: u64, timeout: Duration) -> Answer<()> {
+        let local = self.clone();
+        async move { local.bounded("await_rules", timeout, local.rules_kept(version), CallError::unavailable).await }.boxed()
+    }
+
+    fn check_write(&self, range: KeyRange, _: Duration) -> Answer<()> {
+        std::future::ready(self.judge("write", Need::WriteRange(&range))).boxed()
+    }
+
+    fn refusals(&self, _: Duration) -> Answer<Refusals> {
+        let allowed = self.judge("Access/Refusals", Need::Admin);
+        std::future::ready(allowed.map(|()| self.this.access().refusals.lock().report())).boxed()
+    }
+
+    fn audit(&self, after: u64, follow: bool, timeout: Duration) -> Answer<Answers<AuditRow>> {
+        let local = self.clone();
+        async move { local.bounded("audit", timeout, local.audit_rows(after, follow), CallError::unavailable).await }.boxed()
     }
 
     fn cluster(&self) -> Option<ClusterId> {
@@ -153,10 +224,13 @@ impl Endpoint for Local {
     fn transfer_leader(&self, partition: PartitionId, to: NodeId, timeout: Duration) -> Answer<()> {
         let local = self.clone();
         let work = async move |local: &Self| {
+            local.judge("Cluster/TransferLeader", Need::Admin)?;
             let Some(group) = local.this.replica(partition) else {
                 return Err(Retry::UnknownPartition { partition }.into());
             };
-            group.transfer_leader(to).await
+            group.transfer_leader(to).await?;
+            local.audit_later(format!("transfer the leadership of {partition} to {to}"));
+            Ok(())
         };
         // A transfer is idempotent, so a late answer is no ambiguity.
         async move { local.bounded("transfer_leader", timeout, work(&local), CallError::unavailable).await }.boxed()
@@ -164,7 +238,15 @@ impl Endpoint for Local {
 
     fn change_cluster(&self, change: ClusterChange, timeout: Duration) -> Answer<Option<Joined>> {
         let local = self.clone();
-        let work = async move |local: &Self| changes::change_cluster(&local.this, change).await;
+        let work = async move |local: &Self| {
+            local.judge("change_cluster", if matches!(change, ClusterChange::Join(_)) { Need::Node } else { Need::Admin })?;
+            let joined = changes::change_cluster(&local.this, &local.this.caller_name(&local.origin), change.clone()).await?;
+            if let ClusterChange::Replicas { partition, add, remove, .. } = change {
+                let steps = add.iter().map(|node| format!(" +{node}")).chain(remove.iter().map(|replica| format!(" -{replica}")));
+                local.audit_later(format!("change the replicas of {partition}:{}", steps.collect::<String>()));
+            }
+            Ok(joined)
+        };
         async move { local.bounded("change_cluster", timeout, work(&local), CallError::unavailable).await }.boxed()
     }
 }

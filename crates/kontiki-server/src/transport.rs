@@ -21,7 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use futures::{FutureExt, Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt, TryFutureExt};
 use hyper_util::rt::TokioIo;
 use kontiki_client::Dial;
 use kontiki_proto::v1::peer_client::PeerClient;
@@ -41,7 +41,9 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use crate::directory::identity::Identity;
 use crate::state::map::MapCopy;
 
-pub(crate) mod connection;
+mod connection;
+pub(crate) mod handshake;
+pub(crate) mod incoming;
 mod line;
 
 use line::Line;
@@ -84,7 +86,7 @@ enum Lane {
     Entries,
     /// Snapshots.
     Snapshots,
-    /// Calls of others that this node passes on.
+    /// Calls of others that this node passes on, and rules.
     Calls,
 }
 
@@ -183,24 +185,61 @@ impl Peers {
         };
         let mut request = Request::new(message);
         request.set_timeout(within);
-        match timeout(within, client.open_replica(request)).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(status)) => Err(refusal(to, &status)),
-            Err(_) => Err(TransportError::Timeout(format!("{to} did not answer within {} ms", within.as_millis()))),
-        }
+        answer(to, within, client.open_replica(request)).await.map(drop)
+    }
+
+    /// Asks a node for its fsync time and the version of its rules. Calls `refused` if the node takes this one for a stranger.
+    pub(crate) async fn ping(
+        &self,
+        own: &Identity,
+        to: NodeId,
+        within: Duration,
+        refused: impl FnOnce(),
+    ) -> Result<v1::PingResponse, TransportError> {
+        let mut client = self.client(to, Lane::Messages)?;
+        let message = v1::PingRequest { cluster_id: Bytes::copy_from_slice(&own.cluster.0), to_node_id: to.0 };
+        let call = client.ping(message).inspect_err(|status| {
+            if status.code() == Code::Unauthenticated {
+                refused();
+            }
+        });
+        answer(to, within, call).await
+    }
+
+    /// The encoded rules of a node; empty unless they are newer than `known_version`.
+    pub(crate) async fn rules(
+        &self,
+        own: &Identity,
+        to: NodeId,
+        known_version: u64,
+        within: Duration,
+    ) -> Result<Bytes, TransportError> {
+        let message = v1::RulesRequest { cluster_id: Bytes::copy_from_slice(&own.cluster.0), known_version };
+        Ok(answer(to, within, self.client(to, Lane::Calls)?.rules(message)).await?.rules)
+    }
+
+    /// Has the leader of the system partition write an audit row.
+    pub(crate) async fn record(
+        &self,
+        own: &Identity,
+        to: NodeId,
+        (user, change): (String, String),
+        within: Duration,
+    ) -> Result<(), TransportError> {
+        let message = v1::RecordRequest { cluster_id: Bytes::copy_from_slice(&own.cluster.0), user, change };
+        answer(to, within, self.client(to, Lane::Calls)?.record(message)).await.map(drop)
     }
 }
 
-impl Peers {
-    /// Asks a node for nothing but an answer. It says how long an fsync of its log takes, in us.
-    pub(crate) async fn ping(&self, own: &Identity, to: NodeId, within: Duration) -> Result<u64, TransportError> {
-        let mut client = self.client(to, Lane::Messages)?;
-        let message = v1::PingRequest { cluster_id: Bytes::copy_from_slice(&own.cluster.0), to_node_id: to.0 };
-        match timeout(within, client.ping(Request::new(message))).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner().fsync_us),
-            Ok(Err(status)) => Err(refusal(to, &status)),
-            Err(_) => Err(TransportError::Timeout(format!("{to} did not answer within {} ms", within.as_millis()))),
-        }
+/// Waits for the answer to one call.
+async fn answer<T>(
+    to: NodeId,
+    within: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, TransportError> {
+    match timeout(within, call).await {
+        Ok(answer) => answer.map(Response::into_inner).map_err(|status| refusal(to, &status)),
+        Err(_) => Err(TransportError::Timeout(format!("{to} did not answer within {} ms", within.as_millis()))),
     }
 }
 

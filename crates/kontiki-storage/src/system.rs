@@ -6,7 +6,13 @@
 //!   map/<id be>    one descriptor
 //!   node/<id be>   one node
 //!   level          the cluster level; its absence means the first one
+//!   access         the rules without the users; its absence means an open cluster (level 3, as those below)
+//!   user/<name>    one user
+//!   audit          the number of the last audit row
+//!   audit/<n be>   one audit row
 //! ```
+
+pub mod access;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kontiki_types::key::{self, KeyRange};
@@ -16,6 +22,7 @@ use kontiki_types::{
     CallError, Descriptor, Fault, Level, NamespaceId, NodeId, NodeInfo, PartitionId, PartitionMap, Read, ReadReply, Row, Version,
     encoding,
 };
+use serde::de::DeserializeOwned;
 
 use crate::machine::MachineReader;
 
@@ -74,7 +81,7 @@ pub fn encode_descriptor(descriptor: &Descriptor) -> Bytes {
 
 /// Reads the value of a map key.
 pub fn decode_descriptor(row: &Row) -> Result<Descriptor, Fault> {
-    encoding::decode(&row.value).map_err(|error| corrupt(row, &error))
+    decode(row)
 }
 
 /// The value of a node key.
@@ -84,7 +91,7 @@ pub fn encode_node(node: &NodeInfo) -> Bytes {
 
 /// Reads the value of a node key.
 pub fn decode_node(row: &Row) -> Result<NodeInfo, Fault> {
-    encoding::decode(&row.value).map_err(|error| corrupt(row, &error))
+    decode(row)
 }
 
 /// The value of the cluster level's key.
@@ -92,8 +99,9 @@ pub fn encode_level(level: Level) -> Bytes {
     encoding::encode(&level).into()
 }
 
-fn corrupt(row: &Row, error: &encoding::DecodeError) -> Fault {
-    Fault::corrupt(format!("system key `{}`", key::display(&row.key)), error.to_string())
+fn decode<T: DeserializeOwned>(row: &Row) -> Result<T, Fault> {
+    let place = || format!("system key `{}`", key::display(&row.key));
+    encoding::decode(&row.value).map_err(|error| Fault::corrupt(place(), error.to_string()))
 }
 
 /// The map, the nodes and the level as the system partition's replica knows them, of one moment. Empty before the
@@ -102,17 +110,16 @@ pub fn read_map(reader: &MachineReader) -> Result<PartitionMap, Fault> {
     let at = reader.clock();
     let partitions = rows(reader, map_range(), at)?.iter().map(decode_descriptor).collect::<Result<_, _>>()?;
     let nodes = rows(reader, node_range(), at)?.iter().map(decode_node).collect::<Result<_, _>>()?;
-    Ok(PartitionMap { level: read_level(reader, at)?, ..PartitionMap::new(partitions, nodes) })
+    Ok(PartitionMap { level: value(reader, level_key(), at)?.unwrap_or(Level::FIRST), ..PartitionMap::new(partitions, nodes) })
 }
 
-fn read_level(reader: &MachineReader, at: Version) -> Result<Level, Fault> {
-    let read = Read::Get { keys: vec![level_key()] };
+/// The value of one key at a version.
+fn value<T: DeserializeOwned>(reader: &MachineReader, key: Bytes, at: Version) -> Result<Option<T>, Fault> {
+    let read = Read::Get { keys: vec![key] };
     let ReadData::Values(values) = reader.read(&read, Some(at)).map_err(fault)?.data else {
         return Err(Fault::Invariant("a get was not answered with values".to_owned()));
     };
-    let level =
-        values.into_iter().flatten().next().map(|row| encoding::decode(&row.value).map_err(|error| corrupt(&row, &error)));
-    level.unwrap_or(Ok(Level::FIRST))
+    values.iter().flatten().next().map(decode).transpose()
 }
 
 /// All rows of a range at a version.

@@ -13,10 +13,12 @@ use kontiki_server::RocksOptions;
 use kontiki_server::env::{Accepted, ConnectedPeer, DataDir, DataDirs, Env, Listen, Listener, PeerIdentity};
 use kontiki_storage::disk::Disk;
 use kontiki_storage::engine::Engine;
+use kontiki_tls::{Credentials, Guard};
 use kontiki_types::{Error, ErrorKind, Fault};
 use turmoil::net::{TcpListener, TcpStream};
 
 use crate::host::Host;
+use crate::tags::Tags;
 
 /// The environment of a process that starts on this host.
 pub(crate) fn of(host: &Arc<Host>, seed: u64) -> Env {
@@ -39,6 +41,10 @@ pub struct SimulatedDial;
 impl Dial for SimulatedDial {
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         async move { Ok(Box::new(TcpStream::connect(addr).await?) as Box<dyn Io>) }.boxed()
+    }
+
+    fn guard(&self, credentials: Credentials) -> Result<Arc<dyn Guard>, Error> {
+        Ok(Arc::new(Tags::new(&credentials)?))
     }
 }
 

@@ -76,6 +76,7 @@ pub mod machines;
 pub mod panics;
 mod stage;
 pub mod story;
+mod tags;
 
 pub use builder::{Builder, Outcome};
 pub use cluster::{Cluster, DiskFault, Machine};

@@ -1,5 +1,6 @@
-//! Errors, in four classes: [`Reject`] is deterministic and part of a reply; [`Retry`] was certainly not applied;
-//! [`Ambiguous`] may have been applied; [`Fault`] stops one replica. Above the client there is one public [`Error`].
+//! Errors, in five classes: [`Reject`] is deterministic and part of a reply; [`Retry`] was certainly not applied;
+//! [`Ambiguous`] may have been applied; [`Fault`] stops one replica; [`Denied`] is a lack of identity or rights.
+//! Above the client there is one public [`Error`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -184,6 +185,45 @@ pub struct Ambiguous {
     pub reason: String,
 }
 
+/// Refused for lack of an identity or a right; certainly not applied. It cannot be serialised: it depends on one node's
+/// copy of the rules, and must enter neither a log nor a session table.
+#[derive(Clone, Debug, PartialEq, Eq, ThisError)]
+#[error("{message}")]
+pub struct Denied {
+    /// What is lacking.
+    pub reason: Denial,
+    /// What the caller sent and what is missing; never other users, keys, values or grants.
+    pub message: String,
+}
+
+/// Why a call is denied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum Denial {
+    /// The cluster does not know the caller.
+    Unauthenticated,
+    /// The caller lacks a right.
+    PermissionDenied,
+    /// The client does not trust the node, and has sent nothing.
+    UntrustedNode,
+}
+
+impl Denial {
+    /// The word for it in JSON output and metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Unauthenticated => "unauthenticated",
+            Self::PermissionDenied => "permission_denied",
+            Self::UntrustedNode => "untrusted_node",
+        }
+    }
+
+    /// A refusal for this reason.
+    pub fn because(self, message: impl Into<String>) -> Denied {
+        Denied { reason: self, message: message.into() }
+    }
+}
+
 /// A broken replica: I/O error, checksum mismatch, broken invariant. That replica stops; the others go on.
 #[derive(Clone, Debug, ThisError)]
 pub enum Fault {
@@ -266,6 +306,9 @@ pub enum CallError {
     /// The replica that was asked is broken. Others may serve.
     #[error(transparent)]
     Fault(#[from] Fault),
+    /// See [`Denied`].
+    #[error(transparent)]
+    Denied(#[from] Denied),
 }
 
 impl CallError {
@@ -309,6 +352,8 @@ pub enum ErrorKind {
     Stopped,
     /// A defect of Kontiki.
     Internal,
+    /// The cluster does not know the caller, the caller lacks a right, or the client trusts no node. Nothing was written.
+    Denied,
 }
 
 impl ErrorKind {
@@ -327,6 +372,7 @@ impl ErrorKind {
             Self::Config => "config",
             Self::Stopped => "stopped",
             Self::Internal => "internal",
+            Self::Denied => "denied",
         }
     }
 }
@@ -411,6 +457,7 @@ impl From<CallError> for Error {
             CallError::Retry(_) => ErrorKind::Unavailable,
             CallError::Ambiguous(_) => ErrorKind::Ambiguous,
             CallError::Fault(_) => ErrorKind::Storage,
+            CallError::Denied(_) => ErrorKind::Denied,
         };
         let message = match &error {
             CallError::Fault(fault) if fault.is_disk_full() => format!("{fault}; {}", Fault::DISK_FULL_ADVICE),

@@ -44,8 +44,10 @@ impl Level {
     /// Nodes announce the level that they know, and a data directory records the level at which it was used.
     pub const STATED: Self = Self(2);
 
+    /// Users, grants and audit rows in the system partition, the file `ACCESS`, and calls on behalf of another caller.
+    pub const ACCESS: Self = Self(3);
     /// The newest level that this program knows.
-    pub const NEWEST: Self = Self::STATED;
+    pub const NEWEST: Self = Self::ACCESS;
 }
 
 /// A node that announces no level knows the first one.

@@ -10,11 +10,13 @@
 //!   read                                              what is asked without the log
 //!   error ── limits ── encoding                       how it fails, how large it may be, how it is written down
 //!   level                                             which of it all nodes of the cluster know
+//!   access                                            callers, users, and what each may do
 //! ```
 //!
 //! **Invariant:** no tokio, clock, randomness, thread or I/O in this crate.
 //! A type moves in here only when two crates on different branches need it.
 
+pub mod access;
 pub mod command;
 pub mod encoding;
 pub mod error;
@@ -32,7 +34,7 @@ pub mod version;
 pub use bytes::Bytes;
 
 pub use command::{Command, Condition, Op, Write};
-pub use error::{Ambiguous, CallError, Error, ErrorKind, Fault, Reject, Retry};
+pub use error::{Ambiguous, CallError, Denial, Denied, Error, ErrorKind, Fault, Reject, Retry};
 pub use id::{ClusterId, NamespaceId, NodeId, PartitionId, ReplicaId, StoreId};
 pub use key::KeyRange;
 pub use level::{ClusterLevel, Level};

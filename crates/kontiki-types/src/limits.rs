@@ -18,6 +18,24 @@ pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub const WRITE_OPS_MAX: usize = 4096;
 /// Conditions of one atomic write: each is a point read inside apply.
 pub const WRITE_CONDITIONS_MAX: usize = 1024;
+/// Users of a cluster: every node holds them all.
+pub const USERS_MAX: usize = 4096;
+/// Bytes of all users with their keys and grants: nodes send them to each other in one message.
+pub const RULES_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Keys of one user: enough to replace tokens while older ones are in use.
+pub const USER_KEYS_MAX: usize = 8;
+/// Grants of one user: every node sorts them at each change of the rules.
+pub const USER_GRANTS_MAX: usize = 64;
+/// Name of a user: it is a label in logs and metrics.
+pub const USER_NAME_BYTES_MAX: usize = 64;
+/// Prefix of a grant: it is shown in lists and audit rows.
+pub const GRANT_PREFIX_BYTES_MAX: usize = 1024;
+/// Audit rows: older ones are deleted, so that the system partition stays small.
+pub const AUDIT_ROWS_MAX: u64 = 10_000;
+/// Kinds of refusal, and hosts without a key, that one node remembers.
+pub const REFUSALS_MAX: usize = 1000;
+/// How far a user may move a partition's clock beyond the wall clock, in ms: other users share the clock.
+pub const USER_CLOCK_AHEAD_MS_MAX: u64 = 60_000;
 /// Keys of one batch get: bounds one read call.
 pub const BATCH_GET_KEYS_MAX: usize = 4096;
 /// Bytes of the answer to one batch get, over all its partitions: the node builds the answer in memory, and it must fit

@@ -45,17 +45,17 @@
 //! simulated time, with faults.
 
 pub use kontiki_client::{
-    ChangesOptions, ChangesPage, Client, ClientOptions, Deletion, Dial, Endpoint, Io, NodeStatus, Page, PageStream,
-    PartitionStatus, ScanOptions, ScanStream, Seen, TcpDial, WriteBatch,
+    AccessChanged, Certificates, ChangesOptions, ChangesPage, Client, ClientOptions, Deletion, Dial, Endpoint, Io, Issued,
+    NodeStatus, Page, PageStream, PartitionStatus, Pem, ScanOptions, ScanStream, Secret, Seen, TcpDial, UserToken, WriteBatch,
 };
 pub use kontiki_server::{
     AdmissionOptions, HistoryOptions, LISTEN_ANYWHERE, LogOptions, LogRetention, Node, NodeBuilder, NodeOptions, RaftOptions,
-    RocksOptions, SnapshotOptions, env, offline,
+    RocksOptions, SecurityOptions, SnapshotOptions, env, offline,
 };
 pub use kontiki_types::{
-    Bytes, CallError, Change, ClusterId, Descriptor, Epoch, Error, ErrorKind, KeyRange, Level, NamespaceId, NodeId, NodeInfo,
-    NodeState, OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica, ReplicaId, RequestId, Role, Row, SessionId,
-    StoreId, Token, Version, WriteReply, key, limits,
+    Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error, ErrorKind, KeyRange, Level, NamespaceId,
+    NodeId, NodeInfo, NodeState, OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica, ReplicaId, RequestId, Role,
+    Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits,
 };
 
 /// A cluster inside one test, for the tests of applications.

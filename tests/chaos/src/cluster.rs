@@ -180,6 +180,7 @@ impl Cluster {
     /// If no node answers in time.
     pub async fn client(&self, machine: u64, options: ClientOptions) -> Result<Client, String> {
         let from = DialFrom(self.client_address(machine));
+        let options = ClientOptions { secret: self.common.secret.clone(), ..options };
         let client = Client::connect_by(Arc::new(from), self.addrs(), options).await;
         client.map_err(|error| format!("no client: {error}"))
     }

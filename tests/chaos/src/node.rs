@@ -5,6 +5,7 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
+use kontiki_client::Secret;
 use kontiki_tests::program;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -23,6 +24,8 @@ pub struct Common {
     pub library: PathBuf,
     /// Where log files go.
     pub logs: PathBuf,
+    /// The cluster's secret, if it is closed.
+    pub secret: Option<Secret>,
 }
 
 /// One node.
@@ -153,6 +156,7 @@ impl Node {
             .args(self.args.iter().chain(&self.belongs))
             .env("LD_PRELOAD", &self.common.library)
             .env(preload::VARIABLE, self.told.path());
+        command.envs(self.common.secret.iter().map(|secret| ("KONTIKI_SECRET", secret.expose())));
         if self.proxy.is_some() {
             command.env(preload::ADDRESS, &self.host).env(preload::PARENT, std::process::id().to_string());
         }
@@ -268,8 +272,12 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         // It ends at once, whatever its options are.
         let program = PathBuf::from("false");
-        let common =
-            Common { program, library: preload::install(folder.path()).expect("written"), logs: folder.path().to_owned() };
+        let common = Common {
+            program,
+            library: preload::install(folder.path()).expect("written"),
+            logs: folder.path().to_owned(),
+            secret: None,
+        };
         let machine = Machine::on_loopback().expect("a thread");
         let disk = Disk::plain(folder.path().join("disk")).expect("a folder");
         let (host, serves_at) = ("127.0.0.1".to_owned(), "127.0.0.1".to_owned());

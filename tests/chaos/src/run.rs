@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_checker::history::Operation;
-use kontiki_client::ClientOptions;
+use kontiki_client::{ClientOptions, Secret};
 use parking_lot::Mutex as Cell;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -141,7 +141,10 @@ pub async fn run(
     let text = |error: std::io::Error| error.to_string();
     let logs = report.join("logs");
     std::fs::create_dir_all(&logs).map_err(text)?;
-    let common = Common { program: order.program.clone(), library: preload::install(folder).map_err(text)?, logs: logs.clone() };
+    // Half of all runs use TLS.
+    let secret = (order.seed % 2 == 1).then(Secret::generate).transpose().map_err(|error| error.to_string())?;
+    let common =
+        Common { program: order.program.clone(), library: preload::install(folder).map_err(text)?, logs: logs.clone(), secret };
     let shape = Shape {
         nodes: order.nodes,
         client_machines: order.client_machines,

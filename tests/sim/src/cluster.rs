@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::{Node, NodeOptions, SecurityOptions};
 use kontiki_testing::links::Trouble;
 use kontiki_testing::machines::{Machines, PORT};
 use kontiki_types::{Bytes, NodeId};
@@ -181,6 +181,10 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
         history: plan.history.clone(),
         snapshots: plan.snapshots.clone(),
         raft: plan.raft.clone(),
+        security: SecurityOptions {
+            secret: shared.credentials.as_ref().map(|all| all.secret.clone()),
+            ..SecurityOptions::default()
+        },
         ..NodeOptions::default()
     };
     let host = Host::new(plan.seed, name, options, plan.pace, Arc::clone(&shared.story));

@@ -32,6 +32,8 @@ pub struct Plan {
     pub nodes: usize,
     /// Machines beside them, on which a node may join.
     pub spares: usize,
+    /// Whether the nodes have a secret, and the clients tokens.
+    pub is_closed: bool,
     /// A node that is silent for longer is replaced.
     pub dead_after_ms: u64,
     /// Partitions that hold users' keys; the system's own comes on top.
@@ -156,6 +158,7 @@ impl Plan {
             seed,
             nodes: if dice.chance(1, 10) { 5 } else { 3 },
             spares: 0,
+            is_closed: Dice::of(seed, "access").chance(1, 2),
             dead_after_ms: 600_000,
             partitions: *dice.pick(&[1, 2, 3, 4, 8]),
             client_hosts: dice.between(1, 3) as usize,
@@ -232,6 +235,9 @@ impl fmt::Display for Plan {
             self.log.segment_bytes / 1024,
             self.retention.entries_per_group
         )?;
+        if self.is_closed {
+            writeln!(f, "the cluster is closed: nodes have a secret, clients have tokens")?;
+        }
         let kinds: Vec<&str> = self.kinds.iter().map(|kind| kind.name()).collect();
         write!(
             f,

@@ -91,6 +91,8 @@ impl Run {
         self.until(START_WITHIN_MS, "every node is ready", |run| {
             run.cluster.hosts().iter().take(plan.nodes).all(|host| host.running().is_some_and(|node| node.status().ready))
         })?;
+        self.shared.enter(Phase::Preparing);
+        self.until(START_WITHIN_MS, "the users are there", |run| run.shared.is_prepared())?;
         self.shared.story.tell("the cluster is ready: clients begin");
         self.shared.enter(Phase::Working);
         self.faults = Faults::begin(plan, plan.faults.clone());

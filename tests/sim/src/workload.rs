@@ -7,22 +7,24 @@
 //!                               └── Shared: the history, the phase
 //!   node    ── its own Client ── caller   stale
 //!   operator ── hands leaderships over; at the heal writes to every partition; at the end reads every key
+//!            ── access   in a closed cluster: grants and revokes, and tries what is forbidden
 //! ```
 //!
 //! Keys of partition `b` are `b/r/0` (registers), `b/c/0` (counters), `b/e/17` (counters with one writer), `b/s/3/`
 //! (sets: each element is a key).
 
+mod access;
 mod loops;
 pub mod operator;
 pub(crate) mod stale;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kontiki_checker::history::{Operation, Outcome, Recorder, Ticket};
-use kontiki_client::{Client, ClientOptions};
+use kontiki_client::{Client, ClientOptions, UserToken};
 use kontiki_testing::machines::{Ended, PORT};
 use kontiki_types::NodeId;
 pub use kontiki_workload::STALE_MS_MAX;
@@ -47,6 +49,8 @@ const AFTER_ERROR_MS: u64 = 20;
 pub enum Phase {
     /// The cluster starts; clients wait.
     Starting,
+    /// The operator of a closed cluster adds the users.
+    Preparing,
     /// Clients work, faults come and go.
     Working,
     /// Everything was repaired; clients still work.
@@ -73,6 +77,9 @@ pub struct Shared {
     /// The story of the run.
     pub story: Arc<Story>,
     plan: Plan,
+    /// Those of a closed cluster.
+    pub(crate) credentials: Option<access::Credentials>,
+    is_prepared: AtomicBool,
     recorder: Mutex<Recorder>,
     phase: AtomicU8,
     busy: AtomicI64,
@@ -93,6 +100,8 @@ impl Shared {
         Arc::new(Self {
             story,
             plan: plan.clone(),
+            credentials: plan.is_closed.then(access::Credentials::new),
+            is_prepared: AtomicBool::new(!plan.is_closed),
             recorder: Mutex::default(),
             phase: AtomicU8::new(Phase::Starting as u8),
             busy: AtomicI64::new(0),
@@ -119,6 +128,11 @@ impl Shared {
         while !self.is(phase) {
             sleep(Duration::from_millis(5)).await;
         }
+    }
+
+    /// Whether clients can begin.
+    pub fn is_prepared(&self) -> bool {
+        self.is_prepared.load(Ordering::Relaxed)
     }
 
     /// Whether no client is doing anything.
@@ -171,7 +185,13 @@ impl Shared {
         self.processes.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// A client that may read and write.
     async fn connect(&self, seed: u64) -> Client {
+        self.connect_as(self.credentials.as_ref().map(|all| all.worker.clone()), seed).await
+    }
+
+    /// A client with a token; without one, `root`.
+    async fn connect_as(&self, token: Option<UserToken>, seed: u64) -> Client {
         let addrs: Vec<String> =
             self.plan.node_names().into_iter().take(self.plan.nodes).map(|name| format!("{name}:{PORT}")).collect();
         let options = ClientOptions {
@@ -179,6 +199,8 @@ impl Shared {
             attempt_timeout: Duration::from_millis(1_500),
             keep_alive_interval: Duration::from_millis(500),
             seed: Some(seed),
+            token,
+            secret: self.credentials.as_ref().map(|all| all.secret.clone()),
             ..ClientOptions::default()
         };
         loop {
@@ -304,6 +326,13 @@ impl kontiki_workload::Caller for Caller {
     }
 
     fn end(&self, ticket: Ticket, outcome: Outcome) {
+        // The client inside a node is denied once that node is removed.
+        if let Outcome::Failed { error } = &outcome
+            && error.starts_with("denied")
+            && !error.contains("which was removed")
+        {
+            self.violated(format!("a caller with all rights on keys is {error}"));
+        }
         self.shared.recorder.lock().end(ticket, outcome, clock::now_us());
     }
 

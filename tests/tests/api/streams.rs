@@ -34,7 +34,12 @@ impl Talk {
     }
 
     fn send(&self, calls: impl IntoIterator<Item = (u64, Question)>) {
-        self.send_raw(calls.into_iter().map(|(id, question)| v1::StreamCall { id, timeout_ms: 0, request: Some(question) }));
+        self.send_raw(calls.into_iter().map(|(id, question)| v1::StreamCall {
+            id,
+            timeout_ms: 0,
+            request: Some(question),
+            ..Default::default()
+        }));
     }
 
     fn send_raw(&self, calls: impl IntoIterator<Item = v1::StreamCall>) {
@@ -171,7 +176,7 @@ async fn nonsense(door: &Door, case: &Case) {
     invalid(&talk.answers(1).await[&0], "invalid request: the message holds no call; *");
     talk.send([(0, Question::Put(put(&key, "never")))]);
     invalid(&talk.answers(1).await[&0], "invalid request: a call has no number; *");
-    talk.send_raw([v1::StreamCall { id: 4, timeout_ms: 0, request: None }]);
+    talk.send_raw([v1::StreamCall { id: 4, timeout_ms: 0, request: None, ..Default::default() }]);
     invalid(&talk.answers(1).await[&4], "invalid request: the call has no request that this node knows; *");
     talk.send([(5, Question::Put(put(&key, "first"))), (5, Question::Put(put(&key, "second")))]);
     let answers = talk.answers(2).await;
@@ -195,7 +200,7 @@ async fn times(door: &Door, case: &Case) {
     let level = v1::read_level::Level::AtLeast(v1::Token { seen, ..Default::default() });
     let waits = v1::GetRequest { level: Some(v1::ReadLevel { level: Some(level) }), ..get(&key) };
     let since = Instant::now();
-    talk.send_raw([v1::StreamCall { id: 1, timeout_ms: 1500, request: Some(Question::Get(waits)) }]);
+    talk.send_raw([v1::StreamCall { id: 1, timeout_ms: 1500, request: Some(Question::Get(waits)), ..Default::default() }]);
     talk.send([(2, Question::Get(get(&key)))]);
     assert!(matches!(talk.answers(1).await[&2], Answer::Get(_)), "the second is answered first");
     let answers = talk.answers(1).await;

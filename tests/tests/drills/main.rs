@@ -91,6 +91,17 @@ async fn a_node_moves_to_another_address() {
     shell.nothing_is_lost().await;
 }
 
+#[tokio::test]
+async fn a_closed_cluster_gets_a_user_that_only_reads() {
+    let Some(mut shell) = Shell::open().await else { return };
+    let commands = Document::read(OPERATIONS).commands("Start a closed cluster with a read-only user", shell.folder());
+    let said = shell.try_line(&commands.join("\n")).await.1;
+    for promised in commands.iter().filter_map(|command| Some(command.split_once(" # ")?.1)) {
+        assert!(said.lines().any(|line| line.starts_with(promised)), "`{promised}` is missing:\n{said}");
+    }
+    shell.until("kontiki --secret-file secret access", &[&["n1", "closed"], &["n2", "closed"], &["n3", "closed"]]).await;
+}
+
 /// Members of a cluster on other hosts, as the page on backups has them; each with its directory.
 async fn hosts(shell: &mut Shell, data: &[&str]) {
     let members: Vec<String> = (1..=data.len()).map(|id| format!("{id}=10.0.0.{id}:7601")).collect();

@@ -9,18 +9,27 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kontiki-storage", &["kontiki-types"]),
     ("kontiki-placement", &["kontiki-types"]),
     ("kontiki-proto", &["kontiki-types"]),
+    ("kontiki-tls", &["kontiki-types"]),
     ("kontiki-raft", &["kontiki-types", "kontiki-storage"]),
-    ("kontiki-client", &["kontiki-types", "kontiki-proto"]),
+    ("kontiki-client", &["kontiki-tls", "kontiki-types", "kontiki-proto"]),
     (
         "kontiki-server",
-        &["kontiki-types", "kontiki-storage", "kontiki-placement", "kontiki-proto", "kontiki-raft", "kontiki-client"],
+        &[
+            "kontiki-tls",
+            "kontiki-types",
+            "kontiki-storage",
+            "kontiki-placement",
+            "kontiki-proto",
+            "kontiki-raft",
+            "kontiki-client",
+        ],
     ),
     ("kontiki", &["kontiki-server", "kontiki-client", "kontiki-testing", "kontiki-types"]),
     ("kontiki-cli", &["kontiki", "kontiki-client"]),
     ("kontiki-etcd", &["kontiki-client", "kontiki-types"]),
     ("kontiki-chaos", &["kontiki-checker", "kontiki-client", "kontiki-tests", "kontiki-types", "kontiki-workload"]),
     ("kontiki-checker", &[]),
-    ("kontiki-testing", &["kontiki-server", "kontiki-client", "kontiki-raft", "kontiki-storage", "kontiki-types"]),
+    ("kontiki-testing", &["kontiki-tls", "kontiki-server", "kontiki-client", "kontiki-raft", "kontiki-storage", "kontiki-types"]),
     (
         "kontiki-sim",
         &[
@@ -39,6 +48,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "kontiki-tests",
         &[
             "kontiki",
+            "kontiki-tls",
             "kontiki-checker",
             "kontiki-cli",
             "kontiki-client",
@@ -50,7 +60,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "kontiki-types",
         ],
     ),
-    ("kontiki-bench", &["kontiki", "kontiki-client"]),
+    ("kontiki-bench", &["kontiki", "kontiki-client", "kontiki-tls"]),
     ("kontiki-micro", &["kontiki-bench", "kontiki-client", "kontiki-storage", "kontiki-testing", "kontiki-types"]),
 ];
 
@@ -60,6 +70,11 @@ const ONLY: &[(&str, &[&str], &str)] = &[
     ("openraft*", &["kontiki-raft"], "an upgrade of openraft touches one crate"),
     ("rocksdb", &["kontiki-storage"], "one engine trait, one file that knows RocksDB"),
     ("bincode", &["kontiki-types"], "one encoding of what is persisted or sent"),
+    ("rustls*", &["kontiki-tls"], "one home for cryptography"),
+    ("tokio-rustls", &["kontiki-tls"], "one home for cryptography"),
+    ("aws-lc*", &["kontiki-tls"], "one home for cryptography"),
+    ("rcgen", &["kontiki-tls"], "one home for cryptography"),
+    ("x509*", &["kontiki-tls"], "one home for cryptography"),
     ("turmoil", &["kontiki-testing"], "production code does not know that it is simulated"),
     (
         "clap*",
@@ -89,8 +104,7 @@ const NEVER: &[(&[&str], &[&str], &str)] = &[
 /// The one feature that a crate of ours has: it re-exports the test kit to applications, and its only content is that
 /// dependency.
 const TESTING: (&str, &str, &str, &str) = ("kontiki", "testing", "kontiki-testing", "dep:kontiki-testing");
-/// Who may switch it on outside of development: a package of tests, so that `--workspace` builds with it.
-const TESTING_IN: &str = "kontiki-tests";
+
 /// The crates that have lints of their own: each must say `unsafe` in one file (`tests/chaos/src/kernel.rs`), and
 /// `forbid` has no exceptions.
 const OWN_LINTS: &[&str] = &["kontiki-chaos"];
@@ -239,9 +253,8 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
         violations.push(format!("{} always depends on {kit}, which is for tests: make it optional", manifest.name));
     }
     let on = |(dependency, feature): &&(String, String)| dependency == home && feature == testing;
-    if manifest.name != TESTING_IN && manifest.switched_on.iter().any(|switched| on(&switched)) {
-        violations
-            .push(format!("{} switches {home}/{testing} on: only {TESTING_IN} does, and dev-dependencies may", manifest.name));
+    if manifest.switched_on.iter().any(|switched| on(&switched)) {
+        violations.push(format!("{} switches {home}/{testing} on: only dev-dependencies may", manifest.name));
     }
     violations
 }

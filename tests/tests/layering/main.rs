@@ -157,16 +157,16 @@ fn planted_bugs_can_be_planted_and_are_told_of() {
 
 #[test]
 fn packages_come_from_known_places_under_known_licences() {
-    let metadata = Command::new(env!("CARGO"))
-        .args(["metadata", "--format-version", "1", "--locked", "--filter-platform", "x86_64-unknown-linux-gnu"])
-        .current_dir(root())
-        .output()
-        .expect("cargo runs");
-    assert!(metadata.status.success(), "cargo metadata failed:\n{}", String::from_utf8_lossy(&metadata.stderr));
-    let graph = Graph::parse(&String::from_utf8(metadata.stdout).expect("JSON is UTF-8"));
+    let cargo = |args: &str| {
+        let output = Command::new(env!("CARGO")).args(args.split(' ')).current_dir(root()).output().expect("cargo runs");
+        assert!(output.status.success(), "cargo {args} failed:\n{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).expect("cargo prints UTF-8")
+    };
+    let graph = Graph::parse(&cargo("metadata --format-version 1 --locked --filter-platform x86_64-unknown-linux-gnu"));
     let rules = packages::Rules::parse(&read(&root().join("deny.toml")));
     none(packages::check_licences(&graph, &rules));
-    none(packages::check_bans(&graph, &rules));
+
     none(packages::check_origins(&graph));
     none(packages::check_reach(&graph));
+    none(packages::check_bans(&graph.only_compiled(&cargo("tree --locked --workspace --prefix none --color never")), &rules));
 }

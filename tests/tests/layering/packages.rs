@@ -110,6 +110,14 @@ impl Graph {
         serde_json::from_str(json).expect("cargo metadata prints what it documents")
     }
 
+    /// Keeps the packages that `cargo tree` prints. The metadata also lists optional ones that no feature switches on.
+    pub fn only_compiled(mut self, tree: &str) -> Self {
+        let compiled: BTreeSet<_> = tree.lines().filter_map(|line| line.split(" (").next()?.split_once(" v")).collect();
+        self.packages.retain(|package| compiled.contains(&(package.name.as_str(), package.version.as_str())));
+        assert!(self.packages.len() > 100, "the tree was not understood:\n{tree}");
+        self
+    }
+
     /// Names of what `name` compiles: normal and build dependencies, and theirs. Those of development do not count, nor
     /// do the optional ones of our crates.
     fn reach(&self, name: &str) -> BTreeSet<&str> {

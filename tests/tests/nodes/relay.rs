@@ -95,6 +95,14 @@ impl Peer for Relay {
         self.peer().open_replica(request.into_inner()).await
     }
 
+    async fn rules(&self, _: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {
+        Err(Status::unimplemented("not asked"))
+    }
+
+    async fn record(&self, _: Request<v1::RecordRequest>) -> Result<Response<v1::RecordResponse>, Status> {
+        Err(Status::unimplemented("not asked"))
+    }
+
     async fn ping(&self, request: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {
         self.peer().ping(request.into_inner()).await
     }

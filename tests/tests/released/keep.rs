@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use kontiki::Level;
+use kontiki::access::Right;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::program;
 
@@ -52,6 +54,10 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     let left = left::end(&client, cluster.addrs(), now_ms()).await;
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("incremental"), Some(&folder.join("full"))).await;
+    }
+    if client.refresh_map().await.expect("a map").level >= Level::ACCESS {
+        client.add_user("kept", Some(DEADLINE)).await.expect("added");
+        client.grant("kept", [Right::Read.on_prefix("a/")]).await.expect("granted");
     }
     cluster.kill_all().await;
     (cluster, left)

@@ -3,16 +3,18 @@
 //! ```text
 //!   open      every folder of tests/released: its data directories, logs and backup, with the present program        in `make test`
 //!   upgrade   three nodes of the released program, under load, to the present one, and back                          `make upgrade`
+//!   closing   an open cluster gets TLS and is closed, under load, and back; also one of the released program         both
 //!   keep      writes such a folder                                                                                   by hand
 //! ```
 //!
-//! The last two run another program, which `KONTIKI_RELEASED` names. How a folder is added: `docs/formats/README.md`.
+//! `make upgrade` and `keep` run another program, which `KONTIKI_RELEASED` names. How a folder is added: `docs/formats/README.md`.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     reason = "a test: it packs and unpacks files, and reads the environment"
 )]
 
+mod closing;
 mod keep;
 mod left;
 mod open;

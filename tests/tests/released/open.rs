@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
+use kontiki::access::Right;
 use kontiki_client::{Dial, Io, TcpDial};
 use kontiki_server::env::Env;
 use kontiki_server::{LogOptions, Node, NodeOptions};
@@ -89,13 +91,25 @@ async fn hold(nodes: &[Node], left: &Left) {
     }
 }
 
+/// The user and the audit rows that `keep` leaves from level 3 on.
+async fn has_its_user(node: &Node) {
+    let client = node.client().with_timeout(DEADLINE);
+    let kept = client.users().await.expect("listed").users.remove("kept").expect("the user");
+    assert_eq!((kept.keys.len(), kept.grants), (1, vec![Right::Read.on_prefix("a/")]));
+    let rows: Vec<_> = client.audit(1, false).map_ok(|row| row.change).try_collect().await.expect("read");
+    assert_eq!(rows, ["grant read on `a/` to kept"]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lone_node_goes_on_with_its_data() {
     for release in Release::all("one.tar.gz") {
-        let left = &release.left["one"];
+        let (left, has_rules) = (&release.left["one"], release.data(1).join("ACCESS").exists());
         for _ in 0..2 {
             let nodes = [start(release.data(1), 1, "127.0.0.1:0".to_owned(), &Moved::default(), left.made_ms).await];
             hold(&nodes, left).await;
+            if has_rules {
+                has_its_user(&nodes[0]).await;
+            }
             nodes[0].stop().await;
         }
     }

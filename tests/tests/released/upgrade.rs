@@ -8,7 +8,7 @@
 //!                                                           the released program is refused by name
 //! ```
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,22 +39,22 @@ const WRITES: u64 = 300;
 const STORAGE: i32 = 5;
 
 /// Clients of the released program: one that imports all the time, and one after the other that puts a row and reads it.
-struct OldClients {
+pub(crate) struct OldClients {
     stopping: Arc<AtomicBool>,
     import: JoinHandle<(Child, Rows)>,
     calls: JoinHandle<Rows>,
 }
 
 impl OldClients {
-    fn start(cluster: &Cluster) -> Self {
+    pub(crate) fn start(cluster: &Cluster, program: &Path) -> Self {
         let (stopping, endpoints) = (Arc::new(AtomicBool::new(false)), cluster.addrs().join(","));
-        let import = tokio::spawn(import(endpoints.clone(), stopping.clone()));
-        let calls = tokio::spawn(call(endpoints, stopping.clone()));
+        let import = tokio::spawn(import(program.to_owned(), endpoints.clone(), stopping.clone()));
+        let calls = tokio::spawn(call(program.to_owned(), endpoints, stopping.clone()));
         Self { stopping, import, calls }
     }
 
     /// Lets them finish. What they have written is what they were told.
-    async fn end(self) -> Rows {
+    pub(crate) async fn end(self) -> Rows {
         self.stopping.store(true, Ordering::Relaxed);
         let (import, mut rows) = self.import.await.expect("it ends");
         let ended = import.wait_with_output().await.expect("it ends");
@@ -66,8 +66,8 @@ impl OldClients {
 }
 
 /// One process that is given a row now and then, and has to put them all.
-async fn import(endpoints: String, stopping: Arc<AtomicBool>) -> (Child, Rows) {
-    let mut import = program::command_of(&released(), ["--endpoints", &endpoints, "import", "-"]);
+async fn import(old: PathBuf, endpoints: String, stopping: Arc<AtomicBool>) -> (Child, Rows) {
+    let mut import = program::command_of(&old, ["--endpoints", &endpoints, "import", "-"]);
     let mut import = import.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("starts");
     let (mut input, mut rows) = (import.stdin.take().expect("piped"), Rows::new());
     while !stopping.load(Ordering::Relaxed) {
@@ -81,10 +81,10 @@ async fn import(endpoints: String, stopping: Arc<AtomicBool>) -> (Child, Rows) {
 }
 
 /// Many processes, each with one call.
-async fn call(endpoints: String, stopping: Arc<AtomicBool>) -> Rows {
+async fn call(old: PathBuf, endpoints: String, stopping: Arc<AtomicBool>) -> Rows {
     let run = async |args: &[&str]| {
         let all = ["--endpoints", &endpoints].into_iter().chain(args.iter().copied());
-        program::end(program::command_of(&released(), all)).await.expect_ok()
+        program::end(program::command_of(&old, all)).await.expect_ok()
     };
     let mut rows = Rows::new();
     while !stopping.load(Ordering::Relaxed) {
@@ -97,7 +97,7 @@ async fn call(endpoints: String, stopping: Arc<AtomicBool>) -> Rows {
 }
 
 /// Starts a node with another program. The others go on.
-async fn change(cluster: &mut Cluster, client: &Client, id: u64, program: &Path) {
+pub(crate) async fn change(cluster: &mut Cluster, client: &Client, id: u64, program: &Path) {
     let node = cluster.node(id);
     assert!(node.stop().await.success(), "a node that is told to stop does so in order");
     node.run_by(program);
@@ -107,7 +107,7 @@ async fn change(cluster: &mut Cluster, client: &Client, id: u64, program: &Path)
 }
 
 /// Has a node lead everything, and the clients work with it.
-async fn led_by(load: &Load, id: u64) {
+pub(crate) async fn led_by(load: &Load, id: u64) {
     let until = Instant::now() + DEADLINE;
     loop {
         let leaders = all_led(&load.client, &PARTITIONS, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
@@ -132,7 +132,7 @@ async fn levels(client: &Client) -> Vec<Level> {
 }
 
 /// While nodes are stopped in order and started again, a client that tries again by itself notices nothing.
-fn nothing_failed(operations: &[Operation]) {
+pub(crate) fn nothing_failed(operations: &[Operation]) {
     let failed = operations.iter().filter(|operation| match &operation.outcome {
         Outcome::Ok { .. } => false,
         // Two clients count at the same key.
@@ -152,7 +152,7 @@ async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises(
     }
     cluster.start_all();
     cluster.all_ready().await;
-    let (load, others) = (Load::start(&cluster).await, OldClients::start(&cluster));
+    let (load, others) = (Load::start(&cluster).await, OldClients::start(&cluster, &old));
 
     for (id, program) in [(1, &new), (2, &new), (2, &old), (1, &old), (3, &new), (1, &new)] {
         change(&mut cluster, &load.client, id, program).await;

@@ -78,7 +78,7 @@ pub trait Caller: Send + Sync {
 pub fn failed_write(error: &Error) -> Outcome {
     let text = format!("{}: {error}", error.kind().name());
     match error.kind() {
-        ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Invalid | ErrorKind::Version => {
+        ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Invalid | ErrorKind::Version | ErrorKind::Denied => {
             Outcome::Failed { error: text }
         }
         ErrorKind::ConditionFailed => Outcome::Refused,

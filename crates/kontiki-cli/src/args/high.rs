@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki::{NodeId, PartitionId, ReadLevel, Version, key};
 
+use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
 use super::low::{
     BackupArgs, BackupCommand, Command, ConditionArgs, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, NodeCommand,
     OutputFormat, PutArgs, RangeArgs, RecoverArgs, VerifyArgs,
@@ -26,6 +27,8 @@ const CLIENT_LOG: &str = "warn,openraft=error";
 pub struct HighArgs {
     /// The addresses to try.
     pub endpoints: Vec<String>,
+    /// The credentials of a client. They are read by the commands that need them.
+    pub credentials: CredentialArgs,
     /// How to print.
     pub output: OutputFormat,
     /// How keys and values are shown.
@@ -45,6 +48,14 @@ pub struct HighArgs {
 pub enum Task {
     /// Run a node.
     Server(Box<ServerSettings>),
+    /// Print a new secret.
+    Secret,
+    /// Show or change users.
+    User(UserCommand),
+    /// Show or change whether the rules are enforced.
+    Access(AccessCommand),
+    /// Make certificate files.
+    Cert(CertCommand),
     /// Read one key.
     Get {
         /// The key.
@@ -271,7 +282,7 @@ impl Condition {
 impl HighArgs {
     /// Checks what was typed, and reads the settings file if one was named.
     pub fn from_low(low: LowArgs) -> Result<Self, Failure> {
-        let LowArgs { global, command } = low;
+        let LowArgs { global, credentials, command } = low;
         let encoding = global.encoding;
         let endpoints: Vec<String> = global.endpoints.into_iter().flat_map(|Addresses(each)| each).collect();
         if endpoints.is_empty() {
@@ -285,6 +296,7 @@ impl HighArgs {
         let is_given = |filter: &String| !filter.trim().is_empty();
         Ok(Self {
             endpoints,
+            credentials,
             output: global.output,
             encoding,
             timeout: global.timeout,
@@ -340,6 +352,10 @@ fn task(command: Command, encoding: Encoding) -> Result<Task, Failure> {
         Command::Node(NodeCommand::Decommission(args)) => Task::Decommission { node: args.node, wait: args.wait },
         Command::Node(NodeCommand::Remove(low)) => Task::RemoveNode { node: low.node, force: low.force },
         Command::TransferLeader(args) => Task::TransferLeader { partition: args.partition, node: args.node },
+        Command::Secret => Task::Secret,
+        Command::User(command) => Task::User(command),
+        Command::Access { command } => Task::Access(command.unwrap_or(AccessCommand::Status)),
+        Command::Cert(command) => Task::Cert(command),
         Command::Completions { shell } => Task::Completions(shell),
         Command::ManPages { dir } => Task::ManPages(dir),
     })

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use kontiki::{NodeId, PartitionId, ReadLevel, limits};
 
+use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
 use super::server::ServerArgs;
 use crate::encoding::Encoding;
 use crate::paths;
@@ -23,6 +24,7 @@ Exit codes:
   3    unavailable or overloaded, and certainly not applied: safe to retry
   4    ambiguous: the write may have been applied; read before you retry
   5    a file or the data directory failed, or an address is in use
+  6    denied: the cluster does not know the caller, a right is missing, or no node is trusted
   70   a bug in Kontiki
   130  stopped by a signal
 
@@ -42,6 +44,9 @@ pub struct LowArgs {
     /// Options that every command takes.
     #[command(flatten)]
     pub global: Global,
+    /// The credentials.
+    #[command(flatten)]
+    pub credentials: CredentialArgs,
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
@@ -154,6 +159,19 @@ pub enum Command {
     Node(NodeCommand),
     /// Transfer the leadership of a partition to another node
     TransferLeader(TransferLeaderArgs),
+    /// Print a new secret, with which the nodes of a cluster encrypt their traffic and keep strangers out
+    Secret,
+    /// Add and remove users, grant and revoke rights
+    #[command(subcommand)]
+    User(UserCommand),
+    /// Close a cluster to strangers, or open it; show refusals and audit rows
+    Access {
+        #[command(subcommand)]
+        command: Option<AccessCommand>,
+    },
+    /// Make certificate files for a node or a user
+    #[command(subcommand)]
+    Cert(CertCommand),
     /// Print a completion script for a shell, such as: source <(kontiki completions bash)
     Completions {
         /// The shell

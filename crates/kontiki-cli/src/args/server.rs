@@ -5,6 +5,8 @@ use std::ffi::OsString;
 
 use clap::Args;
 
+use super::access::CredentialArgs;
+
 /// Flags of `server`. What is not given here, or empty, is taken from the environment, then from the file of `--config`, then from the
 /// defaults.
 #[derive(Debug, Default, Args)]
@@ -60,6 +62,15 @@ pub struct ServerArgs {
     /// Name of the cluster, the same on every node; a data directory or cluster with another name is refused [default: its own name, or kontiki for a new cluster]
     #[arg(long, env = "KONTIKI_CLUSTER_NAME", hide_env_values = true, value_name = "NAME")]
     pub cluster_name: Option<String>,
+    /// Serve /metrics without a key, also in a closed cluster
+    #[arg(long, env = "KONTIKI_HTTP_OPEN", hide_env_values = true, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    pub http_open: Option<String>,
+    /// Refuse users when the node could not confirm its rules for this long [default: a node that is cut off keeps its rules]
+    #[arg(long, env = "KONTIKI_RULES_MAX_AGE", hide_env_values = true, value_name = "TIME")]
+    pub rules_max_age: Option<String>,
+    /// The global options for credentials.
+    #[arg(skip)]
+    pub credentials: CredentialArgs,
     /// Which of these were not typed, but come from the environment.
     #[arg(skip)]
     pub from_environment: Vec<String>,

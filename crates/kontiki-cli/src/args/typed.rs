@@ -10,7 +10,7 @@ use clap::{Arg, ArgAction, Command, CommandFactory as _, FromArgMatches as _};
 
 use super::LowArgs;
 use super::low::Command as Task;
-use crate::values::amounts;
+use crate::values::{addresses, amounts};
 
 impl LowArgs {
     /// Parses what was typed. A server asks no cluster for anything: a client option that was typed for it is a
@@ -28,7 +28,8 @@ impl LowArgs {
         let matches = matches.map_err(|error| with_tips(error, &command, &typed))?;
         let server = matches.subcommand_matches("server");
         let is_typed = |name: &&str| server.is_some_and(|server| server.value_source(name) == Some(ValueSource::CommandLine));
-        if let Some(option) = ["endpoints", "timeout"].into_iter().find(is_typed) {
+        if let Some(option) = ["endpoints", "timeout", "token_file"].into_iter().find(is_typed) {
+            let option = option.replace('_', "-");
             let message = format!(
                 "--{option} is an option of the commands that talk to a cluster; a server does not: leave it out (--listen says where it \
                  serves, --members who else there is)"
@@ -36,10 +37,15 @@ impl LowArgs {
             return Err(Self::command().error(ErrorKind::ArgumentConflict, message));
         }
         let mut low = Self::from_arg_matches(&matches)?;
+        let was_typed = |name| matches.value_source(name) == Some(ValueSource::CommandLine);
+        low.credentials.ignores_token = (was_typed("secret_file") || was_typed("tls_cert")) && !was_typed("token_file");
+        low.credentials.needs_tls =
+            matches.get_raw("endpoints").into_iter().flatten().any(|typed| addresses::asks_for_tls(&typed.to_string_lossy()));
         if let (Task::Server(args), Some(server)) = (&mut low.command, server) {
             let own = command.find_subcommand("server").into_iter().flat_map(Command::get_arguments);
             let names = own.map(|arg| arg.get_id().as_str());
             let from_variables = names.filter(|name| server.value_source(name) == Some(ValueSource::EnvVariable));
+            args.credentials = low.credentials.clone();
             args.from_environment = from_variables.map(str::to_owned).collect();
         }
         Ok(low)

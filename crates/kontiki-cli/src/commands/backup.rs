@@ -131,7 +131,11 @@ async fn begun(client: &Client, base: Option<&Backup>, to: &Path) -> Result<Prog
 
 /// What the cluster is called, as any of its nodes says; empty: they are all too old to say it.
 async fn name_of(client: &Client) -> Result<String, Failure> {
-    let statuses = client.status().await?;
+    let statuses = super::access::unless_denied(client.status().await?)?;
+    if statuses.iter().any(|(_, status)| status.as_ref().is_ok_and(|status| status.access.mode == kontiki::access::Mode::Closed))
+    {
+        crate::log::say("kontiki: the backup holds no users or grants, and is not encrypted; `kontiki user list` shows them");
+    }
     let names = statuses.into_iter().filter_map(|(_, status)| Some(status.ok()?.cluster_name));
     Ok(names.into_iter().find(|name| !name.is_empty()).unwrap_or_default())
 }

@@ -6,6 +6,7 @@ use kontiki::{Descriptor, Error, NodeId, NodeInfo, PartitionId, Role, key};
 use kontiki_client::{Client, NodeStatus, PartitionStatus};
 use serde_json::{Map, Value, json};
 
+use super::access;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::log::say;
@@ -43,7 +44,7 @@ fn all_serve(statuses: &Statuses) -> Result<(), Stop> {
 
 /// How each node does. Exit code 3 if one does not serve.
 pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
-    let statuses = client.status().await?;
+    let statuses = access::unless_denied(client.status().await?)?;
     let rows = statuses.iter().map(|(node, status)| {
         let mut cells = vec![node.id.to_string(), node.addr.clone(), state(status).to_owned()];
         if let Ok(status) = status {
@@ -65,6 +66,7 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
         || json!({ "nodes": statuses.iter().map(status_json).collect::<Vec<_>>() }),
     );
     let faults = statuses.iter().filter_map(|(node, status)| Some((node, status.as_ref().ok()?)));
+    faults.clone().for_each(|(node, status)| access::warn(node.id, &status.access));
     for (node, partition, fault) in
         faults.flat_map(|(node, status)| status.partitions.iter().filter_map(|p| Some((node.id, p.id, p.fault.clone()?))))
     {
@@ -98,6 +100,7 @@ fn status_json((node, status): &(NodeInfo, Result<NodeStatus, Error>)) -> Value 
             object["fsync_us"] = status.fsync_us.into();
             object["round_trips"] =
                 status.round_trips_us.iter().map(|(node, took)| json!({ "node": node.0, "us": took })).collect();
+            object["access"] = access::status_json(&status.access);
             object["fault"] = status.fault.clone().into();
             object["partitions"] = status.partitions.iter().map(replica_json).collect();
         }
@@ -212,7 +215,7 @@ pub fn show_range(descriptor: &Descriptor, encoding: Encoding) -> String {
 /// The partitions, with leader and progress.
 pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
     let map = client.refresh_map().await?;
-    let statuses = client.status().await?;
+    let statuses = access::unless_denied(client.status().await?)?;
     let views: Vec<View<'_>> = map.partitions.iter().map(|descriptor| View::new(descriptor, &statuses)).collect();
     let rows = views.iter().map(|view| {
         vec![

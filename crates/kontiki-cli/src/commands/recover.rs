@@ -14,6 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use kontiki::access::{Mode, Rules};
 use kontiki::offline::{FoundReplica, Survivor, VoterSets};
 use kontiki::{ClusterId, Descriptor, NodeId, PartitionId, ReplicaId, Version, env, key};
 use serde_json::json;
@@ -80,7 +81,7 @@ struct Survey {
 }
 
 /// Rebuilds.
-pub async fn run(output: Output, asked: Recover) -> Result<(), Stop> {
+pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Result<(), Stop> {
     let place = Place::claim(&asked.to)?;
     let sources = place.scratch("sources");
     let from = asked.from.clone();
@@ -97,8 +98,9 @@ pub async fn run(output: Output, asked: Recover) -> Result<(), Stop> {
     let report = survey.report();
     let lines = survey.lines(output.encoding);
     let cluster_name = asked.cluster_name.unwrap_or_else(|| survey.cluster_name.clone());
-    let start = start_with(&asked.to);
-    let plan = Plan { cluster_name, cut: Cut::At(survey.boundaries()), replicas: asked.replicas, above: survey.clock() };
+    let rules = survey.rules(has_credentials);
+    let start = start_with(&asked.to, rules.head.mode);
+    let plan = Plan { cluster_name, cut: Cut::At(survey.boundaries()), replicas: asked.replicas, above: survey.clock(), rules };
     let old = survey.cluster;
     let to = asked.to.display().to_string();
     let incomplete = |failure: Failure| failure.with_advice(format!("{to} is not complete, and the same command begins anew"));
@@ -127,6 +129,19 @@ pub async fn run(output: Output, asked: Recover) -> Result<(), Stop> {
 }
 
 impl Survey {
+    /// The newest rules that any directory has. If none has stored any, the new cluster is closed like any other that
+    /// is made with credentials, or if some rules cannot be read.
+    fn rules(&self, has_credentials: bool) -> Rules {
+        let (read, unread): (Vec<_>, Vec<_>) = self.survivors.values().map(Survivor::rules).partition(Result::is_ok);
+        for error in unread.iter().filter_map(|rules| rules.as_ref().err()) {
+            crate::log::say(&format!("kontiki: users or grants may be missing: {error}"));
+        }
+        let stored = read.into_iter().flatten().filter(|rules| *rules != Rules::default()).max_by_key(|rules| rules.head.version);
+        stored.unwrap_or_else(|| {
+            Rules::empty(Rules::ASSUMED, if has_credentials || !unread.is_empty() { Mode::Closed } else { Mode::Open })
+        })
+    }
+
     fn new(from: &[PathBuf], sources: &Path) -> Result<Self, Failure> {
         let mut survivors = BTreeMap::<NodeId, Survivor>::new();
         let mut paths = BTreeMap::<NodeId, &PathBuf>::new();

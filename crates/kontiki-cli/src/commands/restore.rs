@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use kontiki::access::{Mode, Rules};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -19,17 +20,20 @@ use crate::values::show_rows;
 const ROWS_WAITING_MAX: usize = 1024;
 
 /// The command that starts a node in a new data directory, as it is to be typed.
-pub fn start_with(data: &Path) -> String {
-    format!("kontiki server --data {}", for_shell(&data.to_string_lossy()))
+pub fn start_with(data: &Path, mode: Mode) -> String {
+    let credentials = if mode == Mode::Closed { "  # closed: add its secret or certificates" } else { "" };
+    format!("kontiki server --data {}{credentials}", for_shell(&data.to_string_lossy()))
 }
 
-/// Builds the data directory.
-pub async fn run(output: Output, asked: Restore) -> Result<(), Stop> {
+/// Builds the data directory. Like any new cluster it is closed if it is made with credentials.
+pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Result<(), Stop> {
     let chain = Chain::open(&asked.from, &asked.bases)?;
     let Some(newest) = chain.newest().cloned() else { return Err(Failure::internal("a chain has a link").into()) };
     let cut = asked.cut.unwrap_or(Cut::At(newest.boundaries.clone()));
     let cluster_name = asked.cluster_name.unwrap_or_else(|| newest.cluster_name().to_owned());
-    let plan = Plan { cluster_name: cluster_name.clone(), cut, replicas: asked.replicas, above: newest.version };
+    let mode = if has_credentials { Mode::Closed } else { Mode::Open };
+    let rules = Rules::empty(Rules::ASSUMED, mode);
+    let plan = Plan { cluster_name: cluster_name.clone(), cut, replicas: asked.replicas, above: newest.version, rules };
     let incomplete = |failure: Failure| {
         let data = asked.data.display();
         failure.with_advice(format!("nothing is restored: {data} is not complete, and the same command begins anew"))
@@ -51,7 +55,7 @@ pub async fn run(output: Output, asked: Restore) -> Result<(), Stop> {
                 "restored {} of version {} into {data}: the cluster {cluster}\nstart it: {}",
                 show_rows(rows),
                 newest.version,
-                start_with(&asked.data)
+                start_with(&asked.data, mode)
             )
         },
         || json!({ "rows": rows, "version": crate::output::version(newest.version), "cluster": cluster.to_string(), "cluster_name": cluster_name, "data": data }),

@@ -1,14 +1,14 @@
 //! `server`: runs a node until a signal asks it to stop. The first SIGINT or SIGTERM stops it cleanly; a second one
 //! does not wait.
 
-use kontiki::{Error, HistoryOptions, Node, NodeOptions};
+use kontiki::{Error, HistoryOptions, Node, NodeOptions, SecurityOptions};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::unheeded::{self, Given};
 use crate::failure::Failure;
 use crate::output::Stop;
-use crate::settings::{Cut, ServerSettings};
+use crate::settings::{Credentials, Cut, ServerSettings};
 
 /// SIGINT and SIGTERM, from the moment this exists.
 struct Signals {
@@ -91,7 +91,15 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     settings.doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
     unheeded::variables();
     let (replicas, is_cut) = (settings.replicas, settings.cut.is_some());
-    let options = options(settings);
+    let Credentials { secret, certificates, node_names, token: _ } = settings.credentials.load()?;
+    let security = SecurityOptions {
+        secret,
+        certificates,
+        node_names,
+        http_open: settings.http_open,
+        rules_max_age: settings.rules_max_age,
+    };
+    let options = NodeOptions { security, ..options(settings) };
     let given = Given { replicas, cuts: is_cut.then(|| options.cuts()) };
     let node = tokio::select! {
         started = Node::start(options) => started.map_err(by_flags)?,

@@ -11,6 +11,7 @@ use kontiki_client::Client;
 use tokio::time::sleep;
 
 use crate::args::LowArgs;
+use crate::settings::Credentials;
 
 /// Between two questions to a cluster that is being created, or cannot answer yet.
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -33,7 +34,7 @@ fn unknown(names: impl Iterator<Item = OsString>) -> Vec<String> {
     // Kubernetes tells every process of a service that is called kontiki where that is.
     let is_of_service = |name: &String| name.contains("_SERVICE_") || name.contains("_PORT_") || name.ends_with("_PORT");
     let names = names.filter_map(|name| name.into_string().ok()).filter(|name| name.starts_with("KONTIKI_"));
-    names.filter(|name| !is_setting(name) && !is_of_service(name)).collect()
+    names.filter(|name| !is_setting(name) && !Credentials::VARIABLES.contains(&name.as_str()) && !is_of_service(name)).collect()
 }
 
 /// The settings that count only when a cluster is created, as far as they are given.

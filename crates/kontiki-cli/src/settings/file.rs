@@ -36,6 +36,20 @@ pub struct SettingsFile {
     pub boundaries: Option<Lines>,
     #[serde(alias = "cluster-name")]
     pub cluster_name: Option<Line>,
+    #[serde(alias = "tls-cert")]
+    pub tls_cert: Option<Line>,
+    #[serde(alias = "tls-key")]
+    pub tls_key: Option<Line>,
+    #[serde(alias = "tls-ca")]
+    pub tls_ca: Option<Line>,
+    #[serde(alias = "node-names")]
+    pub node_names: Option<Lines>,
+    #[serde(alias = "secret-file")]
+    pub secret_file: Option<Line>,
+    #[serde(alias = "http-open")]
+    pub http_open: Option<Line>,
+    #[serde(alias = "rules-max-age")]
+    pub rules_max_age: Option<Line>,
     pub log: Option<Line>,
     #[serde(alias = "log-format")]
     pub log_format: Option<Line>,
@@ -49,6 +63,12 @@ impl SettingsFile {
         let text = text::decode(&bytes).map_err(|why| Failure::config(format!("the settings {shown} cannot be read: {why}")))?;
         toml::from_str(&text).map_err(|error| {
             let error = error.to_string();
+            // The error quotes the line.
+            if super::credentials::is_confidential(&error) {
+                return Failure::config(format!(
+                    "the settings {shown} hold a secret or key; put it into a file of its own, and give secret_file or tls_key"
+                ));
+            }
             Failure::config(format!(
                 "the settings {shown} do not parse: {}\n(settings are TOML, such as listen = \"127.0.0.1:7601\")",
                 error.trim_end()
@@ -81,6 +101,10 @@ impl<'de> Visitor<'de> for Values {
 
     fn visit_str<E>(self, value: &str) -> Result<Lines, E> {
         Ok(Lines::Joined(value.to_owned()))
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Lines, E> {
+        Ok(Lines::Joined(value.to_string()))
     }
 
     fn visit_i64<E>(self, value: i64) -> Result<Lines, E> {

@@ -194,7 +194,7 @@ fn mistakes_are_named_with_their_source_and_their_value() {
         ("retention = \"long\"", "such as 500ms"),
         ("snapshot_rate = \"fast\"", "KiB, MiB"),
         ("disk_reserve = \"some\"", "KiB, MiB"),
-        ("listen = \"https://a:1\"", "TLS"),
+        ("listen = \"ftp://a:1\"", "ftp"),
         ("boundaries = \"g, p\"", "give g,p"),
         ("log_format = \"xml\"", "text or json"),
     ] {

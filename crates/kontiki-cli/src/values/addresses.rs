@@ -76,10 +76,14 @@ fn without_scheme(text: &str) -> Result<&str, String> {
     let Some((scheme, address)) = text.split_once("://") else { return Ok(text) };
     let address = address.trim_end_matches('/');
     match scheme.to_lowercase().as_str() {
-        "http" | "tcp" | "grpc" => Ok(address),
-        "https" | "grpcs" => Err(format!("`{text}` asks for TLS, which nodes do not speak; give {address}")),
+        "http" | "tcp" | "grpc" | "https" | "grpcs" => Ok(address),
         _ => Err(format!("`{text}`: `{scheme}` means nothing here; give {address}")),
     }
+}
+
+/// Whether one of some addresses is written with a scheme that promises TLS.
+pub fn asks_for_tls(typed: &str) -> bool {
+    ["https://", "grpcs://"].iter().any(|scheme| typed.to_lowercase().contains(scheme))
 }
 
 /// An IPv6 address, perhaps of one network card: `fe80::1%eth0`.
@@ -159,7 +163,6 @@ mod tests {
             ("::1:7602", "[::1]:7602"),
             ("fe80::1", "[fe80::1]:7601"),
             ("[::1:7602", "[::1]:7602"),
-            ("https://a:1", "a:1"),
             ("redis://a:1/", "a:1"),
             ("a:0", "127.0.0.1:7601"),
             ("", "127.0.0.1:7601"),

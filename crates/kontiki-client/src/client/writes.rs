@@ -1,8 +1,9 @@
 //! Writes, and the sessions of callers that make their own request ids.
 
 use bytes::Bytes;
+use kontiki_types::access::Rules;
 use kontiki_types::{
-    Epoch, Error, ErrorKind, KeyRange, Op, OpResult, RequestId, SessionId, Version, Write, WriteReply, key, limits,
+    Epoch, Error, ErrorKind, KeyRange, Level, Op, OpResult, RequestId, SessionId, Version, Write, WriteReply, key, limits,
 };
 
 use super::batch::WriteBatch;
@@ -67,12 +68,19 @@ impl Client {
         let mut left = KeyRange::in_namespace(self.namespace, &start.into(), &end.into());
         limits::check_range(&left)?;
         let mut answer = Seen::<u64>::default();
-        let mut call = self.call();
+        let (mut call, mut is_checked) = (self.call(), false);
+        // The map of a node's own client may be older than the level.
+        let has_rules = self.on_behalf.as_ref().is_some_and(|named| named.is_limited() || named.rules_version > Rules::UNWRITTEN);
         while !left.is_empty() {
             let view = self.router().map.view();
             // If the map has no partition for the key, the router refreshes it, and refuses a range that covers several
             // partitions.
             let cut = view.map.lookup(&left.start).map_or_else(|| left.clone(), |home| left.intersect(&home.range));
+            if cut != left && !is_checked && (view.map.level >= Level::ACCESS || has_rules) {
+                // Each partition judges only its own part. A caller that lacks the right on any part deletes nothing.
+                self.router().check_write(&left, self.call()).await.map_err(|error| self.failed(error))?;
+                is_checked = true;
+            }
             let op = Op::DeleteRange { start: cut.start.clone(), end: cut.end.clone() };
             let write = Write { epoch: Epoch::default(), request: None, conditions: vec![], ops: vec![op] };
             let (partition, reply) = match self.router().write(write, None, self.call()).await {

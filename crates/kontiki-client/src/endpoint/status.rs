@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use kontiki_proto::convert;
 use kontiki_proto::v1;
+use kontiki_types::access::AccessStatus;
 use kontiki_types::{
     CallError, ClusterId, Descriptor, Incarnation, Level, Lineage, NodeId, NodeInfo, PartitionId, Reject, ReplicaId, Version,
 };
@@ -44,6 +45,8 @@ pub struct NodeStatus {
     pub earlier_starts: Vec<Incarnation>,
     /// How many replicas each partition is to have, as was settled when the cluster was created; 0: the node does not know it.
     pub replicas: u32,
+    /// Its encryption and rules.
+    pub access: AccessStatus,
 }
 
 impl NodeStatus {
@@ -108,6 +111,7 @@ impl From<&NodeStatus> for v1::NodeStatus {
                 .map(|start| v1::Start { starts: start.starts, nonce: start.nonce })
                 .collect(),
             replicas: status.replicas,
+            access: Some(status.access.clone().into()),
         }
     }
 }
@@ -159,6 +163,7 @@ impl TryFrom<v1::NodeStatus> for NodeStatus {
                 .map(|start| Incarnation { starts: start.starts, nonce: start.nonce })
                 .collect(),
             replicas: wire.replicas,
+            access: wire.access.map(Into::into).unwrap_or_default(),
         })
     }
 }
@@ -220,6 +225,7 @@ mod tests {
             cluster_level: Level(2),
             earlier_starts: vec![Incarnation { starts: 5, nonce: 50 }, Incarnation { starts: 6, nonce: 60 }],
             replicas: 5,
+            access: AccessStatus { has_tls: true, rules_version: 7, rules_age_ms: Some(0), ..AccessStatus::default() },
         };
         let back = NodeStatus::try_from(v1::NodeStatus::from(&status)).expect("complete");
         assert_eq!(back, status);

@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::Stream;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::v1::stream_answer::Response as Answer;
@@ -192,6 +193,7 @@ struct State {
 struct Waiting {
     id: u64,
     question: Question,
+    on_behalf: Bytes,
     bytes: usize,
     since: Instant,
     until: Instant,
@@ -229,10 +231,10 @@ impl State {
     fn pack(&mut self, now: Instant) -> v1::StreamRequest {
         let mut pack = Pack::default();
         while self.may_send() && self.waiting.front().is_some_and(|next| pack.has_room_for(next.bytes)) {
-            let Some(Waiting { id, question, bytes, until, answer, .. }) = self.waiting.pop_front() else { break };
+            let Some(Waiting { id, question, on_behalf, bytes, until, answer, .. }) = self.waiting.pop_front() else { break };
             let left_ms = until.saturating_duration_since(now).as_millis();
             let timeout_ms = u32::try_from(left_ms).unwrap_or(u32::MAX).max(1);
-            pack.add(v1::StreamCall { id, timeout_ms, request: Some(question) }, bytes);
+            pack.add(v1::StreamCall { id, timeout_ms, request: Some(question), on_behalf }, bytes);
             self.in_flight.insert(id, InFlight { bytes, answer });
         }
         v1::StreamRequest { calls: pack.into_items() }
@@ -282,7 +284,14 @@ impl Lane {
 
     /// Sends a call of `bytes` with the others, and waits for its answer. The caller made it at `since`, and waits
     /// until `until`.
-    pub(super) async fn carry(&self, question: Question, bytes: usize, since: Instant, until: Instant) -> Carried {
+    pub(super) async fn carry(
+        &self,
+        question: Question,
+        on_behalf: Bytes,
+        bytes: usize,
+        since: Instant,
+        until: Instant,
+    ) -> Carried {
         let (answer, carried) = oneshot::channel();
         let (id, sender) = {
             let mut state = self.state.lock();
@@ -298,7 +307,7 @@ impl Lane {
             state.last += 1;
             state.bytes += bytes;
             let id = state.last;
-            state.waiting.push_back(Waiting { id, question, bytes, since, until, answer });
+            state.waiting.push_back(Waiting { id, question, on_behalf, bytes, since, until, answer });
             (id, if state.may_send() { state.sender.take() } else { None })
         };
         if let Some(sender) = sender {

@@ -1,10 +1,14 @@
 //! One call of the application: how long it may take, and what its attempts have come to. What applies to a whole call,
 //! and not to one attempt, is a field here.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_types::access::OnBehalf;
 use kontiki_types::{CallError, NodeId, PartitionId, Reject, Retry};
 use tokio::time::Instant;
+
+use crate::endpoint::Endpoint;
 
 /// The longest time of a call: gRPC's timeout header and the arithmetic of clocks have their bounds.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
@@ -13,6 +17,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 pub(crate) struct Call {
     timeout: Duration,
     pub(super) deadline: Instant,
+    /// The callers whose rights count, if not the client's own.
+    pub(super) on_behalf: Option<Arc<OnBehalf>>,
     /// Attempts made so far.
     pub(super) attempts: u32,
     pub(super) pauses: u32,
@@ -35,6 +41,7 @@ impl Call {
         Self {
             timeout,
             deadline: Instant::now() + timeout,
+            on_behalf: None,
             attempts: 0,
             pauses: 0,
             redirects: 0,
@@ -46,9 +53,20 @@ impl Call {
         }
     }
 
+    /// The same call for other callers.
+    pub(crate) fn on_behalf(self, on_behalf: Option<Arc<OnBehalf>>) -> Self {
+        Self { on_behalf, ..self }
+    }
+
+    /// An endpoint as this call has to use it.
+    pub(super) fn through(&self, endpoint: Arc<dyn Endpoint>) -> Result<Arc<dyn Endpoint>, CallError> {
+        let Some(callers) = &self.on_behalf else { return Ok(endpoint) };
+        endpoint.on_behalf(callers).ok_or_else(|| CallError::unavailable("the node takes no calls on behalf of others"))
+    }
+
     /// A call that is a part of this one, and ends with it.
     pub(super) fn part(&self) -> Self {
-        Self::new(self.left())
+        Self::new(self.left()).on_behalf(self.on_behalf.clone())
     }
 
     /// The time that is left.
@@ -91,7 +109,7 @@ impl Call {
     pub(super) fn final_error(&self, error: CallError) -> CallError {
         let answers_all = match &error {
             CallError::Reject(Reject::ConditionFailed { .. } | Reject::SessionConflict { .. }) => true,
-            CallError::Reject(_) | CallError::Retry(_) => false,
+            CallError::Reject(_) | CallError::Retry(_) | CallError::Denied(_) => false,
             CallError::Ambiguous(_) | CallError::Fault(_) => true,
         };
         if self.may_be_applied && !answers_all {

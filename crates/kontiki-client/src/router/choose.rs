@@ -1,14 +1,15 @@
 //! Chooses the node for the next attempt, and the way to it: directly, or through another node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki_types::command::Route;
 use kontiki_types::{CallError, Descriptor, NodeId, PartitionMap};
 use tokio::time::Instant;
 
 use super::{Aim, Call, Router, limited};
-use crate::endpoint::Endpoint;
 use crate::endpoint::status::NodeStatus;
+use crate::endpoint::{Answer, Endpoint};
 
 /// A node, and the way to it.
 type Way = (NodeId, Arc<dyn Endpoint>);
@@ -85,17 +86,34 @@ impl Router {
 
     /// The status of one node.
     pub(crate) async fn status(&self, map: &PartitionMap, node: NodeId, call: Call) -> Result<NodeStatus, CallError> {
+        self.ask_node(map, node, &call, |endpoint, time| endpoint.status(time), |status| status.node.id).await
+    }
+
+    /// Asks one node, once. `answerer` tells which node an answer is from.
+    pub(super) async fn ask_node<T>(
+        &self,
+        map: &PartitionMap,
+        node: NodeId,
+        call: &Call,
+        send: impl Fn(&dyn Endpoint, Duration) -> Answer<T>,
+        answerer: impl Fn(&T) -> NodeId,
+    ) -> Result<T, CallError> {
         let Some(direct) = self.peers.node(map, node) else {
             return Err(CallError::unavailable(format!("the map knows no address of {node}")));
         };
-        let deadline = Instant::now() + self.attempt_time(&call)?;
+        let deadline = Instant::now() + self.attempt_time(call)?;
+        let ask = |endpoint: &Arc<dyn Endpoint>| {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let answer = call.through(endpoint.clone()).map(|endpoint| send(endpoint.as_ref(), left));
+            async move { limited(left, answer?, false).await }
+        };
         if self.peers.local().is_some() {
             // A node gives up another that it does not reach itself, also if a third one does.
-            return status_of(direct.as_ref(), deadline).await;
+            return ask(&direct).await;
         }
         let mut why = None;
         if self.peers.is_open(direct.as_ref()) {
-            match status_of(direct.as_ref(), deadline).await {
+            match ask(&direct).await {
                 Err(error) if !self.peers.is_open(direct.as_ref()) => why = Some(error),
                 answer => return answer,
             }
@@ -103,23 +121,18 @@ impl Router {
         let Some(detour) = self.peers.detour(map, node, 0) else {
             return match why {
                 Some(why) => Err(why),
-                None => status_of(direct.as_ref(), deadline).await,
+                None => ask(&direct).await,
             };
         };
-        match status_of(detour.as_ref(), deadline).await {
-            Ok(status) if status.node.id == node => Ok(status),
+        match ask(&detour).await {
+            Ok(answer) if answerer(&answer) == node => Ok(answer),
             // A node of an older version does not forward.
-            Ok(status) => {
-                Err(why.unwrap_or_else(|| CallError::unavailable(format!("{} answers in place of {node}", status.node.id))))
+            Ok(answer) => {
+                Err(why.unwrap_or_else(|| CallError::unavailable(format!("{} answers in place of {node}", answerer(&answer)))))
             }
             Err(error) => Err(why.unwrap_or(error)),
         }
     }
-}
-
-async fn status_of(endpoint: &dyn Endpoint, deadline: Instant) -> Result<NodeStatus, CallError> {
-    let left = deadline.saturating_duration_since(Instant::now());
-    limited(left, endpoint.status(left), false).await
 }
 
 fn dedup(nodes: &mut Vec<NodeId>) {

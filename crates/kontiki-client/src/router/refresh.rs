@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use kontiki_types::{CallError, Reject};
+use kontiki_types::{CallError, Denial, Reject};
 
 use super::{Call, REDIRECTS_MAX, Router, limited};
 
@@ -27,6 +27,7 @@ impl Router {
         }
         likely_first(&mut everyone, |endpoint| (self.peers.is_open(endpoint.as_ref()), endpoint.is_reachable()));
         let mut last = CallError::unavailable("no address is known; give the client at least one");
+        let (count, mut untrusted) = (everyone.len(), Vec::new());
         for endpoint in everyone {
             let time = self.attempt_time(call)?;
             match limited(time, endpoint.map(time), false).await {
@@ -39,14 +40,20 @@ impl Router {
                     self.peers.keep_only(&self.map.view().map);
                     return Ok(());
                 }
-                Err(_) if matches!(last, CallError::Reject(Reject::OtherCluster { .. })) => {}
+                Err(CallError::Denied(denied)) if denied.reason == Denial::UntrustedNode => untrusted.push(denied),
+                Err(_) if matches!(last, CallError::Reject(Reject::OtherCluster { .. }) | CallError::Denied(_)) => {}
                 Err(error) => last = error,
             }
         }
         if matches!(last, CallError::Reject(Reject::OtherCluster { .. })) {
             self.replaced.seen();
         }
-        Err(last)
+        Err(match untrusted.first() {
+            Some(denied) if untrusted.len() == count => denied.clone().into(),
+            // A node that is down may be trusted when it is back.
+            Some(denied) if matches!(last, CallError::Retry(_)) => CallError::unavailable(denied.message.clone()),
+            _ => last,
+        })
     }
 
     /// Refreshes the map, and waits before the next attempt unless the new map can be used at once.

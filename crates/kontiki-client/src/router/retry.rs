@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use kontiki_types::{CallError, NodeId, Reject, Retry};
+use kontiki_types::{CallError, Denial, Denied, NodeId, Reject, Retry};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -36,7 +36,8 @@ pub(super) fn decide(error: &CallError) -> Action {
         CallError::Reject(Reject::StaleEpoch { .. }) => Action::Relocate,
         CallError::Reject(Reject::SessionExpired { .. }) => Action::NewSession,
         CallError::Reject(Reject::OtherCluster { .. }) => Action::Replaced,
-        CallError::Reject(_) => Action::GiveUp,
+        CallError::Denied(Denied { reason: Denial::UntrustedNode, .. }) => Action::Elsewhere,
+        CallError::Reject(_) | CallError::Denied(_) => Action::GiveUp,
         CallError::Retry(Retry::UnknownPartition { .. }) => Action::Relocate,
         CallError::Retry(Retry::NotLeader { leader, .. }) => Action::Follow(*leader),
         CallError::Retry(Retry::Unavailable { .. }) | CallError::Ambiguous(_) | CallError::Fault(_) => Action::Elsewhere,

@@ -569,6 +569,7 @@ impl Endpoint for Node {
                 round_trips_us: BTreeMap::default(),
                 known_level: Level::NEWEST,
                 cluster_level: Level::NEWEST,
+                access: Default::default(),
                 earlier_starts: Vec::new(),
                 replicas: 0,
             })

@@ -7,6 +7,7 @@
 //!   v1::Descriptor ... <-- map   ---> Descriptor, NodeInfo, PartitionMap
 //! ```
 
+mod access;
 mod map;
 mod read;
 mod write;

@@ -3,7 +3,8 @@
 use std::io;
 
 use kontiki_types::{
-    Ambiguous, Bytes, CallError, ClusterId, Fault, NamespaceId, NodeId, PartitionId, Reject, Retry, SessionId, Version, key,
+    Ambiguous, Bytes, CallError, ClusterId, Denial, Fault, NamespaceId, NodeId, PartitionId, Reject, Retry, SessionId, Version,
+    key,
 };
 
 use super::{Keys, clip};
@@ -33,6 +34,10 @@ pub(super) fn encode(error: &CallError, keys: Keys) -> v1::ErrorDetail {
         CallError::Retry(retry) => encode_retry(retry),
         CallError::Ambiguous(Ambiguous { reason }) => Detail::Ambiguous(v1::Ambiguous { reason: reason.clone() }),
         CallError::Fault(fault) => encode_fault(fault),
+        CallError::Denied(denied) => {
+            let wire = v1::Denied { message: denied.message.clone() };
+            if denied.reason == Denial::PermissionDenied { Detail::PermissionDenied(wire) } else { Detail::Unauthenticated(wire) }
+        }
     };
     v1::ErrorDetail { detail: Some(detail) }
 }
@@ -124,6 +129,8 @@ pub(super) fn decode(detail: v1::ErrorDetail) -> Option<CallError> {
             Retry::Overloaded { what, limit, retry_after_ms }.into()
         }
         Detail::Ambiguous(wire) => CallError::ambiguous(wire.reason),
+        Detail::Unauthenticated(wire) => Denial::Unauthenticated.because(wire.message).into(),
+        Detail::PermissionDenied(wire) => Denial::PermissionDenied.because(wire.message).into(),
         Detail::FaultIo(wire) => {
             let kind = if wire.disk_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
             Fault::io(wire.action, io::Error::new(kind, wire.message)).into()
@@ -207,6 +214,7 @@ pub(super) fn shorten(detail: &mut v1::ErrorDetail) {
             short(&mut wire.advice);
         }
         Some(Detail::FaultInvariant(wire)) => short(&mut wire.message),
+        Some(Detail::Unauthenticated(wire) | Detail::PermissionDenied(wire)) => short(&mut wire.message),
         _ => {}
     }
 }

@@ -588,6 +588,9 @@ pub struct StreamCall {
     /// How long the answer is of use, in ms, as the deadline of a call by itself. 0: 10 s.
     #[prost(uint32, tag = "2")]
     pub timeout_ms: u32,
+    /// Set by a node that forwards the call: its original caller, as in the metadata `kontiki-caller-bin`.
+    #[prost(bytes = "bytes", tag = "15")]
+    pub on_behalf: ::prost::bytes::Bytes,
     /// What is asked, exactly as in the call of that name.
     #[prost(oneof = "stream_call::Request", tags = "3, 4, 5, 6, 7, 8")]
     pub request: ::core::option::Option<stream_call::Request>,
@@ -1731,6 +1734,1016 @@ pub mod kv_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// A right, and where it holds.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Grant {
+    /// The right.
+    #[prost(enumeration = "Right", tag = "1")]
+    pub right: i32,
+    /// 1 to 1024 bytes. Absent: the whole store.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub prefix: ::core::option::Option<::prost::bytes::Bytes>,
+}
+/// A key that identifies a user.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UserKey {
+    /// The SHA-256 of its SubjectPublicKeyInfo in DER. The user shows it in a self-signed certificate.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub fingerprint: ::prost::bytes::Bytes,
+    /// Its end, in ms since the Unix epoch.
+    #[prost(uint64, optional, tag = "2")]
+    pub expires_ms: ::core::option::Option<u64>,
+}
+/// One user.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct User {
+    /// 1 to 64 characters of a-z 0-9 . _ -
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// At most 8.
+    #[prost(message, repeated, tag = "2")]
+    pub keys: ::prost::alloc::vec::Vec<UserKey>,
+    /// At most 64.
+    #[prost(message, repeated, tag = "3")]
+    pub grants: ::prost::alloc::vec::Vec<Grant>,
+}
+/// Asks for the users.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UsersRequest {
+    /// Leave the users out.
+    #[prost(bool, tag = "1")]
+    pub without_users: bool,
+    /// Answer only if this node leads the system partition.
+    #[prost(bool, tag = "2")]
+    pub local_only: bool,
+}
+/// The newest rules.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UsersResponse {
+    /// Their version.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// Whether they are enforced.
+    #[prost(enumeration = "AccessMode", tag = "2")]
+    pub mode: i32,
+    /// By name.
+    #[prost(message, repeated, tag = "3")]
+    pub users: ::prost::alloc::vec::Vec<User>,
+    /// The public key of the authority that follows from the cluster's secret (P-256, uncompressed); empty: there is none.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub authority: ::prost::bytes::Bytes,
+    /// The leader's wall clock, in ms since the Unix epoch.
+    #[prost(uint64, tag = "5")]
+    pub now_ms: u64,
+}
+/// One change of the rules.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangeAccessRequest {
+    /// Set by clients that find the leader of the system partition themselves: the version of the rules before their first attempt. The node does not
+    /// forward the request, and does not repeat an equal change that was made since.
+    #[prost(uint64, optional, tag = "7")]
+    pub after_version: ::core::option::Option<u64>,
+    /// What changes.
+    #[prost(oneof = "change_access_request::Change", tags = "1, 2, 3, 4, 5, 6")]
+    pub change: ::core::option::Option<change_access_request::Change>,
+}
+/// Nested message and enum types in `ChangeAccessRequest`.
+pub mod change_access_request {
+    /// A user, and one of its keys.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct UserAndKey {
+        /// The user.
+        #[prost(string, tag = "1")]
+        pub user: ::prost::alloc::string::String,
+        /// The key.
+        #[prost(message, optional, tag = "2")]
+        pub key: ::core::option::Option<super::UserKey>,
+    }
+    /// A user, and grants.
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct UserAndGrants {
+        /// The user.
+        #[prost(string, tag = "1")]
+        pub user: ::prost::alloc::string::String,
+        /// 1 to 64.
+        #[prost(message, repeated, tag = "2")]
+        pub grants: ::prost::alloc::vec::Vec<super::Grant>,
+    }
+    /// A mode.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct SetMode {
+        /// The mode.
+        #[prost(enumeration = "super::AccessMode", tag = "1")]
+        pub mode: i32,
+        /// Close although a member does not answer.
+        #[prost(bool, tag = "2")]
+        pub force: bool,
+    }
+    /// What changes.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Change {
+        /// Creates the user unless it exists, and adds the key, if one is given.
+        #[prost(message, tag = "1")]
+        AddUser(UserAndKey),
+        /// Removes the user of this name.
+        #[prost(string, tag = "2")]
+        RemoveUser(::prost::alloc::string::String),
+        /// Removes one key.
+        #[prost(message, tag = "3")]
+        RemoveKey(UserAndKey),
+        /// Adds grants.
+        #[prost(message, tag = "4")]
+        Grant(UserAndGrants),
+        /// Takes grants back, exactly as they were given.
+        #[prost(message, tag = "5")]
+        Revoke(UserAndGrants),
+        /// Opens or closes the cluster.
+        #[prost(message, tag = "6")]
+        SetMode(SetMode),
+    }
+}
+/// The change is committed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeAccessResponse {
+    /// The version of the rules that has it.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// The members that have not confirmed it within 5 s. They are not asked if `after_version` is set.
+    #[prost(uint64, repeated, tag = "2")]
+    pub unconfirmed_node_ids: ::prost::alloc::vec::Vec<u64>,
+}
+/// Names a version of the rules.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AwaitRulesRequest {
+    /// The version.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+}
+/// The node has that version, or a newer one.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AwaitRulesResponse {}
+/// Names a range.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckWriteRequest {
+    /// Its first key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    /// The first key behind it; empty: it has no end.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: ::prost::bytes::Bytes,
+}
+/// The caller may write the range.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckWriteResponse {}
+/// Asks for refusals.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RefusalsRequest {}
+/// What a node has refused since it started, or since the mode changed.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RefusalsResponse {
+    /// At most 1000. During a rehearsal: what the node would refuse.
+    #[prost(message, repeated, tag = "1")]
+    pub calls: ::prost::alloc::vec::Vec<refusals_response::Call>,
+    /// At most 1000.
+    #[prost(message, repeated, tag = "2")]
+    pub keyless: ::prost::alloc::vec::Vec<refusals_response::Keyless>,
+}
+/// Nested message and enum types in `RefusalsResponse`.
+pub mod refusals_response {
+    /// The refusals of one user, host, method and reason.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Call {
+        /// The user.
+        #[prost(string, tag = "1")]
+        pub user: ::prost::alloc::string::String,
+        /// The host of the connection.
+        #[prost(string, tag = "2")]
+        pub host: ::prost::alloc::string::String,
+        /// The gRPC method, or what the replica was asked.
+        #[prost(string, tag = "3")]
+        pub method: ::prost::alloc::string::String,
+        /// `unauthenticated` or `permission_denied`.
+        #[prost(string, tag = "4")]
+        pub reason: ::prost::alloc::string::String,
+        /// How many there were.
+        #[prost(uint64, tag = "5")]
+        pub count: u64,
+        /// The time of the last one, in ms since the Unix epoch.
+        #[prost(uint64, tag = "6")]
+        pub last_ms: u64,
+        /// The message of the last one.
+        #[prost(string, tag = "7")]
+        pub message: ::prost::alloc::string::String,
+    }
+    /// A host that has called without a key.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Keyless {
+        /// Its address.
+        #[prost(string, tag = "1")]
+        pub host: ::prost::alloc::string::String,
+        /// Such connections that are open now.
+        #[prost(uint64, tag = "2")]
+        pub connections: u64,
+        /// When the last one was made, in ms since the Unix epoch.
+        #[prost(uint64, tag = "3")]
+        pub last_ms: u64,
+    }
+}
+/// Asks for audit rows. The cluster keeps the last 10,000.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditRequest {
+    /// Only rows with a higher number.
+    #[prost(uint64, tag = "1")]
+    pub after: u64,
+    /// Go on with new rows instead of ending.
+    #[prost(bool, tag = "2")]
+    pub follow: bool,
+    /// Answer only while this node leads the system partition.
+    #[prost(bool, tag = "3")]
+    pub local_only: bool,
+}
+/// One administrative change.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditResponse {
+    /// Counts the rows from 1, without gaps.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The leader's wall clock, in ms since the Unix epoch.
+    #[prost(uint64, tag = "2")]
+    pub at_ms: u64,
+    /// The user that made the change.
+    #[prost(string, tag = "3")]
+    pub user: ::prost::alloc::string::String,
+    /// The change, in words.
+    #[prost(string, tag = "4")]
+    pub change: ::prost::alloc::string::String,
+}
+/// The state of encryption and rules on one node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessStatus {
+    /// Whether it has a secret or a certificate.
+    #[prost(bool, tag = "1")]
+    pub has_tls: bool,
+    /// The mode by which it judges.
+    #[prost(enumeration = "AccessMode", tag = "2")]
+    pub mode: i32,
+    /// The version of its rules; 0: it has not heard any.
+    #[prost(uint64, tag = "3")]
+    pub rules_version: u64,
+    /// How long ago its rules were known to be the newest, in ms. Absent: not since it started.
+    #[prost(uint64, optional, tag = "4")]
+    pub rules_age_ms: ::core::option::Option<u64>,
+    /// The end of its certificate, in ms since the Unix epoch.
+    #[prost(uint64, optional, tag = "5")]
+    pub certificate_expires_ms: ::core::option::Option<u64>,
+    /// The fingerprint of its certificate's key, if that is from a file.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub certificate_key: ::prost::bytes::Bytes,
+    /// Why another member does not take its certificate for that of a node.
+    #[prost(string, optional, tag = "7")]
+    pub distrusted: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// Whether a cluster enforces its rules.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AccessMode {
+    /// Not given.
+    Unspecified = 0,
+    /// Every caller may do everything.
+    Open = 1,
+    /// Open, but nodes count what they would refuse.
+    Rehearsing = 2,
+    /// Callers need TLS, a key, and the right for what they ask.
+    Closed = 3,
+}
+impl AccessMode {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ACCESS_MODE_UNSPECIFIED",
+            Self::Open => "ACCESS_MODE_OPEN",
+            Self::Rehearsing => "ACCESS_MODE_REHEARSING",
+            Self::Closed => "ACCESS_MODE_CLOSED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ACCESS_MODE_UNSPECIFIED" => Some(Self::Unspecified),
+            "ACCESS_MODE_OPEN" => Some(Self::Open),
+            "ACCESS_MODE_REHEARSING" => Some(Self::Rehearsing),
+            "ACCESS_MODE_CLOSED" => Some(Self::Closed),
+            _ => None,
+        }
+    }
+}
+/// What a grant allows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Right {
+    /// Not given.
+    Unspecified = 0,
+    /// Get, scan, changes, and all conditions.
+    Read = 1,
+    /// Put, delete, and conditions on existence and version.
+    Write = 2,
+    /// On a prefix: read, write, and granting these two. On the whole store: everything.
+    Admin = 3,
+    /// Status and metrics. Only on the whole store.
+    Observe = 4,
+}
+impl Right {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RIGHT_UNSPECIFIED",
+            Self::Read => "RIGHT_READ",
+            Self::Write => "RIGHT_WRITE",
+            Self::Admin => "RIGHT_ADMIN",
+            Self::Observe => "RIGHT_OBSERVE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RIGHT_UNSPECIFIED" => Some(Self::Unspecified),
+            "RIGHT_READ" => Some(Self::Read),
+            "RIGHT_WRITE" => Some(Self::Write),
+            "RIGHT_ADMIN" => Some(Self::Admin),
+            "RIGHT_OBSERVE" => Some(Self::Observe),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod access_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Access control. Changes need cluster level 3.
+    #[derive(Debug, Clone)]
+    pub struct AccessClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> AccessClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AccessClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            AccessClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// The mode and the users: all for an administrator, else the caller itself.
+        pub async fn users(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UsersRequest>,
+        ) -> std::result::Result<tonic::Response<super::UsersResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kontiki.v1.Access/Users");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Access", "Users"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes the rules, and writes an audit row with the change. Needs admin.
+        pub async fn change(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeAccessResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kontiki.v1.Access/Change");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Access", "Change"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Waits until the node that is called judges by a version of the rules, and has it on its disk.
+        pub async fn await_rules(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AwaitRulesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AwaitRulesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Access/AwaitRules",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Access", "AwaitRules"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Fails as a write to every key of a range would. A client asks before it deletes a range of several partitions.
+        pub async fn check_write(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckWriteRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckWriteResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Access/CheckWrite",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Access", "CheckWrite"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// What the node that is called has refused. Needs admin.
+        pub async fn refusals(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RefusalsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RefusalsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Access/Refusals",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Access", "Refusals"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The administrative changes, the oldest first. Needs admin.
+        pub async fn audit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AuditRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::AuditResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kontiki.v1.Access/Audit");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Access", "Audit"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod access_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with AccessServer.
+    #[async_trait]
+    pub trait Access: std::marker::Send + std::marker::Sync + 'static {
+        /// The mode and the users: all for an administrator, else the caller itself.
+        async fn users(
+            &self,
+            request: tonic::Request<super::UsersRequest>,
+        ) -> std::result::Result<tonic::Response<super::UsersResponse>, tonic::Status>;
+        /// Changes the rules, and writes an audit row with the change. Needs admin.
+        async fn change(
+            &self,
+            request: tonic::Request<super::ChangeAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeAccessResponse>,
+            tonic::Status,
+        >;
+        /// Waits until the node that is called judges by a version of the rules, and has it on its disk.
+        async fn await_rules(
+            &self,
+            request: tonic::Request<super::AwaitRulesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AwaitRulesResponse>,
+            tonic::Status,
+        >;
+        /// Fails as a write to every key of a range would. A client asks before it deletes a range of several partitions.
+        async fn check_write(
+            &self,
+            request: tonic::Request<super::CheckWriteRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckWriteResponse>,
+            tonic::Status,
+        >;
+        /// What the node that is called has refused. Needs admin.
+        async fn refusals(
+            &self,
+            request: tonic::Request<super::RefusalsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RefusalsResponse>,
+            tonic::Status,
+        >;
+        /// Server streaming response type for the Audit method.
+        type AuditStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::AuditResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// The administrative changes, the oldest first. Needs admin.
+        async fn audit(
+            &self,
+            request: tonic::Request<super::AuditRequest>,
+        ) -> std::result::Result<tonic::Response<Self::AuditStream>, tonic::Status>;
+    }
+    /// Access control. Changes need cluster level 3.
+    #[derive(Debug)]
+    pub struct AccessServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> AccessServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for AccessServer<T>
+    where
+        T: Access,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/kontiki.v1.Access/Users" => {
+                    #[allow(non_camel_case_types)]
+                    struct UsersSvc<T: Access>(pub Arc<T>);
+                    impl<T: Access> tonic::server::UnaryService<super::UsersRequest>
+                    for UsersSvc<T> {
+                        type Response = super::UsersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UsersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Access>::users(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UsersSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Access/Change" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeSvc<T: Access>(pub Arc<T>);
+                    impl<
+                        T: Access,
+                    > tonic::server::UnaryService<super::ChangeAccessRequest>
+                    for ChangeSvc<T> {
+                        type Response = super::ChangeAccessResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeAccessRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Access>::change(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Access/AwaitRules" => {
+                    #[allow(non_camel_case_types)]
+                    struct AwaitRulesSvc<T: Access>(pub Arc<T>);
+                    impl<T: Access> tonic::server::UnaryService<super::AwaitRulesRequest>
+                    for AwaitRulesSvc<T> {
+                        type Response = super::AwaitRulesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AwaitRulesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Access>::await_rules(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AwaitRulesSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Access/CheckWrite" => {
+                    #[allow(non_camel_case_types)]
+                    struct CheckWriteSvc<T: Access>(pub Arc<T>);
+                    impl<T: Access> tonic::server::UnaryService<super::CheckWriteRequest>
+                    for CheckWriteSvc<T> {
+                        type Response = super::CheckWriteResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CheckWriteRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Access>::check_write(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CheckWriteSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Access/Refusals" => {
+                    #[allow(non_camel_case_types)]
+                    struct RefusalsSvc<T: Access>(pub Arc<T>);
+                    impl<T: Access> tonic::server::UnaryService<super::RefusalsRequest>
+                    for RefusalsSvc<T> {
+                        type Response = super::RefusalsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RefusalsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Access>::refusals(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RefusalsSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Access/Audit" => {
+                    #[allow(non_camel_case_types)]
+                    struct AuditSvc<T: Access>(pub Arc<T>);
+                    impl<
+                        T: Access,
+                    > tonic::server::ServerStreamingService<super::AuditRequest>
+                    for AuditSvc<T> {
+                        type Response = super::AuditResponse;
+                        type ResponseStream = T::AuditStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AuditRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Access>::audit(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AuditSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for AccessServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "kontiki.v1.Access";
+    impl<T> tonic::server::NamedService for AccessServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 /// Asks for the node's status; has no fields.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusRequest {}
@@ -1794,6 +2807,9 @@ pub struct NodeStatus {
     /// not tell it.
     #[prost(uint32, tag = "16")]
     pub replicas: u32,
+    /// Encryption and rules. Absent: the program knows neither.
+    #[prost(message, optional, tag = "17")]
+    pub access: ::core::option::Option<AccessStatus>,
 }
 /// One start of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3063,12 +4079,54 @@ pub struct PingRequest {
     pub to_node_id: u64,
 }
 /// An answer.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PingResponse {
     /// How long the raft log's disk takes for one fsync, in us: as in NodeStatus. Where it is long, everybody measures: disks are compared.
     #[prost(uint64, tag = "1")]
     pub fsync_us: u64,
+    /// The version of the node's rules, as in AccessStatus. A caller with an older one fetches them.
+    #[prost(uint64, tag = "2")]
+    pub rules_version: u64,
+    /// Their age, as in AccessStatus.
+    #[prost(uint64, optional, tag = "3")]
+    pub rules_age_ms: ::core::option::Option<u64>,
+    /// Why the node does not take the caller's certificate for that of a node. Such a cluster must not be closed.
+    #[prost(string, optional, tag = "4")]
+    pub distrust: ::core::option::Option<::prost::alloc::string::String>,
 }
+/// Asks for the rules.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RulesRequest {
+    /// The cluster's id, 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The version that the caller has.
+    #[prost(uint64, tag = "2")]
+    pub known_version: u64,
+}
+/// The rules.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RulesResponse {
+    /// In the encoding of the file ACCESS; empty: the node has no newer ones.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub rules: ::prost::bytes::Bytes,
+}
+/// An administrative change.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordRequest {
+    /// The cluster's id, 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The user that made it.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The change, in words.
+    #[prost(string, tag = "3")]
+    pub change: ::prost::alloc::string::String,
+}
+/// The row is written.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordResponse {}
 /// Which start of a node: a directory that was replaced by an older copy of itself is told by it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Incarnation {
@@ -3345,6 +4403,44 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Peer", "Ping"));
             self.inner.unary(req, path, codec).await
         }
+        /// The node's copy of the rules, if it is newer than the caller's.
+        pub async fn rules(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RulesRequest>,
+        ) -> std::result::Result<tonic::Response<super::RulesResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kontiki.v1.Peer/Rules");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Peer", "Rules"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Has the leader of the system partition write an audit row for a change of another partition.
+        pub async fn record(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecordRequest>,
+        ) -> std::result::Result<tonic::Response<super::RecordResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kontiki.v1.Peer/Record");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Peer", "Record"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3409,6 +4505,16 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::PingRequest>,
         ) -> std::result::Result<tonic::Response<super::PingResponse>, tonic::Status>;
+        /// The node's copy of the rules, if it is newer than the caller's.
+        async fn rules(
+            &self,
+            request: tonic::Request<super::RulesRequest>,
+        ) -> std::result::Result<tonic::Response<super::RulesResponse>, tonic::Status>;
+        /// Has the leader of the system partition write an audit row for a change of another partition.
+        async fn record(
+            &self,
+            request: tonic::Request<super::RecordRequest>,
+        ) -> std::result::Result<tonic::Response<super::RecordResponse>, tonic::Status>;
     }
     /// Raft messages of all partitions, in opaque envelopes over one connection per peer.
     #[derive(Debug)]
@@ -3705,6 +4811,92 @@ pub mod peer_server {
                     };
                     Box::pin(fut)
                 }
+                "/kontiki.v1.Peer/Rules" => {
+                    #[allow(non_camel_case_types)]
+                    struct RulesSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::RulesRequest>
+                    for RulesSvc<T> {
+                        type Response = super::RulesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RulesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::rules(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RulesSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Peer/Record" => {
+                    #[allow(non_camel_case_types)]
+                    struct RecordSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::RecordRequest>
+                    for RecordSvc<T> {
+                        type Response = super::RecordResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecordRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::record(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RecordSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -3751,7 +4943,7 @@ pub struct ErrorDetail {
     /// By reason.
     #[prost(
         oneof = "error_detail::Detail",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 20, 21, 22, 23, 40, 60, 61, 62, 63"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 20, 21, 22, 23, 40, 60, 61, 62, 63, 80, 81"
     )]
     pub detail: ::core::option::Option<error_detail::Detail>,
 }
@@ -3817,6 +5009,12 @@ pub mod error_detail {
         /// FAULT_INVARIANT
         #[prost(message, tag = "63")]
         FaultInvariant(super::FaultInvariant),
+        /// UNAUTHENTICATED
+        #[prost(message, tag = "80")]
+        Unauthenticated(super::Denied),
+        /// PERMISSION_DENIED
+        #[prost(message, tag = "81")]
+        PermissionDenied(super::Denied),
     }
 }
 /// A key in an error.
@@ -4025,6 +5223,13 @@ pub struct FaultFormat {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FaultInvariant {
     /// What.
+    #[prost(string, tag = "1")]
+    pub message: ::prost::alloc::string::String,
+}
+/// The caller lacks an identity or a right.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Denied {
+    /// What is missing.
     #[prost(string, tag = "1")]
     pub message: ::prost::alloc::string::String,
 }

@@ -96,7 +96,7 @@ pub struct Accepted {
     pub peer: ConnectedPeer,
 }
 
-/// The other end of a connection. Every call that comes over the connection can be asked for it.
+/// The other end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectedPeer {
     /// Its address, `host:port`.
@@ -105,7 +105,7 @@ pub struct ConnectedPeer {
     pub identity: PeerIdentity,
 }
 
-/// The identity that a peer has proven when it connected.
+/// The identity that a peer has proven to the listener. The TLS handshake comes afterwards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PeerIdentity {

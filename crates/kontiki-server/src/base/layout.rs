@@ -11,6 +11,8 @@ pub const IDENTITY_FILE: &str = "IDENTITY";
 pub(crate) const JOINING_FILE: &str = "JOINING";
 /// Counts the starts of the node.
 pub(crate) const STARTS_FILE: &str = "STARTS";
+/// The node's copy of the rules, so that a restarted node is not open for a moment.
+pub(crate) const ACCESS_FILE: &str = "ACCESS";
 /// In a directory that is being restored or recovered, until it has an identity: such a directory is not complete, and
 /// no node may start on it.
 const UNFINISHED: &str = "restoring";

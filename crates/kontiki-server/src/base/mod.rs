@@ -6,4 +6,5 @@ pub mod env;
 pub(crate) mod layout;
 pub(crate) mod options;
 pub(crate) mod remote;
+pub(crate) mod security;
 pub(crate) mod small_file;

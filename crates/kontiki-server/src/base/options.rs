@@ -12,6 +12,8 @@ use kontiki_types::limits::{self, NODES_MAX, PARTITIONS_MAX};
 use kontiki_types::partition::even_boundaries;
 use kontiki_types::{Bytes, Error, ErrorKind, Level, NodeId};
 
+use crate::base::security::SecurityOptions;
+
 /// The address a node listens on if it is told nothing: loopback, any free port. Right for a lone embedded node.
 pub const LISTEN_ANYWHERE: &str = "127.0.0.1:0";
 /// The name of a new cluster that is given none.
@@ -89,6 +91,10 @@ pub struct NodeOptions {
     /// back to the former version of the program; what came with newer levels cannot be used meanwhile. Default: the
     /// newest that the program knows.
     pub level_max: Level,
+    /// Encryption and access control.
+    pub security: SecurityOptions,
+    /// Whether the node opens a port for gRPC. Without one it serves only its own process, and must be alone. Default true.
+    pub network: bool,
 }
 
 /// Bounds of what a node takes on at once. Beyond them the answer is `Overloaded`, at once.
@@ -136,6 +142,8 @@ impl Default for NodeOptions {
             admission: AdmissionOptions::default(),
             balance: true,
             level_max: Level::NEWEST,
+            security: SecurityOptions::default(),
+            network: true,
         }
     }
 }
@@ -163,6 +171,7 @@ impl NodeOptions {
             let (first, newest) = (Level::FIRST, Level::NEWEST);
             return Err(config(format!("level_max is {}; this program knows the levels {first} to {newest}", self.level_max)));
         }
+        self.security.check()?;
         self.log_retention.check()?;
         self.history.check()?;
         self.snapshots.check()?;
@@ -228,6 +237,9 @@ impl NodeOptions {
                 "join and members are both given; members is for a new cluster, join for one that is there: give one",
             ));
         }
+        if !self.network && (!self.join.is_empty() || self.members.len() > 1) {
+            return Err(config("the node has no network, and is given other nodes; leave one of the two out"));
+        }
         self.join.iter().try_for_each(|address| reachable("join", address))?;
         let length = self.zone.len();
         if length > ZONE_BYTES_MAX {
@@ -283,6 +295,11 @@ impl NodeOptions {
             return Err(config(format!("admission.write_bytes_max is {write_bytes_max}; give {least} (one request) to {most}")));
         }
         Ok(())
+    }
+
+    /// The addresses of nodes that the options name.
+    pub(crate) fn node_addrs(&self) -> Vec<String> {
+        self.members.iter().map(|(_, addr)| addr).chain(&self.join).chain(&self.advertise).cloned().collect()
     }
 
     /// The name of a cluster that this node creates.

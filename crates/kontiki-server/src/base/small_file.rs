@@ -19,8 +19,8 @@ use serde::de::DeserializeOwned;
 use crate::base::env::DataDir;
 use crate::base::layout::{new_name, storage};
 
-/// More than any of them: 64 members with long addresses.
-const BYTES_MAX: u64 = 1 << 20;
+/// More than any of them: the rules of a cluster with the most users.
+const BYTES_MAX: u64 = 4 << 20;
 
 /// Replaces a file. Blocking.
 pub(crate) fn write(root: &dyn Disk, name: &str, value: &impl Serialize) -> io::Result<()> {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use kontiki_raft::Group;
 use kontiki_storage::system;
+use kontiki_types::access::{Mode, Rules};
 use kontiki_types::partition::initial_partitions;
 use kontiki_types::read::ReadData;
 use kontiki_types::{
@@ -131,9 +132,16 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
     let mut ops = vec![Op::Put { key: key.clone(), value: encoding::encode(&record).into() }];
     ops.extend(founding_partitions(&plan.cuts, &plan.members, plan.replicas).iter().map(put_descriptor));
     ops.extend(nodes.iter().map(put_node));
+    let is_closed = this.access().guard.is_some() && this.level().known() >= Level::ACCESS;
+    if is_closed {
+        ops.push(system::access::put_head(&Rules::empty(Rules::UNWRITTEN + 1, Mode::Closed).head));
+    }
     if nodes.len() == 1 && this.level().known() > Level::FIRST {
         // There is no other node to ask.
         ops.push(level::put(this.level().known()));
+    } else if is_closed {
+        // The members of a closed cluster speak TLS, which came with this level.
+        ops.push(level::put(Level::ACCESS));
     }
     // If another leader was first, its map counts.
     write_if(system, vec![Condition::Absent { key }], ops).await.map(drop)

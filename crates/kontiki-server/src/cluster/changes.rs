@@ -10,38 +10,29 @@ use kontiki_client::{ClusterChange, Endpoint, Join, Joined, NodeStatus};
 use kontiki_placement::{Refusal, View, can_decommission, can_remove, change};
 use kontiki_raft::Group;
 use kontiki_storage::system;
+use kontiki_storage::system::access::{head_is, put_head};
 use kontiki_types::limits::{NODES_EVER_MAX, NODES_MAX};
-use kontiki_types::{
-    Bytes, CallError, Condition, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap, Reject, ReplicaId, Retry,
-};
+use kontiki_types::{Bytes, CallError, Condition, NodeId, NodeInfo, NodeState, PartitionMap, Reject, ReplicaId, key};
 
-use crate::cluster::level;
 use crate::cluster::survey::{led, newest_descriptors, stopped, stranger, who_has};
-use crate::cluster::system_write::{node_is, put_node, write};
+use crate::cluster::system_write::{leading, node_is, put_node, write};
+use crate::cluster::{audit, level};
 use crate::state::this_node::ThisNode;
 
 /// How long a node is given to show that it lives: less than a caller waits for one attempt.
 const ALIVE_WITHIN: Duration = Duration::from_millis(700);
 
-/// Carries out one change, on the node that leads what it concerns.
-pub(crate) async fn change_cluster(this: &ThisNode, asked: ClusterChange) -> Result<Option<Joined>, CallError> {
+/// Carries out one change of `user`, on the node that leads what it concerns.
+pub(crate) async fn change_cluster(this: &ThisNode, user: &str, asked: ClusterChange) -> Result<Option<Joined>, CallError> {
     let group = leading(this, asked.partition())?;
     match asked {
-        ClusterChange::Join(join) => take_in(this, &group, join).await.map(Some),
+        ClusterChange::Join(join) => take_in(this, &group, user, join).await.map(Some),
         ClusterChange::Replicas { partition: _, conf, add, remove } => {
             change_replicas(this, &group, conf, &add, &remove).await.map(|()| None)
         }
-        ClusterChange::Decommission(node) => decommission(this, &group, node).await.map(|()| None),
-        ClusterChange::Remove { node, force } => remove(this, &group, node, force).await.map(|()| None),
+        ClusterChange::Decommission(node) => decommission(this, &group, user, node).await.map(|()| None),
+        ClusterChange::Remove { node, force } => remove(this, &group, user, node, force).await.map(|()| None),
     }
-}
-
-fn leading(this: &ThisNode, partition: PartitionId) -> Result<Group, CallError> {
-    let group = this.replica(partition).ok_or(Retry::UnknownPartition { partition })?;
-    if !group.is_leader() {
-        return Err(Retry::NotLeader { partition, leader: group.leader() }.into());
-    }
-    Ok(group)
 }
 
 /// The map and the nodes as the system partition has them now.
@@ -53,7 +44,7 @@ async fn map(this: &ThisNode, system: &Group) -> Result<PartitionMap, CallError>
     Ok(map)
 }
 
-async fn take_in(this: &ThisNode, system: &Group, join: Join) -> Result<Joined, CallError> {
+async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Result<Joined, CallError> {
     let identity = this.identity();
     if join.cluster_name != identity.cluster_name {
         let (asked, own) = (&join.cluster_name, &identity.cluster_name);
@@ -96,7 +87,9 @@ async fn take_in(this: &ThisNode, system: &Group, join: Join) -> Result<Joined, 
         conditions.extend(as_seen(&known));
     }
     ops.extend(replaced.iter().map(|old| put_node(&NodeInfo { state: NodeState::Lost, ..old.clone() })));
-    write(system, conditions, ops).await?;
+    let instead: String = replaced.iter().map(|old| format!(" in place of {}", old.id)).collect();
+    let change = format!("add node {id} at {}{instead}", key::display(new.addr.as_bytes()));
+    audit::write(this, system, (user, &change), conditions, ops).await?;
     tracing::info!(node = %id, addr = new.addr, "a node has joined");
     for old in &replaced {
         tracing::warn!(node = %old.id, by = %id, "the disk of a node was replaced: it is removed, and its replicas are rebuilt");
@@ -177,7 +170,7 @@ fn in_its_place(old: &NodeInfo, but: &dyn std::fmt::Display) -> String {
 }
 
 /// What a node says that answers where the map says it is, with the disk that the map says it has.
-async fn answer(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatus> {
+pub(crate) async fn answer(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatus> {
     if node.id == this.node() {
         return Some(this.now());
     }
@@ -258,7 +251,7 @@ fn refused(refusal: Refusal) -> CallError {
     }
 }
 
-async fn decommission(this: &ThisNode, system: &Group, node: NodeId) -> Result<(), CallError> {
+async fn decommission(this: &ThisNode, system: &Group, user: &str, node: NodeId) -> Result<(), CallError> {
     let known = map(this, system).await?;
     // A node that has joined a moment ago can take replicas too.
     let Now { view, .. } = now(this, view(this, known.clone())?).await;
@@ -269,10 +262,10 @@ async fn decommission(this: &ThisNode, system: &Group, node: NodeId) -> Result<(
         // A moment's silence: the client asks again by itself.
         return Err(CallError::unavailable(format!("{refusal}; or start the nodes that do not answer")));
     }
-    set_state(system, &known, node, NodeState::Leaving).await
+    set_state(this, system, &known, node, NodeState::Leaving, Some((user, "decommission"))).await
 }
 
-async fn remove(this: &ThisNode, system: &Group, node: NodeId, force: bool) -> Result<(), CallError> {
+async fn remove(this: &ThisNode, system: &Group, user: &str, node: NodeId, force: bool) -> Result<(), CallError> {
     let known = map(this, system).await?;
     let Now { mut view, answer } = now(this, view(this, known.clone())?).await;
     if answer.contains(&node) {
@@ -280,18 +273,41 @@ async fn remove(this: &ThisNode, system: &Group, node: NodeId, force: bool) -> R
         view.alive.insert(node);
     }
     can_remove(&view, node, force).map_err(refused)?;
-    set_state(system, &known, node, NodeState::Lost).await
+    set_state(this, system, &known, node, NodeState::Lost, Some((user, "remove"))).await
 }
 
 /// Advances the state of a node towards its end, never back. The decision counted on the other nodes: if one of them
-/// changes meanwhile, it must be made anew.
-async fn set_state(system: &Group, known: &PartitionMap, node: NodeId, state: NodeState) -> Result<(), CallError> {
-    let Some(seen) = known.node(node).filter(|info| info.state < state) else { return Ok(()) };
+/// changes meanwhile, it must be made anew. `asked` is the user and the verb for the audit row.
+async fn set_state(
+    this: &ThisNode,
+    system: &Group,
+    known: &PartitionMap,
+    node: NodeId,
+    state: NodeState,
+    asked: Option<(&str, &str)>,
+) -> Result<(), CallError> {
+    let Some(seen) = known.node(node) else { return Ok(()) };
     // One that is lost already is no member any more.
     let others = known.nodes.iter().filter(|info| info.state.is_member() && info.id != node);
-    let conditions = others.chain([seen]).map(node_is).collect();
-    write(system, conditions, vec![put_node(&NodeInfo { state, ..seen.clone() })]).await?;
-    tracing::info!(%node, %state, "the node's state has changed");
+    let mut conditions: Vec<_> = others.chain([seen]).map(node_is).collect();
+    let mut ops = Vec::from_iter((seen.state < state).then(|| put_node(&NodeInfo { state, ..seen.clone() })));
+    // Also the keys of a node that was decommissioned or replaced.
+    if state == NodeState::Lost {
+        let mut head = this.access().policy().rules().head.clone();
+        conditions.push(head_is(&head));
+        if head.revoke(node, |other| known.node(other).is_some_and(|other| other.state.is_member())) {
+            head.version += 1;
+            ops.push(put_head(&head));
+        }
+    }
+    if ops.is_empty() {
+        return Ok(());
+    }
+    match asked {
+        Some((user, verb)) => audit::write(this, system, (user, &format!("{verb} node {node}")), conditions, ops).await?,
+        None => write(system, conditions, ops).await?,
+    }
+    tracing::info!(%node, state = %state.max(seen.state), "the node's state has changed");
     Ok(())
 }
 
@@ -301,7 +317,7 @@ fn as_seen(known: &PartitionMap) -> impl Iterator<Item = Condition<Bytes>> {
 
 /// Notes that a node holds nothing any more.
 pub(crate) async fn mark_gone(this: &ThisNode, system: &Group, node: NodeId) -> Result<(), CallError> {
-    set_state(system, &map(this, system).await?, node, NodeState::Gone).await
+    set_state(this, system, &map(this, system).await?, node, NodeState::Gone, None).await
 }
 
 #[cfg(test)]

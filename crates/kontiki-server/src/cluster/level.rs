@@ -190,6 +190,7 @@ mod tests {
             cluster_level: Level::FIRST,
             earlier_starts: Vec::new(),
             replicas: 0,
+            access: Default::default(),
         }
     }
 

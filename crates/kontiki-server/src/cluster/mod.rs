@@ -1,8 +1,10 @@
 //! The loops that a node runs together with the others: create the cluster, follow the map, change members, place
 //! replicas.
 
+pub(crate) mod access_change;
 pub(crate) mod address_discovery;
 pub(crate) mod announce;
+pub(crate) mod audit;
 pub(crate) mod bootstrap;
 pub(crate) mod changes;
 pub(crate) mod disk_recovery;
@@ -15,6 +17,7 @@ pub(crate) mod ping;
 pub(crate) mod placement;
 pub(crate) mod reconcile;
 pub(crate) mod replica;
+pub(crate) mod rules;
 pub(crate) mod slowness;
 pub(crate) mod survey;
 pub(crate) mod system_write;

@@ -3,7 +3,7 @@
 //! slow ones.
 //!
 //! Each answer also states how long the fsyncs of the peer take: if one disk is slow, all nodes measure theirs again,
-//! so that they can be compared.
+//! so that they can be compared. And it states version and age of the peer's rules (`rules`).
 //!
 //! Raft's own messages are no measure: they wait for disks, and a node that leads nothing sends hardly any.
 
@@ -14,6 +14,7 @@ use futures::future::join_all;
 use kontiki_types::NodeId;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
+use crate::cluster::rules;
 use crate::state::round_trips::ANSWER_WITHIN;
 use crate::state::this_node::ThisNode;
 use crate::transport::Peers;
@@ -35,10 +36,15 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
         let others: Vec<NodeId> = others.map(|node| node.id).collect();
         let trips = this.round_trips();
         trips.keep_only(&others);
+        this.access().distrusted.lock().retain(|node, _| others.contains(node));
         let asked = join_all(others.iter().map(|node| async {
             let since = Instant::now();
-            let answered = peers.ping(this.identity(), *node, ANSWER_WITHIN).await;
-            let fsync_us = answered.as_ref().map_or(0, |fsync_us| *fsync_us);
+            // A node that has missed the closing of its cluster hears of it only over TLS.
+            let answered = peers.ping(this.identity(), *node, ANSWER_WITHIN, || this.access().end_plaintext()).await;
+            if let Ok(answer) = &answered {
+                rules::hear(&this, *node, answer, since);
+            }
+            let fsync_us = answered.as_ref().map_or(0, |answer| answer.fsync_us);
             trips.note(*node, answered.map(drop), since.elapsed());
             fsync_us
         }));

@@ -15,11 +15,11 @@ use kontiki_raft::Group;
 use kontiki_types::{Error, NodeId, NodeInfo, PartitionId, PartitionMap};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::changes;
 use crate::cluster::level::Raising;
 use crate::cluster::slowness::Slowness;
 use crate::cluster::survey::{Statuses, led, newest_descriptors, of_the_right_nodes, stopped, who_has};
 use crate::cluster::system_write::{descriptor_is, node_is, put_descriptor, put_node, write_if};
+use crate::cluster::{access_change, changes};
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
 
@@ -106,6 +106,7 @@ impl Driver {
         let Ok(Held { map, .. }) = self.this.held(system).await else { return LOOK_EVERY };
         let statuses = of_the_right_nodes(&map, statuses);
         let all_known = record(&self.this, system, &map, &statuses).await;
+        access_change::register_keys(&self.this, system, &statuses).await;
         let map_is_true = self.copy_descriptors(system, &statuses).await;
         if all_known {
             self.level.look(&self.this, system, &statuses).await;
@@ -204,7 +205,7 @@ impl Driver {
                 let leads_here = self.this.replica(partition).is_some_and(|group| group.is_leader());
                 if leads_here {
                     let change = ClusterChange::Replicas { partition, conf, add, remove };
-                    changes::change_cluster(&self.this, change).await.map(drop).map_err(Error::from)
+                    self.own.change_cluster(change, CALL_WITHIN).await.map(drop).map_err(Error::from)
                 } else {
                     self.client.change_replicas(partition, conf, add, remove).await
                 }

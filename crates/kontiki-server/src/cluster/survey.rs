@@ -102,6 +102,7 @@ mod tests {
             round_trips_us: BTreeMap::new(),
             known_level: Level::FIRST,
             cluster_level: Level::FIRST,
+            access: Default::default(),
             earlier_starts: Vec::new(),
             replicas: 0,
         }

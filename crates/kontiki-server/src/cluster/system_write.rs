@@ -3,7 +3,18 @@
 
 use kontiki_raft::Group;
 use kontiki_storage::system;
-use kontiki_types::{Bytes, CallError, Condition, Descriptor, NodeInfo, Op, Reject, Write};
+use kontiki_types::{Bytes, CallError, Condition, Descriptor, NodeInfo, Op, PartitionId, Reject, Retry, Write};
+
+use crate::state::this_node::ThisNode;
+
+/// This node's replica of a partition, if it leads.
+pub(crate) fn leading(this: &ThisNode, partition: PartitionId) -> Result<Group, CallError> {
+    let group = this.replica(partition).ok_or(Retry::UnknownPartition { partition })?;
+    if !group.is_leader() {
+        return Err(Retry::NotLeader { partition, leader: group.leader() }.into());
+    }
+    Ok(group)
+}
 
 /// Writes if all conditions hold. `false`: one of them does not, and nothing was written.
 pub(crate) async fn write_if(system: &Group, conditions: Vec<Condition<Bytes>>, ops: Vec<Op<Bytes>>) -> Result<bool, CallError> {
@@ -20,7 +31,7 @@ pub(crate) async fn write(system: &Group, conditions: Vec<Condition<Bytes>>, ops
     if write_if(system, conditions, ops).await? {
         return Ok(());
     }
-    Err(CallError::unavailable("the nodes of the cluster have changed meanwhile; ask again"))
+    Err(CallError::unavailable("the nodes or rules of the cluster have changed meanwhile; ask again"))
 }
 
 /// Sets the entry of a node.

@@ -3,3 +3,4 @@
 pub(crate) mod identity;
 pub(crate) mod incarnation;
 pub mod offline;
+pub(crate) mod rules;

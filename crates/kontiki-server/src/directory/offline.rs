@@ -12,6 +12,7 @@ use kontiki_storage::engine::RocksOptions;
 use kontiki_storage::log::LogOptions;
 use kontiki_storage::machine::MachineReader;
 use kontiki_storage::system;
+use kontiki_types::access::Rules;
 use kontiki_types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX};
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::{
@@ -27,7 +28,7 @@ pub struct Survivor {
     identity: Identity,
     offline: Offline,
     /// Holds the lock.
-    _dir: Arc<dyn DataDir>,
+    dir: Arc<dyn DataDir>,
 }
 
 impl Survivor {
@@ -38,12 +39,17 @@ impl Survivor {
         let engine = dir.engine(&RocksOptions::default())?;
         let log = dir.log().map_err(|error| Fault::io(format!("opening the raft log in {}", path.display()), error))?;
         let offline = Offline::open(log, identity.store, LogOptions::default(), engine)?;
-        Ok(Self { identity, offline, _dir: dir })
+        Ok(Self { identity, offline, dir })
     }
 
     /// The owner of the directory.
     pub fn identity(&self) -> &Identity {
         &self.identity
+    }
+
+    /// Its copy of the rules. Blocking.
+    pub fn rules(&self) -> Result<Rules, Error> {
+        super::rules::read(self.dir.as_ref())
     }
 
     /// What it holds; a fault where a replica cannot be read.

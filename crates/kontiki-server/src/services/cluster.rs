@@ -9,7 +9,7 @@ use kontiki_proto::{CLUSTER_METADATA, convert, error};
 use kontiki_types::{NodeId, PartitionId, Reject, ReplicaId};
 use tonic::{Request, Response, Status};
 
-use super::time_for;
+use super::{administering, origin, time_for};
 use crate::local::Local;
 use crate::state::metrics::Metrics;
 
@@ -26,18 +26,23 @@ impl ClusterService {
         Self { local, client, metrics }
     }
 
+    /// This node for the caller of a request, and the time that it has.
+    fn caller<T>(&self, request: &Request<T>) -> (Local, Duration) {
+        (self.local.called_from(origin(request.extensions())), time_for(request))
+    }
+
     async fn transfer(
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
-        let time = time_for(&request);
+        let (local, time) = self.caller(&request);
         let v1::TransferLeaderRequest { partition_id, to_node_id, local_only } = request.into_inner();
         let (partition, to) = (PartitionId(partition_id), NodeId(to_node_id));
         if local_only {
             use kontiki_client::Endpoint as _;
-            self.local.transfer_leader(partition, to, time).await.map_err(|error| error::to_status(&error))?;
+            local.transfer_leader(partition, to, time).await.map_err(|error| error::to_status(&error))?;
         } else {
-            let done = self.client.clone().with_timeout(time).transfer_leader(partition, to).await;
+            let done = administering(&self.client, &local, time).transfer_leader(partition, to).await;
             done.map_err(|error| error::error_to_status(&error))?;
         }
         Ok(Response::new(v1::TransferLeaderResponse {}))
@@ -46,12 +51,18 @@ impl ClusterService {
 
 impl ClusterService {
     /// Changes the cluster's shape, here or wherever it is decided.
-    async fn change(&self, change: ClusterChange, local_only: bool, time: Duration) -> Result<Option<Joined>, Status> {
+    async fn change(
+        &self,
+        local: Local,
+        change: ClusterChange,
+        local_only: bool,
+        time: Duration,
+    ) -> Result<Option<Joined>, Status> {
         use kontiki_client::Endpoint as _;
         if local_only {
-            return self.local.change_cluster(change, time).await.map_err(|error| error::to_status(&error));
+            return local.change_cluster(change, time).await.map_err(|error| error::to_status(&error));
         }
-        let client = self.client.clone().with_timeout(time);
+        let client = administering(&self.client, &local, time);
         let done = match change {
             ClusterChange::Join(join) => client.join(join).await.map(Some),
             ClusterChange::Replicas { partition, conf, add, remove } => {
@@ -64,7 +75,7 @@ impl ClusterService {
     }
 
     async fn take_in(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
-        let time = time_for(&request);
+        let (local, time) = self.caller(&request);
         let v1::JoinRequest { addr, store_id, zone, cluster_name, former_node_id, local_only, known_level } =
             request.into_inner();
         let store = convert::store_id(&store_id).map_err(refused)?;
@@ -74,7 +85,7 @@ impl ClusterService {
             return Err(refused(Reject::invalid("addr is not set; give the address that the node will serve at, as host:port")));
         }
         let join = Join { addr, store, zone, cluster_name, former: former_node_id.map(NodeId), level: known_level.into() };
-        let joined = self.change(ClusterChange::Join(join), local_only, time).await?;
+        let joined = self.change(local, ClusterChange::Join(join), local_only, time).await?;
         let joined = joined.ok_or_else(|| Status::internal("a join was answered without a number"))?;
         Ok(Response::new(joined.into()))
     }
@@ -129,7 +140,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::ChangeReplicasRequest>,
     ) -> Result<Response<v1::ChangeReplicasResponse>, Status> {
-        let time = time_for(&request);
+        let (local, time) = self.caller(&request);
         let v1::ChangeReplicasRequest { partition_id, conf, add_node_ids, remove_replica_ids, local_only } = request.into_inner();
         let change = ClusterChange::Replicas {
             partition: PartitionId(partition_id),
@@ -137,7 +148,7 @@ impl Cluster for ClusterService {
             add: add_node_ids.into_iter().map(NodeId).collect(),
             remove: remove_replica_ids.into_iter().map(ReplicaId).collect(),
         };
-        let result = self.change(change, local_only, time).await.map(|_| Response::new(v1::ChangeReplicasResponse {}));
+        let result = self.change(local, change, local_only, time).await.map(|_| Response::new(v1::ChangeReplicasResponse {}));
         self.metrics.grpc("Cluster/ChangeReplicas", &result);
         result
     }
@@ -146,19 +157,19 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::DecommissionRequest>,
     ) -> Result<Response<v1::DecommissionResponse>, Status> {
-        let time = time_for(&request);
+        let (local, time) = self.caller(&request);
         let v1::DecommissionRequest { node_id, local_only } = request.into_inner();
         let change = ClusterChange::Decommission(NodeId(node_id));
-        let result = self.change(change, local_only, time).await.map(|_| Response::new(v1::DecommissionResponse {}));
+        let result = self.change(local, change, local_only, time).await.map(|_| Response::new(v1::DecommissionResponse {}));
         self.metrics.grpc("Cluster/Decommission", &result);
         result
     }
 
     async fn remove_node(&self, request: Request<v1::RemoveNodeRequest>) -> Result<Response<v1::RemoveNodeResponse>, Status> {
-        let time = time_for(&request);
+        let (local, time) = self.caller(&request);
         let v1::RemoveNodeRequest { node_id, local_only, force } = request.into_inner();
         let change = ClusterChange::Remove { node: NodeId(node_id), force };
-        let result = self.change(change, local_only, time).await.map(|_| Response::new(v1::RemoveNodeResponse {}));
+        let result = self.change(local, change, local_only, time).await.map(|_| Response::new(v1::RemoveNodeResponse {}));
         self.metrics.grpc("Cluster/RemoveNode", &result);
         result
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kontiki_client::Client;
 use kontiki_proto::FILE_DESCRIPTOR_SET;
+use kontiki_proto::v1::access_server::AccessServer;
 use kontiki_proto::v1::cluster_server::ClusterServer;
 use kontiki_proto::v1::kv_server::KvServer;
 use kontiki_proto::v1::peer_server::PeerServer;
@@ -20,10 +21,10 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::local::Local;
-use crate::services::{ClusterService, KvService, PeerService, Relay, only_this_cluster};
+use crate::services::{AccessService, ClusterService, Gate, KvService, PeerService, Relay, only_this_cluster};
 use crate::state::metrics::Metrics;
 use crate::state::this_node::ThisNode;
-use crate::transport::connection::Incoming;
+use crate::transport::incoming::Incoming;
 use crate::transport::{CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, Peers, STREAM_WINDOW_BYTES};
 
 /// Calls at once on one connection: a peer has one append stream for each group it leads, and an embedded client many
@@ -31,12 +32,14 @@ use crate::transport::{CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_
 const STREAMS_PER_CONNECTION_MAX: u32 = 16 * 1024;
 /// Calls that a client has given up before we looked at them: after a pause there may be many, and that is no attack.
 const RESET_STREAMS_MAX: usize = 16 * 1024;
+/// A request of health or reflection holds one name. Strangers may send them, and each is buffered whole.
+const PUBLIC_REQUEST_BYTES_MAX: usize = 4096;
 /// The services that report their health by name; the empty name is the node as a whole.
 const NAMED: [&str; 3] = ["", "kontiki.v1.Kv", "kontiki.v1.Cluster"];
 
 /// The services, ready to be served.
 pub(crate) struct Services {
-    routes: Routes,
+    gate: Gate,
     health: HealthReporter,
 }
 
@@ -55,24 +58,27 @@ impl Services {
         let reflection_v1alpha = reflection().build_v1alpha().map_err(refused)?;
         let only_this_cluster = only_this_cluster(this.clone());
         let local = Local::new(this.clone());
-        let kv = KvServer::new(KvService::new(local.clone(), client.clone(), metrics.clone()))
+        let kv = KvServer::new(KvService::new(local.clone(), client.clone()))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(ANSWER_BYTES_MAX);
+        let access = AccessServer::new(AccessService::new(local.clone(), client.clone()));
+        let access = Relay::new(access, this.clone(), peers.clone());
         let cluster = ClusterServer::new(ClusterService::new(local, client, metrics))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let kv = Relay::new(kv, this.clone(), peers.clone());
         let cluster = Relay::new(cluster, this.clone(), peers);
-        let peer = PeerServer::new(PeerService::new(this));
-        let routes = Routes::new(health_service)
-            .add_service(reflection_v1)
-            .add_service(reflection_v1alpha)
+        let peer = PeerServer::new(PeerService::new(this.clone()));
+        let routes = Routes::new(health_service.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))
+            .add_service(reflection_v1.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))
+            .add_service(reflection_v1alpha.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))
             .add_service(InterceptedService::new(kv, only_this_cluster.clone()))
+            .add_service(InterceptedService::new(access, only_this_cluster.clone()))
             .add_service(InterceptedService::new(cluster, only_this_cluster))
             .add_service(
                 peer.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX).max_encoding_message_size(PEER_MESSAGE_BYTES_MAX),
             );
-        Ok(Self { routes, health })
+        Ok(Self { gate: Gate::new(this, routes), health })
     }
 
     /// Says how the services do.
@@ -82,15 +88,14 @@ impl Services {
 
     /// Serves until `stopped`, and then until what is being answered is answered or the connections are cut.
     pub(crate) async fn serve(self, incoming: Incoming, stopped: CancellationToken) {
-        let mut server = Server::builder()
+        let server = Server::builder()
             .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
             .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX));
-        let serving =
-            server.add_routes(self.routes).serve_with_incoming_shutdown(incoming.into_stream(), stopped.cancelled_owned());
+        let serving = server.serve_with_incoming_shutdown(self.gate, incoming.into_stream(), stopped.cancelled_owned());
         if let Err(error) = serving.await {
             tracing::error!(%error, "gRPC is no longer served");
         }

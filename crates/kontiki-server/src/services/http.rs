@@ -1,80 +1,111 @@
 //! The HTTP endpoints for operators and schedulers: `/metrics`, `/livez` (the process works) and `/readyz` (the node
-//! serves everything it should; otherwise the body says what is missing).
+//! serves everything it should; otherwise the body says what is missing). In a closed cluster, metrics and
+//! reasons are only for callers that may observe.
 
 use std::sync::{Arc, OnceLock};
 
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{ConnectInfo, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use futures::FutureExt;
 use http::header::{ACCEPT, CONTENT_TYPE, VARY};
 use http::{HeaderMap, StatusCode};
+use kontiki_types::access::{Facts as _, Need};
+use kontiki_types::{CallError, Denial};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::state::metrics::{Form, Metrics};
+use crate::base::security::SecurityOptions;
+use crate::state::metrics::Form;
+use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
-use crate::transport::connection::Incoming;
+use crate::transport::incoming::Incoming;
 
 /// What the answers come from: the start of a node, then the node. A scheduler asks from the first moment on, and must
 /// not take a node that waits for its cluster, or reads a long log, for one that has died.
 #[derive(Clone, Default)]
 pub(crate) struct Probes {
     waits_for: Arc<Mutex<String>>,
-    node: Arc<OnceLock<(ThisNode, Metrics)>>,
+    node: Arc<OnceLock<ThisNode>>,
+    /// Whether callers need no key, whatever the rules say.
+    is_open: bool,
 }
 
 impl Probes {
+    pub(crate) fn new(security: &SecurityOptions) -> Self {
+        Self { is_open: security.http_open || !security.has_credentials(), ..Self::default() }
+    }
+
     /// Notes what the start waits for.
     pub(crate) fn note(&self, waits_for: impl Into<String>) {
         *self.waits_for.lock() = waits_for.into();
     }
 
     /// From now on the node answers for itself.
-    pub(crate) fn hand_over(&self, this: ThisNode, metrics: Metrics) {
+    pub(crate) fn hand_over(&self, this: ThisNode) {
         // It starts once.
-        let _ = self.node.set((this, metrics));
+        let _ = self.node.set(this);
     }
 
-    fn starting(&self) -> (StatusCode, String) {
-        (StatusCode::SERVICE_UNAVAILABLE, format!("the node is starting: {}\n", self.waits_for.lock()))
+    fn starting(&self, origin: &Origin) -> (StatusCode, String) {
+        let why = format!("the node is starting: {}", self.waits_for.lock());
+        self.failing(origin, &why)
+    }
+
+    fn failing(&self, origin: &Origin, why: &str) -> (StatusCode, String) {
+        let may_know = self.is_open || self.node.get().is_some_and(|this| this.may(origin, Need::Observe));
+        (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", if may_know { why } else { "not ok; the node's log says why" }))
     }
 }
 
 /// Serves until `stopped`.
 pub(crate) async fn serve(incoming: Incoming, probes: Probes, stopped: CancellationToken) {
     let routes = Router::new().route("/metrics", get(metrics_text)).route("/livez", get(livez)).route("/readyz", get(readyz));
-    let routes = routes.with_state(probes);
+    let routes = routes.with_state(probes).into_make_service_with_connect_info::<Origin>();
     let serving = axum::serve(incoming, routes).with_graceful_shutdown(stopped.cancelled_owned());
     if let Err(error) = serving.await {
         tracing::error!(%error, "HTTP is no longer served");
     }
 }
 
-async fn metrics_text(State(probes): State<Probes>, headers: HeaderMap) -> Response {
-    let Some((this, metrics)) = probes.node.get() else { return probes.starting().into_response() };
+async fn metrics_text(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Origin>, headers: HeaderMap) -> Response {
+    let Some(this) = probes.node.get() else { return probes.starting(&origin).into_response() };
+    if !probes.is_open
+        && let Err(error) = this.judge(&origin, "/metrics", Need::Observe)
+    {
+        let code = match &error {
+            CallError::Denied(denied) if denied.reason == Denial::Unauthenticated => StatusCode::UNAUTHORIZED,
+            CallError::Denied(_) => StatusCode::FORBIDDEN,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        return (code, format!("{error}\nmetrics need a certificate (kontiki cert user NAME), or --http-open on the node\n"))
+            .into_response();
+    }
+    if let Some(link) = &origin.link {
+        link.admitted.get_or_init(|| ());
+    }
     let accepted: Vec<&str> = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect();
     let form = Form::accepted(&accepted.join(","));
-    ([(CONTENT_TYPE, form.content_type()), (VARY, "accept")], metrics.text(&this.now(), this.groups().as_deref(), form))
-        .into_response()
+    let text = this.metrics().text(&this.now(), this.groups().as_deref(), this.now_ms(), form);
+    ([(CONTENT_TYPE, form.content_type()), (VARY, "accept")], text).into_response()
 }
 
 /// Fails for a node whose log is broken, or whose directory is gone: neither heals by itself, so a scheduler should
 /// restart the node.
-async fn livez(State(probes): State<Probes>) -> (StatusCode, String) {
-    let Some((this, _)) = probes.node.get() else { return (StatusCode::OK, "ok\n".to_owned()) };
+async fn livez(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Origin>) -> (StatusCode, String) {
+    let Some(this) = probes.node.get() else { return (StatusCode::OK, "ok\n".to_owned()) };
     let log_fault = this.log_fault().map(|fault| fault.to_string());
     match log_fault.or_else(|| this.lost().now_or_never()) {
         None => (StatusCode::OK, "ok\n".to_owned()),
-        Some(fault) => (StatusCode::SERVICE_UNAVAILABLE, format!("{fault}\n")),
+        Some(fault) => probes.failing(&origin, &fault),
     }
 }
 
-async fn readyz(State(probes): State<Probes>) -> (StatusCode, String) {
-    let Some((this, _)) = probes.node.get() else { return probes.starting() };
+async fn readyz(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Origin>) -> (StatusCode, String) {
+    let Some(this) = probes.node.get() else { return probes.starting(&origin) };
     match this.not_ready() {
         None => (StatusCode::OK, "ok\n".to_owned()),
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+        Some(why) => probes.failing(&origin, &why),
     }
 }

@@ -28,16 +28,15 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::answers::Answers;
-use super::time_for;
+use super::{names_caller, origin, time_for};
 use crate::local::Local;
-use crate::state::metrics::Metrics;
+use crate::state::origin::Origin;
 
 /// `kontiki.v1.Kv`. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct KvService {
     local: Local,
     client: Client,
-    metrics: Metrics,
 }
 
 fn refused(reject: Reject) -> Status {
@@ -59,13 +58,22 @@ fn route_of(route: Option<v1::Route>) -> Result<Route, Status> {
 
 impl KvService {
     /// Serves this node's replicas through `local`, and everything else through `client`.
-    pub(crate) fn new(local: Local, client: Client, metrics: Metrics) -> Self {
-        Self { local, client, metrics }
+    pub(crate) fn new(local: Local, client: Client) -> Self {
+        Self { local, client }
+    }
+
+    /// The service for the caller of a request.
+    fn caller<T>(&self, request: &Request<T>) -> Self {
+        self.called_from(origin(request.extensions()))
+    }
+
+    fn called_from(&self, origin: Origin) -> Self {
+        Self { local: self.local.called_from(origin), client: self.client.clone() }
     }
 
     async fn count<T>(&self, method: &'static str, work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
         let result = work.await;
-        self.metrics.grpc(method, &result);
+        self.local.this().metrics().grpc(method, &result);
         result
     }
 
@@ -93,10 +101,11 @@ impl KvService {
         self.local.write(route, write, time).await.map_err(failed)
     }
 
-    /// The node's own client, with the caller's time; and a place among the calls that are being forwarded.
+    /// The node's own client, with the caller's time and rights; and a place among the calls that are being forwarded.
     fn forward(&self, time: Duration) -> Result<(Client, OwnedSemaphorePermit), Status> {
         let place = self.local.this().admission().forward().map_err(|retry| failed(retry.into()))?;
-        Ok((self.client.with_timeout(time), place))
+        let (this, origin, client) = (self.local.this(), self.local.origin(), self.client.with_timeout(time));
+        Ok((if names_caller(this, origin) { client.on_behalf(this.forwarded(origin)) } else { client }, place))
     }
 
     /// A write that the node routes for its caller: the version, its results and what was seen.
@@ -174,38 +183,38 @@ type Changed = BoxStream<'static, Result<v1::ChangesResponse, Status>>;
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        let time = time_for(&request);
-        self.answer_get(request.into_inner(), time).await.map(Response::new)
+        let (kv, time) = (self.caller(&request), time_for(&request));
+        kv.answer_get(request.into_inner(), time).await.map(Response::new)
     }
 
     async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
-        let time = time_for(&request);
-        self.answer_batch_get(request.into_inner(), time).await.map(Response::new)
+        let (kv, time) = (self.caller(&request), time_for(&request));
+        kv.answer_batch_get(request.into_inner(), time).await.map(Response::new)
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
-        let time = time_for(&request);
-        self.answer_put(request.into_inner(), time).await.map(Response::new)
+        let (kv, time) = (self.caller(&request), time_for(&request));
+        kv.answer_put(request.into_inner(), time).await.map(Response::new)
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteResponse>, Status> {
-        let time = time_for(&request);
-        self.answer_delete(request.into_inner(), time).await.map(Response::new)
+        let (kv, time) = (self.caller(&request), time_for(&request));
+        kv.answer_delete(request.into_inner(), time).await.map(Response::new)
     }
 
     async fn delete_range(&self, request: Request<v1::DeleteRangeRequest>) -> Result<Response<v1::DeleteRangeResponse>, Status> {
-        let time = time_for(&request);
+        let (kv, time) = (self.caller(&request), time_for(&request));
         let request = request.into_inner();
-        self.counted("Kv/DeleteRange", async {
+        kv.counted("Kv/DeleteRange", async {
             let (start, end) = (request.start.clone(), request.end.clone());
             let asked = convert::write_of_delete_range(request).map_err(refused)?;
             if let Some(route) = asked.route {
-                let reply = self.write_here(route, asked.body, time).await?;
-                return convert::delete_range_response(self.answerer(route), &reply).map_err(refused);
+                let reply = kv.write_here(route, asked.body, time).await?;
+                return convert::delete_range_response(kv.answerer(route), &reply).map_err(refused);
             }
-            let (client, _place) = self.forward(time)?;
+            let (client, _place) = kv.forward(time)?;
             let seen = client.delete_range_with(start, end).await.map_err(client_failed)?;
-            let header = Some(header_with_token(self.local.this().node(), &seen.token, seen.age_ms));
+            let header = Some(header_with_token(kv.local.this().node(), &seen.token, seen.age_ms));
             Ok(v1::DeleteRangeResponse { header, deleted: seen.value, resume: None })
         })
         .await
@@ -214,14 +223,14 @@ impl Kv for KvService {
     type ScanStream = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
-        let time = time_for(&request);
+        let (kv, time) = (self.caller(&request), time_for(&request));
         let request = request.into_inner();
-        self.counted("Kv/Scan", async {
+        kv.counted("Kv/Scan", async {
             if request.route.is_some() {
-                let page = self.scan_page(request, time).await?;
+                let page = kv.scan_page(request, time).await?;
                 return Ok(stream::iter([Ok(page)]).boxed() as Self::ScanStream);
             }
-            self.scan_all(request, time)
+            kv.scan_all(request, time)
         })
         .await
     }
@@ -229,49 +238,50 @@ impl Kv for KvService {
     type ChangesStream = Pin<Box<dyn Stream<Item = Result<v1::ChangesResponse, Status>> + Send>>;
 
     async fn changes(&self, request: Request<v1::ChangesRequest>) -> Result<Response<Self::ChangesStream>, Status> {
-        let time = time_for(&request);
+        let (kv, time) = (self.caller(&request), time_for(&request));
         let request = request.into_inner();
-        self.counted("Kv/Changes", async {
+        kv.counted("Kv/Changes", async {
             if request.route.is_some() {
-                let page = self.changes_page(request, time).await?;
+                let page = kv.changes_page(request, time).await?;
                 return Ok(stream::iter([Ok(page)]).boxed() as Self::ChangesStream);
             }
-            self.changes_all(request, time)
+            kv.changes_all(request, time)
         })
         .await
     }
 
     async fn write(&self, request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        let time = time_for(&request);
-        self.answer_write(request.into_inner(), time).await.map(Response::new)
+        let (kv, time) = (self.caller(&request), time_for(&request));
+        kv.answer_write(request.into_inner(), time).await.map(Response::new)
     }
 
     async fn open_session(&self, request: Request<v1::OpenSessionRequest>) -> Result<Response<v1::OpenSessionResponse>, Status> {
-        let time = time_for(&request);
+        let (kv, time) = (self.caller(&request), time_for(&request));
         let request = request.into_inner();
-        self.counted("Kv/OpenSession", async {
+        kv.counted("Kv/OpenSession", async {
             if request.route.is_some() {
                 let route = route_of(request.route)?;
-                let session = self.local.open_session(route, time).await.map_err(failed)?;
-                return Ok(convert::open_session_response(self.answerer(route), session));
+                let session = kv.local.open_session(route, time).await.map_err(failed)?;
+                return Ok(convert::open_session_response(kv.answerer(route), session));
             }
-            let (client, _place) = self.forward(time)?;
+            let (client, _place) = kv.forward(time)?;
             let seen = client.open_session(request.key).await.map_err(client_failed)?;
-            let from = Answerer { node: self.local.this().node(), partition: seen.value.partition };
-            let header = Some(header_with_token(self.local.this().node(), &seen.token, 0));
+            let from = Answerer { node: kv.local.this().node(), partition: seen.value.partition };
+            let header = Some(header_with_token(kv.local.this().node(), &seen.token, 0));
             Ok(v1::OpenSessionResponse { header, ..convert::open_session_response(from, seen.value) })
         })
         .await
     }
 
     async fn clock(&self, request: Request<v1::ClockRequest>) -> Result<Response<v1::ClockResponse>, Status> {
-        let time = time_for(&request);
-        self.answer_clock(request.into_inner(), time).await.map(Response::new)
+        let (kv, time) = (self.caller(&request), time_for(&request));
+        kv.answer_clock(request.into_inner(), time).await.map(Response::new)
     }
 
     type StreamStream = Answers;
 
     async fn stream(&self, request: Request<Streaming<v1::StreamRequest>>) -> Result<Response<Self::StreamStream>, Status> {
-        self.counted("Kv/Stream", async { Ok(Answers::new(self.clone(), request.into_inner())) }).await
+        let kv = self.caller(&request);
+        kv.counted("Kv/Stream", async { Ok(Answers::new(kv.clone(), request.into_inner())) }).await
     }
 }

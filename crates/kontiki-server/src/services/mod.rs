@@ -1,7 +1,9 @@
 //! The gRPC services. They convert requests into calls of the layer below, and its answers into responses, and decide
 //! nothing: requests with a route go to this node, the others to the node's own client, which finds the right one.
 
+mod access;
 mod cluster;
+mod gate;
 pub(crate) mod grpc;
 pub(crate) mod http;
 mod kv;
@@ -10,15 +12,39 @@ mod relay;
 
 use std::time::Duration;
 
+use kontiki_client::Client;
 use kontiki_proto::{CLUSTER_METADATA, error};
-use kontiki_types::{ClusterId, Reject};
+use kontiki_types::access::Proof;
+use kontiki_types::{ClusterId, Level, Reject};
 
+pub(crate) use access::AccessService;
 pub(crate) use cluster::ClusterService;
+pub(crate) use gate::Gate;
 pub(crate) use kv::KvService;
 pub(crate) use peer::PeerService;
 pub(crate) use relay::Relay;
 
+use crate::local::Local;
+use crate::state::origin::{Link, Origin};
 use crate::state::this_node::ThisNode;
+
+/// The origin of a request, as its connection and the gate have left it.
+fn origin(extensions: &::http::Extensions) -> Origin {
+    extensions.get().cloned().unwrap_or_else(|| Origin::over(Link::new("", Proof::PLAIN)))
+}
+
+/// Whether a forwarded call has to name its caller. A node with TLS always names it: the receiver may know already that
+/// the cluster is closed, and would give the call the rights of a node.
+fn names_caller(this: &ThisNode, origin: &Origin) -> bool {
+    !this.access().is_unused() || origin.on_behalf.is_some()
+}
+
+/// The node's client for an administrative call of the caller of `local`, whom the audit row names.
+fn administering(client: &Client, local: &Local, time: Duration) -> Client {
+    let (this, client) = (local.this(), client.with_timeout(time));
+    let is_named = names_caller(this, local.origin()) || this.level().allows(Level::ACCESS);
+    if is_named { client.on_behalf(this.forwarded(local.origin())) } else { client }
+}
 
 /// Refuses callers that name another cluster, before anything else is checked.
 pub(crate) fn only_this_cluster(this: ThisNode) -> impl tonic::service::Interceptor + Clone {

@@ -8,12 +8,15 @@ use futures::{Stream, StreamExt};
 use kontiki_proto::v1::peer_server::Peer;
 use kontiki_proto::{convert, v1};
 use kontiki_raft::{Envelope, Groups, Members, Refusal, Suspicion, TransportError};
-use kontiki_types::{NodeId, StoreId};
+use kontiki_types::access::Need;
+use kontiki_types::{Bytes, NodeId, StoreId, encoding};
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::answers::Answers;
-use crate::cluster::replica;
+use super::origin;
+use crate::cluster::{audit, replica};
+use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 use crate::transport::{from_wire, store_from_wire, to_status, to_wire};
 
@@ -29,6 +32,32 @@ impl PeerService {
     pub(crate) fn new(this: ThisNode) -> Self {
         Self { this }
     }
+
+    fn sender<T>(&self, request: &Request<T>) -> Sender {
+        Sender { this: self.this.clone(), origin: origin(request.extensions()) }
+    }
+
+    fn check_cluster(&self, asked: &[u8]) -> Result<(), Status> {
+        if asked != self.this.identity().cluster.0 {
+            return Err(to_status(TransportError::refused(Refusal::Misdelivered, "the request is meant for another cluster")));
+        }
+        Ok(())
+    }
+}
+
+/// The node at the other end of a stream.
+struct Sender {
+    this: ThisNode,
+    origin: Origin,
+}
+
+impl Sender {
+    /// Reads a message, and checks that it is from this sender.
+    fn read(&self, wire: v1::Envelope) -> Result<Envelope, TransportError> {
+        let message = from_wire(wire)?;
+        let checked = self.this.check_sender(&self.origin, message.from_node, message.from_store);
+        checked.map(|()| message).map_err(|denied| TransportError::Unreachable(denied.message))
+    }
 }
 
 /// Answers on their way back.
@@ -40,7 +69,7 @@ impl Peer for PeerService {
 
     async fn converse(&self, request: Request<Streaming<v1::PeerCalls>>) -> Result<Response<Self::ConverseStream>, Status> {
         let groups = self.this.groups().ok_or_else(stopping)?;
-        Ok(Response::new(self.until_stopped(Answers::new(groups, request.into_inner()))))
+        Ok(Response::new(self.until_stopped(Answers::new(groups, self.sender(&request), request.into_inner()))))
     }
 
     async fn open_replica(&self, request: Request<v1::OpenReplicaRequest>) -> Result<Response<v1::OpenReplicaResponse>, Status> {
@@ -49,25 +78,52 @@ impl Peer for PeerService {
     }
 
     async fn ping(&self, request: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {
-        let (own, asked) = (self.this.identity(), request.into_inner());
+        let (own, origin, asked) = (self.this.identity(), origin(request.extensions()), request.into_inner());
         if asked.cluster_id != own.cluster.0[..] || asked.to_node_id != own.node.0 {
             let why = format!("the ping is meant for n{} or another cluster, this is {}", asked.to_node_id, own.node);
             return Err(to_status(TransportError::refused(Refusal::Misdelivered, why)));
         }
         let fsync_us = self.this.groups().map_or(0, |groups| groups.fsync_us());
-        Ok(Response::new(v1::PingResponse { fsync_us }))
+        let is_encrypted = origin.link.as_ref().is_some_and(|link| link.proof.is_encrypted);
+        let distrust =
+            is_encrypted.then(|| self.this.as_if_closed(&origin, Need::Node).err()).flatten().map(|denied| denied.message);
+        if let Some(link) = origin.link.filter(|_| distrust.is_some()) {
+            link.refused.notify_one();
+        }
+        // The age first: it then holds for the version that is read next.
+        let rules_age_ms = self.this.rules_age().map(|age| age.as_millis() as u64 + 1);
+        Ok(Response::new(v1::PingResponse { fsync_us, rules_age_ms, rules_version: self.this.access().version(), distrust }))
+    }
+
+    async fn rules(&self, request: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {
+        let (asked, policy) = (request.into_inner(), self.this.access().policy());
+        self.check_cluster(&asked.cluster_id)?;
+        let is_newer = policy.rules().head.version > asked.known_version;
+        Ok(Response::new(v1::RulesResponse {
+            rules: if is_newer { encoding::encode(policy.rules()).into() } else { Bytes::new() },
+        }))
+    }
+
+    async fn record(&self, request: Request<v1::RecordRequest>) -> Result<Response<v1::RecordResponse>, Status> {
+        // Also in an open cluster: strangers must not write rows in the names of users.
+        let is_node = self.this.as_if_closed(&origin(request.extensions()), Need::Node);
+        is_node.map_err(|denied| Status::permission_denied(denied.message))?;
+        let asked = request.into_inner();
+        self.check_cluster(&asked.cluster_id)?;
+        audit::record(&self.this, &asked.user, &asked.change).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(Response::new(v1::RecordResponse {}))
     }
 
     type AppendStream = Envelopes;
 
     async fn append(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::AppendStream>, Status> {
-        self.serve(request.into_inner(), Groups::receive_stream)
+        self.serve(request, Groups::receive_stream)
     }
 
     type SnapshotStream = Self::AppendStream;
 
     async fn snapshot(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.serve(request.into_inner(), Groups::receive_snapshot)
+        self.serve(request, Groups::receive_snapshot)
     }
 }
 
@@ -75,10 +131,10 @@ impl Peer for PeerService {
 type Receive = fn(&Arc<Groups>, BoxStream<'static, Envelope>) -> BoxStream<'static, Result<Envelope, TransportError>>;
 
 impl PeerService {
-    fn serve(&self, messages: Streaming<v1::Envelope>, receive: Receive) -> Result<Response<Envelopes>, Status> {
+    fn serve(&self, request: Request<Streaming<v1::Envelope>>, receive: Receive) -> Result<Response<Envelopes>, Status> {
         let groups = self.this.groups().ok_or_else(stopping)?;
         let unreadable = Unreadable::default();
-        let messages = readable(unreadable.clone(), messages);
+        let messages = readable(unreadable.clone(), self.sender(&request), request.into_inner());
         // What could not be read ends the stream, and the sender is told why; not that the stream has ended.
         let first = unreadable.clone();
         let answers = receive(&groups, messages)
@@ -132,10 +188,12 @@ type Unreadable = Arc<Mutex<Option<TransportError>>>;
 /// The messages of a stream, up to the first that cannot be read.
 fn readable(
     unreadable: Unreadable,
+    sender: Sender,
     messages: impl Stream<Item = Result<v1::Envelope, Status>> + Send + 'static,
 ) -> BoxStream<'static, Envelope> {
     let read = messages.map(move |message| {
-        let message = message.map_err(|status| TransportError::Unreachable(status.to_string())).and_then(from_wire);
+        let message = message.map_err(|status| TransportError::Unreachable(status.to_string()));
+        let message = message.and_then(|wire| sender.read(wire));
         message.map_err(|error| *unreadable.lock() = Some(error)).ok()
     });
     read.take_while(|message| std::future::ready(message.is_some())).filter_map(std::future::ready).boxed()

@@ -1,6 +1,6 @@
 //! Forwards calls that are meant for another node. A client that cannot reach a node at its own address, because of a
 //! tunnel or a partial network failure, sends the call here with that node's id in the metadata. This node forwards the
-//! call and the answer without reading them.
+//! call and the answer without reading them. It adds the caller, so that the receiver does not judge the call as one of this node.
 //!
 //! ```text
 //!   caller ── Kv.Write, kontiki-node: 2 ──> n1 ── Kv.Write ──> n2
@@ -18,12 +18,13 @@ use std::task::{Context, Poll};
 use futures::FutureExt;
 use http::{HeaderMap, Request, Response};
 use http_body::{Body as HttpBody, Frame};
-use kontiki_proto::{NODE_METADATA, error};
+use kontiki_proto::{CALLER_METADATA, NODE_METADATA, error};
 use kontiki_types::{CallError, NodeId, Reject, Retry};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::server::NamedService;
 
 use crate::state::this_node::ThisNode;
@@ -48,6 +49,12 @@ impl<S> Relay<S> {
 async fn pass_on(this: ThisNode, peers: Arc<Peers>, to: NodeId, mut request: Request<Body>) -> Result<Response<Body>, CallError> {
     let place = this.admission().forward()?;
     request.headers_mut().remove(NODE_METADATA);
+    let origin = super::origin(request.extensions());
+    if super::names_caller(&this, &origin) {
+        let mut metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
+        metadata.insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&this.forwarded(&origin).encode()));
+        *request.headers_mut() = metadata.into_headers();
+    }
     let told = |why: String| format!("{} cannot forward the call to {to}: {why}", this.node());
     let mut node = peers.calls(to).map_err(|error| CallError::unavailable(told(error.to_string())))?;
     let answer = async {
@@ -57,9 +64,15 @@ async fn pass_on(this: ThisNode, peers: Arc<Peers>, to: NodeId, mut request: Req
     // What was asked is not known here: it may be a write.
     let answer = answer.await.map_err(|error| match error::from_status(&Status::from_error(Box::new(error)), true) {
         CallError::Retry(Retry::Unavailable { reason }) => CallError::unavailable(told(reason)),
+        CallError::Denied(denied) => CallError::unavailable(told(denied.message)),
         error => error,
     })?;
-    Ok(answer.map(|body| Body::new(Held { body, _place: place })))
+    Ok(holding(answer, place))
+}
+
+/// The same answer, which keeps a place until it has ended.
+pub(super) fn holding(answer: Response<Body>, place: OwnedSemaphorePermit) -> Response<Body> {
+    answer.map(|body| Body::new(Held { body, _place: place }))
 }
 
 /// The node that a call names, if any.
@@ -99,7 +112,7 @@ where
     }
 }
 
-/// An answer on its way through. Its place among the calls that are passed on is free when it has ended.
+/// An answer on its way. Its place is free when it has ended.
 struct Held {
     body: Body,
     _place: OwnedSemaphorePermit,

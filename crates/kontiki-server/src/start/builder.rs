@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kontiki_raft::RaftOptions;
 use kontiki_storage::engine::RocksOptions;
+use kontiki_tls::{Certificates, Secret};
 use kontiki_types::{Bytes, Error, NodeId};
 
 use crate::base::options::NodeOptions;
@@ -113,6 +114,31 @@ impl NodeBuilder {
     /// How much memory and how many threads the storage engine takes.
     pub fn engine(mut self, engine: RocksOptions) -> Self {
         self.options.engine = engine;
+        self
+    }
+
+    /// The cluster's secret, as `kontiki secret` prints it; the same on all members. The node then speaks TLS, and a
+    /// cluster that it creates is closed to strangers.
+    pub fn secret(mut self, secret: impl Into<Secret>) -> Self {
+        self.options.security.secret = Some(secret.into());
+        self
+    }
+
+    /// Certificates instead of a secret. Keep a clone to replace them while the node runs.
+    pub fn certificates(mut self, certificates: Certificates) -> Self {
+        self.options.security.certificates = Some(certificates);
+        self
+    }
+
+    /// The names that make a certificate that of a node, such as `*.kv.example`.
+    pub fn node_names(mut self, patterns: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.options.security.node_names = patterns.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Opens no port for gRPC: the node serves only its own process.
+    pub fn no_network(mut self) -> Self {
+        self.options.network = false;
         self
     }
 

@@ -18,7 +18,7 @@ use futures::StreamExt as _;
 use futures::future::{join_all, ready};
 use futures::stream::FuturesUnordered;
 use kontiki_client::{ClientOptions, ClusterChange, Endpoint, Join, Joined};
-use kontiki_types::{CallError, Error, ErrorKind, NodeId, NodeState, StoreId};
+use kontiki_types::{CallError, Denial, Error, ErrorKind, NodeId, NodeState, StoreId};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::base::env::{DataDir, Env};
@@ -45,10 +45,9 @@ pub(crate) async fn settle(
     options: &NodeOptions,
     dir: &Arc<dyn DataDir>,
     addr: &str,
+    store: StoreId,
     probes: &Probes,
 ) -> Result<Identity, Error> {
-    let (of, seed) = (dir.clone(), env.seed);
-    let store = env.blocking(move || identity::new_store(of.as_ref(), seed)).await??;
     let identity = match place(env, options, addr, store, probes).await? {
         Some((joined, former)) => {
             tracing::info!(node = %joined.node, cluster = %joined.cluster, %addr, "this node has joined the cluster");
@@ -137,6 +136,7 @@ async fn ask(env: &Env, addrs: &[String], mut join: Join, probes: &Probes) -> Re
     let mut last = String::new();
     loop {
         probes.note(format!("it waits to join the cluster at {}; {last}", addrs.join(", ")));
+        let mut untrusted = 0;
         for addr in addrs {
             let node = remote(&env.dial, addr, None, &ClientOptions::default()).map_err(Error::from)?;
             let asked = async {
@@ -150,7 +150,13 @@ async fn ask(env: &Env, addrs: &[String], mut join: Join, probes: &Probes) -> Re
             match asked.await {
                 Ok(Some(joined)) => return Ok(joined),
                 Ok(None) => last = format!("{addr} answered without a node id"),
-                Err(CallError::Reject(reject)) => {
+                Err(CallError::Denied(denied)) if denied.reason == Denial::UntrustedNode => {
+                    (untrusted, last) = (untrusted + 1, denied.message);
+                    if untrusted == addrs.len() {
+                        return Err(Error::new(ErrorKind::Config, format!("this node cannot join: {last}")));
+                    }
+                }
+                Err(reject @ (CallError::Reject(_) | CallError::Denied(_))) => {
                     let message = format!("{addr} refuses this node: {reject}");
                     return Err(Error::with_source(ErrorKind::Config, message, reject));
                 }

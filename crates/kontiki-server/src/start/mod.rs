@@ -5,4 +5,5 @@ pub(crate) mod ending;
 pub(crate) mod joining;
 pub(crate) mod node;
 pub(crate) mod running;
+mod sockets;
 pub(crate) mod watchdog;

@@ -12,33 +12,38 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use kontiki_client::{Client, ClientOptions, Endpoint, NodeStatus};
 use kontiki_raft::Groups;
-use kontiki_types::{ClusterLevel, Error, ErrorKind, NodeId, PartitionId};
+use kontiki_types::access::{Facts as _, Rules};
+use kontiki_types::{ClusterLevel, Error, ErrorKind, NodeId, PartitionId, StoreId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::base::env::{DataDir, Env, Listener};
+use crate::base::env::{DataDir, Env};
 use crate::base::options::NodeOptions;
 use crate::cluster::{
-    address_discovery, announce, bootstrap, disk_recovery, failure_detector, level, map_sync, membership, ping, placement,
-    reconcile, replica,
+    address_discovery, announce, audit, bootstrap, disk_recovery, failure_detector, level, map_sync, membership, ping, placement,
+    reconcile, replica, rules,
 };
-use crate::directory::identity::Identity;
-use crate::directory::incarnation;
+use crate::directory::identity::{self, Identity};
+use crate::directory::{self, incarnation};
 use crate::local::Local;
 use crate::services::http::Probes;
 use crate::services::{grpc, http};
 use crate::start::running::{Ground, Running};
+use crate::start::sockets::Sockets;
 use crate::start::{ending, joining, watchdog};
+use crate::state::access::Access;
 use crate::state::admission::Admission;
 use crate::state::map::MapCopy;
 use crate::state::metrics::Metrics;
 use crate::state::this_node::{Parts, ThisNode};
 use crate::transport::Peers;
-use crate::transport::connection::{GRPC_SHARE, HTTP_SHARE, Incoming, turn_away};
+use crate::transport::handshake::{Acceptor, secured};
+use crate::transport::incoming::{GRPC_SHARE, HTTP_SHARE, Incoming, turn_away};
 
 /// How often readiness is checked for the gRPC health service.
 const HEALTH_EVERY: Duration = Duration::from_millis(250);
@@ -82,27 +87,44 @@ impl Node {
 
     /// As [`Node::start`], in an environment of the caller's own.
     pub async fn start_in(env: Env, options: NodeOptions) -> Result<Self, Error> {
+        Self::boxed_start(env, options).await
+    }
+
+    /// An `async fn` is compiled in each crate that awaits it, and this one holds all loops and services. Behind a box it
+    /// is compiled once.
+    #[inline(never)]
+    fn boxed_start(env: Env, options: NodeOptions) -> BoxFuture<'static, Result<Self, Error>> {
+        Box::pin(Self::open(env, options))
+    }
+
+    async fn open(env: Env, options: NodeOptions) -> Result<Self, Error> {
         options.check()?;
         let mut sockets = Sockets::take(&env, &options).await?;
         let (stopping, cut) = (CancellationToken::new(), CancellationToken::new());
         // What is served until the node runs ends with its start, if that fails or is given up.
         let until_it_runs = [stopping.clone().drop_guard(), cut.clone().drop_guard()];
-        let probes = Probes::default();
+        let probes = Probes::new(&options.security);
+        // Also without an HTTP port: wrong credentials must not leave a half-made directory behind.
+        let http_acceptor = http_acceptor(&env, &options, &sockets)?;
         let http = sockets.http.take().map(|(listener, addr)| {
             let serving = http::serve(
-                Incoming::new(listener, sockets.descriptors_max / HTTP_SHARE, cut.clone()),
+                Incoming::new(listener, http_acceptor, sockets.descriptors_max / HTTP_SHARE, cut.clone()),
                 probes.clone(),
                 stopping.clone(),
             );
             (tokio::spawn(serving), addr)
         });
-        let (dir, known) = open_dir(&env, &options).await?;
+        let Opened { dir, known, store, rules } = open_dir(&env, &options).await?;
         let addr = advertised(&options, known.as_ref(), &sockets.addr);
+        let guard = options.security.guard(&env, store, vec![addr.clone()], "h2")?;
+        let access = Arc::new(Access::new(guard, rules, options.security.rules_max_age));
+        // The failure detector only asks whether a port is refused. All other connections are secured.
+        let (bare_dial, env) = (env.dial.clone(), Env { dial: secured(&env.dial, &access), ..env });
         let identity = match known {
             // Other nodes that ask this one wait for the answer meanwhile.
             Some(identity) => joining::check_cluster(&env, &options, identity).await?,
             None => tokio::select! {
-                settled = joining::settle(&env, &options, &dir, &addr, &probes) => settled?,
+                settled = joining::settle(&env, &options, &dir, &addr, store, &probes) => settled?,
                 never = turn_away(sockets.grpc.as_mut()) => match never {},
             },
         };
@@ -133,6 +155,7 @@ impl Node {
         let metrics = Metrics::default();
         let admission = Arc::new(Admission::new(options.admission.clone()));
         let (zone, dial, exec) = (options.zone.clone(), env.dial.clone(), env.exec.clone());
+        let (audit, audit_rows) = mpsc::channel(audit::WAITING_MAX);
         let parts = Parts {
             identity,
             addr,
@@ -143,6 +166,10 @@ impl Node {
             dial,
             exec,
             map,
+            access,
+            wall_ms: env.wall_ms.clone(),
+            changes: changes.clone(),
+            audit,
             admission,
             metrics: metrics.clone(),
             stopping,
@@ -153,12 +180,14 @@ impl Node {
         let client = Client::embedded(this.node(), Arc::new(Local::new(this.clone())), env.dial.clone(), client_options);
         let mut running = Running::new(this.clone(), cut, ground);
         until_it_runs.into_iter().for_each(|guard| drop(guard.disarm()));
-        probes.hand_over(this.clone(), metrics.clone());
+        probes.hand_over(this.clone());
         let http_addr = http.map(|(serving, addr)| {
             running.tasks.push(serving);
             addr
         });
-        running.tasks.push(tokio::spawn(failure_detector::run(this.clone(), env.dial.clone(), connections)));
+        running.tasks.push(tokio::spawn(failure_detector::run(this.clone(), bare_dial, connections)));
+        running.tasks.push(tokio::spawn(rules::run(this.clone(), peers.clone(), dir.clone(), sockets.exposed())));
+        running.tasks.push(tokio::spawn(audit::run(this.clone(), peers.clone(), audit_rows)));
         running.tasks.push(tokio::spawn(level::follow(this.clone(), env.clone(), dir.clone())));
         running.tasks.push(tokio::spawn(watchdog::run(this.clone(), env, dir)));
         running.tasks.push(tokio::spawn(map_sync::run(this.clone())));
@@ -266,43 +295,6 @@ impl Drop for Node {
     }
 }
 
-/// The sockets that a node listens on.
-struct Sockets {
-    grpc: Box<dyn Listener>,
-    addr: String,
-    http: Option<(Box<dyn Listener>, String)>,
-    /// How many files and connections the process may have open.
-    descriptors_max: u64,
-}
-
-impl Sockets {
-    async fn take(env: &Env, options: &NodeOptions) -> Result<Self, Error> {
-        let (grpc, addr) = listen(env, "listen", &options.listen).await?;
-        let http = match &options.http_listen {
-            Some(address) => Some(listen(env, "http_listen", address).await?),
-            None => None,
-        };
-        Ok(Self { grpc, addr, http, descriptors_max: env.listen.descriptors_max() })
-    }
-}
-
-async fn listen(env: &Env, option: &str, address: &str) -> Result<(Box<dyn Listener>, String), Error> {
-    let taken = env.listen.listen(address.to_owned()).await.and_then(|listener| Ok((listener.local_addr()?, listener)));
-    match taken {
-        Ok((addr, listener)) => Ok((listener, addr)),
-        Err(error) => {
-            let advice = match error.kind() {
-                std::io::ErrorKind::AddrInUse => "another process uses that port: stop it, or choose another port",
-                std::io::ErrorKind::AddrNotAvailable => "this machine has no such address: correct the host",
-                std::io::ErrorKind::PermissionDenied => "this process may not use that port: choose one above 1023",
-                _ => "correct the address",
-            };
-            let message = format!("{option} is {address}, which cannot be listened on: {error}; {advice}");
-            Err(Error::with_source(ErrorKind::Config, message, error))
-        }
-    }
-}
-
 /// The address at which others reach this node: `advertise`, else its address in `members`, else the one it listens on.
 fn advertised(options: &NodeOptions, identity: Option<&Identity>, listening: &str) -> String {
     let remembered = identity.into_iter().flat_map(|identity| identity.members.iter().filter(|(id, _)| *id == identity.node));
@@ -311,12 +303,43 @@ fn advertised(options: &NodeOptions, identity: Option<&Identity>, listening: &st
     options.advertise.clone().or(member).unwrap_or_else(|| listening.to_owned())
 }
 
-async fn open_dir(env: &Env, options: &NodeOptions) -> Result<(Arc<dyn DataDir>, Option<Identity>), Error> {
-    let (dirs, options) = (env.data_dirs.clone(), options.clone());
+/// The HTTP port serves before the directory is open, so its certificate names no store.
+fn http_acceptor(env: &Env, options: &NodeOptions, sockets: &Sockets) -> Result<Option<Acceptor>, Error> {
+    let addrs = [advertised(options, None, &sockets.addr)].into_iter().chain(options.http_listen.clone()).collect();
+    let (guard, members) = (options.security.guard(env, StoreId::default(), addrs, "http/1.1")?, options.node_addrs());
+    Ok(guard.map(|guard| Acceptor {
+        guard,
+        warned: Mutex::default(),
+        members: Box::new(move || members.clone()),
+        wall_ms: env.wall_ms.clone(),
+    }))
+}
+
+fn grpc_acceptor(this: &ThisNode, options: &NodeOptions) -> Option<Acceptor> {
+    let guard = this.access().guard.clone()?;
+    let (of, clock, mut told) = (this.clone(), this.clone(), options.node_addrs());
+    told.push(this.info().addr);
+    let members = Box::new(move || [of.map_copy().others(of.node()), told.clone()].concat());
+    Some(Acceptor { guard, warned: Mutex::default(), members, wall_ms: Arc::new(move || clock.now_ms()) })
+}
+
+/// A locked data directory.
+struct Opened {
+    dir: Arc<dyn DataDir>,
+    /// `None`: it is new.
+    known: Option<Identity>,
+    store: StoreId,
+    rules: Rules,
+}
+
+async fn open_dir(env: &Env, options: &NodeOptions) -> Result<Opened, Error> {
+    let (dirs, options, seed) = (env.data_dirs.clone(), options.clone(), env.seed);
     env.blocking(move || {
         let dir = dirs.open(&options.data_dir)?;
-        let identity = Identity::open(dir.as_ref(), &options)?;
-        Ok((dir, identity))
+        let known = Identity::open(dir.as_ref(), &options)?;
+        let store = known.as_ref().map_or_else(|| identity::new_store(dir.as_ref(), seed), |known| Ok(known.store))?;
+        let rules = directory::rules::open(dir.as_ref(), known.is_none(), &options)?;
+        Ok(Opened { dir, known, store, rules })
     })
     .await?
 }
@@ -336,6 +359,13 @@ impl Starting<'_> {
     async fn run(self, sockets: Sockets, changes: watch::Receiver<u64>, running: &mut Running) -> Result<String, Error> {
         let Self { this, client, metrics, peers, options, members } = self;
         this.identity().check_members(options, &this.map_copy().current())?;
+        if !options.network && !this.map_copy().others(this.node()).is_empty() {
+            return Err(Error::new(ErrorKind::Config, "the node has no network, but its cluster has other members; give it one"));
+        }
+        if let Some(system) = this.replica(PartitionId::SYSTEM) {
+            // The replica may have newer rules than the file. One that cannot be read is reported below.
+            let _ = this.held(&system).await;
+        }
         let services = grpc::Services::new(this.clone(), client.clone(), metrics, peers)?;
         for (partition, fault) in running.ground.groups.broken() {
             this.note_broken(partition, Some(fault.to_string()));
@@ -359,7 +389,8 @@ impl Starting<'_> {
             tokio::spawn(address_discovery::run(this.clone(), address_discovery::told(options))),
             tokio::spawn(placement::run(this.clone(), own, client.clone(), options.balance, options.dead_after)),
         ]);
-        let incoming = Incoming::new(sockets.grpc, sockets.descriptors_max / GRPC_SHARE, cut.clone());
+        let incoming =
+            Incoming::new(sockets.grpc, grpc_acceptor(this, options), sockets.descriptors_max / GRPC_SHARE, cut.clone());
         tasks.push(tokio::spawn(grpc::report_health(this.clone(), services.health(), HEALTH_EVERY)));
         tasks.push(tokio::spawn(services.serve(incoming, this.stopping().clone())));
         Ok(sockets.addr)

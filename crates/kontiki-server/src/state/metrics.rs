@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kontiki_client::NodeStatus;
 use kontiki_raft::Groups;
-use kontiki_types::{CallError, Error};
+use kontiki_types::{CallError, Denial, Error};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
@@ -17,9 +17,11 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 use tokio::time::Instant;
 
+use self::access::AccessMetrics;
 use self::raft::RaftMetrics;
 pub(crate) use self::text::Form;
 
+mod access;
 mod raft;
 mod text;
 
@@ -63,6 +65,7 @@ struct Inner {
     node: NodeGauges,
     partition: PartitionGauges,
     raft: RaftMetrics,
+    access: AccessMetrics,
 }
 
 #[derive(Default)]
@@ -101,7 +104,9 @@ impl Default for Metrics {
         node.register(&mut registry);
         partition.register(&mut registry);
         raft.register(&mut registry);
-        Self { inner: Arc::new(Inner { registry, operations, durations, grpc, node, partition, raft }) }
+        let access = AccessMetrics::default();
+        access.register(&mut registry);
+        Self { inner: Arc::new(Inner { registry, operations, durations, grpc, node, partition, raft, access }) }
     }
 }
 
@@ -166,6 +171,11 @@ impl Metrics {
         self.inner.durations.get_or_create(&DurationLabels { operation }).observe(since.elapsed().as_secs_f64());
     }
 
+    /// Counts one refused call.
+    pub(crate) fn refusal(&self, user: &str, method: &'static str, reason: Denial) {
+        self.inner.access.refusal(user, method, reason);
+    }
+
     /// Counts one gRPC call.
     pub(crate) fn grpc<T>(&self, method: &'static str, result: &Result<T, tonic::Status>) {
         let code = result.as_ref().err().map_or(tonic::Code::Ok, tonic::Status::code);
@@ -173,7 +183,8 @@ impl Metrics {
     }
 
     /// Everything, as Prometheus reads it.
-    pub(crate) fn text(&self, status: &NodeStatus, groups: Option<&Groups>, form: Form) -> String {
+    pub(crate) fn text(&self, status: &NodeStatus, groups: Option<&Groups>, now_ms: u64, form: Form) -> String {
+        self.inner.access.set(&status.access, status.uptime_ms, now_ms);
         self.inner.node.set(status);
         self.inner.partition.set(status);
         if let Some(groups) = groups {

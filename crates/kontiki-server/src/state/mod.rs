@@ -1,8 +1,11 @@
 //! What a node knows and counts while it runs: loops write it, calls read it.
 
+pub(crate) mod access;
 pub(crate) mod admission;
 pub(crate) mod map;
 pub(crate) mod metrics;
+pub(crate) mod origin;
+pub(crate) mod refusals;
 pub(crate) mod round_trips;
 pub(crate) mod system_partition;
 pub(crate) mod this_node;

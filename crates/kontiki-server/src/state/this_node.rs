@@ -1,6 +1,7 @@
 //! The state of this node: its identity, its replicas, its faults, and its copy of the map. Loops record here what they
 //! find, and calls read it.
 
+mod judge;
 mod status;
 
 use std::collections::BTreeMap;
@@ -14,15 +15,18 @@ use kontiki_placement::View;
 use kontiki_raft::{Exec, Group, Groups};
 use kontiki_storage::engine::Engine;
 use kontiki_storage::machine::Machine;
+use kontiki_storage::system::access::read_rules;
 use kontiki_types::partition::Incarnation;
 use kontiki_types::{CallError, ClusterId, ClusterLevel, Fault, Level, Lineage, NodeId, NodeInfo, PartitionId, Reject, Version};
 use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::base::blocking::blocking;
 use crate::base::remote::remote;
 use crate::directory::identity::Identity;
+use crate::state::access::Access;
 use crate::state::admission::Admission;
 use crate::state::map::MapCopy;
 use crate::state::metrics::Metrics;
@@ -86,6 +90,14 @@ pub(crate) struct Parts {
     pub exec: Arc<dyn Exec>,
     /// The node's copy of the map.
     pub map: Arc<MapCopy>,
+    /// Its guard, and its copy of the rules.
+    pub access: Arc<Access>,
+    /// The wall clock, in ms since the Unix epoch.
+    pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
+    /// Ticks when this node's replica of the system partition, or a descriptor, has changed.
+    pub changes: watch::Receiver<u64>,
+    /// Takes user and text of audit rows for changes outside of the system partition.
+    pub audit: mpsc::Sender<(String, String)>,
     /// What is taken on at once.
     pub admission: Arc<Admission>,
     /// What is counted.
@@ -218,15 +230,24 @@ impl ThisNode {
     }
 
     /// The content of the system partition, from the replica on this node. Reads it only if something was written
-    /// since.
+    /// since, and adopts newer rules.
     pub(crate) async fn held(&self, system: &Group) -> Result<Held, Fault> {
         let at = system.reader().clock();
         if let Some((_, held)) = self.inner.held.lock().as_ref().filter(|(version, _)| *version == at) {
             return Ok(held.clone());
         }
-        let reader = system.reader().clone();
+        let (reader, access) = (system.reader().clone(), self.access().clone());
         // What is written meanwhile may be in it, too, and it is read again the next time.
-        let held: Held = self.blocking(move || Held::read(&reader)).await??;
+        let read = move || {
+            let held = Held::read(&reader)?;
+            if !held.map.partitions.is_empty()
+                && let Some(rules) = read_rules(&reader, access.version())?
+            {
+                access.adopt(rules);
+            }
+            Ok::<_, Fault>(held)
+        };
+        let held = self.blocking(read).await??;
         *self.inner.held.lock() = Some((at, held.clone()));
         Ok(held)
     }
@@ -254,6 +275,24 @@ impl ThisNode {
     /// The node's copy of the map.
     pub(crate) fn map_copy(&self) -> &Arc<MapCopy> {
         &self.inner.parts.map
+    }
+
+    /// The node's guard, and its copy of the rules.
+    pub(crate) fn access(&self) -> &Arc<Access> {
+        &self.inner.parts.access
+    }
+
+    /// Follows the changes of this node's replica of the system partition.
+    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
+        self.inner.parts.changes.clone()
+    }
+
+    /// Has an audit row written for a change outside of the system partition.
+    pub(crate) fn audit_later(&self, user: String, change: String) {
+        if let Err(full) = self.inner.parts.audit.try_send((user, change)) {
+            let (user, change) = full.into_inner();
+            tracing::warn!(target: "kontiki::audit", user, "{change} (no audit row is written: too many wait)");
+        }
     }
 
     /// What is taken on at once.

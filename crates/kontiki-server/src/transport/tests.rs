@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::base::env::Env;
-use crate::transport::connection::Incoming;
+use crate::transport::incoming::Incoming;
 
 fn envelope() -> Envelope {
     Envelope {
@@ -92,8 +92,16 @@ impl Peer for Slow {
         Err(Status::unimplemented("no part of this test"))
     }
 
+    async fn rules(&self, _: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {
+        Err(Status::unimplemented("not asked"))
+    }
+
+    async fn record(&self, _: Request<v1::RecordRequest>) -> Result<Response<v1::RecordResponse>, Status> {
+        Err(Status::unimplemented("not asked"))
+    }
+
     async fn ping(&self, _: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {
-        Ok(Response::new(v1::PingResponse { fsync_us: 1 }))
+        Ok(Response::new(v1::PingResponse { fsync_us: 1, ..Default::default() }))
     }
 }
 
@@ -108,7 +116,7 @@ async fn heartbeats_do_not_wait_behind_entries_that_a_follower_does_not_read() {
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .add_service(PeerServer::new(Slow).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
-        .serve_with_incoming(Incoming::new(listener, u64::MAX, cut.clone()).into_stream());
+        .serve_with_incoming(Incoming::new(listener, None, u64::MAX, cut.clone()).into_stream());
     let serving = tokio::spawn(serving);
     let peers = Peers::new(Arc::new(MapCopy::new(vec![(to, addr)])), Arc::new(TcpDial), mpsc::channel(1).0);
 

@@ -35,7 +35,7 @@ fn found(answer: Result<v1::BatchGetResponse, Status>) -> Option<usize> {
 async fn ask(kv: &mut KvClient<Channel>, keys: Vec<Bytes>) -> Option<usize> {
     let question = v1::BatchGetRequest { keys, ..Default::default() };
     let alone = found(kv.batch_get(question.clone()).await.map(tonic::Response::into_inner));
-    let call = v1::StreamCall { id: u64::MAX, timeout_ms: 0, request: Some(Question::BatchGet(question)) };
+    let call = v1::StreamCall { id: u64::MAX, timeout_ms: 0, request: Some(Question::BatchGet(question)), ..Default::default() };
     let mut answers = kv.stream(stream::iter([v1::StreamRequest { calls: vec![call] }])).await.expect("a stream").into_inner();
     let answer = answers.message().await.expect("it can be taken").expect("an answer").answers.remove(0);
     let carried = match answer.response.expect("a response") {

@@ -30,7 +30,7 @@ fn shape(folder: &Path) -> Shape {
 
 fn start(shape: Shape) -> Result<Cluster, String> {
     let library = preload::install(&shape.folder).expect("written");
-    let common = Common { program: kontiki_tests::program::kontiki(), library, logs: shape.folder.clone() };
+    let common = Common { program: kontiki_tests::program::kontiki(), library, logs: shape.folder.clone(), secret: None };
     Cluster::start(shape, common)
 }
 

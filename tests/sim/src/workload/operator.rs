@@ -10,7 +10,7 @@ use kontiki_types::NodeId;
 use kontiki_workload::{Caller as _, object};
 use tokio::time::sleep;
 
-use super::{Caller, Order, Phase, Shared};
+use super::{Caller, Order, Phase, Shared, access};
 use crate::clock;
 
 /// One attempt of the operator's.
@@ -20,8 +20,10 @@ const INSIST_TIMES: usize = 10;
 const INSIST_AFTER: Duration = Duration::from_millis(400);
 
 pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
-    shared.phase(Phase::Working).await;
-    let client = shared.connect(shared.plan.seed ^ 0x6f70).await.with_timeout(ATTEMPT);
+    shared.phase(Phase::Preparing).await;
+    let client = shared.connect_as(None, shared.plan.seed ^ 0x6f70).await;
+    tokio::spawn(access::run(Arc::clone(&shared), client.clone()));
+    let client = client.with_timeout(ATTEMPT);
     while !shared.is(Phase::Healed) {
         let wanted = shared.orders.lock().pop_front();
         match wanted {

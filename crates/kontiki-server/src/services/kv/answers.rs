@@ -26,6 +26,7 @@ use futures::{FutureExt, Stream, StreamExt};
 use kontiki_proto::v1::stream_answer::Response as Answer;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::{Pack, error, v1};
+use kontiki_types::access::OnBehalf;
 use kontiki_types::limits::{ANSWER_BYTES_MAX, STREAM_BYTES_MAX, STREAM_CALLS_MAX};
 use kontiki_types::{CallError, Reject};
 use tokio::sync::mpsc;
@@ -181,10 +182,18 @@ impl Work {
     }
 
     fn begin(&mut self, call: v1::StreamCall) {
-        let v1::StreamCall { id, timeout_ms, request } = call;
+        let v1::StreamCall { id, timeout_ms, request, on_behalf } = call;
         if id == 0 {
             return self.refuse("a call has no number; number them from 1".to_owned());
         }
+        let service = if on_behalf.is_empty() {
+            self.service.clone()
+        } else {
+            match OnBehalf::decode(&on_behalf) {
+                Ok(callers) => Arc::new(self.service.called_from(self.service.local.origin().naming(Arc::new(callers)))),
+                Err(reject) => return self.keep(id, Err(refused(reject))),
+            }
+        };
         if !self.numbers.insert(id) {
             return self.refuse(format!(
                 "a call with the number {id} is under way already, so another one was not looked at; give each a number of its own"
@@ -194,7 +203,7 @@ impl Work {
         self.bytes += bytes;
         let stated = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
         let time = time_within(stated).saturating_sub(self.read_at.elapsed());
-        let service = self.service.clone();
+
         self.under_way.push(async move { Answered { id, bytes, result: service.answer(request, time).await } }.boxed());
     }
 

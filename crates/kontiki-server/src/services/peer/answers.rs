@@ -19,7 +19,8 @@ use tokio::task::coop::{Unconstrained, unconstrained};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use crate::transport::{PACKED_MAX, from_wire, to_status, to_wire};
+use super::Sender;
+use crate::transport::{PACKED_MAX, to_status, to_wire};
 
 /// Calls of one stream that are worked on at once; the next wait unread. As many as a node has partitions, several
 /// times.
@@ -41,8 +42,9 @@ type Answer = Box<dyn Fn(v1::PeerCall) -> BoxFuture<'static, v1::PeerAnswer> + S
 
 impl Answers {
     /// Answers what comes.
-    pub(super) fn new(groups: Arc<Groups>, calls: Streaming<v1::PeerCalls>) -> Self {
-        Self::with(Box::new(move |call| answer(groups.clone(), call).boxed()), calls)
+    pub(super) fn new(groups: Arc<Groups>, sender: Sender, calls: Streaming<v1::PeerCalls>) -> Self {
+        let sender = Arc::new(sender);
+        Self::with(Box::new(move |call| answer(groups.clone(), sender.clone(), call).boxed()), calls)
     }
 }
 
@@ -52,9 +54,9 @@ impl<Calls> Answers<Calls> {
     }
 }
 
-async fn answer(groups: Arc<Groups>, call: v1::PeerCall) -> v1::PeerAnswer {
+async fn answer(groups: Arc<Groups>, sender: Arc<Sender>, call: v1::PeerCall) -> v1::PeerAnswer {
     let v1::PeerCall { number, message, within_ms } = call;
-    let answered = match from_wire(*message.unwrap_or_default()) {
+    let answered = match sender.read(*message.unwrap_or_default()) {
         // What hangs, on a disk say, must not fill the places of all other groups.
         Ok(message) => match timeout(Duration::from_millis(within_ms.into()), groups.receive(message)).await {
             Ok(answered) => answered,

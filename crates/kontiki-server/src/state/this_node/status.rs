@@ -38,6 +38,9 @@ impl ThisNode {
                     .to_owned(),
             );
         }
+        if self.access().is_closed() && self.rules_age().is_none() {
+            return Some("the rules are not confirmed yet: the leader of the system partition is not reached".to_owned());
+        }
         // A replica that joins is opened when the partition's leader asks for it.
         let votes = |descriptor: &&Descriptor| descriptor.replica_on(self.node()).is_some_and(Replica::votes);
         let own = map.partitions.iter().filter(votes);
@@ -86,6 +89,7 @@ impl ThisNode {
             known_level: self.level().known(),
             cluster_level: self.level().now(),
             earlier_starts: self.earlier_starts(),
+            access: self.access_status(),
             replicas: self.inner.held.lock().as_ref().map_or(0, |(_, held)| held.replicas),
         }
     }

@@ -44,6 +44,14 @@ impl Peer for Played {
         Err(Status::unimplemented("not played"))
     }
 
+    async fn rules(&self, _: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {
+        Err(Status::unimplemented("not asked"))
+    }
+
+    async fn record(&self, _: Request<v1::RecordRequest>) -> Result<Response<v1::RecordResponse>, Status> {
+        Err(Status::unimplemented("not asked"))
+    }
+
     async fn ping(&self, _: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {
         Err(Status::unimplemented("not played"))
     }

@@ -1,0 +1,165 @@
+//! The options for credentials, and the commands `user`, `access` and `cert`. A secret is never the value of a flag:
+//! process lists show those.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::ValueHint::FilePath;
+use clap::{Args, Subcommand};
+use kontiki::access::Right;
+
+use crate::paths;
+use crate::values::amounts;
+
+/// The credentials of a node or a client.
+#[derive(Clone, Debug, Default, Args)]
+#[command(next_help_heading = "Credentials")]
+pub struct CredentialArgs {
+    /// Own certificate in PEM, with its intermediates; read again when it changes
+    #[arg(long, global = true, env = "KONTIKI_TLS_CERT", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
+    pub tls_cert: Option<OsString>,
+    /// Private key of --tls-cert in PEM [default: in the same file]
+    #[arg(long, global = true, env = "KONTIKI_TLS_KEY", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
+    pub tls_key: Option<OsString>,
+    /// Certificates of the trusted authorities in PEM
+    #[arg(long, global = true, env = "KONTIKI_TLS_CA", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
+    pub tls_ca: Option<OsString>,
+    /// Names that make a certificate that of a node, such as '*.kv.example' [default: the hosts of the nodes' addresses]
+    #[arg(long, global = true, env = "KONTIKI_NODE_NAMES", hide_env_values = true, value_name = "PATTERNS")]
+    pub node_names: Vec<String>,
+    /// The cluster's secret, instead of certificates; a client that has it is root. KONTIKI_SECRET takes the text itself
+    #[arg(long, global = true, env = "KONTIKI_SECRET_FILE", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
+    pub secret_file: Option<OsString>,
+    /// The token of a user, for a client. KONTIKI_TOKEN takes the text itself
+    #[arg(long, global = true, env = "KONTIKI_TOKEN_FILE", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
+    pub token_file: Option<OsString>,
+    /// Whether a secret or certificate was typed, and no token: one from the environment then does not count.
+    #[arg(skip)]
+    pub ignores_token: bool,
+    /// Whether an address of `--endpoints` asks for TLS.
+    #[arg(skip)]
+    pub needs_tls: bool,
+}
+
+/// What to do with users.
+#[derive(Debug, Subcommand)]
+pub enum UserCommand {
+    /// Show the users with their grants and keys
+    List,
+    /// Create a user without any right, and print its token, once; for an existing user, print one more token
+    Add {
+        /// The name: a-z 0-9 . _ -
+        name: String,
+        /// How long the token is valid, such as 90d [default: until it is removed]
+        #[arg(long, value_parser = amounts::duration, value_name = "TIME")]
+        valid: Option<Duration>,
+        /// Make no token: the user has a certificate with its name from an authority of --tls-ca
+        #[arg(long, conflicts_with = "valid")]
+        no_token: bool,
+    },
+    /// Remove a user, or one of its tokens
+    Remove {
+        /// The user
+        name: String,
+        /// Only the token with this key, as `user list` shows it
+        #[arg(long)]
+        key: Option<String>,
+    },
+    /// Give a user rights on the whole store, or on a prefix
+    Grant(GrantArgs),
+    /// Take rights back, exactly as they were granted
+    Revoke(GrantArgs),
+}
+
+/// Arguments of `user grant` and `user revoke`.
+#[derive(Debug, Args)]
+pub struct GrantArgs {
+    /// The user
+    pub name: String,
+    /// read, write, admin, observe (status and metrics); several with commas
+    #[arg(required = true, value_parser = rights)]
+    pub rights: Vec<Rights>,
+    /// Only on keys with this prefix; may be given several times [default: the whole store]
+    #[arg(long)]
+    pub prefix: Vec<String>,
+}
+
+/// The rights of one argument.
+#[derive(Clone, Debug)]
+pub struct Rights(pub Vec<Right>);
+
+fn rights(typed: &str) -> Result<Rights, String> {
+    let words = typed.split([',', ' ']).filter(|word| !word.is_empty());
+    let each = words.map(|word| match word.to_lowercase().as_str() {
+        "read" => Ok(&[Right::Read][..]),
+        "write" => Ok(&[Right::Write][..]),
+        "readwrite" => Ok(&[Right::Read, Right::Write][..]),
+        "admin" => Ok(&[Right::Admin][..]),
+        "observe" => Ok(&[Right::Observe][..]),
+        _ => Err("give read, write, admin or observe; a prefix follows --prefix".to_owned()),
+    });
+    Ok(Rights(each.collect::<Result<Vec<_>, _>>()?.concat()))
+}
+
+/// What to do about access.
+#[derive(Debug, Subcommand)]
+pub enum AccessCommand {
+    /// Show whether each node speaks TLS and enforces the rules, and which hosts call without a key (the default)
+    Status,
+    /// Refuse callers without a key, and calls without the right
+    Close {
+        /// Refuse nothing yet, but count what would be refused, for `access refusals`
+        #[arg(long)]
+        rehearse: bool,
+        /// Close although a member does not answer; it needs the secret or a certificate to come back
+        #[arg(long, conflicts_with = "rehearse")]
+        force: bool,
+    },
+    /// Let every caller do everything; users and grants are kept
+    Open,
+    /// Show what the nodes have refused, or would refuse during a rehearsal
+    Refusals,
+    /// Show the administrative changes, the oldest first
+    Audit {
+        /// Only rows with a higher number
+        #[arg(long, default_value_t = 0, value_parser = amounts::count::<u64>, value_name = "N")]
+        after: u64,
+        /// Go on with new rows until interrupted
+        #[arg(long, short)]
+        follow: bool,
+    },
+}
+
+/// Which certificate to make.
+#[derive(Debug, Subcommand)]
+pub enum CertCommand {
+    /// Write NAME.crt, NAME.key and ca.crt for a node that must not hold the secret; needs the secret, and no cluster
+    Node {
+        #[command(flatten)]
+        files: CertArgs,
+        /// Host names or IP addresses of the node beside NAME, for tools that check them
+        #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
+        host: Vec<String>,
+    },
+    /// As `user add`, but write NAME.crt, NAME.key and ca.crt, for curl, Prometheus and gRPC in other languages
+    User(CertArgs),
+    /// Print the certificate of the authority that follows from the secret
+    Ca,
+}
+
+/// Arguments of `cert node` and `cert user`.
+#[derive(Debug, Args)]
+pub struct CertArgs {
+    /// The name: a-z 0-9 . _ -
+    pub name: String,
+    /// The directory for the files
+    #[arg(long, default_value = ".", value_parser = paths::parser())]
+    pub dir: PathBuf,
+    /// How long the certificate is valid [default: 365d for a node; for a user, until its key is removed]
+    #[arg(long, value_parser = amounts::duration, value_name = "TIME")]
+    pub valid: Option<Duration>,
+    /// Replace files that exist
+    #[arg(long)]
+    pub force: bool,
+}

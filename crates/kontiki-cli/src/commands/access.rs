@@ -1,0 +1,155 @@
+//! `access`: shows how far a cluster is from being closed, closes and opens it, and shows refusals and audit rows.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use futures::TryStreamExt as _;
+use kontiki::access::{AccessChange, AccessStatus, AuditRow, EXPIRY_WARNING_MS, Mode, Refusals, Right, relative_time};
+use kontiki::{Client, Error, ErrorKind, NodeId};
+use serde_json::{Value, json};
+
+use super::user::apply;
+use crate::args::access::AccessCommand;
+use crate::log::say;
+use crate::output::{self, Output, Stop};
+
+/// The wall clock, in ms since the Unix epoch.
+pub fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+/// Does what was asked.
+pub async fn run(client: &Client, output: Output, command: AccessCommand) -> Result<(), Stop> {
+    let (mode, force, done) = match command {
+        AccessCommand::Status => return status(client, output).await,
+        AccessCommand::Refusals => return refusals(client, output).await,
+        AccessCommand::Audit { after, follow } => return audit(client, output, after, follow).await,
+        AccessCommand::Open => (Mode::Open, false, "the cluster is open: every caller may do everything".to_owned()),
+        AccessCommand::Close { rehearse: true, .. } => (
+            Mode::Rehearsing,
+            false,
+            "the cluster refuses nothing yet; `kontiki access refusals` shows what it would refuse".to_owned(),
+        ),
+        AccessCommand::Close { force, .. } => {
+            // Until now any caller could have made itself one.
+            let admins =
+                client.users().await?.users.into_iter().filter(|(_, user)| user.grants.contains(&Right::Admin.everywhere()));
+            let admins: String = admins.map(|(name, _)| format!(", {name}")).collect();
+            (Mode::Closed, force, format!("the cluster is closed; its administrators are: root{admins}"))
+        }
+    };
+    apply(client, output, AccessChange::SetMode { mode, force }, &done).await
+}
+
+type ByNode<N, T> = Vec<(N, Result<T, Error>)>;
+
+/// The answers of all nodes; an error if the caller may not ask.
+pub fn unless_denied<N, T>(answers: ByNode<N, T>) -> Result<ByNode<N, T>, Error> {
+    let denied = answers.iter().filter_map(|(_, answer)| answer.as_ref().err()).find(|error| error.kind() == ErrorKind::Denied);
+    match denied {
+        Some(denied) if answers.iter().all(|(_, answer)| answer.is_err()) => Err(denied.clone()),
+        _ => Ok(answers),
+    }
+}
+
+/// Warns of what needs the operator on one node.
+pub fn warn(node: NodeId, status: &AccessStatus) {
+    let now_ms = now_ms();
+    if let Some(end) = status.certificate_expires_ms.filter(|end| *end < now_ms + EXPIRY_WARNING_MS) {
+        let verb = if end > now_ms { "expires" } else { "expired" };
+        say(&format!("kontiki: the certificate of {node} {verb} {}; replace it", relative_time(end, now_ms)));
+    }
+    if let Some(why) = &status.distrusted {
+        say(&format!("kontiki: {node} is not taken for a node; {why}"));
+    }
+}
+
+/// The state of one node.
+pub fn status_json(status: &AccessStatus) -> Value {
+    json!({
+        "mode": status.mode.to_string(),
+        "tls": status.has_tls,
+        "certificate_expires_ms": status.certificate_expires_ms,
+        "rules_version": status.rules_version,
+        "rules_age_ms": status.rules_age_ms,
+    })
+}
+
+async fn status(client: &Client, output: Output) -> Result<(), Stop> {
+    let (statuses, now_ms) = (unless_denied(client.status().await?)?, now_ms());
+    let (mut rows, mut nodes) = (Vec::new(), Vec::new());
+    for (node, status) in &statuses {
+        let (cells, mut json) = match status.as_ref().map(|status| &status.access) {
+            Err(error) => (vec!["unreachable".to_owned()], json!({ "error": error.to_string() })),
+            Ok(access) => {
+                warn(node.id, access);
+                let tls = access.certificate_expires_ms.map(|end| format!("certificate ends {}", relative_time(end, now_ms)));
+                let age = access.rules_age_ms.map_or_else(|| "never".to_owned(), |age_ms| relative_time(0, age_ms));
+                (
+                    vec![access.mode.to_string(), access.rules_version.to_string(), age, tls.unwrap_or_else(|| "no".to_owned())],
+                    status_json(access),
+                )
+            }
+        };
+        json["node"] = node.id.0.into();
+        nodes.push(json);
+        rows.push([vec![node.id.to_string()], cells].concat());
+    }
+    // A caller that may only observe, or an older node, gives no such list.
+    let reports = client.refusals().await?.into_iter().filter_map(|(node, report)| Some((node, report.ok()?.keyless)));
+    let keyless: Vec<_> = reports.flat_map(|(node, hosts)| hosts.into_iter().map(move |host| (node, host))).collect();
+    let human = || {
+        let nodes = output::table(Some(&["NODE", "MODE", "RULES", "CONFIRMED", "TLS"]), rows);
+        let hosts = keyless.iter().map(|(node, one)| {
+            vec![one.host.clone(), node.to_string(), one.connections.to_string(), relative_time(one.last_ms.min(now_ms), now_ms)]
+        });
+        let hosts = output::table(Some(&["HOST WITHOUT A KEY", "AT", "OPEN CONNECTIONS", "LAST CONNECTED"]), hosts);
+        if keyless.is_empty() { nodes } else { format!("{nodes}\n\n{hosts}") }
+    };
+    let hosts = keyless
+        .iter()
+        .map(|(node, one)| json!({ "node": node.0, "host": one.host, "connections": one.connections, "last_ms": one.last_ms }));
+    output.print(human, || json!({ "nodes": nodes, "keyless": hosts.collect::<Value>() }))
+}
+
+async fn refusals(client: &Client, output: Output) -> Result<(), Stop> {
+    let mut all = Vec::new();
+    for (node, report) in unless_denied(client.refusals().await?)? {
+        match report {
+            Ok(Refusals { calls, .. }) => all.extend(calls.into_iter().map(|call| (node, call))),
+            Err(error) => say(&format!("kontiki: the refusals of {node} are missing: {error}")),
+        }
+    }
+    let now_ms = now_ms();
+    let rows = all.iter().cloned().map(|(node, call)| {
+        let last = relative_time(call.last_ms.min(now_ms), now_ms);
+        vec![node.to_string(), call.user, call.host, call.method, call.count.to_string(), last, call.message]
+    });
+    let objects = all.iter().map(|(node, call)| {
+        json!({
+            "node": node.0,
+            "user": call.user,
+            "host": call.host,
+            "method": call.method,
+            "reason": call.reason,
+            "count": call.count,
+            "last_ms": call.last_ms,
+            "message": call.message,
+        })
+    });
+    output.print(
+        || output::table(Some(&["NODE", "USER", "HOST", "METHOD", "COUNT", "LAST", "WHY"]), rows),
+        || json!({ "refusals": objects.collect::<Value>() }),
+    )
+}
+
+async fn audit(client: &Client, output: Output, after: u64, follow: bool) -> Result<(), Stop> {
+    let mut rows = client.audit(after, follow);
+    while let Some(AuditRow { number, at_ms, user, change }) = rows.try_next().await? {
+        let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(at_ms));
+        output.print(
+            || format!("{number:<5} {time}  {user:<12} {change}"),
+            || json!({ "number": number, "at_ms": at_ms, "user": user, "change": change }),
+        )?;
+    }
+    Ok(())
+}

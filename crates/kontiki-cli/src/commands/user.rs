@@ -1,0 +1,100 @@
+//! `user`: lists, adds and removes users, grants and revokes rights.
+
+use kontiki::access::{AccessChange, Fingerprint, Grant, Mode, User, UserKey, Users, relative_time};
+use kontiki::{AccessChanged, Client};
+use serde_json::{Map, Value, json};
+
+use crate::args::access::{GrantArgs, UserCommand};
+use crate::encoding::Encoding;
+use crate::failure::Failure;
+use crate::log::say;
+use crate::output::{self, Output, Stop};
+
+/// Does what was asked.
+pub async fn run(client: &Client, output: Output, command: UserCommand) -> Result<(), Stop> {
+    let change = match command {
+        UserCommand::List => return list(&client.users().await?, output),
+        UserCommand::Add { name, no_token: false, valid } => {
+            let (token, changed) = client.add_user(&name, valid).await?;
+            let (key, unconfirmed) = (token.key()?, unconfirmed(&changed));
+            if token.authority()?.is_empty() {
+                say("kontiki: the nodes have no secret, so a client needs --tls-ca beside this token");
+            }
+            let json = || json!({ "user": name, "token": token.expose(), "key": key.fingerprint.to_string(), "expires_ms": key.expires_ms, "unconfirmed": unconfirmed });
+            return output.print(|| token.expose().to_owned(), json);
+        }
+        UserCommand::Add { name, .. } => AccessChange::AddUser { user: name, key: None },
+        UserCommand::Remove { name, key: None } => AccessChange::RemoveUser { user: name },
+        UserCommand::Remove { name, key: Some(key) } => {
+            AccessChange::RemoveKey { key: find_key(&client.users().await?, &name, &key)?, user: name }
+        }
+        UserCommand::Grant(args) => AccessChange::Grant { grants: grants(&args, output.encoding)?, user: args.name },
+        UserCommand::Revoke(args) => AccessChange::Revoke { grants: grants(&args, output.encoding)?, user: args.name },
+    };
+    let done = format!("done: {change}");
+    apply(client, output, change, &done).await
+}
+
+/// Makes a change, and tells people `done`.
+pub async fn apply(client: &Client, output: Output, change: AccessChange, done: &str) -> Result<(), Stop> {
+    let text = change.to_string();
+    let changed = client.change_access(change).await?;
+    let unconfirmed = unconfirmed(&changed);
+    output.confirm(|| done.to_owned(), || json!({ "change": text, "rules_version": changed.version, "unconfirmed": unconfirmed }))
+}
+
+/// Warns of the nodes that have not confirmed a change, and returns their numbers.
+pub fn unconfirmed(changed: &AccessChanged) -> Vec<u64> {
+    for node in &changed.unconfirmed {
+        say(&format!("kontiki: {node} has not confirmed the change; it judges by older rules until it has contact again"));
+    }
+    changed.unconfirmed.iter().map(|node| node.0).collect()
+}
+
+fn grants(args: &GrantArgs, encoding: Encoding) -> Result<Vec<Grant>, Failure> {
+    let rights = args.rights.iter().flat_map(|rights| &rights.0);
+    if args.prefix.is_empty() {
+        return Ok(rights.map(|right| right.everywhere()).collect());
+    }
+    rights
+        .flat_map(|right| args.prefix.iter().map(move |prefix| Ok(right.on_prefix(encoding.decode("prefix", prefix)?))))
+        .collect()
+}
+
+fn find_key(all: &Users, name: &str, typed: &str) -> Result<Fingerprint, Failure> {
+    let mut keys = all.users.get(name).into_iter().flat_map(|user| &user.keys).map(|key| key.fingerprint);
+    let missing = || Failure::usage(format!("{name} has no such key; give the 16 digits that `kontiki user list` shows"));
+    keys.find(|key| key.to_string().eq_ignore_ascii_case(typed.trim())).ok_or_else(missing)
+}
+
+fn list(all: &Users, output: Output) -> Result<(), Stop> {
+    if all.mode != Mode::Closed {
+        say("kontiki: the cluster is open: every caller may do everything until `kontiki access close`");
+    }
+    let key = |key: &UserKey| match key.expires_ms {
+        Some(end) if end <= all.now_ms => format!("{} (expired)", key.fingerprint),
+        Some(end) => format!("{} (expires {})", key.fingerprint, relative_time(end, all.now_ms)),
+        None => key.fingerprint.to_string(),
+    };
+    let cell = |items: Vec<String>| if items.is_empty() { "-".to_owned() } else { items.join(", ") };
+    let rows = all.users.iter().map(|(name, user)| {
+        vec![name.clone(), cell(user.grants.iter().map(Grant::to_string).collect()), cell(user.keys.iter().map(key).collect())]
+    });
+    let users = all.users.iter().map(|(name, user)| user_json(name, user, output.encoding));
+    output.print(
+        || output::table(Some(&["USER", "GRANTS", "KEYS"]), rows),
+        || json!({ "mode": all.mode.to_string(), "rules_version": all.version, "users": users.collect::<Value>() }),
+    )
+}
+
+fn user_json(name: &str, user: &User, encoding: Encoding) -> Value {
+    let grants = user.grants.iter().map(|grant| {
+        let mut object = Map::from_iter([("right".to_owned(), grant.right().to_string().into())]);
+        if let Some(prefix) = grant.prefix() {
+            encoding.add_field(&mut object, "prefix", prefix);
+        }
+        object
+    });
+    let keys = user.keys.iter().map(|key| json!({ "key": key.fingerprint.to_string(), "expires_ms": key.expires_ms }));
+    json!({ "user": name, "grants": grants.collect::<Value>(), "keys": keys.collect::<Value>() })
+}

@@ -1,0 +1,201 @@
+//! Reads secrets, tokens and certificates from files and variables, and follows certificate files as they are replaced.
+//!
+//! **Invariant:** no message repeats a secret, not even one that was given in place of a file's name.
+
+use std::ffi::OsString;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use kontiki::{Certificates, Error, Pem, Secret, UserToken};
+
+use super::file::{Line, SettingsFile};
+use super::given::Sources;
+use super::path_setting;
+use crate::args::ServerArgs;
+use crate::args::access::CredentialArgs;
+use crate::failure::Failure;
+use crate::text::{self, bare};
+use crate::values::addresses::asks_for_tls;
+
+/// Between two looks at the certificate files. Their contents are compared, so links and renames count too.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Bytes of one file: ten times the authorities that an operating system brings.
+const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// Where the credentials are.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CredentialSources {
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
+    authorities: Option<PathBuf>,
+    secret: Option<PathBuf>,
+    token: Option<PathBuf>,
+    node_names: Vec<String>,
+    ignores_token: bool,
+    needs_tls: bool,
+}
+
+/// The credentials, read and checked.
+pub struct Credentials {
+    /// The cluster's secret.
+    pub secret: Option<Secret>,
+    /// The token of a user.
+    pub token: Option<UserToken>,
+    /// They follow their files.
+    pub certificates: Option<Certificates>,
+    /// The names of nodes.
+    pub node_names: Vec<String>,
+}
+
+impl Credentials {
+    /// The variables that hold a credential itself, and have no flag.
+    pub const VARIABLES: [&str; 2] = ["KONTIKI_SECRET", "KONTIKI_TOKEN"];
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.secret.is_none() && self.token.is_none() && self.certificates.is_none()
+    }
+}
+
+/// Whether a text holds a secret, a token or a private key.
+pub(super) fn is_confidential(text: &str) -> bool {
+    let is_body = |rest: &str| rest.chars().take_while(|c| c.is_ascii_alphanumeric() || "-_".contains(*c)).count() >= 40;
+    text.contains("PRIVATE KEY")
+        || ["kontiki_secret_", "kontiki_token_"].iter().any(|prefix| text.split(prefix).skip(1).any(is_body))
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var_os(name).map(|text| text.to_string_lossy().into_owned()).filter(|text| !bare(text).is_empty())
+}
+
+impl CredentialSources {
+    /// Those of a node.
+    pub(super) fn of_server(args: &ServerArgs, file: &SettingsFile, path: &Path) -> Result<Self, Failure> {
+        let from = Sources { from_environment: &[], file: path };
+        let addresses = [
+            from.several("members", args.members.clone(), file.members.clone()),
+            from.several("join", args.join.clone(), file.join.clone()),
+            from.one("listen", args.listen.clone(), file.listen.clone()),
+            from.one("advertise", args.advertise.clone(), file.advertise.clone()),
+            from.one("http", args.http.clone(), file.http.clone()),
+        ];
+        let needs_tls = addresses.iter().flatten().any(|given| asks_for_tls(&given.line()));
+        Ok(Self { needs_tls, ignores_token: true, ..Self::merge(&args.credentials, file, path)? })
+    }
+
+    /// Those of a client. If it is given none, it takes those of the node that `KONTIKI_CONFIG` describes.
+    pub fn of_client(args: &CredentialArgs) -> Result<Self, Failure> {
+        let own = Self::merge(args, &SettingsFile::default(), Path::new(""))?;
+        let is_given = [&own.certificate, &own.authorities, &own.secret, &own.token].iter().any(|file| file.is_some())
+            || Credentials::VARIABLES.into_iter().any(|name| variable(name).is_some());
+        let config = variable("KONTIKI_CONFIG").map(PathBuf::from).filter(|_| !is_given);
+        match config.and_then(|path| Some((SettingsFile::read(&path).ok()?, path))) {
+            Some((file, path)) => Self::merge(args, &file, &path),
+            None => Ok(own),
+        }
+    }
+
+    fn merge(args: &CredentialArgs, file: &SettingsFile, path: &Path) -> Result<Self, Failure> {
+        let one = |flag: &str, typed: &Option<OsString>, line: &Option<Line>| {
+            let texts = [typed.as_ref().map(|typed| typed.to_string_lossy().into_owned()), line.clone().map(|Line(line)| line)];
+            if texts.iter().flatten().any(|text| is_confidential(text) || text.contains("-----BEGIN")) {
+                return Err(Failure::config(format!("--{flag} is given the content of a file; give its name")));
+            }
+            path_setting(typed.clone(), line.clone(), path)
+        };
+        let names =
+            Sources { from_environment: &[], file: path }.several("node_names", args.node_names.clone(), file.node_names.clone());
+        let names = names.map(|names| names.line()).unwrap_or_default();
+        // A variable overrides the settings file.
+        let secret_in_file = file.secret_file.clone().filter(|_| variable("KONTIKI_SECRET").is_none());
+        Ok(Self {
+            certificate: one("tls-cert", &args.tls_cert, &file.tls_cert)?,
+            key: one("tls-key", &args.tls_key, &file.tls_key)?,
+            authorities: one("tls-ca", &args.tls_ca, &file.tls_ca)?,
+            secret: one("secret-file", &args.secret_file, &secret_in_file)?,
+            token: one("token-file", &args.token_file, &None)?,
+            node_names: bare(&names).split(',').map(bare).filter(|name| !name.is_empty()).map(str::to_owned).collect(),
+            ignores_token: args.ignores_token,
+            needs_tls: args.needs_tls,
+        })
+    }
+
+    /// Reads the credentials. Must be called inside the runtime, which then follows the certificate files.
+    pub fn load(&self) -> Result<Credentials, Failure> {
+        let pem = self.pem()?;
+        let certificates = (pem != Pem::default()).then(|| Certificates::from_pem(&pem)).transpose();
+        let credentials = Credentials {
+            certificates: certificates.map_err(|error| self.with_files(&error))?,
+            secret: line(self.secret.as_deref(), "KONTIKI_SECRET")?,
+            token: if self.ignores_token { None } else { line(self.token.as_deref(), "KONTIKI_TOKEN")? },
+            node_names: self.node_names.clone(),
+        };
+        if self.needs_tls && credentials.is_empty() {
+            return Err(Failure::config(
+                "an address asks for TLS, and there are no credentials; give --tls-ca, a token or the secret",
+            ));
+        }
+        // A pipe can be read only once.
+        if let Some(certificates) = credentials.certificates.clone().filter(|_| self.files().all(|(_, path)| path.is_file())) {
+            tokio::spawn(self.clone().follow(certificates, pem));
+        }
+        Ok(credentials)
+    }
+
+    fn files(&self) -> impl Iterator<Item = (&'static str, &PathBuf)> {
+        let all = [("--tls-cert", &self.certificate), ("--tls-key", &self.key), ("--tls-ca", &self.authorities)];
+        all.into_iter().filter_map(|(flag, path)| Some((flag, path.as_ref()?)))
+    }
+
+    fn with_files(&self, error: &Error) -> Failure {
+        let files: Vec<_> = self.files().map(|(flag, path)| format!("{flag} {}", path.display())).collect();
+        Failure::config(format!("{error} ({})", files.join(" ")))
+    }
+
+    fn pem(&self) -> Result<Pem, Failure> {
+        let [certificate, key, authorities] =
+            [&self.certificate, &self.key, &self.authorities].map(|path| path.as_deref().map(read).transpose());
+        let certificate = certificate?;
+        let key = key?.or_else(|| certificate.clone().filter(|both| both.contains("PRIVATE KEY")));
+        Ok(Pem { certificate, key, authorities: authorities? })
+    }
+
+    async fn follow(self, certificates: Certificates, first: Pem) {
+        let (mut handled, mut before) = (Ok(first.clone()), Ok(first));
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let sources = self.clone();
+            let Ok(now) = tokio::task::spawn_blocking(move || sources.pem()).await else { return };
+            // Files count when they have stayed the same for one interval: a list that is half written may be valid too.
+            if now == before && now != handled {
+                match now.clone().and_then(|pem| certificates.replace(&pem).map_err(|error| self.with_files(&error))) {
+                    Ok(()) => tracing::info!("the certificate files have changed, and are read again"),
+                    Err(failure) => tracing::warn!("the former certificates stay in use: {failure}"),
+                }
+                handled = now.clone();
+            }
+            before = now;
+        }
+    }
+}
+
+/// A secret or token from its file, else from its variable.
+fn line<T: FromStr<Err = Error>>(file: Option<&Path>, name: &str) -> Result<Option<T>, Failure> {
+    let (text, source) = match file {
+        Some(path) => (Some(read(path)?), path.display().to_string()),
+        None => (variable(name), format!("the variable {name}")),
+    };
+    text.map(|text| text.parse().map_err(|error| Failure::config(format!("{source}: {error}")))).transpose()
+}
+
+fn read(path: &Path) -> Result<String, Failure> {
+    let (shown, mut bytes) = (path.display(), Vec::new());
+    let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| Failure::file(format!("reading {shown}"), &error))? as u64 > FILE_BYTES_MAX {
+        return Err(Failure::config(format!("{shown} has more than {FILE_BYTES_MAX} bytes; give the file with the credential")));
+    }
+    // Comments around PEM blocks come in any encoding.
+    Ok(text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned()))
+}

@@ -1,0 +1,246 @@
+//! Each call of an [`Endpoint`] as gRPC.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
+use kontiki_proto::v1::access_client::AccessClient;
+use kontiki_proto::v1::stream_answer::Response as Answered;
+use kontiki_proto::v1::stream_call::Request as Question;
+use kontiki_proto::{convert, error, v1};
+use kontiki_types::access::{AccessChange, AuditRow, OnBehalf, Refusals, Users};
+use kontiki_types::command::Route;
+use kontiki_types::{
+    CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, SessionId, Version,
+    Write, WriteReply, key,
+};
+use tokio::time::Instant;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+
+use super::silence::Silence;
+use super::{Node, Remote};
+use crate::endpoint::cluster_change::{ClusterChange, Joined};
+use crate::endpoint::status::NodeStatus;
+use crate::endpoint::{Answer, Answers, Contact, Endpoint};
+
+/// The error for an answer of the wrong kind.
+fn mixed_up(applies: bool) -> CallError {
+    error::from_status(&Status::internal("the answer is of another kind than the request"), applies)
+}
+
+/// The node leaves a large key out of the error; the condition's index tells which key it was.
+fn with_key(error: CallError, write: &Write<Bytes>) -> CallError {
+    match error {
+        CallError::Reject(Reject::ConditionFailed { index, key, version }) if key.is_empty() => {
+            let known = write.conditions.get(index as usize).map(|condition| Bytes::copy_from_slice(condition.key()));
+            Reject::ConditionFailed { index, key: known.unwrap_or(key), version }.into()
+        }
+        other => other,
+    }
+}
+
+impl Endpoint for Remote {
+    fn write(&self, route: Route, write: Write<Bytes>, timeout: Duration) -> Answer<WriteReply> {
+        let this = self.clone();
+        Box::pin(async move {
+            let question = Question::Write(convert::write_request(route, &write)?);
+            match this.ask(question, timeout, true).await.map_err(|error| with_key(error, &write))? {
+                Answered::Write(response) => convert::write_reply(response),
+                _ => Err(mixed_up(true)),
+            }
+        })
+    }
+
+    fn open_session(&self, route: Route, timeout: Duration) -> Answer<SessionId> {
+        let this = self.clone();
+        Box::pin(async move {
+            let message = v1::OpenSessionRequest { key: Bytes::new(), route: Some(convert::route_to(route)) };
+            let mut kv = this.node.kv.clone();
+            let request = this.request(message, timeout);
+            let call = async move { kv.open_session(request).await.map(Response::into_inner) };
+            Ok(convert::session(this.call(timeout, false, call).await?.session)?)
+        })
+    }
+
+    fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
+        let this = self.clone();
+        Box::pin(async move {
+            let question = match read {
+                Read::Get { keys } if keys.len() == 1 => Question::Get(convert::get_request(route, &level, &keys[0])?),
+                Read::Get { keys } => Question::BatchGet(convert::batch_get_request(route, &level, &keys)?),
+                Read::Clock => Question::Clock(convert::clock_request(route, &level, Version::ZERO)),
+                // A page is large, so it is a call of its own.
+                Read::Scan(scan) => {
+                    let mut kv = this.node.kv.clone();
+                    let message = convert::scan_request(route, &level, &scan)?;
+                    let request = this.request(message, timeout);
+                    let call = async move {
+                        let mut pages = kv.scan(request).await?.into_inner();
+                        pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
+                    };
+                    return convert::reply_of_scan(this.call(timeout, false, call).await?);
+                }
+                Read::Changes(changes) => {
+                    let ReadLevel::Snapshot(at) = level else {
+                        return Err(Reject::invalid("changes are read at a snapshot version").into());
+                    };
+                    let mut kv = this.node.kv.clone();
+                    let message = convert::changes_request(route, at, &changes)?;
+                    let request = this.request(message, timeout);
+                    let call = async move {
+                        let mut pages = kv.changes(request).await?.into_inner();
+                        pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
+                    };
+                    return convert::reply_of_changes(this.call(timeout, false, call).await?);
+                }
+            };
+            match this.ask(question, timeout, false).await? {
+                Answered::Get(response) => convert::reply_of_get(response),
+                Answered::BatchGet(response) => convert::reply_of_batch_get(response),
+                Answered::Clock(response) => convert::reply_of_clock(response),
+                _ => Err(mixed_up(false)),
+            }
+        })
+    }
+
+    fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version> {
+        let this = self.clone();
+        Box::pin(async move {
+            let question = Question::Clock(convert::clock_request(route, &ReadLevel::Linearizable, to));
+            match this.ask(question, timeout, false).await? {
+                Answered::Clock(response) => Ok(convert::reply_of_clock(response)?.clock),
+                _ => Err(mixed_up(false)),
+            }
+        })
+    }
+
+    fn map(&self, timeout: Duration) -> Answer<PartitionMap> {
+        let this = self.clone();
+        Box::pin(async move {
+            let mut cluster = this.node.cluster.clone();
+            let request = this.request(v1::PartitionsRequest {}, timeout);
+            let known = this.known.clone();
+            let call = async move { cluster.partitions(request).await };
+            let response = this.call(timeout, false, call).await?;
+            known.learn(response.metadata());
+            convert::partition_map(response.into_inner())
+        })
+    }
+
+    fn status(&self, timeout: Duration) -> Answer<NodeStatus> {
+        let this = self.clone();
+        Box::pin(async move {
+            let mut cluster = this.node.cluster.clone();
+            let request = this.request(v1::StatusRequest {}, timeout);
+            let call = async move { cluster.status(request).await.map(Response::into_inner) };
+            let status = this.call(timeout, false, call).await?.status;
+            status.ok_or_else(|| Reject::invalid("the response carries no status"))?.try_into()
+        })
+    }
+
+    fn transfer_leader(&self, partition: PartitionId, to: NodeId, timeout: Duration) -> Answer<()> {
+        let this = self.clone();
+        Box::pin(async move {
+            let message = v1::TransferLeaderRequest { partition_id: partition.0, to_node_id: to.0, local_only: true };
+            let mut cluster = this.node.cluster.clone();
+            let request = this.request(message, timeout);
+            let call = async move { cluster.transfer_leader(request).await.map(Response::into_inner) };
+            this.call(timeout, false, call).await.map(|_| ())
+        })
+    }
+
+    fn change_cluster(&self, change: ClusterChange, timeout: Duration) -> Answer<Option<Joined>> {
+        let this = self.clone();
+        Box::pin(async move { this.change(change, true, timeout).await })
+    }
+
+    fn on_behalf(&self, callers: &Arc<OnBehalf>) -> Option<Arc<dyn Endpoint>> {
+        self.on_behalf.is_empty().then(|| Arc::new(Self { on_behalf: callers.encode().into(), ..self.clone() }) as _)
+    }
+
+    fn users(&self, with_users: bool, timeout: Duration) -> Answer<Users> {
+        let message = v1::UsersRequest { without_users: !with_users, local_only: true };
+        let answer = self.access(message, timeout, false, |mut node, request| async move { node.users(request).await });
+        Box::pin(async { Ok(answer.await?.try_into()?) })
+    }
+
+    fn change_access(&self, change: AccessChange, after: u64, timeout: Duration) -> Answer<u64> {
+        let message = v1::ChangeAccessRequest { change: Some(change.into()), after_version: Some(after) };
+        let answer = self.access(message, timeout, true, |mut node, request| async move { node.change(request).await });
+        answer.map_ok(|changed| changed.version).boxed()
+    }
+
+    fn await_rules(&self, version: u64, timeout: Duration) -> Answer<()> {
+        let message = v1::AwaitRulesRequest { version };
+        let answer = self.access(message, timeout, false, |mut node, request| async move { node.await_rules(request).await });
+        answer.map_ok(drop).boxed()
+    }
+
+    fn check_write(&self, range: KeyRange, timeout: Duration) -> Answer<()> {
+        // The end of the namespace becomes the empty key.
+        let user = |internal: Bytes| internal.slice(key::NAMESPACE_PREFIX_BYTES.min(internal.len())..);
+        let message = v1::CheckWriteRequest { start: user(range.start), end: user(range.end) };
+        let answer = self.access(message, timeout, false, |mut node, request| async move { node.check_write(request).await });
+        answer.map_ok(drop).boxed()
+    }
+
+    fn refusals(&self, timeout: Duration) -> Answer<Refusals> {
+        let message = v1::RefusalsRequest {};
+        let answer = self.access(message, timeout, false, |mut node, request| async move { node.refusals(request).await });
+        answer.ok_into().boxed()
+    }
+
+    fn audit(&self, after: u64, follow: bool, timeout: Duration) -> Answer<Answers<AuditRow>> {
+        let message = v1::AuditRequest { after, follow, local_only: true };
+        let answer = self.access(message, timeout, false, |mut node, request| async move { node.audit(request).await });
+        answer
+            .map_ok(|rows| rows.map(|row| row.map(Into::into).map_err(|status| error::from_status(&status, false))).boxed())
+            .boxed()
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        self.known.get()
+    }
+
+    fn contact(&self) -> Contact {
+        if self.node.home.is_gone() { Contact::Over } else { self.node.last.contact() }
+    }
+
+    fn toward(&self, node: NodeId) -> Option<Arc<dyn Endpoint>> {
+        let this = self.node.as_ref();
+        if this.behind.is_some() {
+            return None;
+        }
+        let through = || {
+            let addr = format!("{node} through {}", this.addr).into();
+            let clients = (this.kv.clone(), this.cluster.clone(), this.access.clone());
+            let silence = Silence::new(this.silence.heard.clone(), this.silence.lasts_max);
+            Arc::new(Node::new(addr, Some(node), clients, this.breaker.lock().another(), silence, this.home.clone()))
+        };
+        let node = this.onward.lock().entry(node).or_insert_with(through).clone();
+        Some(Arc::new(Self { node, ..self.clone() }))
+    }
+
+    fn is_reachable(&self) -> bool {
+        self.node.breaker.lock().would_admit(Instant::now())
+    }
+}
+
+impl Remote {
+    /// One call of the service `Access`.
+    fn access<M, T, F>(
+        &self,
+        message: M,
+        timeout: Duration,
+        applies: bool,
+        send: fn(AccessClient<Channel>, Request<M>) -> F,
+    ) -> Answer<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>> + Send + 'static,
+    {
+        let (this, call) = (self.clone(), send(self.node.access.clone(), self.request(message, timeout)));
+        Box::pin(async move { this.call(timeout, applies, call).await.map(Response::into_inner) })
+    }
+}

@@ -1,0 +1,74 @@
+//! Calls about users and rules. The leader of the system partition decides; each node is asked what concerns itself.
+
+use std::time::Duration;
+
+use kontiki_types::access::{AccessChange, Refusals, Users};
+use kontiki_types::{CallError, Denial, KeyRange, Level, NodeId, PartitionId, PartitionMap};
+
+use super::write::{place_of_key, place_of_partition};
+use super::{Aim, Call, Failure, Place, Router, Target};
+
+fn system(map: &PartitionMap) -> Place<()> {
+    place_of_partition(map, PartitionId::SYSTEM)
+}
+
+impl Router {
+    /// Waits until all nodes know these calls.
+    pub(crate) async fn await_access_level(&self, call: &mut Call) -> Result<(), CallError> {
+        loop {
+            let view = self.map.view();
+            if view.map.level >= Level::ACCESS {
+                return Ok(());
+            }
+            let why = "users need cluster level 3: a node runs an older program, or is down; `kontiki status` shows which";
+            self.refresh_and_pause(call, view.generation, why).await?;
+        }
+    }
+
+    /// The newest rules.
+    pub(crate) async fn users(&self, with_users: bool, mut call: Call) -> Result<Users, CallError> {
+        self.await_access_level(&mut call).await?;
+        let send = |target: &Target, (), time| target.endpoint.users(with_users, time);
+        Ok(self.perform(&mut call, Aim::Leader, system, send).await.map_err(Failure::into_call)?.1)
+    }
+
+    /// Changes the rules exactly once, and returns their version.
+    pub(crate) async fn change_access(&self, change: &AccessChange, mut call: Call) -> Result<u64, CallError> {
+        change.check()?;
+        let after = self.users(false, call.part()).await?.version;
+        loop {
+            let (target, ()) = self.target(&mut call, Aim::Leader, system).await.map_err(Failure::into_call)?;
+            let send = |time| target.endpoint.change_access(change.clone(), after, time);
+            if let Ok(version) = self.attempt(&mut call, &target, Aim::Leader, true, send).await? {
+                return Ok(version);
+            }
+        }
+    }
+
+    /// Whether a node confirms a version of the rules within the time of the call.
+    pub(crate) async fn confirms(&self, map: &PartitionMap, node: NodeId, version: u64, mut call: Call) -> bool {
+        loop {
+            match self.ask_node(map, node, &call, |endpoint, time| endpoint.await_rules(version, time), |()| node).await {
+                Ok(()) => return true,
+                // The caller has removed itself.
+                Err(CallError::Denied(denied)) if denied.reason == Denial::Unauthenticated => return true,
+                Err(_) if self.pause(&mut call, Duration::ZERO).await.is_ok() => {}
+                Err(_) => return false,
+            }
+        }
+    }
+
+    /// What one node has refused.
+    pub(crate) async fn refusals(&self, map: &PartitionMap, node: NodeId, call: Call) -> Result<Refusals, CallError> {
+        self.ask_node(map, node, &call, |endpoint, time| endpoint.refusals(time), |_| node).await
+    }
+
+    /// Checks that the caller may write a whole range.
+    pub(crate) async fn check_write(&self, range: &KeyRange, mut call: Call) -> Result<(), CallError> {
+        let send = |target: &Target, (), time| target.endpoint.check_write(range.clone(), time);
+        self.perform(&mut call, Aim::Near, |map| place_of_key(map, &range.start), send)
+            .await
+            .map(drop)
+            .map_err(Failure::into_call)
+    }
+}

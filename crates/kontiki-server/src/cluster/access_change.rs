@@ -1,0 +1,107 @@
+//! Changes of the rules, on the leader of the system partition. Each is one write on condition that the rules by which it
+//! was judged still hold.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use kontiki_raft::Group;
+use kontiki_storage::system;
+use kontiki_storage::system::access::{head_is, put_head, set_user};
+use kontiki_tls::sha256;
+use kontiki_types::access::{AccessChange, Facts as _, Mode, Need, RulesHead};
+use kontiki_types::{CallError, Condition, Level, PartitionId, PartitionMap, Read, ReadLevel, Reject, encoding};
+
+use crate::cluster::survey::Statuses;
+use crate::cluster::system_write::{leading, write_if};
+use crate::cluster::{audit, changes};
+use crate::state::origin::Origin;
+use crate::state::this_node::ThisNode;
+
+/// Changes that are remembered for retries: more than are made while one caller waits.
+const RECENT_MAX: usize = 256;
+/// How long the leader waits for a majority to confirm it.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
+
+/// The system partition, once this node is known to lead it and to have the newest rules.
+pub(crate) async fn newest(this: &ThisNode) -> Result<Group, CallError> {
+    let system = leading(this, PartitionId::SYSTEM)?;
+    system.read(&ReadLevel::Linearizable, &Read::Clock, CONFIRM_WITHIN).await?;
+    this.held(&system).await?;
+    Ok(system)
+}
+
+/// Makes a change, unless an equal one was made since version `after`. Returns the version that has it.
+pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChange, after: u64) -> Result<u64, CallError> {
+    change.check()?;
+    this.level().check(Level::ACCESS)?;
+    let _one_at_a_time = this.access().changing.lock().await;
+    let system = newest(this).await?;
+    let rules = this.access().policy().rules().clone();
+    this.judge(origin, "Access/Change", Need::Change(change))?;
+
+    let hash = sha256(&encoding::encode(change)).first_chunk().map_or(0, |first| u64::from_le_bytes(*first));
+    if let Some((version, _)) = rules.head.recent.iter().find(|(version, made)| *version > after && *made == hash) {
+        return Ok(*version);
+    }
+    if rules.head.recent.len() == RECENT_MAX && after < rules.head.recent[0].0 - 1 {
+        return Err(
+            Reject::invalid(format!("more than {RECENT_MAX} other changes were made meanwhile; look, and ask again")).into()
+        );
+    }
+    let mut conditions = vec![head_is(&rules.head)];
+    if let AccessChange::SetMode { mode: Mode::Closed, force } = change {
+        let map = this.held(&system).await?.map;
+        check_closing(this, origin, &map, *force).await?;
+        conditions.push(Condition::Absent { key: system::node_key(map.next_node()) });
+    }
+
+    let mut rules = change.apply(rules, this.now_ms())?;
+    let RulesHead { version, recent, .. } = &mut rules.head;
+    *version += 1;
+    recent.push((*version, hash));
+    recent.drain(..recent.len().saturating_sub(RECENT_MAX));
+    let ops =
+        change.user().map(|name| set_user(name, rules.users.get(name))).into_iter().chain([put_head(&rules.head)]).collect();
+    audit::write(this, &system, (&this.caller_name(origin), &change.to_string()), conditions, ops).await?;
+    let version = rules.head.version;
+    this.access().adopt(rules);
+    Ok(version)
+}
+
+/// Checks that closing the cluster locks out neither a member nor the caller.
+async fn check_closing(this: &ThisNode, origin: &Origin, map: &PartitionMap, force: bool) -> Result<(), Reject> {
+    let refused = |why: String| Reject::invalid(format!("the cluster is not closed, because {why}"));
+    let members: Vec<_> = map.nodes.iter().filter(|node| node.state.is_member()).collect();
+    let statuses = join_all(members.iter().map(|node| changes::answer(this, node))).await;
+    for (node, status) in members.iter().map(|node| node.id).zip(statuses) {
+        match status.map(|status| (status.access.has_tls, status.access.distrusted)) {
+            None if !force => return Err(refused(format!("{node} does not answer; start it, or close with --force"))),
+            Some((false, _)) => {
+                return Err(refused(format!("{node} speaks no TLS; restart it with the secret or a certificate")));
+            }
+            Some((true, Some(why))) => return Err(refused(format!("{node} would be locked out; {why}"))),
+            None | Some((true, None)) => {}
+        }
+    }
+    let lockout = |_| refused("this caller would be locked out; call with the secret, or as a user with admin".to_owned());
+    this.as_if_closed(origin, Need::Admin).map(drop).map_err(lockout)
+}
+
+/// Registers the keys of the certificate files that members use, so that the removal of a node can revoke them.
+pub(crate) async fn register_keys(this: &ThisNode, system: &Group, statuses: &Statuses) {
+    let used = statuses.iter().filter_map(|(node, status)| Some((node.id, status.as_ref().ok()?.access.certificate_key?)));
+    let used: Vec<_> = used.collect();
+    if used.is_empty() || !this.level().allows(Level::ACCESS) {
+        return;
+    }
+    let before = this.access().policy().rules().head.clone();
+    let mut head = before.clone();
+    used.into_iter().for_each(|(node, key)| head.bind(node, key));
+
+    if head != before {
+        head.version += 1;
+        if let Err(error) = write_if(system, vec![head_is(&before)], vec![put_head(&head)]).await {
+            tracing::info!(%error, "the keys of the members could not be registered yet");
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Audit rows. A change of the system partition and its row are one write. A change of another partition gets its row
+//! afterwards: a repair must not wait for the system partition.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki_raft::Group;
+use kontiki_storage::system::access::{append_audit, last_audit_row};
+use kontiki_types::access::{AuditRow, Facts as _};
+use kontiki_types::{Bytes, CallError, Condition, Level, Op, PartitionId};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::system_write;
+use crate::state::this_node::ThisNode;
+use crate::transport::Peers;
+
+/// Rows that wait for the system partition.
+pub(crate) const WAITING_MAX: usize = 1024;
+/// One attempt to have a row written.
+const RECORD_WITHIN: Duration = Duration::from_secs(5);
+/// Between two rounds of attempts.
+const AGAIN_AFTER: Duration = Duration::from_millis(500);
+
+/// Writes an administrative change of `user`, with its row if the cluster's level allows rows.
+pub(crate) async fn write(
+    this: &ThisNode,
+    system: &Group,
+    (user, change): (&str, &str),
+    mut conditions: Vec<Condition<Bytes>>,
+    mut ops: Vec<Op<Bytes>>,
+) -> Result<(), CallError> {
+    if this.level().allows(Level::ACCESS) {
+        let reader = system.reader().clone();
+        let number = this.blocking(move || last_audit_row(&reader)).await?? + 1;
+        let (is_next, row) = append_audit(&AuditRow { number, at_ms: this.now_ms(), user: user.into(), change: change.into() });
+        conditions.push(is_next);
+        ops.extend(row);
+    }
+    system_write::write(system, conditions, ops).await?;
+    tracing::info!(target: "kontiki::audit", user, "{change}");
+    Ok(())
+}
+
+/// Writes only a row, if this node leads the system partition.
+pub(crate) async fn record(this: &ThisNode, user: &str, change: &str) -> Result<(), CallError> {
+    this.level().check(Level::ACCESS)?;
+    write(this, &system_write::leading(this, PartitionId::SYSTEM)?, (user, change), Vec::new(), Vec::new()).await
+}
+
+/// Delivers the rows of this node until it stops. A row whose answer is lost is written twice.
+pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut rows: mpsc::Receiver<(String, String)>) {
+    let all = async {
+        while let Some(row) = rows.recv().await {
+            while !deliver(&this, &peers, &row).await {
+                sleep(AGAIN_AFTER).await;
+            }
+        }
+    };
+    this.stopping().run_until_cancelled(all).await;
+}
+
+async fn deliver(this: &ThisNode, peers: &Peers, row: &(String, String)) -> bool {
+    if matches!(timeout(RECORD_WITHIN, record(this, &row.0, &row.1)).await, Ok(Ok(()))) {
+        return true;
+    }
+    let holders = this.map_copy().current().get(PartitionId::SYSTEM).map(|system| system.replicas.clone());
+    for holder in holders.unwrap_or_default() {
+        if holder.node != this.node() && peers.record(this.identity(), holder.node, row.clone(), RECORD_WITHIN).await.is_ok() {
+            return true;
+        }
+    }
+    false
+}

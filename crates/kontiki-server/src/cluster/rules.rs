@@ -1,0 +1,163 @@
+//! Keeps this node's copy of the rules up to date, and on its disk.
+//!
+//! ```text
+//!   own replica of the system partition has changed ──────────────────────────┐
+//!   a ping, or a forwarded call, names a newer version ── Peer.Rules, from all ┴─> adopt ──> the file ACCESS
+//! ```
+//!
+//! Pings go to all members twice a second anyway, so a cluster without rules sends nothing for them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use kontiki_proto::v1;
+use kontiki_types::access::{Mode, Rules};
+use kontiki_types::{NodeId, PartitionId, encoding};
+use tokio::time::{Instant, sleep};
+
+use crate::base::env::DataDir;
+use crate::directory;
+use crate::state::this_node::ThisNode;
+use crate::transport::Peers;
+
+/// The time for one member to send its rules.
+const FETCH_WITHIN: Duration = Duration::from_secs(2);
+/// Between two fetches, however many reasons there are.
+const FETCH_PAUSE: Duration = Duration::from_millis(20);
+/// After the file could not be written.
+const KEEP_AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// Between two looks at the node's certificate.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+
+/// Takes in the answer to a ping that was sent at `since`.
+pub(crate) fn hear(this: &ThisNode, from: NodeId, answer: &v1::PingResponse, since: Instant) {
+    let access = this.access();
+    if answer.rules_version == Rules::UNWRITTEN && access.version() == Rules::ASSUMED {
+        access.adopt(Rules::empty(Rules::UNWRITTEN, Mode::Open));
+    }
+    if answer.rules_version > access.version() {
+        access.behind.notify_one();
+    } else if let Some(at) = answer.rules_age_ms.and_then(|age_ms| since.checked_sub(Duration::from_millis(age_ms))) {
+        access.confirm(at);
+    }
+    let mut distrusted = access.distrusted.lock();
+    match &answer.distrust {
+        Some(why) if distrusted.insert(from, why.clone()).is_none() => {
+            tracing::warn!(by = %from, "a member does not take the certificate of this node for that of a node: {why}");
+        }
+        Some(_) => {}
+        None => drop(distrusted.remove(&from)),
+    }
+}
+
+/// Runs until the node stops. `exposed` is its address if other machines can reach that.
+pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, dir: Arc<dyn DataDir>, exposed: Option<String>) {
+    let all =
+        async { tokio::join!(follow(&this), fetch(&this, &peers), keep(&this, &dir), tell_mode(&this, exposed), warn(&this)) };
+    this.stopping().run_until_cancelled(all).await;
+}
+
+/// `reconcile` reads the replica too, but may wait for a disk meanwhile.
+async fn follow(this: &ThisNode) {
+    let mut changes = this.changes();
+    while changes.changed().await.is_ok() {
+        if let Some(system) = this.replica(PartitionId::SYSTEM).filter(|_| !this.access().is_unused()) {
+            // A replica that cannot be read is reported elsewhere, and pings bring the rules.
+            let _ = this.held(&system).await;
+        }
+    }
+}
+
+/// A silent member holds nothing up: its answer is awaited beside the next fetches.
+async fn fetch(this: &ThisNode, peers: &Peers) {
+    let (mut asked, mut answers) = (Vec::new(), FuturesUnordered::new());
+    let mut reasons = std::pin::pin!(futures::stream::repeat(()).then(|()| async {
+        sleep(FETCH_PAUSE).await;
+        this.access().behind.notified().await;
+    }));
+    loop {
+        tokio::select! {
+            _ = reasons.next() => {
+                for node in this.map_copy().current().nodes.iter().filter(|node| node.state.is_member()) {
+                    if node.id != this.node() && !asked.contains(&node.id) {
+                        asked.push(node.id);
+                        answers.push(fetch_from(this, peers, node.id));
+                    }
+                }
+            }
+            Some(node) = answers.next() => asked.retain(|other| *other != node),
+        }
+    }
+}
+
+async fn fetch_from(this: &ThisNode, peers: &Peers, node: NodeId) -> NodeId {
+    match peers.rules(this.identity(), node, this.access().version(), FETCH_WITHIN).await {
+        Ok(bytes) if bytes.is_empty() => {}
+        // Not where work may block: a revocation must not wait for a disk.
+        Ok(bytes) => match encoding::decode::<Rules>(&bytes) {
+            Ok(rules) if rules.head.version > this.access().version() => this.access().adopt(rules),
+            Ok(_) => {}
+            Err(error) => tracing::warn!(%node, %error, "the rules of a member cannot be read"),
+        },
+        Err(error) => tracing::debug!(%node, %error, "a member could not be asked for its rules"),
+    }
+    node
+}
+
+async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
+    let (access, mut has_failed) = (this.access(), false);
+    let mut adopted = access.adopted.subscribe();
+    while adopted.wait_for(|version| *version > *access.kept.borrow()).await.is_ok() && !this.is_lost() {
+        let (policy, dir) = (Arc::clone(&access.policy()), dir.clone());
+        let version = policy.rules().head.version;
+        let Ok(kept) = this.blocking(move || directory::rules::keep(dir.as_ref(), policy.rules())).await else { return };
+        match &kept {
+            Ok(()) => drop(access.kept.send_replace(version)),
+            Err(error) if !has_failed => tracing::warn!(%error, "the new rules hold, but would not after a restart; retrying"),
+            Err(_) => {}
+        }
+        has_failed = kept.is_err();
+        if has_failed {
+            sleep(KEEP_AGAIN_AFTER).await;
+        }
+    }
+}
+
+async fn tell_mode(this: &ThisNode, exposed: Option<String>) {
+    let (mut adopted, mut told) = (this.access().adopted.subscribe(), None);
+    loop {
+        let is_closed = this.access().is_closed();
+        let remedy = if this.access().guard.is_some() { "" } else { "give all nodes a secret or certificates, then " };
+        match &exposed {
+            _ if told == Some(is_closed) => {}
+            _ if is_closed => tracing::info!("the node is closed: callers need a key"),
+            Some(addr) => tracing::warn!(
+                addr,
+                "the node is open to the network: every caller may do everything; {remedy}run `kontiki access close`"
+            ),
+            None if this.access().guard.is_some() => {
+                tracing::warn!("the node speaks TLS, but is open until `kontiki access close`")
+            }
+            None => {}
+        }
+        told = Some(is_closed);
+        if adopted.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Logs each new warning of the guard; that of an expiry changes daily, and at last hourly.
+async fn warn(this: &ThisNode) {
+    let mut told = None;
+    while this.access().guard.is_some() {
+        let warning = this.access().own().warning;
+        if let Some(warning) = warning.as_ref().filter(|_| warning != told) {
+            tracing::warn!(node = %this.node(), "{warning}");
+        }
+        told = warning;
+        sleep(LOOK_EVERY).await;
+    }
+}

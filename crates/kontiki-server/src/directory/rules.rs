@@ -1,0 +1,59 @@
+//! The file ACCESS: the rules by which a node judges until it hears newer ones. A directory without it is open.
+
+use kontiki_types::access::{Mode, Rules};
+use kontiki_types::{Error, ErrorKind, Level};
+
+use crate::base::env::DataDir;
+use crate::base::layout::ACCESS_FILE;
+use crate::base::options::NodeOptions;
+use crate::base::small_file::{self, io_error};
+
+/// The rules at a start. A new directory of a node with credentials is closed until its cluster says otherwise. Blocking.
+pub(crate) fn open(dir: &dyn DataDir, is_new: bool, options: &NodeOptions) -> Result<Rules, Error> {
+    let has_credentials = options.security.has_credentials();
+    let refused = |message: String| Err(Error::new(ErrorKind::Config, message));
+    if is_new {
+        if has_credentials && options.join.is_empty() && options.level_max < Level::ACCESS {
+            let (given, needed) = (options.level_max, Level::ACCESS);
+            return refused(format!(
+                "level_max is {given}, and a new cluster with a secret or certificates needs {needed}; raise it"
+            ));
+        }
+        let rules = Rules::empty(Rules::ASSUMED, if has_credentials { Mode::Closed } else { Mode::Open });
+        return keep(dir, &rules).map(|()| rules);
+    }
+    let rules = read(dir)?;
+    if rules.head.mode == Mode::Closed && !has_credentials {
+        return refused(format!(
+            "data directory {} belongs to a closed cluster, and this node has neither a secret nor a certificate; give it \
+             --secret-file, or --tls-cert, --tls-key and --tls-ca",
+            dir.path().display()
+        ));
+    }
+    Ok(rules)
+}
+
+/// The rules of a directory that is not new. Blocking.
+pub(crate) fn read(dir: &dyn DataDir) -> Result<Rules, Error> {
+    if !exists(dir)? {
+        return Ok(Rules::empty(Rules::ASSUMED, Mode::Open));
+    }
+    small_file::read(dir, ACCESS_FILE, "copy that file from another node of the cluster")
+}
+
+/// Stores the rules durably. A cluster that has never had any leaves no file. Blocking.
+pub(crate) fn keep(dir: &dyn DataDir, rules: &Rules) -> Result<(), Error> {
+    let kept = if rules.head.version > Rules::UNWRITTEN || rules.head.mode != Mode::Open {
+        dir.root().and_then(|root| small_file::write(root.as_ref(), ACCESS_FILE, rules))
+    } else if exists(dir)? {
+        dir.root().and_then(|root| root.remove(ACCESS_FILE).and_then(|()| root.sync_dir()))
+    } else {
+        Ok(())
+    };
+    kept.map_err(|error| io_error(dir.path(), &format!("has a file {ACCESS_FILE} that cannot be written"), error))
+}
+
+fn exists(dir: &dyn DataDir) -> Result<bool, Error> {
+    let names = dir.entries().map_err(|error| io_error(dir.path(), "cannot be listed", error))?;
+    Ok(names.iter().any(|name| name == ACCESS_FILE))
+}

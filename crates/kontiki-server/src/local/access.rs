@@ -1,0 +1,102 @@
+//! The calls of [`Local`] that are about access, and the one right that depends on more than the rules.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kontiki_client::Answers;
+use kontiki_storage::system::access::read_audit;
+use kontiki_types::access::{AuditRow, Facts as _, Need, Users};
+use kontiki_types::limits::USER_CLOCK_AHEAD_MS_MAX;
+use kontiki_types::{CallError, Level, PartitionId, Reject, Version};
+use tokio::time::timeout;
+
+use super::Local;
+use crate::cluster::{access_change, changes};
+
+/// A quiet stream of audit rows makes sure this often that its node still leads.
+const STILL_LEADS_EVERY: Duration = Duration::from_secs(2);
+
+impl Local {
+    /// Audits a change that placement makes too, if a user has asked for it.
+    pub(super) fn audit_later(&self, change: String) {
+        let Self { this, origin } = self;
+        if this.level().allows(Level::ACCESS)
+            && this.as_if_closed(origin, Need::Node).is_err()
+            && let Ok(user) = this.as_if_closed(origin, Need::Known)
+        {
+            this.audit_later(user, change);
+        }
+    }
+
+    /// A user moves a clock a minute ahead at most, or as far as another partition's is: a scan needs that.
+    pub(super) async fn judge_advance(&self, partition: PartitionId, to: Version) -> Result<(), CallError> {
+        let Self { this, origin } = self;
+        self.judge("advance_clock", Need::Partition(partition))?;
+        let newest = Version::from_ms(this.now_ms().saturating_add(USER_CLOCK_AHEAD_MS_MAX));
+        if to <= newest || this.may(origin, Need::Admin) || this.replicas().iter().any(|group| group.reader().clock() >= to) {
+            return Ok(());
+        }
+        let map = this.map_copy().current();
+        let members = map.nodes.iter().filter(|node| node.state.is_member());
+        let statuses = join_all(members.map(|node| changes::answer(this, node))).await;
+        if statuses.iter().flatten().flat_map(|status| &status.partitions).any(|replica| replica.clock >= to) {
+            Ok(())
+        } else if statuses.iter().any(Option::is_none) {
+            Err(CallError::unavailable(format!("no node that answers has reached version {to}")))
+        } else {
+            Err(Reject::VersionInFuture { version: to, newest }.into())
+        }
+    }
+
+    pub(super) async fn users_now(&self, with_users: bool) -> Result<Users, CallError> {
+        let Self { this, origin } = self;
+        access_change::newest(this).await?;
+        self.judge("Access/Users", Need::Known)?;
+        let (policy, sees_all, own) = (this.access().policy(), this.may(origin, Need::Admin), this.caller_name(origin));
+        let rules = policy.rules();
+        let shown = rules.users.iter().filter(|(name, _)| with_users && (sees_all || **name == own));
+        Ok(Users {
+            version: rules.head.version,
+            mode: rules.head.mode,
+            users: shown.map(|(name, user)| (name.clone(), user.clone())).collect(),
+            authority: this.access().own().authority.into(),
+            now_ms: this.now_ms(),
+        })
+    }
+
+    pub(super) async fn rules_kept(&self, version: u64) -> Result<(), CallError> {
+        let access = self.this.access();
+        access.reach(version).await;
+        // The sender lives as long as `access`.
+        let _ = access.kept.subscribe().wait_for(|kept| *kept >= version).await;
+        Ok(())
+    }
+
+    pub(super) async fn audit_rows(&self, after: u64, follow: bool) -> Result<Answers<AuditRow>, CallError> {
+        access_change::newest(&self.this).await?;
+        self.judge("Access/Audit", Need::Admin)?;
+        let pages = stream::try_unfold((self.clone(), after), move |(local, after)| async move {
+            let page = local.this.stopping().run_until_cancelled(local.audit_page(after, follow)).await;
+            let page = page.ok_or_else(|| CallError::unavailable("the node is stopping"))??;
+            let last = page.last().map(|row| row.number);
+            Ok::<_, CallError>(last.map(|last| (stream::iter(page).map(Ok), (local, last))))
+        });
+        Ok(pages.try_flatten().boxed())
+    }
+
+    /// The next rows; with `follow` it waits for some. Each page is judged anew.
+    async fn audit_page(&self, after: u64, follow: bool) -> Result<Vec<AuditRow>, CallError> {
+        let mut changes = self.this.changes();
+        loop {
+            changes.mark_unchanged();
+            let reader = access_change::newest(&self.this).await?.reader().clone();
+            self.judge("Access/Audit", Need::Admin)?;
+            let rows = self.this.blocking(move || read_audit(&reader, after)).await??;
+            if !follow || !rows.is_empty() {
+                return Ok(rows);
+            }
+            let _ = timeout(STILL_LEADS_EVERY, changes.changed()).await;
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! `kontiki.v1.Access`: users, grants, refusals and audit rows.
+
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _};
+use kontiki_client::{Client, Endpoint as _};
+use kontiki_proto::v1::access_server::Access;
+use kontiki_proto::{error, v1};
+use kontiki_types::{CallError, Error, KeyRange, NamespaceId, limits};
+use tonic::{Request, Response, Status};
+
+use super::{administering, origin, time_for};
+use crate::local::Local;
+
+/// `kontiki.v1.Access`.
+pub(crate) struct AccessService {
+    local: Local,
+    client: Client,
+}
+
+fn failed(error: impl Into<CallError>) -> Status {
+    error::to_status(&error.into())
+}
+
+fn client_failed(error: Error) -> Status {
+    error::error_to_status(&error)
+}
+
+impl AccessService {
+    /// Answers for `local`; what the leader must do goes through `client`.
+    pub(crate) fn new(local: Local, client: Client) -> Self {
+        Self { local, client }
+    }
+
+    /// This node for the caller of a request, the time that it has, and its message.
+    fn open<T>(&self, request: Request<T>) -> (Local, Duration, T) {
+        (self.local.called_from(origin(request.extensions())), time_for(&request), request.into_inner())
+    }
+
+    fn counted<T>(&self, method: &'static str, result: Result<T, Status>) -> Result<Response<T>, Status> {
+        self.local.this().metrics().grpc(method, &result);
+        result.map(Response::new)
+    }
+}
+
+#[tonic::async_trait]
+impl Access for AccessService {
+    async fn users(&self, request: Request<v1::UsersRequest>) -> Result<Response<v1::UsersResponse>, Status> {
+        let (local, time, v1::UsersRequest { without_users, local_only }) = self.open(request);
+        let mut users = if local_only {
+            local.users(!without_users, time).await.map_err(failed)
+        } else {
+            administering(&self.client, &local, time).users().await.map_err(client_failed)
+        };
+        if without_users && let Ok(all) = &mut users {
+            all.users.clear();
+        }
+        self.counted("Access/Users", users.map(Into::into))
+    }
+
+    async fn change(&self, request: Request<v1::ChangeAccessRequest>) -> Result<Response<v1::ChangeAccessResponse>, Status> {
+        let (local, time, message) = self.open(request);
+        let changed = match (message.after_version, message.try_into()) {
+            (_, Err(reject)) => Err(failed(reject)),
+            (Some(after), Ok(change)) => {
+                local.change_access(change, after, time).await.map(|version| (version, vec![])).map_err(failed)
+            }
+            (None, Ok(change)) => {
+                let changed = administering(&self.client, &local, time).change_access(change).await.map_err(client_failed);
+                changed.map(|changed| (changed.version, changed.unconfirmed.iter().map(|node| node.0).collect()))
+            }
+        };
+        let response = |(version, unconfirmed_node_ids)| v1::ChangeAccessResponse { version, unconfirmed_node_ids };
+        self.counted("Access/Change", changed.map(response))
+    }
+
+    async fn await_rules(&self, request: Request<v1::AwaitRulesRequest>) -> Result<Response<v1::AwaitRulesResponse>, Status> {
+        let (local, time, message) = self.open(request);
+        let kept = local.await_rules(message.version, time).await;
+        self.counted("Access/AwaitRules", kept.map(|()| v1::AwaitRulesResponse {}).map_err(failed))
+    }
+
+    async fn check_write(&self, request: Request<v1::CheckWriteRequest>) -> Result<Response<v1::CheckWriteResponse>, Status> {
+        let (local, time, message) = self.open(request);
+        let range = KeyRange::in_namespace(NamespaceId::DEFAULT, &message.start, &message.end);
+        let allowed = async {
+            limits::check_range(&range)?;
+            local.check_write(range, time).await
+        };
+        self.counted("Access/CheckWrite", allowed.await.map(|()| v1::CheckWriteResponse {}).map_err(failed))
+    }
+
+    async fn refusals(&self, request: Request<v1::RefusalsRequest>) -> Result<Response<v1::RefusalsResponse>, Status> {
+        let (local, time, _) = self.open(request);
+        self.counted("Access/Refusals", local.refusals(time).await.map(Into::into).map_err(failed))
+    }
+
+    type AuditStream = BoxStream<'static, Result<v1::AuditResponse, Status>>;
+
+    async fn audit(&self, request: Request<v1::AuditRequest>) -> Result<Response<Self::AuditStream>, Status> {
+        let (local, time, v1::AuditRequest { after, follow, local_only }) = self.open(request);
+        let rows = if local_only {
+            local.audit(after, follow, time).await.map(|rows| rows.map_err(failed).boxed()).map_err(failed)
+        } else {
+            Ok(administering(&self.client, &local, time).audit(after, follow).map_err(client_failed).boxed())
+        };
+        self.counted("Access/Audit", rows.map(|rows| rows.map_ok(Into::into).boxed()))
+    }
+}

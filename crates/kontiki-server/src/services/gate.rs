@@ -1,0 +1,183 @@
+//! The layer in front of all gRPC services: reads the callers that a call names, and checks what its method needs. Keys
+//! are judged later, where a replica is read or written (`local`).
+//!
+//! **Invariant:** a method without a row in [`METHODS`] is not served.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Either, ready};
+use http::{Request, Response};
+use kontiki_proto::{CALLER_METADATA, error};
+use kontiki_types::access::{Caller, Facts as _, Need, OnBehalf};
+use kontiki_types::{CallError, Reject};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::metadata::MetadataMap;
+use tonic::service::Routes;
+
+use crate::state::origin::Origin;
+use crate::state::this_node::ThisNode;
+
+const PACKAGE: &str = "/kontiki.v1.";
+
+/// The methods of the package, the most frequent first.
+const METHODS: &[(&str, Need<'static>)] = &[
+    ("Kv/Get", Need::Known),
+    ("Kv/Put", Need::Known),
+    ("Kv/Write", Need::Known),
+    ("Kv/Scan", Need::Known),
+    ("Kv/BatchGet", Need::Known),
+    ("Kv/Delete", Need::Known),
+    ("Kv/DeleteRange", Need::Known),
+    ("Kv/Clock", Need::Known),
+    ("Kv/Changes", Need::Known),
+    ("Kv/OpenSession", Need::Known),
+    ("Kv/Stream", Need::Known),
+    ("Peer/Ping", Need::Node),
+    ("Peer/Append", Need::Node),
+    ("Peer/Converse", Need::Node),
+    ("Peer/Snapshot", Need::Node),
+    ("Peer/OpenReplica", Need::Node),
+    ("Peer/Rules", Need::Node),
+    ("Peer/Record", Need::Node),
+    ("Cluster/Partitions", Need::Map),
+    ("Cluster/Status", Need::Observe),
+    ("Cluster/Nodes", Need::Observe),
+    ("Cluster/Join", Need::Node),
+    ("Cluster/TransferLeader", Need::Admin),
+    ("Cluster/ChangeReplicas", Need::Admin),
+    ("Cluster/Decommission", Need::Admin),
+    ("Cluster/RemoveNode", Need::Admin),
+    ("Access/Users", Need::Known),
+    ("Access/Change", Need::Known),
+    ("Access/AwaitRules", Need::Known),
+    ("Access/CheckWrite", Need::Known),
+    ("Access/Refusals", Need::Admin),
+    ("Access/Audit", Need::Admin),
+];
+
+/// The services that answer every caller.
+const PUBLIC: [&str; 3] =
+    ["/grpc.health.v1.Health/", "/grpc.reflection.v1.ServerReflection/", "/grpc.reflection.v1alpha.ServerReflection/"];
+
+/// See the module.
+#[derive(Clone)]
+pub(crate) struct Gate {
+    this: ThisNode,
+    routes: Routes,
+}
+
+type Answer = Either<<Routes as Service<Request<Body>>>::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
+
+fn refuse(status: Status) -> Answer {
+    Either::Right(ready(Ok(status.into_http())).boxed())
+}
+
+impl Gate {
+    pub(crate) fn new(this: ThisNode, routes: Routes) -> Self {
+        Self { this, routes: routes.prepare() }
+    }
+
+    fn pass_public(&mut self, request: Request<Body>) -> Answer {
+        let link = super::origin(request.extensions()).link;
+        let Some(stranger) = link.filter(|link| self.this.access().is_closed() && link.admitted.get().is_none()) else {
+            return Either::Left(self.routes.call(request));
+        };
+        match stranger.public_calls.clone().try_acquire_owned() {
+            Ok(place) => Either::Right(self.routes.call(request).map(|answer| Ok(super::relay::holding(answer?, place))).boxed()),
+            Err(_) => refuse(Status::resource_exhausted("this connection has too many calls under way; end some")),
+        }
+    }
+
+    fn pass(&mut self, mut request: Request<Body>, mut origin: Origin, (method, need): (&'static str, Need<'_>)) -> Answer {
+        let (this, link) = (&self.this, origin.link.as_deref());
+        if let Some(link) = link.filter(|link| link.proof.caller == Caller::Anonymous && this.access().guard.is_some()) {
+            link.keyless.get_or_init(|| this.access().refusals.lock().note_keyless(&link.host, this.now_ms()));
+        }
+        origin.is_counted = match this.judge_counting(&origin, method, need) {
+            Ok(is_counted) => is_counted,
+            Err(error) => return refuse(error::to_status(&error)),
+        };
+        if let Some(link) = link {
+            link.admitted.get_or_init(|| ());
+        }
+        if origin.is_counted || origin.on_behalf.is_some() {
+            request.extensions_mut().insert(origin);
+        }
+        Either::Left(self.routes.call(request))
+    }
+}
+
+/// The origin of a request, with the callers of its metadata.
+fn named_origin(request: &Request<Body>) -> Result<Origin, CallError> {
+    let origin = super::origin(request.extensions());
+    if !request.headers().contains_key(CALLER_METADATA) {
+        return Ok(origin);
+    }
+    let bytes =
+        MetadataMap::from_headers(request.headers().clone()).get_bin(CALLER_METADATA).and_then(|value| value.to_bytes().ok());
+    let bytes = bytes.ok_or_else(|| Reject::invalid(format!("the metadata {CALLER_METADATA} is no base64; leave it out")))?;
+    Ok(origin.naming(Arc::new(OnBehalf::decode(&bytes)?)))
+}
+
+impl Service<Request<Body>> for Gate {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Answer;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Answer {
+        let path = request.uri().path();
+        let Some(&row) = path.strip_prefix(PACKAGE).and_then(|name| METHODS.iter().find(|(method, _)| *method == name)) else {
+            let is_public = PUBLIC.iter().any(|service| path.starts_with(service));
+            return if is_public { self.pass_public(request) } else { refuse(Status::unimplemented("")) };
+        };
+        let origin = match named_origin(&request) {
+            Ok(origin) if self.this.lags_behind(&origin) => origin,
+            Ok(origin) => return self.pass(request, origin, row),
+            Err(error) => return refuse(error::to_status(&error)),
+        };
+        let mut gate = self.clone();
+        Either::Right(Box::pin(async move {
+            match gate.this.catch_up(&origin).await {
+                Ok(()) => gate.pass(request, origin, row).await,
+                Err(error) => refuse(error::to_status(&error)).await,
+            }
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+    use prost_types::FileDescriptorSet;
+
+    use super::*;
+
+    #[test]
+    fn each_method_has_one_row_and_each_row_a_method() {
+        let files = FileDescriptorSet::decode(kontiki_proto::FILE_DESCRIPTOR_SET).unwrap().file;
+        let services = files.iter().flat_map(|file| &file.service);
+        let mut methods: Vec<_> = services
+            .flat_map(|service| service.method.iter().map(|method| format!("{}/{}", service.name(), method.name())))
+            .collect();
+        let mut rows: Vec<_> = METHODS.iter().map(|(method, _)| *method).collect();
+        methods.sort();
+        rows.sort_unstable();
+        assert_eq!(methods, rows);
+
+        // The gate sees only the stream, so no call inside of it may need more than the stream does.
+        let call = files.iter().flat_map(|file| &file.message_type).find(|message| message.name() == "StreamCall").unwrap();
+        for kind in call.field.iter().filter(|field| field.oneof_index.is_some()) {
+            let name = kind.type_name().replace(".kontiki.v1.", "Kv/").replace("Request", "");
+            assert!(METHODS.iter().any(|(method, need)| *method == name && matches!(need, Need::Known)), "{name}");
+        }
+    }
+}

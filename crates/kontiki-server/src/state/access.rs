@@ -1,0 +1,143 @@
+//! This node's guard and its copy of the rules, with what is known of their age. `cluster/rules.rs` keeps the copy up to
+//! date; `this_node/judge.rs` decides on calls by it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use kontiki_tls::{Guard, Own};
+use kontiki_types::NodeId;
+use kontiki_types::access::{Mode, Policy, Rules};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::state::refusals::RefusalLog;
+
+/// A caller that waits for newer rules has them fetched again after this time.
+const FETCH_AGAIN_AFTER: Duration = Duration::from_millis(200);
+
+/// See the module.
+pub(crate) struct Access {
+    /// `None`: the node speaks no TLS.
+    pub guard: Option<Arc<dyn Guard>>,
+    /// As in the options.
+    pub rules_max_age: Option<Duration>,
+    /// The version by which the node judges.
+    pub adopted: watch::Sender<u64>,
+    /// The version that its directory has.
+    pub kept: watch::Sender<u64>,
+    /// Notified when another node is known to have newer rules.
+    pub behind: Notify,
+    /// Held by the leader of the system partition while it changes the rules.
+    pub changing: tokio::sync::Mutex<()>,
+    /// The members that do not take this node's certificate for that of a node, and why.
+    pub distrusted: Mutex<BTreeMap<NodeId, String>>,
+    pub refusals: Mutex<RefusalLog>,
+    policy: ArcSwap<Policy>,
+    /// All that a call in an open cluster looks at.
+    is_open: AtomicBool,
+    /// The last time at which no newer rules existed.
+    confirmed: Mutex<Option<Instant>>,
+    /// Ends the connections that this node has made without TLS although it has a guard.
+    plaintext: Mutex<CancellationToken>,
+}
+
+impl Access {
+    /// Begins with the rules of the data directory.
+    pub(crate) fn new(guard: Option<Arc<dyn Guard>>, rules: Rules, rules_max_age: Option<Duration>) -> Self {
+        Self {
+            guard,
+            rules_max_age,
+            adopted: watch::Sender::new(rules.head.version),
+            kept: watch::Sender::new(rules.head.version),
+            behind: Notify::new(),
+            changing: tokio::sync::Mutex::default(),
+            distrusted: Mutex::default(),
+            refusals: Mutex::default(),
+            is_open: AtomicBool::new(rules.head.mode == Mode::Open),
+            policy: ArcSwap::from_pointee(Policy::new(rules)),
+            confirmed: Mutex::default(),
+            plaintext: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn policy(&self) -> arc_swap::Guard<Arc<Policy>> {
+        self.policy.load()
+    }
+
+    pub(crate) fn version(&self) -> u64 {
+        self.policy().rules().head.version
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.is_open.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        !self.is_open() && self.policy().rules().head.mode == Mode::Closed
+    }
+
+    /// Whether the node has no TLS, and its cluster is open.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.guard.is_none() && self.is_open()
+    }
+
+    /// The credential that the node shows.
+    pub(crate) fn own(&self) -> Own {
+        self.guard.as_ref().map(|guard| guard.own()).unwrap_or_default()
+    }
+
+    /// Judges by these rules from now on, if they are newer. Takes some milliseconds for thousands of users.
+    pub(crate) fn adopt(&self, rules: Rules) {
+        let (version, mode) = (rules.head.version, rules.head.mode);
+        let policy = Arc::new(Policy::new(rules));
+        self.adopted.send_if_modified(|adopted| {
+            if version <= *adopted {
+                return false;
+            }
+            *adopted = version;
+            if self.policy.swap(policy).rules().head.mode != mode {
+                self.is_open.store(mode == Mode::Open, Ordering::Release);
+                self.refusals.lock().clear();
+                if mode == Mode::Closed {
+                    self.end_plaintext();
+                }
+            }
+            true
+        });
+    }
+
+    /// Waits until the node judges by a version or a newer one. The caller sets the timeout.
+    pub(crate) async fn reach(&self, version: u64) {
+        let mut adopted = self.adopted.subscribe();
+        while *adopted.borrow_and_update() < version {
+            self.behind.notify_one();
+            let _ = timeout(FETCH_AGAIN_AFTER, adopted.changed()).await;
+        }
+    }
+
+    /// Notes that no newer rules existed at a time.
+    pub(crate) fn confirm(&self, at: Instant) {
+        let mut confirmed = self.confirmed.lock();
+        *confirmed = Some(at).max(*confirmed);
+    }
+
+    pub(crate) fn confirmed_ago(&self) -> Option<Duration> {
+        self.confirmed.lock().map(|at| at.elapsed())
+    }
+
+    /// What ends a connection without TLS that is made now; `None`: the node makes none.
+    pub(crate) fn plaintext(&self) -> Option<CancellationToken> {
+        let ending = self.plaintext.lock().clone();
+        (!self.is_closed()).then_some(ending)
+    }
+
+    /// Ends the connections without TLS. The next ones try it again.
+    pub(crate) fn end_plaintext(&self) {
+        std::mem::take(&mut *self.plaintext.lock()).cancel();
+    }
+}

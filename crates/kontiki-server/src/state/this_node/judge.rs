@@ -1,0 +1,256 @@
+//! Decides on calls: follows the chain of callers to the original one, asks the policy, and counts refusals.
+//!
+//! | mode | a call that the rules forbid |
+//! |---|---|
+//! | open | passes, unless its caller acts as a user |
+//! | rehearsing | the same, and is counted |
+//! | closed | is denied; it is `Unavailable` instead if another node may well decide otherwise |
+
+use std::time::Duration;
+
+use kontiki_types::access::{ANONYMOUS, AccessStatus, Caller, Facts, Fingerprint, Mode, Need, OnBehalf, Policy, Rules, Subject};
+use kontiki_types::{CallError, Denial, Denied, NodeId, PartitionId, StoreId};
+use tokio::time::{Instant, timeout};
+
+use super::ThisNode;
+use crate::base::security::RULES_CURRENT_WITHIN;
+use crate::state::origin::{Link, Origin};
+
+/// How long a forwarded call waits for the rules that the forwarding node has.
+const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
+
+impl Facts for ThisNode {
+    fn now_ms(&self) -> u64 {
+        (self.inner.parts.wall_ms)()
+    }
+
+    fn former_member(&self, store: StoreId) -> Option<NodeId> {
+        let map = self.map_copy().current();
+        map.nodes.iter().find(|node| !node.state.is_member() && node.store == Some(store)).map(|node| node.id)
+    }
+
+    fn is_own(&self, key: Fingerprint) -> bool {
+        self.access().own().key == Some(key)
+    }
+}
+
+/// A call that the rules forbid.
+struct Forbidden<'p> {
+    user: &'p str,
+    denied: Denied,
+    /// Whether the cause is a node on the way, and not the original caller.
+    by_forwarder: bool,
+}
+
+/// Which callers of a chain count.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Heed {
+    All,
+    /// Only those that act as a user: in an open cluster all others have all rights.
+    Acting,
+}
+
+impl ThisNode {
+    /// Decides on a call. `method` names it in counts and logs.
+    pub(crate) fn judge(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
+        self.judge_counting(origin, method, need).map(drop)
+    }
+
+    /// As [`ThisNode::judge`]. Returns whether a rehearsal has counted the call.
+    #[inline]
+    pub(crate) fn judge_counting(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<bool, CallError> {
+        if self.is_exempt(origin) { Ok(false) } else { self.judge_by_rules(origin, method, need) }
+    }
+
+    /// Whether a call passes whatever it asks for.
+    #[inline]
+    pub(crate) fn is_exempt(&self, origin: &Origin) -> bool {
+        origin.on_behalf.is_none() && (origin.link.is_none() || self.access().is_open())
+    }
+
+    fn judge_by_rules(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<bool, CallError> {
+        let policy = self.access().policy();
+        match self.decide(&policy, origin, enforced(&policy), need) {
+            Ok(subject) if subject.is_trusted() => {}
+            Ok(_) => self.check_rules_age()?,
+            Err(forbidden) => {
+                self.count(origin, method, &forbidden, true);
+                return Err(self.refusal(&policy, origin, forbidden));
+            }
+        }
+        if policy.rules().head.mode == Mode::Rehearsing
+            && !origin.is_counted
+            && let Err(forbidden) = self.decide(&policy, origin, Heed::All, need)
+            // The first node has counted a caller that it does not know, with its host.
+            && (origin.on_behalf.is_none() || forbidden.denied.reason != Denial::Unauthenticated)
+        {
+            self.count(origin, method, &forbidden, false);
+            return Ok(true);
+        }
+        Ok(false)
+    }
+
+    fn decide<'p>(&self, policy: &'p Policy, origin: &Origin, heed: Heed, need: Need<'_>) -> Result<Subject<'p>, Forbidden<'p>> {
+        let mut subject = match &origin.link {
+            Some(link) if heed == Heed::All => {
+                policy.identify(&link.proof.caller, self).map_err(|denied| with_flaw(link, denied))
+            }
+            _ => Ok(Subject::UNLIMITED),
+        };
+        for caller in origin.on_behalf.iter().flat_map(|named| &named.callers) {
+            let is_acting = matches!(caller, Caller::ActingAs(_));
+            if heed == Heed::Acting && !is_acting {
+                continue;
+            }
+            let before = check(subject, Need::Known).map_err(|forbidden| Forbidden { by_forwarder: !is_acting, ..forbidden })?;
+            if !before.is_trusted() {
+                let user = before.name();
+                let denied = Denial::PermissionDenied.because(format!("{user} may not call on behalf of others: only root may"));
+                return Err(Forbidden { user, denied, by_forwarder: false });
+            }
+            subject = policy.identify(caller, self);
+        }
+        check(subject, need)
+    }
+
+    /// A client gives up after `Denied`, so a node that is not sure says `Unavailable`.
+    fn refusal(&self, policy: &Policy, origin: &Origin, Forbidden { denied, by_forwarder, .. }: Forbidden<'_>) -> CallError {
+        let is_keyless = origin.link.as_ref().is_some_and(|link| link.proof.caller == Caller::Anonymous);
+        let is_sure = policy.rules().head.version != Rules::ASSUMED
+            && (is_keyless || self.rules_age().is_some_and(|age| age <= RULES_CURRENT_WITHIN));
+        if by_forwarder {
+            CallError::unavailable(format!("{} does not accept the node that has forwarded the call: {denied}", self.node()))
+        } else if is_sure {
+            denied.into()
+        } else {
+            CallError::unavailable(format!("{} cannot confirm its rules at present; by those that it has, {denied}", self.node()))
+        }
+    }
+
+    fn count(
+        &self,
+        origin: &Origin,
+        method: &'static str,
+        Forbidden { user, denied, by_forwarder }: &Forbidden<'_>,
+        is_enforced: bool,
+    ) {
+        let host = origin.link.as_ref().map_or("(this process)", |link| &link.host);
+        if is_enforced {
+            self.metrics().refusal(user, method, denied.reason);
+            let is_unknown = denied.reason == Denial::Unauthenticated || method.starts_with("Peer");
+            if let Some(link) = origin.link.as_ref().filter(|_| is_unknown && (origin.on_behalf.is_none() || *by_forwarder))
+                && (link.proof.flaw.is_some() || link.proof.until_ms.is_some())
+            {
+                link.refused.notify_one();
+            }
+        }
+        let is_due = self.access().refusals.lock().note(user, host, method, denied, self.now_ms());
+        if is_due {
+            let verb = if is_enforced { "is" } else { "would be" };
+            tracing::warn!(target: "kontiki::audit", user, host, method, "a call {verb} refused: {denied}");
+        }
+    }
+
+    /// Whether the call would pass, without counting anything.
+    pub(crate) fn may(&self, origin: &Origin, need: Need<'_>) -> bool {
+        let policy = self.access().policy();
+        self.decide(&policy, origin, enforced(&policy), need).is_ok()
+    }
+
+    /// The name of the caller if a closed cluster would let the call pass, else the refusal.
+    pub(crate) fn as_if_closed(&self, origin: &Origin, need: Need<'_>) -> Result<String, Denied> {
+        let policy = self.access().policy();
+        self.decide(&policy, origin, Heed::All, need)
+            .map(|subject| subject.name().to_owned())
+            .map_err(|forbidden| forbidden.denied)
+    }
+
+    /// The name of the caller, for an audit row.
+    pub(crate) fn caller_name(&self, origin: &Origin) -> String {
+        self.as_if_closed(origin, Need::Known).unwrap_or_else(|_| ANONYMOUS.to_owned())
+    }
+
+    /// Checks that a Raft message is from the node that it names. Each one is checked: streams outlive rules and members.
+    pub(crate) fn check_sender(&self, origin: &Origin, node: NodeId, store: StoreId) -> Result<(), Denied> {
+        let Some(link) = origin.link.as_ref().filter(|_| self.access().is_closed()) else { return Ok(()) };
+        self.access().policy().check_sender(&link.proof.caller, node, store, self).inspect_err(|denied| {
+            let user = &self.caller_name(origin);
+            self.count(origin, "Peer", &Forbidden { user, denied: denied.clone(), by_forwarder: false }, true);
+        })
+    }
+
+    /// What a call carries when this node forwards it.
+    pub(crate) fn forwarded(&self, origin: &Origin) -> OnBehalf {
+        let mut named = origin.on_behalf.as_deref().cloned().unwrap_or_default();
+        named.callers.splice(..0, origin.link.as_ref().map(|link| link.proof.caller.clone()));
+        OnBehalf { rules_version: self.access().version(), ..named }
+    }
+
+    /// Whether the node that has forwarded a call has newer rules than this one.
+    #[inline]
+    pub(crate) fn lags_behind(&self, origin: &Origin) -> bool {
+        origin.on_behalf.as_ref().is_some_and(|named| named.rules_version > self.access().version().max(Rules::UNWRITTEN))
+            && self.may(&Origin { on_behalf: None, ..origin.clone() }, Need::Admin)
+    }
+
+    /// Fetches the rules of the node that has forwarded a call.
+    pub(crate) async fn catch_up(&self, origin: &Origin) -> Result<(), CallError> {
+        let version = origin.on_behalf.as_ref().map_or(0, |named| named.rules_version);
+        let reached = timeout(CATCH_UP_WITHIN, self.access().reach(version)).await;
+        reached.map_err(|_| CallError::unavailable(format!("{} does not have version {version} of the rules yet", self.node())))
+    }
+
+    /// How long ago no newer rules existed. The leader of the system partition knows it; pings pass it on.
+    pub(crate) fn rules_age(&self) -> Option<Duration> {
+        let led_within = self.inner.parts.led_within;
+        if let Some(system) = self.replica(PartitionId::SYSTEM).filter(|system| system.has_led_within(led_within))
+            && self
+                .inner
+                .held
+                .lock()
+                .as_ref()
+                .is_some_and(|(read_at, held)| *read_at == system.reader().clock() && held.replicas > 0)
+        {
+            let now = Instant::now();
+            self.access().confirm(now.checked_sub(led_within).unwrap_or(now));
+        }
+        self.access().confirmed_ago()
+    }
+
+    fn check_rules_age(&self) -> Result<(), CallError> {
+        let Some(most) = self.access().rules_max_age else { return Ok(()) };
+        let is_young = |age: Option<Duration>| age.is_some_and(|age| age <= most);
+        if is_young(self.access().confirmed_ago()) || is_young(self.rules_age()) {
+            return Ok(());
+        }
+        Err(CallError::unavailable(format!("{} has not confirmed its rules within rules_max_age, {most:?}", self.node())))
+    }
+
+    pub(super) fn access_status(&self) -> AccessStatus {
+        let (access, own) = (self.access(), self.access().own());
+        let distrusted = access.distrusted.lock().first_key_value().map(|(by, why)| format!("{by} says: {why}"));
+        AccessStatus {
+            has_tls: access.guard.is_some(),
+            mode: access.policy().rules().head.mode,
+            rules_version: access.version(),
+            rules_age_ms: self.rules_age().map(|age| age.as_millis() as u64),
+            certificate_expires_ms: own.expires_ms,
+            certificate_key: own.key,
+            distrusted,
+        }
+    }
+}
+
+fn enforced(policy: &Policy) -> Heed {
+    if policy.rules().head.mode == Mode::Closed { Heed::All } else { Heed::Acting }
+}
+
+fn check<'p>(subject: Result<Subject<'p>, Denied>, need: Need<'_>) -> Result<Subject<'p>, Forbidden<'p>> {
+    let subject = subject.map_err(|denied| Forbidden { user: ANONYMOUS, denied, by_forwarder: false })?;
+    subject.check(need).map(|()| subject).map_err(|denied| Forbidden { user: subject.name(), denied, by_forwarder: false })
+}
+
+/// What is wrong with a certificate says more than that its key is not known.
+fn with_flaw(link: &Link, denied: Denied) -> Denied {
+    link.proof.flaw.as_ref().map_or(denied, |flaw| Denial::Unauthenticated.because(flaw))
+}

@@ -1,0 +1,109 @@
+//! TLS and plaintext side by side, so that a running cluster changes over node by node.
+//!
+//! ```text
+//!   accept ─┬─ first byte 0x16: handshake ──> what the peer has proven
+//!           └─ else: plaintext ─────────────> anonymous
+//!   dial ── handshake ── the peer speaks no TLS, and the cluster is not closed ──> plaintext, until either changes
+//! ```
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use kontiki_client::{Dial, Io};
+use kontiki_tls::{Guard, TLS_FIRST_BYTE};
+use kontiki_types::access::{Caller, Proof};
+use parking_lot::Mutex;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::connection::Connection;
+use crate::base::env::Accepted;
+use crate::state::access::Access;
+use crate::state::origin::Link;
+
+/// From a connection to the end of its handshake, or to its first byte of plaintext.
+const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
+/// Between two warnings of members whose certificates have expired.
+const WARN_EVERY: Duration = Duration::from_secs(600);
+/// One TLS record: rustls itself reads 4 KiB at a time.
+const READ_BUFFER_BYTES: usize = 16 * 1024;
+
+/// Answers the handshakes at one port.
+pub(crate) struct Acceptor {
+    pub guard: Arc<dyn Guard>,
+    /// The addresses of the members at present.
+    pub members: Box<dyn Fn() -> Vec<String> + Send + Sync>,
+    pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
+    pub warned: Mutex<Option<Instant>>,
+}
+
+impl Acceptor {
+    /// The connection after its handshake, and how long its certificate lasts. `None` if it has ended: failure detectors
+    /// and load balancers connect without a word.
+    pub(super) async fn accept(&self, Accepted { io, peer }: Accepted) -> Option<(Box<dyn Io>, Arc<Link>, Duration)> {
+        let handshake = async {
+            let mut io = Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, io));
+            if *io.fill_buf().await.ok()?.first()? != TLS_FIRST_BYTE {
+                return Some((io as Box<dyn Io>, Proof::PLAIN));
+            }
+            let done = self.guard.accept(io, (self.members)()).await;
+            done.inspect_err(|error| tracing::debug!(from = peer.addr, %error, "a TLS handshake has failed")).ok()
+        };
+        let (io, proof) = timeout(HANDSHAKE_WITHIN, handshake).await.ok()??;
+        if let (Caller::Node { .. }, Some(flaw)) = (&proof.caller, &proof.flaw)
+            && self.warned.lock().is_none_or(|at| at.elapsed() >= WARN_EVERY)
+        {
+            *self.warned.lock() = Some(Instant::now());
+            tracing::warn!(from = peer.addr, "a node is accepted only for 7 days after its end: {flaw}");
+        }
+        let lasts = proof.until_ms.map_or(Duration::MAX, |until| Duration::from_millis(until.saturating_sub((self.wall_ms)())));
+        Some((io, Link::new(&peer.addr, proof), lasts))
+    }
+}
+
+/// `dial` with the node's guard, if it has one. All calls and messages of a node use the result.
+pub(crate) fn secured(dial: &Arc<dyn Dial>, access: &Arc<Access>) -> Arc<dyn Dial> {
+    match access.guard.clone() {
+        Some(guard) => Arc::new(Secured { dial: dial.clone(), guard, access: access.clone(), plain: Arc::default() }),
+        None => dial.clone(),
+    }
+}
+
+#[derive(Clone)]
+struct Secured {
+    dial: Arc<dyn Dial>,
+    guard: Arc<dyn Guard>,
+    access: Arc<Access>,
+    /// For each address, what ends the connections to it that have no TLS.
+    plain: Arc<Mutex<BTreeMap<String, CancellationToken>>>,
+}
+
+impl Dial for Secured {
+    fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+        let Self { dial, guard, access, plain } = self.clone();
+        Box::pin(async move {
+            match (guard.connect(dial.dial(addr.clone()).await?, &addr).await, access.plaintext()) {
+                // A peer with a wrong certificate is not asked again without one.
+                (Err(error), Some(ending)) if error.kind() != io::ErrorKind::PermissionDenied => {
+                    let upgraded = plain.lock().entry(addr.clone()).or_default().clone();
+                    let ended = async move {
+                        ending.run_until_cancelled(upgraded.cancelled()).await;
+                    };
+                    let (link, io) = (Link::new(&addr, Proof::PLAIN), dial.dial(addr).await?);
+                    Ok(Box::new(Connection::new(io, link, ended, None)) as Box<dyn Io>)
+                }
+                (Err(error), _) => Err(error),
+                (Ok(io), _) => {
+                    if let Some(upgraded) = plain.lock().remove(&addr) {
+                        upgraded.cancel();
+                    }
+                    Ok(io)
+                }
+            }
+        })
+    }
+}

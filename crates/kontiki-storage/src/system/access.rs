@@ -1,0 +1,94 @@
+//! The rules and the audit rows as keys of the system partition: how they are read, and the parts of the conditional
+//! write that changes them.
+
+use bytes::Bytes;
+use kontiki_types::access::{AuditRow, Mode, Rules, RulesHead, User};
+use kontiki_types::limits::AUDIT_ROWS_MAX;
+use kontiki_types::{Condition, Fault, KeyRange, NamespaceId, Op, encoding, key};
+
+use super::{decode, numbered, prefixed, rows, value};
+use crate::machine::MachineReader;
+
+const HEAD: &[u8] = b"access";
+const USER: &[u8] = b"user/";
+const LAST_ROW: &[u8] = b"audit";
+const ROW: &[u8] = b"audit/";
+
+/// Audit rows that are read at once.
+const PAGE_ROWS: u64 = 256;
+
+fn system_key(name: &[u8]) -> Bytes {
+    key::internal(NamespaceId::SYSTEM, name)
+}
+
+/// The rules of a cluster that has been created, unless they are no newer than version `known`.
+pub fn read_rules(reader: &MachineReader, known: u64) -> Result<Option<Rules>, Fault> {
+    let at = reader.clock();
+    let head = value(reader, system_key(HEAD), at)?.unwrap_or_else(|| Rules::empty(Rules::UNWRITTEN, Mode::Open).head);
+    if head.version <= known {
+        return Ok(None);
+    }
+    let name = |key: &[u8]| String::from_utf8_lossy(&key[key::NAMESPACE_PREFIX_BYTES + USER.len()..]).into_owned();
+    let users = rows(reader, prefixed(USER), at)?.into_iter().map(|row| Ok((name(&row.key), decode(&row)?)));
+    Ok(Some(Rules { head, users: users.collect::<Result<_, Fault>>()? }))
+}
+
+/// Demands that the rules have not changed.
+pub fn head_is(head: &RulesHead) -> Condition<Bytes> {
+    match head.version {
+        ..=Rules::UNWRITTEN => Condition::Absent { key: system_key(HEAD) },
+        _ => Condition::ValueIs { key: system_key(HEAD), value: encoding::encode(head).into() },
+    }
+}
+
+/// Sets version, mode and keys of nodes.
+pub fn put_head(head: &RulesHead) -> Op<Bytes> {
+    Op::Put { key: system_key(HEAD), value: encoding::encode(head).into() }
+}
+
+/// Sets a user, or removes it.
+pub fn set_user(name: &str, user: Option<&User>) -> Op<Bytes> {
+    let key = system_key(&[USER, name.as_bytes()].concat());
+    match user {
+        Some(user) => Op::Put { key, value: encoding::encode(user).into() },
+        None => Op::Delete { key },
+    }
+}
+
+/// The number of the last audit row; 0: there is none.
+pub fn last_audit_row(reader: &MachineReader) -> Result<u64, Fault> {
+    Ok(value(reader, system_key(LAST_ROW), reader.clock())?.unwrap_or(0))
+}
+
+/// The next audit rows behind number `after`; empty: there are none.
+pub fn read_audit(reader: &MachineReader, after: u64) -> Result<Vec<AuditRow>, Fault> {
+    let last = last_audit_row(reader)?;
+    let first = after.clamp(last.saturating_sub(AUDIT_ROWS_MAX), last) + 1;
+    let range = KeyRange::new(numbered(ROW, first), numbered(ROW, first + PAGE_ROWS));
+    rows(reader, range, reader.clock())?.iter().map(decode).collect()
+}
+
+/// Appends an audit row unless its number is taken, and deletes the one that is too old by then.
+pub fn append_audit(row: &AuditRow) -> (Condition<Bytes>, [Op<Bytes>; 3]) {
+    let key = numbered(ROW, row.number);
+    let ops = [
+        Op::Put { key: key.clone(), value: encoding::encode(row).into() },
+        Op::Put { key: system_key(LAST_ROW), value: encoding::encode(&row.number).into() },
+        Op::Delete { key: numbered(ROW, row.number.saturating_sub(AUDIT_ROWS_MAX)) },
+    ];
+    (Condition::Absent { key }, ops)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_keys() {
+        assert_eq!(put_head(&RulesHead::default()).key(), b"\0\0\0\0access");
+        assert_eq!(set_user("ann", None).key(), b"\0\0\0\0user/ann");
+        let (_, ops) = append_audit(&AuditRow { number: 10_001, at_ms: 0, user: String::new(), change: String::new() });
+        let keys = ["0000000061756469742f0000000000002711", "000000006175646974", "0000000061756469742f0000000000000001"];
+        assert_eq!(ops.map(|op| hex::encode(op.key())), keys);
+    }
+}

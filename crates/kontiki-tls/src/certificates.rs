@@ -1,0 +1,122 @@
+//! Certificates in PEM, as operators and their tools keep them. They can be replaced while nodes and clients use them.
+
+use std::fmt;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use kontiki_types::Error;
+use rustls::crypto::aws_lc_rs::sign::any_supported_type;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+
+use crate::issue::Issued;
+use crate::line::config;
+use crate::x509::Parsed;
+
+/// The contents of the usual three files. A part that is not needed is `None`.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Pem {
+    /// The own certificate, with the intermediate ones above it.
+    pub certificate: Option<String>,
+    /// Its private key, without a password: RSA, ECDSA or Ed25519.
+    pub key: Option<String>,
+    /// The certificates of the authorities that are trusted.
+    pub authorities: Option<String>,
+}
+
+/// A certificate with its key, and the authorities that are trusted. Clones share them: after
+/// [`Certificates::replace`], all new connections use the new ones.
+#[derive(Clone)]
+pub struct Certificates(Arc<ArcSwap<Loaded>>);
+
+#[derive(Default)]
+pub(crate) struct Loaded {
+    pub identity: Option<Arc<CertifiedKey>>,
+    pub authorities: Vec<CertificateDer<'static>>,
+}
+
+impl Certificates {
+    /// Reads them. `ErrorKind::Config` if a part cannot be read, or the key does not belong to the certificate.
+    pub fn from_pem(pem: &Pem) -> Result<Self, Error> {
+        load(pem).map(Self::of)
+    }
+
+    pub(crate) fn of(loaded: Loaded) -> Self {
+        Self(Arc::new(ArcSwap::from_pointee(loaded)))
+    }
+
+    /// Takes new ones, with the same parts. After an error the old ones stay.
+    pub fn replace(&self, pem: &Pem) -> Result<(), Error> {
+        let (new, old) = (load(pem)?, self.loaded());
+        if new.identity.is_some() != old.identity.is_some() || new.authorities.is_empty() != old.authorities.is_empty() {
+            return Err(config("the new certificates have other parts than the old ones; give all that were given at first"));
+        }
+        self.0.store(Arc::new(new));
+        Ok(())
+    }
+
+    pub(crate) fn loaded(&self) -> Arc<Loaded> {
+        self.0.load_full()
+    }
+}
+
+impl fmt::Debug for Certificates {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Certificates").finish_non_exhaustive()
+    }
+}
+
+/// Clones are equal.
+impl PartialEq for Certificates {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+fn load(pem: &Pem) -> Result<Loaded, Error> {
+    let identity = match (pem.certificate.clone(), pem.key.clone()) {
+        (Some(certificate), Some(key)) => Some(identity(&Issued { certificate, key })?),
+        (Some(_), None) => return Err(config("a certificate is given without its private key; give both")),
+        (None, Some(_)) => return Err(config("a private key is given without its certificate; give both")),
+        (None, None) => None,
+    };
+    let authorities = pem.authorities.as_deref().map(authorities).transpose()?.unwrap_or_default();
+    Ok(Loaded { identity, authorities })
+}
+
+/// Removes what editors and templates add: byte order marks, indentation, and files joined without a line break.
+fn tidy(pem: &str) -> String {
+    let apart = pem.replace('\u{feff}', "").replace("----------", "-----\n-----");
+    apart.lines().flat_map(|line| [line.trim(), "\n"]).collect()
+}
+
+pub(crate) fn authorities(pem: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
+    certificates(pem, "certificate of the authority")
+}
+
+fn certificates(pem: &str, what: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
+    match CertificateDer::pem_slice_iter(tidy(pem).as_bytes()).collect::<Result<Vec<_>, _>>() {
+        Ok(all) if all.is_empty() => Err(config(format!("the {what} has no line -----BEGIN CERTIFICATE-----; give it in PEM"))),
+        Ok(all) => Ok(all),
+        Err(_) => Err(config(format!("the {what} is cut off or damaged; copy it again"))),
+    }
+}
+
+pub(crate) fn identity(pem: &Issued) -> Result<Arc<CertifiedKey>, Error> {
+    let mut chain = certificates(&pem.certificate, "certificate")?;
+    if pem.key.contains("BEGIN ENCRYPTED") || pem.key.contains("4,ENCRYPTED") {
+        return Err(config("the private key has a password; remove it: openssl pkey -in KEY -out NEW"));
+    }
+    let key = PrivateKeyDer::from_pem_slice(tidy(&pem.key).as_bytes())
+        .map_err(|_| config("the private key has no whole block -----BEGIN PRIVATE KEY-----; give it in PEM"))?;
+    let key = any_supported_type(&key)
+        .map_err(|_| config("the private key cannot be used; give RSA of 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519"))?;
+    let parsed: Result<Vec<_>, _> = chain.iter().map(|der| Parsed::from_der(der)).collect();
+    let parsed = parsed.map_err(|error| config(format!("the certificate is no valid X.509: {error}; issue it again")))?;
+    let own = key.public_key().and_then(|public| parsed.iter().position(|one| one.public_key == public.as_ref()));
+    let own = own.ok_or_else(|| config("the private key does not belong to the certificate; give the two of one pair"))?;
+    // Some tools write the authority first.
+    chain[..=own].rotate_right(1);
+    Ok(Arc::new(CertifiedKey::new(chain, key)))
+}

@@ -1,0 +1,34 @@
+//! TLS 1.3 for nodes and clients, and the credentials that it needs.
+//!
+//! ```text
+//!   guard         the seam: wraps a connection, and says what its other end has proven
+//!   tls           the guard of production: handshakes, renewal
+//!   verify        whether a certificate is that of a node or of a user
+//!   certificates  PEM files, replaceable while they are in use
+//!   secret token  one line of text each
+//!   issue         makes certificates       x509   reads them       line   the text of secrets and tokens
+//! ```
+//!
+//! **Invariant:** no other crate names rustls, aws-lc-rs or rcgen. Each configuration gets its provider: the host's
+//! default is neither read nor set.
+
+mod certificates;
+mod guard;
+mod issue;
+mod line;
+mod secret;
+mod tls;
+mod token;
+mod verify;
+mod x509;
+
+pub use certificates::{Certificates, Pem};
+pub use guard::{Credentials, Guard, Io, NodeCredentials, Own, TLS_FIRST_BYTE};
+pub use issue::{Issued, NODE_HOST};
+pub use secret::Secret;
+pub use tls::Tls;
+pub use token::UserToken;
+pub use x509::sha256;
+
+#[cfg(test)]
+mod tests;

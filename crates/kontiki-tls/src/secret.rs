@@ -1,0 +1,95 @@
+//! The cluster secret: 32 random bytes from which the key of the cluster's certificate authority follows. Other text is
+//! refused, because a guessable secret can be tested offline against the authority's public key.
+
+use std::fmt;
+use std::str::FromStr;
+
+use kontiki_types::Error;
+use rcgen::{KeyPair, PublicKeyData as _};
+
+use crate::issue::{self, Holder, Issued};
+use crate::line::{self, SECRET};
+
+/// Secrets at once: each adds a certificate to every handshake.
+const SECRETS_MAX: usize = 4;
+
+/// The secret of one cluster, as `kontiki secret` prints it; while it is being changed, `NEW,OLD`. Its holder has all
+/// rights. Prints as `...`.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret(String);
+
+impl Secret {
+    /// A new secret.
+    pub fn generate() -> Result<Self, Error> {
+        line::random().map(Self::from_bytes)
+    }
+
+    /// The secret of these bytes, which must be random.
+    pub fn from_bytes(bytes: [u8; 32]) -> Self {
+        Self(SECRET.write(&bytes))
+    }
+
+    /// Its text.
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+
+    /// The seeds, the newest first; at least one.
+    fn read(&self) -> Result<Vec<[u8; 32]>, Error> {
+        let seeds = line::split(&self.0).map(|line| SECRET.read(line)?.try_into().map_err(|_| SECRET.damaged()));
+        let mut seeds = seeds.collect::<Result<Vec<_>, _>>()?;
+        seeds.dedup();
+        match seeds.len() {
+            0 => Err(SECRET.refuse("is empty")),
+            1..=SECRETS_MAX => Ok(seeds),
+            count => Err(line::config(format!("{count} secrets are given, the limit is {SECRETS_MAX}; leave the oldest out"))),
+        }
+    }
+
+    fn keys(&self) -> Result<Vec<KeyPair>, Error> {
+        self.read()?.iter().map(|seed| issue::derive_key(seed, "authority")).collect()
+    }
+
+    /// The public keys of its authorities, the newest first.
+    pub fn authorities(&self) -> Result<Vec<Vec<u8>>, Error> {
+        Ok(self.keys()?.iter().map(|key| key.der_bytes().to_vec()).collect())
+    }
+
+    /// The certificates of its authorities in PEM, for tools that take files. They are not secret.
+    pub fn authority_pem(&self) -> Result<String, Error> {
+        self.keys()?.iter().map(|key| issue::certify_authority(key.der_bytes(), key)).collect()
+    }
+
+    /// A certificate for a node that must not hold the secret. `hosts` are for tools that check the host name. Times
+    /// are in ms since the Unix epoch.
+    pub fn issue_node(&self, name: &str, hosts: &[String], now_ms: u64, until_ms: u64) -> Result<Issued, Error> {
+        self.issue(&Holder::Node { name, hosts, store: None }, now_ms, until_ms)
+    }
+
+    pub(crate) fn issue(&self, holder: &Holder<'_>, now_ms: u64, until_ms: u64) -> Result<Issued, Error> {
+        let keys = self.keys()?;
+        issue::issue(holder, &keys[0], &keys[1..], now_ms, until_ms)
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("...")
+    }
+}
+
+/// The text is checked when it is used; `parse` checks it at once.
+impl<S: Into<String>> From<S> for Secret {
+    fn from(text: S) -> Self {
+        Self(text.into())
+    }
+}
+
+impl FromStr for Secret {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let this = Self::from(text);
+        this.read().map(|_| this)
+    }
+}

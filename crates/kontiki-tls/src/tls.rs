@@ -1,0 +1,332 @@
+//! The guard of production. It builds its configuration anew when the files were replaced, or when a certificate that it
+//! has made itself is a month old. Sessions are never resumed: each handshake sees the present certificates.
+
+use std::sync::Arc;
+use std::{fmt, io};
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use kontiki_types::access::{EXPIRY_WARNING_MS, Proof, ROOT, relative_time};
+use kontiki_types::{Denial, Error};
+use parking_lot::Mutex;
+use rustls::client::Resumption;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::verify_tls13_signature_with_raw_key;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::NoServerSessionStorage;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::version::TLS13;
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError, ServerConfig, SignatureScheme,
+};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use crate::certificates::{self, Certificates, Loaded};
+use crate::guard::{Credentials, Guard, Io, Own};
+use crate::issue::{DAY_MS, Holder, NODE_HOST, YEAR_MS};
+use crate::line::config;
+use crate::verify::Trust;
+use crate::x509::Parsed;
+
+/// A certificate that is made from the secret is made again after this time.
+const RENEW_AFTER_MS: u64 = 30 * DAY_MS;
+/// A replacement that was not taken is tried again after this time: it may not have been valid yet.
+const AGAIN_AFTER_MS: u64 = 1000;
+
+type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
+
+/// TLS 1.3 with some credentials.
+pub struct Tls {
+    credentials: Credentials,
+    wall_ms: Clock,
+    state: Mutex<State>,
+}
+
+struct State {
+    built: Arc<Built>,
+    /// The files and the time of the last attempt to build, and why it failed.
+    files: Option<Arc<Loaded>>,
+    at_ms: u64,
+    failure: Option<Error>,
+}
+
+struct Built {
+    verifier: Arc<Verifier>,
+    client: Arc<ClientConfig>,
+    /// Only a node has one.
+    server: Option<Arc<ServerConfig>>,
+    own: Own,
+    /// Whether clients find a name of a node in the certificate, at the node's own addresses.
+    is_named: bool,
+}
+
+impl Built {
+    /// Refuses to replace a node's certificate that clients accept by one that they do not.
+    fn instead_of(self, former: &Self, now_ms: u64) -> Result<Self, Error> {
+        if former.is_named && !self.is_named {
+            return Err(config("the new certificate has no subjectAltName for the host of this node; issue it with one"));
+        }
+        if self.server.is_some() && self.own.expires_ms <= Some(now_ms) && self.own.expires_ms < former.own.expires_ms {
+            return Err(config("the new certificate has expired; issue another"));
+        }
+        Ok(self)
+    }
+}
+
+impl Tls {
+    /// `ErrorKind::Config` if the credentials cannot be read, or other nodes would not accept those of this node.
+    pub fn new(credentials: Credentials) -> Result<Self, Error> {
+        let wall_ms: Clock = match &credentials.node {
+            Some(node) => node.wall_ms.clone(),
+            None => Arc::new(|| UnixTime::now().as_secs() * 1000),
+        };
+        let files = credentials.certificates.as_ref().map(Certificates::loaded);
+        let built = Arc::new(build(&credentials, files.as_deref(), &wall_ms)?);
+        Ok(Self { state: Mutex::new(State { built, files, at_ms: wall_ms(), failure: None }), credentials, wall_ms })
+    }
+
+    fn current(&self) -> Arc<Built> {
+        let mut state = self.state.lock();
+        let (files, now_ms) = (self.credentials.certificates.as_ref().map(Certificates::loaded), (self.wall_ms)());
+        let is_replaced = files.as_ref().map(Arc::as_ptr) != state.files.as_ref().map(Arc::as_ptr);
+        let lasts_ms = if state.failure.is_some() { AGAIN_AFTER_MS } else { RENEW_AFTER_MS };
+        if is_replaced || now_ms.abs_diff(state.at_ms) >= lasts_ms {
+            match build(&self.credentials, files.as_deref(), &self.wall_ms).and_then(|new| new.instead_of(&state.built, now_ms)) {
+                Ok(built) => (state.built, state.failure) = (Arc::new(built), None),
+                Err(error) => state.failure = Some(error),
+            }
+            (state.files, state.at_ms) = (files, now_ms);
+        }
+        state.built.clone()
+    }
+}
+
+/// The host of `host:port`.
+fn host_of(addr: &str) -> &str {
+    addr.rsplit_once(':').map_or(addr, |(host, _)| host).trim_matches(['[', ']'])
+}
+
+/// The certificate that this end shows.
+fn identity(credentials: &Credentials, files: Option<&Loaded>, now_ms: u64) -> Result<Option<Arc<CertifiedKey>>, Error> {
+    let until_ms = now_ms.saturating_add(YEAR_MS);
+    let issued =
+        match (&credentials.token, files.and_then(|files| files.identity.clone()), &credentials.secret, &credentials.node) {
+            (Some(token), ..) => token.to_pem()?,
+            (None, Some(identity), ..) => return Ok(Some(identity)),
+            (None, None, Some(secret), None) => secret.issue(&Holder::User(ROOT), now_ms, until_ms)?,
+            (None, None, Some(secret), Some(node)) => {
+                let hosts = node.addrs.iter().map(|addr| host_of(addr)).chain(["localhost", "127.0.0.1", "::1"]);
+                let mut hosts: Vec<_> = hosts.filter(|host| ServerName::try_from(*host).is_ok()).map(str::to_owned).collect();
+                hosts.sort();
+                hosts.dedup();
+                secret.issue(&Holder::Node { name: "Kontiki node", hosts: &hosts, store: Some(node.store) }, now_ms, until_ms)?
+            }
+            (None, None, None, Some(_)) => {
+                return Err(config("the node has no certificate of its own; give it one with its key (--tls-cert, --tls-key)"));
+            }
+            (None, None, None, None) => return Ok(None),
+        };
+    certificates::identity(&issued).map(Some)
+}
+
+fn trusted(credentials: &Credentials, files: Option<&Loaded>) -> Result<Vec<CertificateDer<'static>>, Error> {
+    let of_secret = credentials.secret.as_ref().map(|secret| secret.authority_pem()).transpose()?;
+    let of_token = credentials.token.as_ref().map(|token| token.anchor()).transpose()?.flatten();
+    let mut all = Vec::new();
+    for pem in of_secret.iter().chain(&of_token) {
+        all.extend(certificates::authorities(pem)?);
+    }
+    all.extend(files.into_iter().flat_map(|files| files.authorities.clone()));
+    Ok(all)
+}
+
+fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock) -> Result<Built, Error> {
+    let now_ms = wall_ms();
+    let identity = identity(credentials, files, now_ms)?;
+    let chain = identity.as_ref().map_or(&[][..], |identity| &identity.cert);
+    let key = chain.first().and_then(|der| Parsed::from_der(der).ok()).map(|leaf| leaf.fingerprint());
+    let mut node_names = credentials.node_names.clone();
+    if credentials.secret.is_some() && !node_names.is_empty() {
+        // While a cluster changes from a secret to files, it has nodes of both kinds.
+        node_names.push(NODE_HOST.to_owned());
+    }
+    let trust = Trust::new(&trusted(credentials, files)?, &node_names, key.filter(|_| credentials.node.is_some()))?;
+    if credentials.node.is_some() {
+        trust.check_node(chain, &[], now_ms).map_err(|why| config(format!("the certificate of this node {why}")))?;
+    }
+    let hosts: Vec<_> = credentials.node.iter().flat_map(|node| &node.addrs).map(|addr| host_of(addr)).collect();
+    let is_named = credentials.node.is_some() && trust.is_named_for(chain, &hosts);
+    let own = Own {
+        key: key.filter(|_| files.is_some_and(|files| files.identity.is_some())),
+        expires_ms: match &credentials.token {
+            Some(token) => token.key()?.expires_ms,
+            None => trust.expires_ms(chain),
+        },
+        authority: trust.secret_authority().unwrap_or_default().to_vec(),
+        warning: None,
+    };
+    let (provider, unusable) = (trust.provider.clone(), |error| config(format!("TLS cannot be set up: {error}")));
+    let verifier = Arc::new(Verifier { trust, wall_ms: wall_ms.clone() });
+    let shown = identity.map(|identity| Arc::new(SingleCertAndKey::from(identity)));
+
+    let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13]).map_err(unusable)?;
+    let client = client.dangerous().with_custom_certificate_verifier(verifier.clone());
+    let mut client = match shown.clone() {
+        Some(shown) => client.with_client_cert_resolver(shown),
+        None => client.with_no_client_auth(),
+    };
+    (client.alpn_protocols, client.resumption) = (vec![b"h2".to_vec()], Resumption::disabled());
+
+    let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13]).map_err(unusable)?;
+    let server = credentials.node.as_ref().zip(shown).map(|(node, shown)| {
+        let mut server = server.with_client_cert_verifier(verifier.clone()).with_cert_resolver(shown);
+        server.alpn_protocols = vec![node.protocol.into()];
+        (server.session_storage, server.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
+        Arc::new(server)
+    });
+    Ok(Built { verifier, client: Arc::new(client), server, own, is_named })
+}
+
+impl Guard for Tls {
+    fn connect(&self, io: Box<dyn Io>, addr: &str) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+        let (connector, addr) = (TlsConnector::from(self.current().client.clone()), addr.to_owned());
+        async move {
+            let name = ServerName::try_from(host_of(&addr).to_owned()).or_else(|_| ServerName::try_from(NODE_HOST));
+            match connector.connect(name.map_err(io::Error::other)?, io).await {
+                Ok(stream) => Ok(Box::new(stream) as Box<dyn Io>),
+                Err(error) => Err(explain(&addr, error)),
+            }
+        }
+        .boxed()
+    }
+
+    fn accept(&self, io: Box<dyn Io>, members: Vec<String>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>> {
+        let built = self.current();
+        async move {
+            let server = built.server.clone().ok_or_else(|| io::Error::other("only a node accepts connections"))?;
+            let stream = TlsAcceptor::from(server).accept(io).await?;
+            let hosts: Vec<_> = members.iter().map(|addr| host_of(addr)).collect();
+            let Verifier { trust, wall_ms } = built.verifier.as_ref();
+            let proof = trust.prove(stream.get_ref().1.peer_certificates().unwrap_or_default(), &hosts, wall_ms());
+            Ok((Box::new(stream) as Box<dyn Io>, proof))
+        }
+        .boxed()
+    }
+
+    fn own(&self) -> Own {
+        let (own, now_ms) = (self.current().own.clone(), (self.wall_ms)());
+        let what = if self.credentials.token.is_some() { "token" } else { "certificate" };
+        let ending = own.expires_ms.filter(|end| *end < now_ms.saturating_add(EXPIRY_WARNING_MS)).map(|end| {
+            let verb = if end > now_ms { "expires" } else { "expired" };
+            format!("the {what} {verb} {}; replace it", relative_time(end, now_ms))
+        });
+        let failure = self.state.lock().failure.as_ref().map(|error| format!("the former certificates stay in use: {error}"));
+        Own { warning: failure.or(ending), ..own }
+    }
+}
+
+/// Puts a failed handshake into words.
+fn explain(addr: &str, error: io::Error) -> io::Error {
+    let (kind, why) = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(why))) => {
+            (io::ErrorKind::PermissionDenied, format!("the certificate of {addr} {why}"))
+        }
+        Some(rustls::Error::InvalidMessage(_)) => (
+            io::ErrorKind::Unsupported,
+            format!("{addr} speaks no TLS; start that node with a secret or certificate, or connect without any"),
+        ),
+        Some(other) => (io::ErrorKind::PermissionDenied, format!("the TLS handshake with {addr} failed: {other}")),
+        None => return io::Error::new(error.kind(), format!("the connection ended in the TLS handshake: {error}")),
+    };
+    io::Error::new(kind, Denial::UntrustedNode.because(why))
+}
+
+/// What rustls asks during a handshake.
+struct Verifier {
+    trust: Trust,
+    wall_ms: Clock,
+}
+
+impl fmt::Debug for Verifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Verifier").finish_non_exhaustive()
+    }
+}
+
+type Signed = Result<HandshakeSignatureValid, rustls::Error>;
+
+impl Verifier {
+    /// Checks that the other end holds the key of its certificate.
+    fn check_signature(&self, message: &[u8], certificate: &[u8], signature: &DigitallySignedStruct) -> Signed {
+        let key = Parsed::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?.public_key;
+        verify_tls13_signature_with_raw_key(
+            message,
+            &key.into(),
+            signature,
+            &self.trust.provider.signature_verification_algorithms,
+        )
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        above: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let chain: Vec<_> = [leaf].into_iter().chain(above).cloned().collect();
+        match self.trust.check_node(&chain, &[&name.to_str()], (self.wall_ms)()) {
+            Ok(()) => Ok(ServerCertVerified::assertion()),
+            Err(why) => Err(CertificateError::Other(OtherError(Arc::new(config(why)))).into()),
+        }
+    }
+
+    fn verify_tls12_signature(&self, _: &[u8], _: &CertificateDer<'_>, _: &DigitallySignedStruct) -> Signed {
+        Err(rustls::PeerIncompatible::Tls12NotOffered.into())
+    }
+
+    fn verify_tls13_signature(&self, message: &[u8], leaf: &CertificateDer<'_>, signature: &DigitallySignedStruct) -> Signed {
+        self.check_signature(message, leaf, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.trust.provider.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+impl ClientCertVerifier for Verifier {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    /// Names none: clients in Go would hold back the certificate of a token.
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    /// Lets every certificate pass. `accept` decides afterwards what it proves.
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(&self, _: &[u8], _: &CertificateDer<'_>, _: &DigitallySignedStruct) -> Signed {
+        Err(rustls::PeerIncompatible::Tls12NotOffered.into())
+    }
+
+    fn verify_tls13_signature(&self, message: &[u8], leaf: &CertificateDer<'_>, signature: &DigitallySignedStruct) -> Signed {
+        self.check_signature(message, leaf, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.trust.provider.signature_verification_algorithms.supported_schemes()
+    }
+}

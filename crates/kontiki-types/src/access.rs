@@ -1,0 +1,25 @@
+//! Access control as data and pure functions: callers, users, grants, and the decision on a call.
+//!
+//! ```text
+//!   connection ── Proof ──┐
+//!   forwarded ── OnBehalf ┴─> Policy::identify ──> Subject ── check(Need) ──> allowed | Denied
+//!                               ^
+//!   AccessChange ──> Rules ─────┘
+//! ```
+
+mod caller;
+mod change;
+mod grant;
+mod policy;
+mod report;
+mod rules;
+
+pub use caller::{ANONYMOUS, Caller, Fingerprint, OnBehalf, Proof, ROOT, check_user_name};
+pub use change::AccessChange;
+pub use grant::{Grant, Right};
+pub use policy::{Facts, Need, Policy, Subject};
+pub use report::{AccessStatus, AuditRow, EXPIRY_WARNING_MS, Keyless, Refusal, Refusals, Users, relative_time};
+pub use rules::{Mode, Rules, RulesHead, User, UserKey};
+
+#[cfg(test)]
+mod tests;

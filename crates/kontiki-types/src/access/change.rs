@@ -1,0 +1,175 @@
+//! The changes that administrators make to the rules, and their limits.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use super::caller::{ANONYMOUS, Fingerprint, ROOT, check_user_name};
+use super::grant::Grant;
+use super::rules::{Mode, Rules, User, UserKey};
+use crate::limits::{RULES_BYTES_MAX, USER_GRANTS_MAX, USER_KEYS_MAX, USERS_MAX};
+use crate::{Reject, encoding};
+
+/// One change of the rules.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub enum AccessChange {
+    /// Creates a user unless it exists, and gives it one more key.
+    AddUser {
+        /// Its name.
+        user: String,
+        /// The key; `None` for a user that a certificate names.
+        key: Option<UserKey>,
+    },
+    /// Removes a user with its keys and grants.
+    RemoveUser {
+        /// Its name.
+        user: String,
+    },
+    /// Removes one key of a user.
+    RemoveKey {
+        /// The user.
+        user: String,
+        /// The key.
+        key: Fingerprint,
+    },
+    /// Adds grants.
+    Grant {
+        /// The user.
+        user: String,
+        /// What it gets.
+        grants: Vec<Grant>,
+    },
+    /// Takes grants back, exactly as they were given.
+    Revoke {
+        /// The user.
+        user: String,
+        /// What it loses.
+        grants: Vec<Grant>,
+    },
+    /// Opens or closes the cluster.
+    SetMode {
+        /// The new mode.
+        mode: Mode,
+        /// Close although a member does not answer.
+        force: bool,
+    },
+}
+
+impl AccessChange {
+    /// The user that it changes.
+    pub fn user(&self) -> Option<&str> {
+        match self {
+            Self::AddUser { user, .. }
+            | Self::RemoveUser { user }
+            | Self::RemoveKey { user, .. }
+            | Self::Grant { user, .. }
+            | Self::Revoke { user, .. } => Some(user),
+            Self::SetMode { .. } => None,
+        }
+    }
+
+    /// Checks what can be checked without the rules.
+    pub fn check(&self) -> Result<(), Reject> {
+        if let Some(name) = self.user() {
+            check_user_name(name)?;
+            if [ROOT, ANONYMOUS].contains(&name) {
+                return Err(Reject::invalid(format!("the user {name} is built in and cannot be changed; choose another name")));
+            }
+        }
+        let (Self::Grant { grants, .. } | Self::Revoke { grants, .. }) = self else { return Ok(()) };
+        if !(1..=USER_GRANTS_MAX).contains(&grants.len()) {
+            return Err(Reject::invalid(format!("the change has {} grants; give 1 to {USER_GRANTS_MAX}", grants.len())));
+        }
+        grants.iter().try_for_each(Grant::check)
+    }
+
+    /// The rules after this change, with their version as it was. `now_ms` tells which keys have expired.
+    pub fn apply(&self, mut rules: Rules, now_ms: u64) -> Result<Rules, Reject> {
+        self.check()?;
+        match self {
+            Self::AddUser { user, key } => add_user(&mut rules, user, *key, now_ms)?,
+            Self::RemoveUser { user } => drop(rules.users.remove(user).ok_or_else(|| unknown(user))?),
+            Self::RemoveKey { user, key } => {
+                let keys = &mut existing(&mut rules, user)?.keys;
+                let missing = || Reject::invalid(format!("{user} has no key {key}; `kontiki user list` shows its keys"));
+                keys.remove(keys.iter().position(|known| known.fingerprint == *key).ok_or_else(missing)?);
+            }
+            Self::Grant { user, grants } => {
+                let held = &mut existing(&mut rules, user)?.grants;
+                held.extend_from_slice(grants);
+                held.sort();
+                held.dedup();
+                within(held.len(), USER_GRANTS_MAX, &format!("grants of {user}"), "grant a common prefix instead")?;
+            }
+            Self::Revoke { user, grants } => {
+                let held = &mut existing(&mut rules, user)?.grants;
+                // Success would let the administrator believe that a wider grant has got a hole.
+                if let Some(grant) = grants.iter().find(|grant| !held.contains(grant)) {
+                    return Err(Reject::invalid(format!(
+                        "{user} has no grant {grant}; revoke a grant exactly as `kontiki user list` shows it"
+                    )));
+                }
+                held.retain(|grant| !grants.contains(grant));
+            }
+            Self::SetMode { mode: Mode::Rehearsing, .. } if rules.head.mode == Mode::Closed => {
+                return Err(Reject::invalid(
+                    "the cluster is closed, and a rehearsal would open it; if that is meant, open it first",
+                ));
+            }
+            Self::SetMode { mode, force: _ } => rules.head.mode = *mode,
+        }
+        within(encoding::encode(&rules.users).len(), RULES_BYTES_MAX, "bytes of users and grants", "remove some")?;
+        Ok(rules)
+    }
+}
+
+fn add_user(rules: &mut Rules, name: &str, key: Option<UserKey>, now_ms: u64) -> Result<(), Reject> {
+    rules.users.entry(name.to_owned()).or_default();
+    within(rules.users.len(), USERS_MAX, "users", "remove one first")?;
+    let Some(key) = key else { return Ok(()) };
+    let is_same = |known: &UserKey| known.fingerprint == key.fingerprint;
+    if rules.users.iter().any(|(other, user)| other != name && user.keys.iter().any(is_same)) {
+        return Err(Reject::invalid(format!("the key {} belongs to another user; make a new one", key.fingerprint)));
+    }
+    let keys = &mut existing(rules, name)?.keys;
+    keys.retain(|known| !is_same(known));
+    if keys.len() == USER_KEYS_MAX {
+        keys.retain(|known| known.expires_ms.is_none_or(|end| end > now_ms));
+    }
+    keys.push(key);
+    within(keys.len(), USER_KEYS_MAX, &format!("keys of {name}"), "remove one first (kontiki user remove NAME --key KEY)")
+}
+
+fn existing<'r>(rules: &'r mut Rules, name: &str) -> Result<&'r mut User, Reject> {
+    rules.users.get_mut(name).ok_or_else(|| unknown(name))
+}
+
+fn unknown(name: &str) -> Reject {
+    Reject::invalid(format!("there is no user {name}; `kontiki user list` shows those there are"))
+}
+
+fn within(count: usize, limit: usize, what: &str, remedy: &str) -> Result<(), Reject> {
+    if count > limit {
+        return Err(Reject::invalid(format!("that would make {count} {what}, the limit is {limit}; {remedy}")));
+    }
+    Ok(())
+}
+
+/// The text of its audit row.
+impl fmt::Display for AccessChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let listed = |grants: &[Grant]| grants.iter().map(Grant::to_string).collect::<Vec<_>>().join(", ");
+        match self {
+            Self::AddUser { user, key: Some(key) } => write!(f, "add user {user} with key {}", key.fingerprint),
+            Self::AddUser { user, key: None } => write!(f, "add user {user}"),
+            Self::RemoveUser { user } => write!(f, "remove user {user}"),
+            Self::RemoveKey { user, key } => write!(f, "remove key {key} of {user}"),
+            Self::Grant { user, grants } => write!(f, "grant {} to {user}", listed(grants)),
+            Self::Revoke { user, grants } => write!(f, "revoke {} from {user}", listed(grants)),
+            Self::SetMode { mode: Mode::Open, .. } => f.write_str("open the cluster"),
+            Self::SetMode { mode: Mode::Rehearsing, .. } => f.write_str("rehearse closing the cluster"),
+            Self::SetMode { mode: Mode::Closed, force: false } => f.write_str("close the cluster"),
+            Self::SetMode { mode: Mode::Closed, force: true } => f.write_str("close the cluster by force"),
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! Decides on calls by the rules, as a closed cluster does. The node chooses whether to enforce the decision.
+//!
+//! **Invariant:** the matches over reads, operations and conditions have no catch-all arm: a new kind does not compile
+//! until it names its right.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::caller::{Caller, Fingerprint, ROOT};
+use super::change::AccessChange;
+use super::grant::{Ranges, Right};
+use super::report::relative_time;
+use super::rules::{Rules, User};
+use crate::{Condition, Denial, Denied, KeyRange, NodeId, Op, PartitionId, Read, StoreId, Write, key};
+
+/// What a decision needs beside the rules. Each fact is asked for only if it matters.
+pub trait Facts {
+    /// The wall clock, in ms since the Unix epoch.
+    fn now_ms(&self) -> u64;
+    /// The node that this data directory was, if it is no member any more.
+    fn former_member(&self, store: StoreId) -> Option<NodeId>;
+    /// Whether the judging node uses this key itself: nodes that share a certificate cannot be told apart.
+    fn is_own(&self, key: Fingerprint) -> bool;
+}
+
+/// What a call asks for.
+#[derive(Clone, Copy, Debug)]
+pub enum Need<'a> {
+    /// To be a user or a node.
+    Known,
+    /// The map. A removed node gets it too: it learns of its removal from it.
+    Map,
+    /// To be a node.
+    Node,
+    /// The status of nodes.
+    Observe,
+    /// To administer the cluster.
+    Admin,
+    /// A change of the rules.
+    Change(&'a AccessChange),
+    /// A session or the clock of a partition.
+    Partition(PartitionId),
+    /// A read of a partition.
+    Read(PartitionId, &'a Read),
+    /// A write.
+    Write(&'a Write<Bytes>),
+    /// To write every key of a range.
+    WriteRange(&'a KeyRange),
+}
+
+/// The rules, prepared for quick decisions.
+#[derive(Debug)]
+pub struct Policy {
+    rules: Rules,
+    /// Sorted by name.
+    users: Vec<Rights>,
+    /// For each key the index of its user, and its end.
+    keys: BTreeMap<Fingerprint, (usize, Option<u64>)>,
+}
+
+#[derive(Debug)]
+struct Rights {
+    name: String,
+    read: Ranges,
+    write: Ranges,
+    admin: Ranges,
+    is_admin: bool,
+    observes: bool,
+}
+
+/// A caller that the rules know.
+#[derive(Clone, Copy, Debug)]
+pub struct Subject<'p>(Kind<'p>);
+
+#[derive(Clone, Copy, Debug)]
+enum Kind<'p> {
+    Unlimited,
+    Root,
+    Node,
+    Removed(NodeId),
+    User(&'p Rights),
+}
+
+impl Policy {
+    /// Prepares the rules.
+    pub fn new(rules: Rules) -> Self {
+        let users = rules.users.iter().map(|(name, user)| Rights::of(name, user)).collect();
+        let numbered = rules.users.values().enumerate();
+        let keys = numbered.flat_map(|(at, user)| user.keys.iter().map(move |key| (key.fingerprint, (at, key.expires_ms))));
+        Self { keys: keys.collect(), users, rules }
+    }
+
+    /// The rules.
+    pub fn rules(&self) -> &Rules {
+        &self.rules
+    }
+
+    /// Finds the user or node that a caller is.
+    pub fn identify(&self, caller: &Caller, facts: &impl Facts) -> Result<Subject<'_>, Denied> {
+        let found = match caller {
+            Caller::Anonymous => {
+                Err("this cluster takes no caller without a key: give the client a token (kontiki user add NAME)".to_owned())
+            }
+            Caller::Key(key) => match self.keys.get(key) {
+                Some((_, Some(end))) if *end <= facts.now_ms() => Err(format!(
+                    "the key {key} expired {}: get a new token (kontiki user add NAME)",
+                    relative_time(*end, facts.now_ms())
+                )),
+                Some((at, _)) => Ok(Kind::User(&self.users[*at])),
+                None => Err(format!("no user of this cluster has the key {key}: get a new token (kontiki user add NAME)")),
+            },
+            Caller::Certified(names) => names.iter().find_map(|name| self.named(name)).ok_or_else(|| {
+                let name = key::display(names.first().map_or("", String::as_str).as_bytes());
+                format!(
+                    "the certificate names `{name}`, which is no user or node of this cluster: add the user \
+                     (kontiki user add NAME --no-token), or give the nodes --node-names that cover it"
+                )
+            }),
+            Caller::ActingAs(name) => {
+                self.named(name).ok_or_else(|| format!("there is no user `{}` to act as", key::display(name.as_bytes())))
+            }
+            Caller::Node { store: Some(store), .. } => Ok(facts.former_member(*store).map_or(Kind::Node, Kind::Removed)),
+            Caller::Node { store: None, key } => {
+                Ok(self.rules.head.revoked.get(key).copied().filter(|_| !facts.is_own(*key)).map_or(Kind::Node, Kind::Removed))
+            }
+        };
+        found.map(Subject).map_err(|why| Denial::Unauthenticated.because(why))
+    }
+
+    fn named(&self, name: &str) -> Option<Kind<'_>> {
+        if name == ROOT {
+            return Some(Kind::Root);
+        }
+        self.users.binary_search_by(|user| user.name.as_str().cmp(name)).ok().map(|at| Kind::User(&self.users[at]))
+    }
+
+    /// Checks that a message of `node` with its `store` has come over a connection of that node.
+    pub fn check_sender(&self, caller: &Caller, node: NodeId, store: StoreId, facts: &impl Facts) -> Result<(), Denied> {
+        self.identify(caller, facts)?.check(Need::Node)?;
+        let bound = &self.rules.head.node_keys;
+        let is_another = match caller {
+            Caller::Node { store: Some(certified), .. } => *certified != store,
+            // A key that no member has is a renewed certificate, which the cluster is about to register.
+            Caller::Node { store: None, key } => {
+                bound.get(&node).is_some_and(|own| !own.contains(key))
+                    && bound.values().any(|keys| keys.contains(key))
+                    && !facts.is_own(*key)
+            }
+            _ => true,
+        };
+        if is_another {
+            let why = format!("a message of {node} came with the certificate of another node: give each node its own");
+            return Err(Denial::PermissionDenied.because(why));
+        }
+        Ok(())
+    }
+}
+
+impl<'p> Subject<'p> {
+    /// The caller inside a node's own process, or any caller of an open cluster.
+    pub const UNLIMITED: Self = Self(Kind::Unlimited);
+
+    /// Its name in audit rows and metrics. Those of nodes are no valid names of users.
+    pub fn name(self) -> &'p str {
+        match self.0 {
+            Kind::Unlimited | Kind::Root => ROOT,
+            Kind::Node => "(node)",
+            Kind::Removed(_) => "(removed node)",
+            Kind::User(user) => &user.name,
+        }
+    }
+
+    /// Whether it has all rights whatever the grants say, and so may call on behalf of others.
+    pub fn is_trusted(self) -> bool {
+        matches!(self.0, Kind::Unlimited | Kind::Root | Kind::Node)
+    }
+
+    /// Checks that it has the right for a call.
+    pub fn check(self, need: Need<'_>) -> Result<(), Denied> {
+        let allowed = match (self.0, need) {
+            (Kind::Removed(_), Need::Map) => Ok(()),
+            (Kind::Removed(node), _) => {
+                return Err(Denial::Unauthenticated.because(format!(
+                    "this certificate belongs to {node}, which was removed: a new node needs an empty directory and a new key"
+                )));
+            }
+            (Kind::Root, Need::Node) => Err(ONLY_NODES.to_owned()),
+            (Kind::Unlimited | Kind::Root | Kind::Node, _) => Ok(()),
+            (Kind::User(user), need) => user.check(need),
+        };
+        allowed.map_err(|what| Denial::PermissionDenied.because(format!("{} may not {what}", self.name())))
+    }
+}
+
+const ONLY_NODES: &str = "make the calls of a node: its certificate is not that of a node (see --node-names)";
+
+impl Rights {
+    fn of(name: &str, User { grants, .. }: &User) -> Self {
+        let is_admin = grants.contains(&Right::Admin.everywhere());
+        Self {
+            name: name.to_owned(),
+            read: Ranges::of(grants, Right::Read),
+            write: Ranges::of(grants, Right::Write),
+            admin: Ranges::of(grants, Right::Admin),
+            observes: is_admin || grants.contains(&Right::Observe.everywhere()),
+            is_admin,
+        }
+    }
+
+    /// The error says what the user may not do, and why.
+    fn check(&self, need: Need<'_>) -> Result<(), String> {
+        let unless = |allowed: bool, what: &str| if allowed { Ok(()) } else { Err(what.to_owned()) };
+        match need {
+            Need::Known | Need::Map => Ok(()),
+            Need::Node => Err(ONLY_NODES.to_owned()),
+            Need::Observe => unless(self.observes, "see the state of the cluster: it lacks observe"),
+            Need::Change(AccessChange::Grant { grants, .. } | AccessChange::Revoke { grants, .. }) if !self.is_admin => {
+                grants.iter().try_for_each(|grant| match grant.right() {
+                    Right::Read | Right::Write if self.admin.has_all(&grant.range()) => Ok(()),
+                    Right::Read | Right::Write => Err(format!("grant or revoke {grant}: it lacks admin there")),
+                    Right::Admin | Right::Observe => self.check(Need::Admin),
+                })
+            }
+            Need::Admin | Need::Change(_) => unless(self.is_admin, "administer the cluster: it lacks admin on the whole store"),
+            Need::Partition(PartitionId::SYSTEM) => Err("use the system partition".to_owned()),
+            Need::Partition(_) => {
+                unless(!self.read.is_empty() || !self.write.is_empty(), "read or write: it has no grant on any key")
+            }
+            Need::Read(partition, read) => match read {
+                Read::Get { keys } if keys.is_empty() => self.check(Need::Partition(partition)),
+                Read::Get { keys } => keys.iter().try_for_each(|key| on_key(&self.read, Right::Read, key)),
+                Read::Scan(scan) => on_range(&self.read, Right::Read, &scan.range),
+                Read::Changes(changes) => on_range(&self.read, Right::Read, &changes.range),
+                Read::Clock => self.check(Need::Partition(partition)),
+            },
+            Need::Write(write) => self.check_write(write),
+            Need::WriteRange(range) => on_range(&self.write, Right::Write, range),
+        }
+    }
+
+    fn check_write(&self, write: &Write<Bytes>) -> Result<(), String> {
+        write.ops.iter().try_for_each(|op| match op {
+            Op::Put { key, .. } | Op::Delete { key } => on_key(&self.write, Right::Write, key),
+            Op::DeleteRange { start, end } => on_range(&self.write, Right::Write, &KeyRange::new(start.clone(), end.clone())),
+        })?;
+        write.conditions.iter().try_for_each(|condition| match condition {
+            Condition::Exists { key } | Condition::Absent { key } | Condition::VersionIs { key, .. } => {
+                if self.write.has(key) {
+                    Ok(())
+                } else {
+                    on_key(&self.read, Right::Read, key)
+                }
+            }
+            // A caller could guess a value with it.
+            Condition::ValueIs { key, .. } => on_key(&self.read, Right::Read, key),
+        })
+    }
+}
+
+fn on_key(granted: &Ranges, right: Right, key: &[u8]) -> Result<(), String> {
+    if granted.has(key) { Ok(()) } else { Err(format!("{right} {}: it lacks {right} there", shown(key, "``"))) }
+}
+
+fn on_range(granted: &Ranges, right: Right, range: &KeyRange) -> Result<(), String> {
+    if granted.has_all(range) {
+        return Ok(());
+    }
+    let (start, end) = (shown(&range.start, "the first key"), shown(&range.end, "the last key"));
+    Err(format!("{right} from {start} to {end}: it lacks {right} on keys of that range"))
+}
+
+/// An internal key as the caller has written it.
+fn shown(internal: &[u8], if_empty: &str) -> String {
+    match key::split_internal(internal) {
+        Some((_, user)) if !user.is_empty() => format!("`{}`", key::display(user)),
+        _ => if_empty.to_owned(),
+    }
+}

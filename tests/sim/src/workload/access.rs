@@ -1,0 +1,169 @@
+//! Users of a closed cluster. The workers may read and write everything. A guest gains and loses the right to read one
+//! prefix, and tries each node, directly and through the others. No node may answer
+//!
+//! - a call without a key, or for a key outside of the prefix, or a write with a condition on a value there;
+//! - a call of a node whose removal it knows of;
+//! - a read after it has confirmed the revocation, also after a restart;
+//! - a read more than 2 s after a revocation that it was not asked to confirm. This is tried before the faults
+//!   begin, while all nodes have contact.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kontiki_client::{Client, ClientOptions, Endpoint, Remote, Secret, UserToken, WriteBatch};
+use kontiki_testing::machines::PORT;
+use kontiki_types::access::{AccessChange, Caller, Fingerprint, OnBehalf, Right};
+use kontiki_types::command::Route;
+use kontiki_types::{ErrorKind, NamespaceId, NodeId, PartitionMap, Read, ReadLevel, key};
+use tokio::time::sleep;
+
+use super::{Phase, Shared};
+use crate::dice::Dice;
+use crate::env::SimulatedDial;
+use crate::faults::Kind;
+
+/// A change of the rules is in effect on every node with contact after this time.
+const IN_EFFECT_AFTER: Duration = Duration::from_secs(2);
+/// One call to one node.
+const ANSWER_WITHIN: Duration = Duration::from_millis(400);
+/// No grant of the guest covers it.
+const FOREIGN: &str = "a/r/0";
+/// The guest may write it, but never read it. No write to it succeeds: its condition is false.
+const BLIND: &str = "a/blind";
+
+/// The credentials of a run.
+pub(crate) struct Credentials {
+    pub secret: Secret,
+    pub worker: UserToken,
+    guest: UserToken,
+}
+
+impl Credentials {
+    pub(super) fn new() -> Self {
+        let secret = Secret::from_bytes([1; 32]);
+        let authority = secret.authorities().expect("invariant: a secret from bytes is valid").remove(0);
+        let [worker, guest] = [2, 3].map(|byte| UserToken::from_bytes([byte; 32], &authority, None));
+        Self { secret, worker, guest }
+    }
+}
+
+/// Connections to all machines with nodes, each with its address.
+fn remotes(shared: &Shared, options: &ClientOptions) -> Vec<(String, Remote)> {
+    let addrs = shared.plan.node_names().into_iter().map(|name| format!("{name}:{PORT}"));
+    addrs.filter_map(|addr| Some((addr.clone(), Remote::new(&addr, Arc::new(SimulatedDial), options).ok()?))).collect()
+}
+
+/// Runs until the clients stop.
+pub(super) async fn run(shared: Arc<Shared>, root: Client) {
+    let Some(credentials) = &shared.credentials else { return };
+    let users = [
+        ("worker", &credentials.worker, vec![Right::Read.everywhere(), Right::Write.everywhere()]),
+        ("guest", &credentials.guest, vec![Right::Write.on_prefix(BLIND)]),
+    ];
+    for (user, token, grants) in users {
+        let added = root.change_access(AccessChange::AddUser { user: user.into(), key: token.key().ok() }).await;
+        if let Err(error) = added.and(root.grant(user, grants).await) {
+            return shared.violated(format!("a healthy cluster does not add a user: {error}"));
+        }
+    }
+    let client = shared.connect_as(Some(credentials.guest.clone()), shared.plan.seed ^ 0x6775).await.with_timeout(ANSWER_WITHIN);
+
+    let guest = remotes(&shared, &ClientOptions { token: Some(credentials.guest.clone()), ..ClientOptions::default() });
+    let mut dice = Dice::of(shared.plan.seed, "guest");
+    if dice.chance(1, 4) {
+        gain_and_lose(&shared, &root, &guest, "a/guest/calm/", &mut dice).await;
+    }
+    shared.is_prepared.store(true, Ordering::Relaxed);
+    shared.phase(Phase::Working).await;
+    for round in 0.. {
+        if shared.is(Phase::Stopping) {
+            return;
+        }
+        let stranger = remotes(&shared, &ClientOptions::default());
+        for (who, nodes) in [("a caller without a key", &stranger), ("the guest", &guest)] {
+            if let Some(node) = answering(&root.map(), nodes, FOREIGN, &mut dice).await.first() {
+                shared.violated(format!("{node} lets {who} read {FOREIGN}"));
+            }
+        }
+        let guess = client.write(WriteBatch::new().if_value(BLIND, "guess").put(BLIND, "")).await;
+        if guess.err().is_none_or(|error| error.kind() == ErrorKind::ConditionFailed) {
+            shared.violated("a user that may not read a key learns whether it has a value".to_owned());
+        }
+        if root.map().nodes.iter().any(|node| !node.state.is_member()) {
+            let nodes = remotes(&shared, &ClientOptions { secret: Some(credentials.secret.clone()), ..ClientOptions::default() });
+            for (asked, removed) in join_all(nodes.iter().map(|(_, node)| accepts_removed(node))).await.into_iter().flatten() {
+                shared.violated(format!("{asked} answers the removed {removed}"));
+            }
+        }
+        // A new prefix each time: a grant without an answer may still come.
+        gain_and_lose(&shared, &root, &guest, &format!("a/guest/{round}/"), &mut dice).await;
+        sleep(Duration::from_millis(dice.between(0, 1500))).await;
+    }
+}
+
+/// The node and a removed one, if it answers a call of that one. A node that restarts meanwhile may have an older map.
+async fn accepts_removed(node: &Remote) -> Option<(NodeId, NodeId)> {
+    let before = node.status(ANSWER_WITHIN).await.ok()?.node;
+    let map = node.map(ANSWER_WITHIN).await.ok()?;
+    let removed = map.nodes.iter().find(|node| !node.state.is_member() && node.store.is_some())?;
+    let callers = vec![Caller::Node { key: Fingerprint([0; 32]), store: removed.store }];
+    let after = node.on_behalf(&Arc::new(OnBehalf { callers, rules_version: 0 }))?.status(ANSWER_WITHIN).await.ok()?.node;
+    (after.incarnation == before.incarnation).then_some((after.id, removed.id))
+}
+
+async fn gain_and_lose(shared: &Shared, root: &Client, guest: &[(String, Remote)], prefix: &str, dice: &mut Dice) {
+    let grants = vec![Right::Read.on_prefix(prefix.to_owned())];
+    let Ok(granted) = root.grant("guest", grants.clone()).await else { return };
+    let is_calm = !shared.is(Phase::Working);
+    if answering(&root.map(), guest, prefix, dice).await.is_empty() && is_calm {
+        shared.violated(format!("no node lets the guest read {prefix} after the grant"));
+    }
+    let (before, revoke) = (root.map(), AccessChange::Revoke { user: "guest".into(), grants });
+    let mut exempt = Vec::new();
+    if is_calm {
+        let secret = shared.credentials.as_ref().map(|all| all.secret.clone());
+        let nodes = remotes(shared, &ClientOptions { secret, ..ClientOptions::default() });
+        let asked = nodes.iter().map(|(_, node)| node.change_access(revoke.clone(), granted.version, ANSWER_WITHIN));
+        if !join_all(asked).await.iter().any(Result::is_ok) {
+            return;
+        }
+        sleep(IN_EFFECT_AFTER).await;
+    } else {
+        let Ok(revoked) = root.change_access(revoke).await else { return };
+        exempt = revoked.unconfirmed;
+        sleep(Duration::from_millis(dice.between(0, 1) * dice.between(0, 1500))).await;
+    }
+    // A directory that is put back has forgotten what it has confirmed.
+    if !is_calm && shared.plan.kinds.contains(&Kind::OldCopy) {
+        return;
+    }
+    for node in answering(&before, guest, prefix, dice).await {
+        if !exempt.contains(&node) && root.map().node(node).is_some_and(|now| now.state.is_member()) {
+            shared.violated(format!("{node} lets the guest read {prefix} after the revocation"));
+        }
+    }
+}
+
+/// The members whose replicas return a key. Each gets calls of their own, calls in a stream, and one through another node.
+async fn answering(map: &PartitionMap, nodes: &[(String, Remote)], user_key: &str, dice: &mut Dice) -> Vec<NodeId> {
+    let key = key::internal(NamespaceId::DEFAULT, user_key.as_bytes());
+    let Some(home) = map.lookup(&key) else { return Vec::new() };
+    let mut calls = Vec::new();
+    for member in map.nodes.iter().filter(|node| node.state.is_member()) {
+        let Some((_, direct)) = nodes.iter().find(|(addr, _)| *addr == member.addr) else { continue };
+        if direct.cluster().is_none() {
+            // Calls share a stream once the cluster is known.
+            tokio::spawn(direct.map(ANSWER_WITHIN));
+        }
+        let relayed = dice.pick(nodes).1.toward(member.id);
+        for way in [direct as &dyn Endpoint, direct].into_iter().chain(relayed.as_deref()) {
+            let (route, level) =
+                (Route { partition: home.id, epoch: home.epoch }, ReadLevel::BoundedStale { age_ms_max: 3_600_000 });
+            let answer = way.read(route, level, Read::Get { keys: vec![key.clone()] }, ANSWER_WITHIN);
+            calls.push(async { answer.await.ok().map(|_| member.id) });
+        }
+    }
+    join_all(calls).await.into_iter().flatten().collect()
+}

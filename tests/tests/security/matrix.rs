@@ -1,0 +1,307 @@
+//! The matrix of denials. The expected answers are written out here, and share no code with the node's decision.
+
+use std::error::Error as _;
+use std::time::Duration;
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kontiki::access::{AccessChange, Caller, OnBehalf, Right, UserKey};
+use kontiki::{
+    Bytes, CallError, ChangesOptions, Client, Denial, Error, ErrorKind, KeyRange, NamespaceId, PartitionId, ReadLevel,
+    ScanOptions, Version, key,
+};
+use kontiki_proto::v1::kv_client::KvClient;
+use kontiki_proto::v1::stream_answer::Response;
+use kontiki_proto::v1::stream_call::Request as Question;
+use kontiki_proto::{CALLER_METADATA, NODE_METADATA, convert, v1};
+use kontiki_tests::processes::DEADLINE;
+use kontiki_tls::Credentials;
+use kontiki_types::command::Route;
+use kontiki_types::{Condition, Op, Write};
+use tokio::time::{Instant, sleep};
+use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+
+use crate::{Closed, channel, with_token};
+
+/// The columns. `reader`, `writer` and `both` have rights on `b/`, `neighbour` on `b.` and `b0`, which touch it.
+const CALLERS: [&str; 9] = ["anonymous", "removed", "expired", "revoked", "neighbour", "reader", "writer", "both", "admin"];
+
+#[derive(Clone, Copy, Debug)]
+enum Call {
+    Get(&'static str),
+    BatchGet(&'static str, &'static str),
+    Scan(&'static str, &'static str),
+    Changes(&'static str, &'static str),
+    Put(&'static str),
+    Delete(&'static str),
+    DeleteRange(&'static str, &'static str),
+    /// A put of `b/1`, with one more part on this key.
+    Write(Part, &'static str),
+    Clock,
+    Session,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Part {
+    Put,
+    Absent,
+    Exists,
+    Version,
+    Value,
+}
+
+/// `.` served, `U` unauthenticated, `P` permission denied.
+const MATRIX: &[(Call, &str)] = &[
+    (Call::Get("b/1"), "UUUPP.P.."),
+    (Call::Get("b"), "UUUPPPPP."),
+    (Call::BatchGet("b/1", "b/2"), "UUUPP.P.."),
+    (Call::BatchGet("b/1", "b.1"), "UUUPPPPP."),
+    (Call::Scan("b/", "b/m"), "UUUPP.P.."),
+    (Call::Scan("b.", "b/m"), "UUUPPPPP."),
+    (Call::Scan("b/m", "b0"), "UUUPP.P.."),
+    (Call::Scan("b/m", ""), "UUUPPPPP."),
+    (Call::Changes("b/m", "b0"), "UUUPP.P.."),
+    (Call::Changes("b/m", ""), "UUUPPPPP."),
+    (Call::Put("b/1"), "UUUPPP..."),
+    (Call::Put("b0"), "UUUP.PPP."),
+    (Call::Delete("b/1"), "UUUPPP..."),
+    (Call::DeleteRange("b/m", "b0"), "UUUPPP..."),
+    (Call::DeleteRange("b/m", "b0\0"), "UUUPPPPP."),
+    (Call::Write(Part::Put, "b.1"), "UUUPPPPP."),
+    (Call::Write(Part::Absent, "b/2"), "UUUPPP..."),
+    (Call::Write(Part::Absent, "a"), "UUUPPPPP."),
+    (Call::Write(Part::Exists, "a"), "UUUPPPPP."),
+    (Call::Write(Part::Version, "b/2"), "UUUPPP..."),
+    (Call::Write(Part::Version, "a"), "UUUPPPPP."),
+    (Call::Write(Part::Value, "b/2"), "UUUPPPP.."),
+    (Call::Write(Part::Value, "a"), "UUUPPPPP."),
+    (Call::Clock, "UUUP....."),
+    (Call::Session, "UUUP....."),
+];
+
+fn internal(user: &str) -> Bytes {
+    key::internal(NamespaceId::DEFAULT, user.as_bytes())
+}
+
+fn write(part: Part, other: &str) -> Write<Bytes> {
+    let (key, value) = (internal(other), Bytes::new());
+    let (mut conditions, mut ops) = (vec![], vec![Op::Put { key: internal("b/1"), value: value.clone() }]);
+    match part {
+        Part::Put => ops.push(Op::Put { key, value }),
+        Part::Absent => conditions.push(Condition::Absent { key }),
+        Part::Exists => conditions.push(Condition::Exists { key }),
+        Part::Version => conditions.push(Condition::VersionIs { key, version: Version(1) }),
+        Part::Value => conditions.push(Condition::ValueIs { key, value }),
+    }
+    Write { epoch: Default::default(), request: None, conditions, ops }
+}
+
+async fn by_client(client: &Client, call: Call, at: Version) -> char {
+    let done: Result<(), Error> = match call {
+        Call::Get(key) => client.get(key).await.map(drop),
+        Call::BatchGet(a, b) => client.batch_get(vec![a.into(), b.into()], ReadLevel::Linearizable).await.map(drop),
+        Call::Scan(start, end) => client.scan(ScanOptions::range(start, end)).map_ok(drop).try_collect().await,
+        Call::Changes(start, end) => client.changes(ChangesOptions::after(at).range(start, end)).map_ok(drop).try_collect().await,
+        Call::Put(key) => client.put(key, "").await.map(drop),
+        Call::Delete(key) => client.delete(key).await.map(drop),
+        Call::DeleteRange(start, end) => client.delete_range(start, end).await.map(drop),
+        Call::Write(part, key) => client.write(write(part, key).into()).await.map(drop),
+        Call::Clock => client.advance_clock("b/1", at).await.map(drop),
+        Call::Session => client.open_session("b/1").await.map(drop),
+    };
+    let Some(error) = done.err().filter(|error| error.kind() != ErrorKind::ConditionFailed) else { return '.' };
+    match error.source().and_then(|source| source.downcast_ref()) {
+        Some(CallError::Denied(denied)) if denied.reason == Denial::Unauthenticated => 'U',
+        Some(CallError::Denied(denied)) if denied.reason == Denial::PermissionDenied => 'P',
+        _ => panic!("{call:?}: {error}"),
+    }
+}
+
+/// How generated gRPC code reaches the replica. Both partitions have one: the first on node 1, the second on node 2.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Way {
+    /// With a route, at its node.
+    Routed,
+    /// Without a route, at its node.
+    Unrouted,
+    /// Without a route, at the other node.
+    Forwarded,
+    /// With a route, through the other node.
+    Relayed,
+}
+
+struct Wire {
+    kv: KvClient<Channel>,
+    route: Option<v1::Route>,
+    relay_to: Option<u64>,
+    in_stream: bool,
+}
+
+impl Wire {
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(node) = self.relay_to {
+            request.metadata_mut().insert(NODE_METADATA, node.into());
+        }
+        request
+    }
+
+    async fn streamed(&self, question: Question, on_behalf: Bytes) -> Result<(), Status> {
+        let calls = vec![v1::StreamCall { id: 1, timeout_ms: 0, request: Some(question), on_behalf }];
+        let mut answers = self.kv.clone().stream(self.request(stream::iter([v1::StreamRequest { calls }]))).await?.into_inner();
+        match answers.next().await.unwrap()?.answers.remove(0).response.unwrap() {
+            Response::Failure(failure) => Err(Status::new(failure.code.into(), failure.message)),
+            _ => Ok(()),
+        }
+    }
+
+    async fn send(&self, call: Call, at: Version) -> Result<(), Status> {
+        let (mut kv, route) = (self.kv.clone(), self.route);
+        let any = Route { partition: PartitionId(2), epoch: Default::default() };
+        let question = match call {
+            Call::Get(key) => Question::Get(v1::GetRequest { key: key.into(), route, ..Default::default() }),
+            Call::BatchGet(a, b) => {
+                Question::BatchGet(v1::BatchGetRequest { keys: vec![a.into(), b.into()], route, ..Default::default() })
+            }
+            Call::Put(key) => Question::Put(v1::PutRequest { key: key.into(), route, ..Default::default() }),
+            Call::Delete(key) => Question::Delete(v1::DeleteRequest { key: key.into(), route, ..Default::default() }),
+            Call::Write(part, key) => {
+                Question::Write(v1::WriteRequest { route, ..convert::write_request(any, &write(part, key)).unwrap() })
+            }
+            Call::Clock => Question::Clock(v1::ClockRequest { key: "b/1".into(), route, ..Default::default() }),
+            Call::Scan(start, end) => {
+                let scan = v1::ScanRequest { start: start.into(), end: end.into(), route, ..Default::default() };
+                return kv.scan(self.request(scan)).await?.into_inner().map_ok(drop).try_collect().await;
+            }
+            Call::Changes(start, end) => {
+                let range = KeyRange::in_namespace(NamespaceId::DEFAULT, start.as_bytes(), end.as_bytes());
+                let changes = kontiki_types::read::Changes { range, after: at, rows_max: 10, bytes_max: 1000 };
+                let changes = v1::ChangesRequest { route, ..convert::changes_request(any, at, &changes).unwrap() };
+                return kv.changes(self.request(changes)).await?.into_inner().map_ok(drop).try_collect().await;
+            }
+            Call::DeleteRange(start, end) => {
+                let delete = v1::DeleteRangeRequest { start: start.into(), end: end.into(), route, ..Default::default() };
+                return kv.delete_range(self.request(delete)).await.map(drop);
+            }
+            Call::Session => {
+                return kv.open_session(self.request(v1::OpenSessionRequest { key: "b/1".into(), route })).await.map(drop);
+            }
+        };
+        match question {
+            question if self.in_stream => self.streamed(question, Bytes::new()).await,
+            Question::Get(message) => kv.get(self.request(message)).await.map(drop),
+            Question::BatchGet(message) => kv.batch_get(self.request(message)).await.map(drop),
+            Question::Put(message) => kv.put(self.request(message)).await.map(drop),
+            Question::Delete(message) => kv.delete(self.request(message)).await.map(drop),
+            Question::Write(message) => kv.write(self.request(message)).await.map(drop),
+            Question::Clock(message) => kv.clock(self.request(message)).await.map(drop),
+        }
+    }
+
+    async fn answer(&self, call: Call, at: Version) -> char {
+        let until = Instant::now() + DEADLINE;
+        loop {
+            let Err(status) = self.send(call, at).await else { return '.' };
+            match status.code() {
+                Code::FailedPrecondition if status.message().starts_with("condition") => return '.',
+                Code::Unauthenticated => return 'U',
+                Code::PermissionDenied => return 'P',
+                // As any client does: this is no decision.
+                Code::Unavailable if Instant::now() < until => sleep(Duration::from_millis(50)).await,
+                _ => panic!("{call:?}: {status}"),
+            }
+        }
+    }
+}
+
+/// Makes one column's caller. Its client has connected, and has opened a session, while it still had rights.
+async fn caller(cluster: &Closed, name: &str) -> (Credentials, Option<Client>) {
+    let on = |prefix: &'static str| vec![Right::Read.on_prefix(prefix), Right::Write.on_prefix(prefix)];
+    let grants = match name {
+        "anonymous" => return (Credentials::default(), None),
+        "neighbour" => [on("b."), on("b0")].concat(),
+        "reader" => vec![Right::Read.on_prefix("b/")],
+        "writer" => vec![Right::Write.on_prefix("b/")],
+        "admin" => vec![Right::Admin.everywhere()],
+        _ => on("b/"),
+    };
+    let token = cluster.user(name, &grants).await;
+    let (client, user) = (cluster.client(&token).await, name.to_owned());
+    let loss = match name {
+        "removed" => AccessChange::RemoveUser { user },
+        "expired" => AccessChange::AddUser { user, key: Some(UserKey { expires_ms: Some(1), ..token.key().unwrap() }) },
+        "revoked" => AccessChange::Revoke { user, grants },
+        _ => return (with_token(&token), Some(client)),
+    };
+    client.put("b/1", "").await.unwrap();
+    cluster.root.change_access(loss).await.unwrap();
+    (with_token(&token), Some(client))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_caller_gets_the_same_answer_on_every_way() {
+    let cluster = Closed::start(2, |node| node.replicas(1)).await;
+    cluster.root.put("a", "").await.unwrap();
+    let (map, at) = (cluster.root.map(), cluster.root.snapshot_version().await.unwrap());
+    for (column, name) in CALLERS.into_iter().enumerate() {
+        let (credentials, client) = caller(&cluster, name).await;
+        let channels: Vec<_> = cluster.nodes.iter().map(|node| channel(node, &credentials)).collect();
+        // Acting as a user needs no key, so none expires.
+        let embedded = cluster.nodes.iter().map(|node| node.client()).chain([cluster.root.clone()]).filter(|_| name != "expired");
+        let clients: Vec<_> = embedded.map(|client| client.acting_as(name)).chain(client).collect();
+        for (call, row) in MATRIX {
+            let expected = row.chars().nth(column).unwrap();
+            for (number, client) in clients.iter().enumerate() {
+                // Several at once share a stream.
+                let answers = futures::future::join_all((0..3).map(|_| by_client(client, *call, at))).await;
+                assert_eq!(answers, [expected; 3], "{name}, {call:?}, client {number}");
+            }
+            let home = match call {
+                Call::Put(key) | Call::Scan(key, _) | Call::Changes(key, _) | Call::DeleteRange(key, _) => key,
+                _ => "b/1",
+            };
+            let home = map.lookup(&internal(home)).unwrap();
+            let (node, route) = (home.replicas[0].node.0, convert::route_to(Route { partition: home.id, epoch: home.epoch }));
+            for (way, in_stream) in
+                [Way::Routed, Way::Unrouted, Way::Forwarded, Way::Relayed].map(|way| [(way, false), (way, true)]).concat()
+            {
+                let called = if matches!(way, Way::Routed | Way::Unrouted) { node - 1 } else { node % 2 };
+                let wire = Wire {
+                    kv: KvClient::new(channels[called as usize].clone()),
+                    route: matches!(way, Way::Routed | Way::Relayed).then_some(route),
+                    relay_to: (way == Way::Relayed).then_some(node),
+                    in_stream,
+                };
+                assert_eq!(wire.answer(*call, at).await, expected, "{name}, {call:?}, {way:?}, in a stream: {in_stream}");
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn naming_another_caller_adds_no_right() {
+    let cluster = Closed::start(2, |node| node.replicas(1)).await;
+    let token = cluster.user("ann", &[Right::Read.on_prefix("b/")]).await;
+    let get = v1::GetRequest { key: "a".into(), ..Default::default() };
+    for callers in [vec![Caller::Certified(vec!["root".into()])], vec![Caller::ActingAs("root".into())], vec![]] {
+        let named = OnBehalf { callers, rules_version: 0 }.encode();
+        for (node, relay_to) in [(0, None), (1, None), (1, Some(1))] {
+            let mut wire = Wire {
+                kv: KvClient::new(channel(&cluster.nodes[node], &with_token(&token))),
+                route: None,
+                relay_to,
+                in_stream: true,
+            };
+            let mut request = wire.request(get.clone());
+            request.metadata_mut().insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&named));
+            assert_eq!(wire.kv.get(request).await.unwrap_err().code(), Code::PermissionDenied);
+            assert_eq!(
+                wire.streamed(Question::Get(get.clone()), named.clone().into()).await.unwrap_err().code(),
+                Code::PermissionDenied
+            );
+        }
+    }
+    let again = cluster.nodes[0].client().acting_as("ann").acting_as("root");
+    assert_eq!(again.get("a").await.unwrap_err().message(), "ann may not call on behalf of others: only root may");
+}
