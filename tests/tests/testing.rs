@@ -272,7 +272,12 @@ fn a_minority_in_trouble_costs_time_but_no_answer() {
             client.put(format!("large/{number}"), vec![7; 900_000]).await?;
         }
         cluster.next_leader_of("k", leader).await?;
-        assert!(cluster.situation().await.contains(&format!("{leader} does not work")), "its log is full");
+        // After the losses it may be deposed first, and get the large entries later, as a follower.
+        let until = cluster.now() + Duration::from_secs(10);
+        while !cluster.situation().await.contains(&format!("{leader} does not work")) {
+            assert!(cluster.now() < until, "its log is not full:\n{}", cluster.situation().await);
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
         cluster.repair_disk(leader).await?;
         cluster.restart(leader).await?;
 
