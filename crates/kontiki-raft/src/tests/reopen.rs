@@ -3,10 +3,10 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kontiki_types::ReadLevel;
+use kontiki_types::{ReadLevel, ReplicaId};
 use tokio::time::timeout;
 
-use crate::testing::cluster::{Cluster, WAIT, eventually, get, put, seen};
+use crate::testing::cluster::{Cluster, PARTITION, WAIT, descriptor_on, eventually, get, put, seen};
 use crate::{Group, LogRetention};
 
 /// The only voter: whatever comes back of it was on its own disk.
@@ -89,6 +89,22 @@ async fn a_log_without_room_ends_no_replica_before_there_is_some() {
     let last = format!("k{}", written - 1);
     assert_eq!(get(&again, &ReadLevel::Linearizable, &last).await.expect("reads"), Some(value.into()));
     again.write(put("later", "4", None)).await.expect("it takes writes");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_replica_does_not_find_the_log_of_one_that_was_removed_while_the_log_failed() {
+    let (mut cluster, old) = alone().await;
+    cluster.nodes[0].log_full.store(true, Ordering::SeqCst);
+    eventually("the log is full", async || old.write(put("k", &"v".repeat(100_000), None)).await.is_err()).await;
+    cluster.groups(0).destroy(PARTITION, old.replica()).await.expect_err("the log cannot forget it");
+    let during = cluster.groups(0).create_empty(descriptor_on(1), ReplicaId(2)).await.map(drop);
+    drop(old);
+    cluster.crash(0).await;
+    cluster.nodes[0].log_full.store(false, Ordering::SeqCst);
+    cluster.open(0).await;
+    let new = cluster.groups(0).create_empty(descriptor_on(1), ReplicaId(2)).await.expect("there is room");
+    assert_eq!((new.status().last_next, new.status().term), (0, 0), "while the log failed: {during:?}");
+    assert!(during.is_err());
 }
 
 /// A runtime with one thread: a task that blocks it holds up everything else, also the test.

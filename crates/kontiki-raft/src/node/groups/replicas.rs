@@ -44,6 +44,7 @@ impl Groups {
         if let Some(group) = self.get(partition) {
             return self.same_replica(group.replica(), replica, partition).map(|()| group);
         }
+        self.forget_predecessor(partition, replica).await?;
         let (engine, changing) = (self.engine().clone(), self.replicas.clone().lock_owned().await);
         let made = try_blocking(self.exec(), "creating a replica", move || {
             let _changing = changing;
@@ -59,6 +60,27 @@ impl Groups {
         self.same_replica(machine.replica(), replica, partition)?;
         self.broken.lock().remove(&partition);
         self.start(machine).await
+    }
+
+    /// Lets the log forget a removed replica before a newer one is recorded. The log knows only partitions: if it has
+    /// failed during the removal, the new replica would find the entries and the vote of the old one.
+    async fn forget_predecessor(&self, partition: PartitionId, replica: ReplicaId) -> Result<(), Fault> {
+        let engine = self.engine().clone();
+        let look = move || {
+            let succeeds = Machine::tombstone(engine.as_ref(), partition)?.is_some_and(|removed| removed < replica)
+                && !Machine::list(engine.as_ref())?.contains(&partition);
+            // The removal must be durable first: a replica must not return without its vote.
+            if succeeds { engine.flush().map(|_| true) } else { Ok(false) }
+        };
+        if try_blocking(self.exec(), "looking for a removed replica", look).await? {
+            self.forget(partition).await?;
+        }
+        Ok(())
+    }
+
+    async fn forget(&self, group: PartitionId) -> Result<(), Fault> {
+        self.recovered.lock().remove(&group);
+        self.queue.push_and_wait(vec![Record::Forget { group }]).await
     }
 
     fn same_replica(&self, held: ReplicaId, wanted: ReplicaId, partition: PartitionId) -> Result<(), Fault> {
@@ -100,8 +122,7 @@ impl Groups {
         self.broken.lock().remove(&partition);
         // Only now: a replica without data is not asked for its votes. After a crash in between, the next start goes on
         // ([`Groups::open`]).
-        self.recovered.lock().remove(&partition);
-        self.queue.push_and_wait(vec![Record::Forget { group: partition }]).await
+        self.forget(partition).await
     }
 
     /// Whether a replica of the partition was removed from here: then it is not created again without a decision.
@@ -116,8 +137,7 @@ impl Groups {
             let engine = self.engine().clone();
             let look = move || Machine::tombstone(engine.as_ref(), group).map(|found| found.is_some());
             if try_blocking(self.exec(), "looking for a removed replica", look).await? {
-                self.recovered.lock().remove(&group);
-                self.queue.push_and_wait(vec![Record::Forget { group }]).await?;
+                self.forget(group).await?;
             }
         }
         Ok(())
