@@ -16,6 +16,7 @@ mod unusable;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -262,7 +263,8 @@ impl Remote {
 
     /// Sends one request: over the stream that concurrent calls share, or as a call of its own.
     async fn ask(&self, question: Question, timeout: Duration, applies: bool) -> Result<Answered, CallError> {
-        let call = async {
+        // Pinned here, so that the future of the call holds it once.
+        let call = pin!(async {
             let since = Instant::now();
             let until = since + timeout;
             let place = self.node.pipeline.enter();
@@ -278,7 +280,7 @@ impl Remote {
             }
             // Boxed, so that the futures of calls over the stream, of which there are many, stay small.
             Box::pin(self.ask_alone(question, until.saturating_duration_since(Instant::now()))).await
-        };
+        });
         self.call(timeout, applies, call).await
     }
 

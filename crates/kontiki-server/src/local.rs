@@ -11,6 +11,7 @@
 mod access;
 
 use std::future::Future;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -107,7 +108,8 @@ impl Local {
         Ok(reply)
     }
 
-    /// Runs `work` until it ends, its time is up, or the node stops. `late` makes the error of the latter two.
+    /// Runs `work` until it ends, its time is up, or the node stops. `late` makes the error of the latter two. Frequent
+    /// calls pin their work: this future would else hold it twice.
     async fn bounded<T>(
         &self,
         operation: &'static str,
@@ -138,7 +140,7 @@ impl Local {
 impl Endpoint for Local {
     fn write(&self, route: Route, write: Write<Bytes>, timeout: Duration) -> Answer<WriteReply> {
         let local = self.clone();
-        async move { local.bounded("write", timeout, local.write_now(route, write), CallError::ambiguous).await }.boxed()
+        async move { local.bounded("write", timeout, pin!(local.write_now(route, write)), CallError::ambiguous).await }.boxed()
     }
 
     fn open_session(&self, route: Route, timeout: Duration) -> Answer<SessionId> {
@@ -153,7 +155,10 @@ impl Endpoint for Local {
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
         let local = self.clone();
         let operation = if matches!(read, Read::Scan(_) | Read::Changes(_)) { "scan" } else { "read" };
-        async move { local.bounded(operation, timeout, local.read_now(route, &level, &read, timeout), CallError::unavailable).await }.boxed()
+        async move {
+            local.bounded(operation, timeout, pin!(local.read_now(route, &level, &read, timeout)), CallError::unavailable).await
+        }
+        .boxed()
     }
 
     fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version> {

@@ -15,6 +15,8 @@ use crate::token::UserToken;
 
 /// The first byte of every guarded connection. Neither HTTP/1 nor HTTP/2 begins with it, so all share a port.
 pub const TLS_FIRST_BYTE: u8 = 0x16;
+/// The buffer below a guarded connection holds one TLS record: rustls itself reads 4 KiB at a time.
+pub const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// A connection.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}

@@ -23,7 +23,7 @@ mod verify;
 mod x509;
 
 pub use certificates::{Certificates, Pem};
-pub use guard::{Credentials, Guard, Io, NodeCredentials, Own, TLS_FIRST_BYTE};
+pub use guard::{Credentials, Guard, Io, NodeCredentials, Own, READ_BUFFER_BYTES, TLS_FIRST_BYTE};
 pub use issue::{Issued, NODE_HOST};
 pub use secret::Secret;
 pub use tls::Tls;

@@ -20,10 +20,11 @@ use rustls::version::TLS13;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError, ServerConfig, SignatureScheme,
 };
+use tokio::io::BufReader;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::certificates::{self, Certificates, Loaded};
-use crate::guard::{Credentials, Guard, Io, Own};
+use crate::guard::{Credentials, Guard, Io, Own, READ_BUFFER_BYTES};
 use crate::issue::{DAY_MS, Holder, NODE_HOST, YEAR_MS};
 use crate::line::config;
 use crate::verify::Trust;
@@ -193,6 +194,7 @@ impl Guard for Tls {
         let (connector, addr) = (TlsConnector::from(self.current().client.clone()), addr.to_owned());
         async move {
             let name = ServerName::try_from(host_of(&addr).to_owned()).or_else(|_| ServerName::try_from(NODE_HOST));
+            let io = BufReader::with_capacity(READ_BUFFER_BYTES, io);
             match connector.connect(name.map_err(io::Error::other)?, io).await {
                 Ok(stream) => Ok(Box::new(stream) as Box<dyn Io>),
                 Err(error) => Err(explain(&addr, error)),

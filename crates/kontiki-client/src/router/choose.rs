@@ -19,6 +19,12 @@ impl Router {
     /// other nodes follow, and the one that has just failed comes last.
     pub(super) fn choose(&self, map: &PartitionMap, descriptor: &Descriptor, aim: Aim, call: &Call) -> Option<Way> {
         let (replicas, leader) = (&descriptor.replicas, self.map.leader(descriptor.id));
+        // Nearly every call goes to a known leader that answers.
+        if let Some(leader) = leader.filter(|_| aim == Aim::Leader && call.turn == 0)
+            && let Some(direct) = self.peers.node(map, leader).filter(|direct| self.peers.is_open(direct.as_ref()))
+        {
+            return Some((leader, direct));
+        }
         let mut nodes: Vec<NodeId> = Vec::with_capacity(replicas.len() + 1);
         let local = self.peers.local().filter(|local| descriptor.replica_on(*local).is_some());
         let aim = match aim {

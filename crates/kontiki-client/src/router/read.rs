@@ -54,13 +54,12 @@ fn level_for(level: &ReadLevel, partition: PartitionId) -> ReadLevel {
 impl Router {
     /// Reads keys of one partition. `Failure::Across` if they lie in several.
     pub(crate) async fn get(&self, keys: &[Bytes], level: &ReadLevel, mut call: Call) -> Result<Served, Failure> {
-        let read = Read::Get { keys: keys.to_vec() };
         self.read(level, &mut call, |map| {
             let Some((first, rest)) = keys.split_first() else { return Place::Nowhere };
             let Some(at) = map.index_of(first) else { return Place::Nowhere };
             let home = &map.partitions[at];
             match rest.iter().find(|key| !home.range.contains(key)) {
-                None => Place::At(at, read.clone()),
+                None => Place::At(at, Read::Get { keys: keys.to_vec() }),
                 Some(other) => Place::Across(Reject::CrossPartition {
                     key_a: first.clone(),
                     first: home.id,

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use kontiki_client::{Dial, Io};
-use kontiki_tls::{Guard, TLS_FIRST_BYTE};
+use kontiki_tls::{Guard, READ_BUFFER_BYTES, TLS_FIRST_BYTE};
 use kontiki_types::access::{Caller, Proof};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -29,8 +29,6 @@ use crate::state::origin::Link;
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
 /// Between two warnings of members whose certificates have expired.
 const WARN_EVERY: Duration = Duration::from_secs(600);
-/// One TLS record: rustls itself reads 4 KiB at a time.
-const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// Answers the handshakes at one port.
 pub(crate) struct Acceptor {
