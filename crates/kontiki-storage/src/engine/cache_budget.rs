@@ -60,6 +60,11 @@ impl CacheBudget {
         self.now.load(Ordering::Relaxed)
     }
 
+    /// Whether half of the budget is free: what is added then drives nothing out.
+    pub fn is_ample(&self) -> bool {
+        self.taken.load(Ordering::Relaxed) < self.bytes_max / 2
+    }
+
     /// Notes that a cache took `before` bytes, and takes `after` now.
     pub fn note(&self, before: usize, after: usize) {
         // One step, which wraps where it became less: no reader may see it counted twice.

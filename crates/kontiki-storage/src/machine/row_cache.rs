@@ -3,7 +3,7 @@
 //! Old versions are kept for an hour, and a read of the newest versions of a hundred keys passes all others on the way:
 //! of a scan over keys that are written often, that is four fifths. (etcd keeps every key in a tree in memory for this;
 //! TiKV has an engine in memory for the ranges that are read most.) So the rows that a scan had to find among old
-//! versions are kept here, and those that gets ask for often.
+//! versions are kept here, those that gets ask for often, and short pages while there is room.
 //!
 //! ```text
 //!   apply ── batch is in the engine ──► follow(clock, batch) and publish, in one step
@@ -35,6 +35,9 @@ use crate::schema;
 
 /// A page is kept if it took more steps than this for each row.
 const STEPS_FOR_ROW_MIN: usize = 3;
+/// While the budget is ample, a page of up to so many rows is kept whatever it took. Longer ones belong to exports,
+/// which read each row once.
+const ROWS_OF_SHORT_PAGE_MAX: usize = 128;
 /// Rows of one page that are kept; apply waits meanwhile. The next scan goes on from there.
 const ROWS_OF_PAGE_MAX: usize = 1024;
 /// Of the rows that gets did not find, one in this many is kept: a row that is read often is soon here, and one that is
@@ -181,9 +184,10 @@ impl RowCache {
         Some(number)
     }
 
-    /// Keeps a page that was watched, if it was costly to find; `None` if it could not be read.
+    /// Keeps a page that was watched, if it was costly to find or is short; `None` if it could not be read.
     pub(super) fn keep(&self, watch: u64, page: Option<&Page>) {
-        let page = page.filter(|page| page.steps > STEPS_FOR_ROW_MIN * page.rows.len());
+        let is_short = |page: &Page| page.rows.len() <= ROWS_OF_SHORT_PAGE_MAX && self.budget.is_ample();
+        let page = page.filter(|page| is_short(page) || page.steps > STEPS_FOR_ROW_MIN * page.rows.len());
         // Copies: a page's rows share one buffer, which would stay for each of them. And before the lock.
         let copy = |row: &Row| {
             let newest = Newest { version: row.version, value: Bytes::copy_from_slice(&row.value) };

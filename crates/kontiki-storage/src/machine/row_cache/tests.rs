@@ -100,9 +100,13 @@ fn what_was_found_among_old_versions_is_not_looked_for_again() {
     apply(&mut machine, &[write(vec![], vec![Op::Delete { key: user(name(9)) }])]);
     assert_eq!(got(&machine, 9), (None, 1), "absent, or never looked for");
 
-    // Rows without old versions are found as quickly where they are.
+    // Rows without old versions are kept only while there is much room.
+    const HALF_AND_MORE: usize = 40 << 20;
+    engine.cache_budget().note(0, HALF_AND_MORE);
     apply(&mut machine, &[write(vec![], (12..20).map(|number| put(name(number), "only")).collect())]);
     assert_eq!((looked(&machine, range(12, 20)), looked(&machine, range(12, 20))), ((8, 1), (8, 1)));
+    engine.cache_budget().note(HALF_AND_MORE, 0);
+    assert_eq!((looked(&machine, range(12, 20)), looked(&machine, range(12, 20))), ((8, 1), (8, 0)));
 }
 
 #[test]
