@@ -2,7 +2,7 @@
 //! and reads, below it a log and a state machine that know nothing of Raft.
 //!
 //! ```text
-//!                  Group::read  ── read index ─ asks the others for their votes, once for all reads that wait
+//!                  Group::read  ── read index ─ asks the others for their votes, once for the reads of all groups
 //!                  Group::write ── proposer ──┐ (packs many writes into one entry, encodes once)
 //!                                             v
 //!   Groups ── one per partition ──────── openraft core ──── network ── Transport (the server's) ── peers
@@ -16,6 +16,8 @@
 //!                                one frame, one fsync, all groups
 //! ```
 //!
+//! The tasks of all groups run on one worker, in turns (`base/worker.rs`).
+//!
 //! Each folder uses only those below it:
 //!
 //! - `upkeep`: the loops that a node runs for all its groups.
@@ -23,7 +25,7 @@
 //! - `replica`: one replica: writes, reads, leadership, members, quiescence.
 //! - `adapter`: openraft's traits, over the folders below.
 //! - `snapshot`, `log`: what replicas send each other in bulk; the raft log of the node.
-//! - `base`: types, encoding, identity, transport, options.
+//! - `base`: types, encoding, identity, transport, options, the worker.
 //!
 //! **Invariant:** no gRPC, no addresses, no settings files here. Messages leave as [`Envelope`]s through a
 //! [`Transport`] that the server implements, and node ids are resolved to addresses there.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   group ── Transport::call ────> Peer.Converse one message, one answer, one deadline; all groups share the stream
-//!   group ── Transport::stream ──> Peer.Append   a pipeline up, answers down, in order
+//!   group ── Transport::stream ──> Peer.Append   the entries of all groups up, answers down
 //!   group ── Transport::snapshot > Peer.Snapshot
 //!   caller of another node ──────> Kv, Cluster   forwarded (services/relay.rs)
 //! ```
@@ -58,7 +58,7 @@ pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Bytes of one stream that may be under way unread: several of the largest appends.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-/// Bytes of one connection that may be under way unread: one slow group must not use up what the others need.
+/// Bytes of one connection that may be under way unread: one slow stream must not use up what the others need.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 /// A peer that does not take a connection within this is as good as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -82,7 +82,7 @@ pub(crate) struct Peers {
 enum Lane {
     /// Votes and heartbeats: small, and never late.
     Messages,
-    /// Entries, one stream for each group.
+    /// Entries.
     Entries,
     /// Snapshots.
     Snapshots,

@@ -46,8 +46,10 @@ impl Level {
 
     /// Users, grants and audit rows in the system partition, the file `ACCESS`, and calls on behalf of another caller.
     pub const ACCESS: Self = Self(3);
+    /// Messages between nodes that carry the appends, or the leadership checks, of many groups.
+    pub const BATCHED: Self = Self(4);
     /// The newest level that this program knows.
-    pub const NEWEST: Self = Self::ACCESS;
+    pub const NEWEST: Self = Self::BATCHED;
 }
 
 /// A node that announces no level knows the first one.

@@ -86,6 +86,19 @@ pub const PROPOSAL_BYTES_QUEUED_MAX: usize = 64 * 1024 * 1024;
 pub const READS_QUEUED_MAX: usize = 16 * 1024;
 /// Bytes of entries in one append message to a peer: well under the gRPC limit, at least one entry always.
 pub const APPEND_BYTES_MAX: usize = 1024 * 1024;
+/// Appends of one group that a follower has not answered; the next one waits.
+pub const APPENDS_UNANSWERED_MAX: usize = 64;
+/// Bytes of these appends: several of the largest, so that a long network stays filled.
+pub const APPEND_BYTES_UNANSWERED_MAX: usize = 8 * APPEND_BYTES_MAX;
+/// Appends of all groups that wait at either end of a link: room for all, so that none takes that of another.
+pub const LINK_APPENDS_MAX: usize = APPENDS_UNANSWERED_MAX * PARTITIONS_MAX as usize;
+/// Bytes of these appends on the follower's node; further messages wait unread.
+pub const LINK_BYTES_MAX: usize = SHARED_BYTES_MAX * PARTITIONS_MAX as usize;
+/// Answers to appends in one message: each may carry the text of an error.
+pub const LINK_ANSWERS_MAX: usize = 1024;
+/// Bytes that one group may put into a link or an engine batch that it shares. More travel and are applied apart, so
+/// that small writes wait behind about a millisecond of another group's work.
+pub const SHARED_BYTES_MAX: usize = 128 * 1024;
 /// Largest encoded log entry that is accepted from a peer or from disk: one request, its framing, and slack.
 pub const LOG_RECORD_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
 /// A gRPC message between nodes: an append that was nearly full, the largest entry, and envelopes.

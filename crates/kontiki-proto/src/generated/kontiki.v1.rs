@@ -4313,7 +4313,8 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Peer", "Converse"));
             self.inner.streaming(req, path, codec).await
         }
-        /// A pipeline: appends of one group go up in order, answers come down in the same order.
+        /// A pipeline: appends of one group go up in order, answers come down in the same order. From cluster level 4 on, a stream may
+        /// carry the appends of many groups, each answered under its number.
         pub async fn append(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::Envelope>,
@@ -4474,7 +4475,8 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// A pipeline: appends of one group go up in order, answers come down in the same order.
+        /// A pipeline: appends of one group go up in order, answers come down in the same order. From cluster level 4 on, a stream may
+        /// carry the appends of many groups, each answered under its number.
         async fn append(
             &self,
             request: tonic::Request<tonic::Streaming<super::Envelope>>,

@@ -12,7 +12,7 @@
 //! So an answer that was on its way while the others elected a new leader could pass for a new one. Here each answer
 //! belongs to the message that it answers.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kontiki_types::{NodeId, ReplicaId};
@@ -24,7 +24,7 @@ use crate::base::type_config::{LogId, Vote};
 /// What each follower has acknowledged in the present leadership.
 #[derive(Default)]
 pub(crate) struct Acknowledged {
-    followers: Mutex<HashMap<u64, Follower>>,
+    followers: Mutex<BTreeMap<u64, Follower>>,
     /// The entry after the last one that a follower knows to be committed.
     told_next: AtomicU64,
 }
@@ -130,7 +130,7 @@ impl Acknowledged {
 
 /// The follower's record. A new leadership begins with a clean one, because it asks each follower anew. `None`: the
 /// answer belongs to an earlier leadership.
-fn entry<'a>(followers: &'a mut HashMap<u64, Follower>, to: (ReplicaId, NodeId), vote: &Vote) -> Option<&'a mut Follower> {
+fn entry<'a>(followers: &'a mut BTreeMap<u64, Follower>, to: (ReplicaId, NodeId), vote: &Vote) -> Option<&'a mut Follower> {
     let (replica, node) = to;
     let fresh = || Follower { node, vote: *vote, matched: None, heard: None, lived: None, reverted: None };
     let follower = followers.entry(replica.0).or_insert_with(fresh);

@@ -15,16 +15,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kontiki_storage::log::{LogReader, Record, RecoveredGroup};
 use kontiki_types::{Fault, PartitionId, limits};
+use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
 
 use crate::base::codec;
-use crate::base::type_config::{Entry, LogId, TypeConfig, Vote};
+use crate::base::type_config::{Entry, LogId, TypeConfig, Vote, entry_bytes};
 use crate::log::queue::{Completion, LogQueue};
-
-/// What an entry takes in the cache besides its body.
-const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 struct Cached {
     entry: Entry,
@@ -112,8 +109,8 @@ impl GroupLog {
     pub(crate) async fn wait_durable(&self, index: u64) -> Result<(), Fault> {
         let ticket = self.state.lock().ticket_of(index);
         match ticket {
-            Some(ticket) => self.queue.wait_durable(ticket).await,
-            None => Ok(()),
+            Some(ticket) if ticket > self.queue.durable() => self.queue.wait_durable(ticket).await,
+            _ => Ok(()),
         }
     }
 
@@ -209,8 +206,7 @@ impl State {
     }
 
     fn push(&mut self, entry: Entry, ticket: u64) {
-        let body = if let EntryPayload::Normal(payload) = &entry.payload { payload.0.len() } else { 0 };
-        let bytes = body + ENTRY_OVERHEAD_BYTES;
+        let bytes = entry_bytes(&entry);
         self.cache_bytes += bytes;
         if self.last == self.purged {
             self.first = entry.log_id.index;

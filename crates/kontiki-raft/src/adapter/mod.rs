@@ -4,8 +4,11 @@
 //! **Invariant:** no other folder implements a trait of openraft, but for the runtime in `base`.
 
 pub(crate) mod acknowledged;
+pub(crate) mod applier;
+pub(crate) mod link;
 pub(crate) mod log_store;
 pub(crate) mod network;
+mod pipeline;
 pub(crate) mod raft;
 pub(crate) mod snapshot_sender;
 pub(crate) mod state_machine;

@@ -1,23 +1,23 @@
-//! openraft's state machine over `storage::Machine`. One engine batch for each chunk of entries, and only after the
+//! openraft's state machine over `storage::Machine`. It applies entries in chunks, and only after the
 //! node's own log holds them durably: openraft applies what a *quorum* has flushed, which need not include this node.
 //! If the state machine ran ahead and the node crashed, it would have applied entries that its own log has lost.
 
 use std::io;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use futures::{Stream, StreamExt};
+use futures::{Stream, TryStreamExt};
 use kontiki_storage::engine::Engine;
 use kontiki_storage::machine::{self, Import, Machine};
 use kontiki_types::{Effect, Fault, PartitionId, limits};
+use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
-use openraft::{EntryPayload, OptionalSend};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::adapter::applier::{Applier, Lent, Prepared, as_entries, membership_of};
 use crate::adapter::log_store::GroupLog;
 use crate::base::codec;
-use crate::base::disk_waits::DiskWaits;
-use crate::base::type_config::{Entry, LogId, StoredMembership, TypeConfig};
+use crate::base::type_config::{Entry, LogId, StoredMembership, TypeConfig, entry_bytes};
 use crate::log::exec::{Exec, executor_gone, run_blocking, try_blocking};
 use crate::log::flush::{AppliedState, FlushBarrier, ReplicaProgress};
 use crate::snapshot::registry::{Outgoing, Pin};
@@ -33,7 +33,21 @@ pub(crate) enum SnapshotData {
     /// The state of this replica at one moment, to be sent.
     View(Arc<Pin>),
     /// The state of another replica, received and checked, to be installed.
-    Staged(Box<Import>),
+    Staged(Received),
+}
+
+/// A snapshot on its way through openraft. If openraft drops it, its files are deleted off the worker.
+pub(crate) struct Received {
+    pub(crate) import: Option<Box<Import>>,
+    pub(crate) exec: Arc<dyn Exec>,
+}
+
+impl Drop for Received {
+    fn drop(&mut self) {
+        if let (Some(import), Ok(runtime)) = (self.import.take(), Handle::try_current()) {
+            runtime.spawn(self.exec.blocking(Box::new(move || drop(import))));
+        }
+    }
 }
 
 /// A state in the same process: staged without a network between.
@@ -52,10 +66,10 @@ pub(crate) type EffectSink = Arc<dyn Fn(PartitionId, Effect) + Send + Sync>;
 /// One replica's state machine, as openraft drives it.
 pub(crate) struct StateMachine {
     /// Away only while it is lent.
-    machine: Option<Machine>,
+    machine: Option<Box<Machine>>,
     partition: PartitionId,
     engine: Arc<dyn Engine>,
-    waits: Arc<DiskWaits>,
+    applier: Arc<Applier>,
     exec: Arc<dyn Exec>,
     log: GroupLog,
     applied: watch::Sender<u64>,
@@ -76,7 +90,7 @@ pub(crate) struct Parts {
     pub(crate) machine: Machine,
     pub(crate) partition: PartitionId,
     pub(crate) engine: Arc<dyn Engine>,
-    pub(crate) waits: Arc<DiskWaits>,
+    pub(crate) applier: Arc<Applier>,
     pub(crate) exec: Arc<dyn Exec>,
     pub(crate) log: GroupLog,
     pub(crate) progress: Arc<ReplicaProgress>,
@@ -90,16 +104,16 @@ pub(crate) struct Parts {
 impl StateMachine {
     /// The state machine, and a watch of the *next* index to apply (applied index + 1, 0 before the first).
     pub(crate) fn new(parts: Parts) -> (Self, watch::Receiver<u64>) {
-        let Parts { machine, partition, engine, waits, exec, log, progress, flush, outgoing, replicas, start, effects } = parts;
+        let Parts { machine, partition, engine, applier, exec, log, progress, flush, outgoing, replicas, start, effects } = parts;
         let next = machine.position().map_or(0, |_| machine.applied_index() + 1);
         let (applied, watched) = watch::channel(next);
-        let machine = Some(machine);
+        let machine = Some(Box::new(machine));
         let (snapshot_at, this) = (None, partition);
         let machine = Self {
             machine,
             partition: this,
             engine,
-            waits,
+            applier,
             exec,
             log,
             applied,
@@ -116,7 +130,7 @@ impl StateMachine {
 
     fn machine(&mut self) -> Result<&mut Machine, Fault> {
         let lost = || Fault::Invariant(format!("{} was lost while another thread used it", self.partition));
-        self.machine.as_mut().ok_or_else(lost)
+        self.machine.as_deref_mut().ok_or_else(lost)
     }
 
     /// An error that is returned to openraft ends the replica. `Groups::reopen_stopped` needs the reason.
@@ -126,16 +140,19 @@ impl StateMachine {
 
     /// Installs a state that was received, or one of this process.
     async fn take_over(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), Fault> {
+        // Everything that the log was given before must be on disk first: a conflicting end of it that came back after
+        // a crash would contradict the snapshot.
+        self.log.settle().await?;
         let import = match snapshot {
-            SnapshotData::Staged(import) => *import,
+            SnapshotData::Staged(mut received) => received.import.take().map(|import| *import),
             SnapshotData::View(pin) => {
                 let engine = self.engine.clone();
-                try_blocking(self.exec.as_ref(), "staging a snapshot", move || stage(&pin, engine.as_ref())).await?
+                Some(try_blocking(self.exec.as_ref(), "staging a snapshot", move || stage(&pin, engine.as_ref())).await?)
             }
-            SnapshotData::Nothing => {
-                return Err(Fault::Invariant(format!("a snapshot of {} without content was given", self.partition)));
-            }
+            SnapshotData::Nothing => None,
         };
+        let import =
+            import.ok_or_else(|| Fault::Invariant(format!("a snapshot of {} without content was given", self.partition)))?;
         let effects = self.replace(import).await?;
         let (applied, membership) = applied_state(self.machine()?)?;
         if applied != meta.last_log_id {
@@ -156,9 +173,6 @@ impl StateMachine {
 
     /// Takes over a state, in one step, off the runtime's threads.
     async fn replace(&mut self, import: Import) -> Result<Vec<Effect>, Fault> {
-        // Everything that the log was given before must be on disk first: a conflicting end of it that came back after
-        // a crash would contradict the snapshot.
-        self.log.settle().await?;
         let one_at_a_time = self.replicas.clone().lock_owned().await;
         self.lend(move |machine| {
             let replaced = machine.install(import);
@@ -173,27 +187,31 @@ impl StateMachine {
         &mut self,
         work: impl FnOnce(&mut Machine) -> Result<T, Fault> + Send + 'static,
     ) -> Result<T, Fault> {
-        let in_use = || Fault::Invariant(format!("the state machine of {} is in use already", self.partition));
-        let mut machine = self.machine.take().ok_or_else(in_use)?;
-        // Dropping the replica waits for the work, also if this call is dropped.
-        let applied = self.applied.clone();
-        let lent = run_blocking(self.exec.as_ref(), move || {
-            let done = work(&mut machine);
-            (machine, done, applied)
-        });
-        let (machine, done, _) = lent.await.ok_or_else(|| executor_gone("changing the state machine"))?;
-        self.machine = Some(machine);
+        let mut lent = self.take()?;
+        let returned = run_blocking(self.exec.as_ref(), move || (work(&mut lent.machine), lent)).await;
+        let (done, lent) = returned.ok_or_else(|| executor_gone("changing the state machine"))?;
+        self.machine = Some(lent.machine);
         done
     }
 
-    /// Applies entries on this thread, unless that would wait for the disk: a thread of the runtime serves other tasks,
-    /// too.
+    fn take(&mut self) -> Result<Lent, Fault> {
+        let in_use = || Fault::Invariant(format!("the state machine of {} is in use already", self.partition));
+        Ok(Lent { machine: self.machine.take().ok_or_else(in_use)?, _applied: self.applied.clone() })
+    }
+
+    /// Applies entries with those of the other groups, unless that would wait for the disk: a thread of the runtime
+    /// serves other tasks, too.
     async fn apply_prepared(&mut self, prepared: Vec<Prepared>) -> Result<machine::Applied, Fault> {
-        let waits = self.waits.clone();
-        if waits.are_likely() {
+        if self.applier.waits.are_likely() {
+            let waits = self.applier.waits.clone();
             return self.lend(move |machine| waits.during(|| machine.apply(&as_entries(&prepared)))).await;
         }
-        match waits.during(|| self.machine()?.apply_now(&as_entries(&prepared)))? {
+        let lent = self.take()?;
+        let lost =
+            |_| Fault::Invariant(format!("the task that applied entries of {} has ended; see the node's log", self.partition));
+        let (lent, applied) = self.applier.apply(lent, prepared).await.map_err(lost)?;
+        self.machine = Some(lent.machine);
+        match applied? {
             Ok(applied) => Ok(applied),
             Err(held) => self.lend(move |machine| machine.finish(held)).await,
         }
@@ -228,49 +246,6 @@ pub(crate) fn applied_state(machine: &Machine) -> Result<AppliedState, Fault> {
     Ok((position, membership.unwrap_or_default()))
 }
 
-fn membership_of(entry: &Entry) -> Option<StoredMembership> {
-    match &entry.payload {
-        EntryPayload::Membership(membership) => Some(StoredMembership::new(Some(entry.log_id), membership.clone())),
-        EntryPayload::Blank | EntryPayload::Normal(_) => None,
-    }
-}
-
-/// An entry's stored forms, owned while the borrowed `machine::Entry` lives.
-pub(crate) struct Prepared {
-    index: u64,
-    position: Bytes,
-    membership: Option<Bytes>,
-    command: Option<Bytes>,
-}
-
-impl Prepared {
-    pub(crate) fn new(entry: &Entry) -> Self {
-        let (membership, command) = match &entry.payload {
-            EntryPayload::Blank => (None, None),
-            EntryPayload::Normal(payload) => (None, Some(payload.0.clone())),
-            EntryPayload::Membership(_) => (membership_of(entry).as_ref().map(codec::encode_stored_membership), None),
-        };
-        Self { index: entry.log_id.index, position: codec::encode_log_id(&entry.log_id), membership, command }
-    }
-
-    pub(crate) fn as_entry(&self) -> machine::Entry<'_> {
-        machine::Entry {
-            index: self.index,
-            position: &self.position,
-            membership: self.membership.as_deref(),
-            command: self.command.as_deref(),
-        }
-    }
-}
-
-fn as_entries(prepared: &[Prepared]) -> Vec<machine::Entry<'_>> {
-    prepared.iter().map(Prepared::as_entry).collect()
-}
-
-fn body_bytes(entry: &Entry) -> usize {
-    if let EntryPayload::Normal(payload) = &entry.payload { payload.0.len() } else { 0 }
-}
-
 /// Entries applied in one engine batch at most.
 const CHUNK_ENTRIES_MAX: usize = 256;
 
@@ -282,28 +257,22 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(applied_state(self.machine()?)?)
     }
 
-    async fn apply<Strm>(&mut self, entries: Strm) -> Result<(), io::Error>
+    async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut ready = entries.ready_chunks(CHUNK_ENTRIES_MAX);
-        while let Some(batch) = ready.next().await {
-            let mut chunk = Vec::with_capacity(batch.len());
-            let mut bytes = 0;
-            for item in batch {
-                let (entry, responder) = item?;
-                bytes += body_bytes(&entry);
-                chunk.push((entry, responder));
-                if bytes >= limits::ENTRY_BYTES_MAX {
-                    let applied = self.apply_chunk(std::mem::take(&mut chunk)).await;
-                    self.noted(applied)?;
-                    bytes = 0;
-                }
+        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        while let Some((entry, responder)) = entries.try_next().await? {
+            bytes += entry_bytes(&entry);
+            chunk.push((entry, responder));
+            if bytes >= limits::ENTRY_BYTES_MAX || chunk.len() >= CHUNK_ENTRIES_MAX {
+                let applied = self.apply_chunk(std::mem::take(&mut chunk)).await;
+                self.noted(applied)?;
+                bytes = 0;
             }
-            let applied = self.apply_chunk(chunk).await;
-            self.noted(applied)?;
         }
-        Ok(())
+        let applied = self.apply_chunk(chunk).await;
+        self.noted(applied)
     }
 
     async fn try_create_snapshot_builder(&mut self, _force: bool) -> Option<SnapshotBuilder> {

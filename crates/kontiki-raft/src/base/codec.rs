@@ -5,6 +5,8 @@
 //! (u64, big endian), leader's replica id (u64, big endian). The body is the command as the proposer encoded it, or a
 //! membership. The index is the log record's.
 
+pub(crate) mod batched;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use kontiki_types::Fault;
 use kontiki_types::encoding::{self, DecodeError};
@@ -32,6 +34,10 @@ pub(crate) mod kind {
     pub(crate) const SNAPSHOT_REPLY: u32 = 9;
     pub(crate) const VOTED: u32 = 10;
     pub(crate) const VOTED_REPLY: u32 = 11;
+    pub(crate) const APPENDS: u32 = 12;
+    pub(crate) const APPENDS_REPLY: u32 = 13;
+    pub(crate) const VOTES: u32 = 14;
+    pub(crate) const VOTES_REPLY: u32 = 15;
 }
 
 const ENTRY_FORMAT: u8 = 1;
@@ -241,20 +247,43 @@ pub(crate) fn decode_entry(index: u64, stored: &Bytes) -> Result<Entry, Fault> {
 
 /// An append request: head fields in the payload, entry bodies as attachments.
 pub(crate) fn encode_append(request: &AppendRequest) -> (Bytes, Vec<Bytes>) {
-    let mut heads = Vec::with_capacity(request.entries.len());
     let mut bodies = Vec::with_capacity(request.entries.len());
-    for entry in &request.entries {
-        let (kind, body) = entry_parts(entry);
-        heads.push(WireEntryHead { id: (&entry.log_id).into(), kind });
-        bodies.push(body);
+    (bytes(&WireAppend::new(request, &mut bodies)), bodies)
+}
+
+impl WireAppend {
+    /// Takes the heads of a request, and adds the bodies of its entries to `bodies`.
+    fn new(request: &AppendRequest, bodies: &mut Vec<Bytes>) -> Self {
+        let heads = request.entries.iter().map(|entry| {
+            let (kind, body) = entry_parts(entry);
+            bodies.push(body);
+            WireEntryHead { id: (&entry.log_id).into(), kind }
+        });
+        Self {
+            vote: (&request.vote).into(),
+            previous: request.prev_log_id.as_ref().map(WireLogId::from),
+            committed: request.leader_commit.as_ref().map(WireLogId::from),
+            heads: heads.collect(),
+        }
     }
-    let wire = WireAppend {
-        vote: (&request.vote).into(),
-        previous: request.prev_log_id.as_ref().map(WireLogId::from),
-        committed: request.leader_commit.as_ref().map(WireLogId::from),
-        heads,
-    };
-    (bytes(&wire), bodies)
+
+    /// Takes one body for each head.
+    fn with(self, bodies: impl Iterator<Item = Bytes>) -> Result<AppendRequest, TransportError> {
+        let entries = self.heads.into_iter().zip(bodies).map(|(head, body)| entry_from_parts(head.id.into(), head.kind, body));
+        Ok(AppendRequest {
+            vote: self.vote.into(),
+            prev_log_id: self.previous.map(LogId::from),
+            entries: entries.collect::<Result<_, _>>().map_err(|error| refused("append request", error))?,
+            leader_commit: self.committed.map(LogId::from),
+        })
+    }
+}
+
+fn check_bodies(heads: usize, envelope: &Envelope) -> Result<(), TransportError> {
+    if heads != envelope.attachments.len() {
+        return Err(refused("append request", format!("{heads} heads, {} bodies", envelope.attachments.len())));
+    }
+    Ok(())
 }
 
 fn refused(what: &str, error: impl std::fmt::Display) -> TransportError {
@@ -264,36 +293,38 @@ fn refused(what: &str, error: impl std::fmt::Display) -> TransportError {
 /// Reads an append request.
 pub(crate) fn decode_append(envelope: &Envelope) -> Result<AppendRequest, TransportError> {
     let wire: WireAppend = encoding::decode(&envelope.payload).map_err(|error| refused("append request", error))?;
-    if wire.heads.len() != envelope.attachments.len() {
-        return Err(refused("append request", format!("{} heads, {} bodies", wire.heads.len(), envelope.attachments.len())));
+    check_bodies(wire.heads.len(), envelope)?;
+    wire.with(envelope.attachments.iter().cloned())
+}
+
+impl From<&AppendReply> for WireAppendReply {
+    fn from(reply: &AppendReply) -> Self {
+        match reply {
+            Ok(matched) => Self::Success(matched.as_ref().map(WireLogId::from)),
+            Err(StreamAppendError::Conflict(id)) => Self::Conflict(id.into()),
+            Err(StreamAppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
+        }
     }
-    let entries = wire.heads.into_iter().zip(&envelope.attachments);
-    let entries = entries.map(|(head, body)| entry_from_parts(head.id.into(), head.kind, body.clone()));
-    Ok(AppendRequest {
-        vote: wire.vote.into(),
-        prev_log_id: wire.previous.map(LogId::from),
-        entries: entries.collect::<Result<_, _>>().map_err(|error| refused("append request", error))?,
-        leader_commit: wire.committed.map(LogId::from),
-    })
+}
+
+impl From<WireAppendReply> for AppendReply {
+    fn from(wire: WireAppendReply) -> Self {
+        match wire {
+            WireAppendReply::Success(matched) => Ok(matched.map(LogId::from)),
+            WireAppendReply::Conflict(id) => Err(StreamAppendError::Conflict(id.into())),
+            WireAppendReply::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
+        }
+    }
 }
 
 /// The answer to one append request.
 pub(crate) fn encode_append_reply(reply: &AppendReply) -> Bytes {
-    bytes(&match reply {
-        Ok(matched) => WireAppendReply::Success(matched.as_ref().map(WireLogId::from)),
-        Err(StreamAppendError::Conflict(id)) => WireAppendReply::Conflict(id.into()),
-        Err(StreamAppendError::HigherVote(vote)) => WireAppendReply::HigherVote(vote.into()),
-    })
+    bytes(&WireAppendReply::from(reply))
 }
 
 /// Reads the answer to one append request.
 pub(crate) fn decode_append_reply(payload: &[u8]) -> Result<AppendReply, TransportError> {
-    let wire: WireAppendReply = encoding::decode(payload).map_err(|error| refused("append reply", error))?;
-    Ok(match wire {
-        WireAppendReply::Success(matched) => Ok(matched.map(LogId::from)),
-        WireAppendReply::Conflict(id) => Err(StreamAppendError::Conflict(id.into())),
-        WireAppendReply::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
-    })
+    encoding::decode::<WireAppendReply>(payload).map(Into::into).map_err(|error| refused("append reply", error))
 }
 
 /// A vote or pre-vote request.

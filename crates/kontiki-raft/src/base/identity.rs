@@ -21,7 +21,7 @@ use bytes::Bytes;
 use kontiki_types::partition::Incarnation;
 use kontiki_types::{ClusterId, ClusterLevel, Lineage, NodeId, NodeState, PartitionId, ReplicaId, StoreId};
 
-use crate::base::transport::{Envelope, MESSAGE_FORMAT, Refusal, TransportError};
+use crate::base::transport::{Address, Envelope, MESSAGE_FORMAT, Refusal, TransportError};
 
 /// What this node's copy of the map says of another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -154,6 +154,54 @@ impl Identity {
         Ok(())
     }
 
+    /// An envelope to the disk and the start of a node, as this node knows them.
+    pub(crate) fn envelope(
+        &self,
+        to_node: NodeId,
+        address: Address,
+        kind: u32,
+        payload: Bytes,
+        attachments: Vec<Bytes>,
+    ) -> Envelope {
+        let known = self.known(to_node);
+        Envelope {
+            cluster: self.cluster,
+            from_node: self.node,
+            from_store: self.store,
+            from_incarnation: self.incarnation,
+            from_level: self.level.known(),
+            to_node,
+            to_store: known.store.unwrap_or_default(),
+            to_incarnation: known.incarnation,
+            partition: address.partition,
+            from_replica: address.from,
+            to_replica: address.to,
+            kind,
+            format: MESSAGE_FORMAT,
+            payload,
+            attachments,
+        }
+    }
+
+    /// Accepts an answer only from the node and replica that were asked, as this node knows them. Notes a refusal.
+    pub(crate) fn checked(
+        &self,
+        asked: NodeId,
+        address: Address,
+        answer: Result<Envelope, TransportError>,
+    ) -> Result<Envelope, TransportError> {
+        let answer = answer.inspect_err(|error| self.note_refused(asked, error))?;
+        self.check(&answer)?;
+        if (answer.from_node, answer.address()) != (asked, address.reversed()) {
+            let why = format!(
+                "{asked} was asked as replica {} of {}, the answer is of replica {} of {} on {}",
+                address.to, address.partition, answer.from_replica, answer.partition, answer.from_node
+            );
+            return Err(TransportError::refused(Refusal::Misdelivered, why));
+        }
+        Ok(answer)
+    }
+
     /// Looks at a peer's refusal: if the peer says that this node does not fit, the others are asked.
     pub(crate) fn note_refused(&self, by: NodeId, error: &TransportError) {
         if let TransportError::Rejected { refusal, why } = error
@@ -176,7 +224,7 @@ pub(crate) struct ReplicaIdentity {
 }
 
 impl ReplicaIdentity {
-    /// An envelope to a replica, addressed to the disk and the start of its node as this node knows them.
+    /// An envelope to a replica of the same group.
     pub(crate) fn envelope(
         &self,
         to_node: NodeId,
@@ -185,24 +233,11 @@ impl ReplicaIdentity {
         payload: Bytes,
         attachments: Vec<Bytes>,
     ) -> Envelope {
-        let known = self.identity.known(to_node);
-        Envelope {
-            cluster: self.identity.cluster,
-            from_node: self.identity.node,
-            from_store: self.identity.store,
-            from_incarnation: self.identity.incarnation,
-            from_level: self.identity.level.known(),
-            to_node,
-            to_store: known.store.unwrap_or_default(),
-            to_incarnation: known.incarnation,
-            partition: self.partition,
-            from_replica: self.replica,
-            to_replica,
-            kind,
-            format: MESSAGE_FORMAT,
-            payload,
-            attachments,
-        }
+        self.identity.envelope(to_node, self.address(to_replica), kind, payload, attachments)
+    }
+
+    pub(crate) fn address(&self, to: ReplicaId) -> Address {
+        Address { partition: self.partition, from: self.replica, to }
     }
 }
 

@@ -10,3 +10,4 @@ pub(crate) mod options;
 pub(crate) mod runtime;
 pub(crate) mod transport;
 pub(crate) mod type_config;
+pub(crate) mod worker;

@@ -26,7 +26,7 @@ pub struct RaftOptions {
 }
 
 impl Default for RaftOptions {
-    /// A dead leader is replaced after 0.95 to 1.2 s.
+    /// A dead leader is replaced after 0.95 to 1.25 s.
     fn default() -> Self {
         Self { heartbeat_ms: 100, election_min_ms: 350, election_max_ms: 600, rest_after_ms: 5000 }
     }
@@ -67,6 +67,12 @@ impl RaftOptions {
             );
             Error::new(ErrorKind::Config, message)
         })
+    }
+
+    /// How often the groups of a node look at their timers. A little over half a heartbeat, so that every second tick
+    /// finds one due; openraft by itself ticks five times for each.
+    pub(crate) fn tick(&self) -> Duration {
+        (Duration::from_millis(self.heartbeat_ms) * 13 / 25).min(self.lease() / 10)
     }
 
     /// How often a node sends the heartbeat of its quiescent groups. One or two may be lost before a leader loses its

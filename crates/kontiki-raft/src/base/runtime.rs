@@ -1,4 +1,5 @@
-//! The runtime that openraft runs on: tokio, but for waits that are too short for its timer.
+//! The runtime that openraft runs on: the node's worker, channels made for it, and tokio's timer, but for waits that
+//! are too short for that.
 //!
 //! openraft gathers what the log reports as written: reports that come within a microsecond become one. Tokio's timer
 //! counts milliseconds and rounds up, so that this microsecond took one or two thousand, in the path of every write of
@@ -7,13 +8,22 @@
 //! But openraft's tick asks again for a moment that has not come yet. Where the clock stands still between two steps,
 //! as in a simulation, it never would: then it is waited for after all.
 
+mod mpsc;
+mod watch;
+
 use std::cell::Cell;
 use std::future::{Ready, ready};
+use std::panic::AssertUnwindSafe;
+use std::task::Waker;
 
-use futures::future::Either;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Either};
 use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, Instant as _, OptionalSend};
+use tokio::sync::oneshot;
 use tokio::time::Duration;
+
+use crate::base::worker;
 
 /// A shorter wait returns at once.
 const TOO_SHORT: Duration = Duration::from_micros(10);
@@ -34,20 +44,37 @@ fn passes(now: <TokioRuntime as AsyncRuntime>::Instant) -> bool {
     count <= AT_ONCE_MAX
 }
 
+/// Keeps a waker, without a clone if it is there already.
+fn register(place: &mut Option<Waker>, waker: &Waker) {
+    match place {
+        Some(known) => known.clone_from(waker),
+        None => *place = Some(waker.clone()),
+    }
+}
+
+/// Why a task has no result.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum JoinError {
+    #[error("the task has panicked")]
+    Panicked,
+    #[error("the task was dropped with its runtime")]
+    Cancelled,
+}
+
 /// See the head of this file.
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
 impl AsyncRuntime for Runtime {
-    type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
-    type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
+    type JoinError = JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = BoxFuture<'static, Result<T, JoinError>>;
     type Sleep = Either<Ready<()>, <TokioRuntime as AsyncRuntime>::Sleep>;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
-    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
-    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Mpsc = mpsc::Queue;
+    type Watch = watch::Watched;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
@@ -56,19 +83,27 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        let (done, result) = oneshot::channel();
+        // `map` drops the future first: a caller that joins a core finds all of it gone.
+        worker::spawn(
+            AssertUnwindSafe(future).catch_unwind().map(|ended| drop(done.send(ended.map_err(|_| JoinError::Panicked)))),
+        );
+        result.map(|result| result.unwrap_or(Err(JoinError::Cancelled))).boxed()
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
         if duration < TOO_SHORT { Either::Left(ready(())) } else { Either::Right(TokioRuntime::sleep(duration)) }
     }
 
+    /// openraft waits so for its ticks. They move to those of the worker, so that all groups tick in one turn.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         let now = Self::Instant::now();
         if deadline < now + TOO_SHORT && (deadline <= now || passes(now)) {
             Either::Left(ready(()))
-        } else {
+        } else if deadline < now + TOO_SHORT {
             Either::Right(TokioRuntime::sleep_until(deadline))
+        } else {
+            Either::Right(tokio::time::sleep_until(worker::tick_for(tokio::time::Instant::now() + (deadline - now))))
         }
     }
 
@@ -81,7 +116,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {
-        TokioRuntime::is_panic(join_error)
+        matches!(join_error, JoinError::Panicked)
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
@@ -103,6 +138,11 @@ impl AsyncRuntime for Runtime {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn it_passes_the_suite_of_openraft() {
+        openraft_rt::testing::Suite::<Runtime>::test_all();
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_microsecond_takes_no_millisecond() {

@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use kontiki_types::partition::Incarnation;
 use kontiki_types::{ClusterId, Level, NodeId, PartitionId, ReplicaId, StoreId};
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// The version of the message bodies. A receiver refuses others.
@@ -47,6 +48,30 @@ pub struct Envelope {
     pub payload: Bytes,
     /// Entry bodies, as the proposer encoded them: sent without another copy.
     pub attachments: Vec<Bytes>,
+}
+
+/// Two replicas of one group: the ends of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Address {
+    pub(crate) partition: PartitionId,
+    pub(crate) from: ReplicaId,
+    pub(crate) to: ReplicaId,
+}
+
+impl Address {
+    /// On the envelope of a message whose parts have addresses of their own.
+    pub(crate) const NODE: Self = Self { partition: PartitionId(0), from: ReplicaId(0), to: ReplicaId(0) };
+
+    /// The address of the answer.
+    pub(crate) fn reversed(self) -> Self {
+        Self { partition: self.partition, from: self.to, to: self.from }
+    }
+}
+
+impl Envelope {
+    pub(crate) fn address(&self) -> Address {
+        Address { partition: self.partition, from: self.from_replica, to: self.to_replica }
+    }
 }
 
 /// Why a peer refused a message. The numbers are sent to other nodes: they never change.
@@ -129,7 +154,8 @@ pub trait Transport: Send + Sync + 'static {
     /// Sends one message and waits for its answer, at most `timeout`.
     fn call(&self, to: NodeId, message: Envelope, timeout: Duration) -> BoxFuture<'static, Result<Envelope, TransportError>>;
 
-    /// Opens a stream that carries messages in order and answers in the same order. `timeout` bounds only the set-up; a
+    /// Opens a stream that carries messages one way and answers the other, each in order.
+    /// `timeout` bounds only the set-up; a
     /// dead stream must be noticed by keep-alive and end with an error.
     fn stream(
         &self,

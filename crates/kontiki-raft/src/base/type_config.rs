@@ -49,3 +49,16 @@ pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>
 pub(crate) type AppendReply = openraft::raft::StreamAppendResult<TypeConfig>;
 pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
 pub(crate) type VoteReply = openraft::raft::VoteResponse<TypeConfig>;
+
+/// What an entry takes besides its command, in memory or in a message, at most.
+const ENTRY_OVERHEAD_BYTES: usize = 128;
+
+/// The size by which an entry counts against limits.
+pub(crate) fn entry_bytes(entry: &Entry) -> usize {
+    ENTRY_OVERHEAD_BYTES + if let openraft::EntryPayload::Normal(payload) = &entry.payload { payload.0.len() } else { 0 }
+}
+
+/// The same for an append.
+pub(crate) fn append_bytes(request: &AppendRequest) -> usize {
+    ENTRY_OVERHEAD_BYTES + request.entries.iter().map(entry_bytes).sum::<usize>()
+}

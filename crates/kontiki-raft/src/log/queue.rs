@@ -21,6 +21,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::executor::block_on;
 use kontiki_storage::log::{Log, LogReader, Preallocation, Record};
 use kontiki_types::{Fault, PartitionId, limits};
 use openraft::storage::IOFlushed;
@@ -29,6 +30,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Duration, Instant};
 
 use crate::base::type_config::TypeConfig;
+use crate::base::worker::recv_after_turn;
 use crate::log::disk_speed::{DiskSpeed, Fsyncs};
 use crate::log::exec::{Exec, try_blocking};
 use crate::log::preallocation::Preallocator;
@@ -202,7 +204,7 @@ impl LogQueue {
 impl LogWriter {
     /// Writes until every group is gone. Blocks: for an OS thread.
     pub fn run(mut self) {
-        while let Some(first) = self.queue.blocking_recv() {
+        while let Some(first) = block_on(recv_after_turn(&mut self.queue)) {
             let turn = self.write(first);
             self.finish(turn);
         }
@@ -211,7 +213,7 @@ impl LogWriter {
     /// The same as a task, for an executor that has no threads. Each fsync takes as long as `fsync_takes` says; a
     /// machine that dies meanwhile has written, and not synced.
     pub async fn run_inline(mut self, mut fsync_takes: impl FnMut() -> Duration + Send) {
-        while let Some(first) = self.queue.recv().await {
+        while let Some(first) = recv_after_turn(&mut self.queue).await {
             let turn = self.write(first);
             tokio::time::sleep(fsync_takes()).await;
             self.finish(turn);

@@ -1,4 +1,4 @@
-//! All groups of a node: one log, one log writer, one engine, one transport, and a replica for each partition held
+//! All groups of a node: one worker, one log, one engine, one transport, and a replica for each partition held
 //! here.
 
 mod reopen;
@@ -18,17 +18,21 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::adapter::applier::Applier;
+use crate::adapter::link::Links;
 use crate::adapter::state_machine::EffectSink;
 use crate::base::disk_waits::DiskWaits;
 use crate::base::identity::{Identity, Members};
 use crate::base::options::{HistoryOptions, LogRetention, RaftOptions};
 use crate::base::transport::Transport;
+use crate::base::worker::Worker;
 use crate::log::exec::{Exec, try_blocking};
 use crate::log::flush::FlushBarrier;
 use crate::log::queue::{LogQueue, log_queue};
 use crate::node::heartbeat::Heartbeats;
 use crate::replica::group::Group;
 use crate::replica::proposer::WallMs;
+use crate::replica::read_index::rounds::Rounds;
 use crate::snapshot::rate::LogLoad;
 use crate::snapshot::{self, SnapshotOptions, SnapshotStats};
 
@@ -102,6 +106,10 @@ pub struct Groups {
     config: GroupsConfig,
     identity: Identity,
     raft_config: Arc<Config>,
+    worker: Worker,
+    links: Arc<Links>,
+    rounds: Rounds,
+    applier: Arc<Applier>,
     queue: LogQueue,
     reader: LogReader,
     /// What recovery found for groups that are not open yet.
@@ -154,7 +162,12 @@ impl Groups {
         };
         let (requests, log, most_bytes) = (queue.counter(), reader.clone(), config.retention.node_bytes);
         let log_load = move || LogLoad { requests: requests(), is_full: log.size_bytes() > most_bytes };
+        let waits = Arc::<DiskWaits>::default();
         let groups = Arc::new(Self {
+            worker: Worker::start(config.options.tick()),
+            links: Arc::new(Links::new(identity.clone(), config.transport.clone())),
+            rounds: Rounds::start(identity.clone(), config.transport.clone()),
+            applier: Arc::new(Applier::new(waits.clone())),
             identity,
             raft_config: Arc::new(raft_config),
             queue,
@@ -170,7 +183,7 @@ impl Groups {
             broken: Mutex::default(),
             heartbeats: Heartbeats::default(),
             creating: tokio::sync::Mutex::new(()),
-            waits: Arc::default(),
+            waits,
             reopening: tokio::sync::Mutex::default(),
             closed: Mutex::default(),
             config,
@@ -178,16 +191,19 @@ impl Groups {
         // Everything that was found is durable from here on, also what the last process had not flushed.
         groups.flush.flush().await?;
         groups.forget_removed(&held).await?;
+        groups.start_all(&held).await?;
+        Ok(groups)
+    }
+
+    /// Starts the replicas that the engine holds.
+    async fn start_all(&self, held: &[PartitionId]) -> Result<(), Fault> {
         let mut broken = BTreeMap::new();
-        for partition in &held {
-            match groups.open_machine(*partition).await {
+        for partition in held {
+            match self.open_machine(*partition).await {
                 // A log that cannot carry one replica can carry none: it is the node's, and it holds the votes of all
                 // its replicas.
-                Ok(machine) => {
-                    if let Some(machine) = machine {
-                        groups.start(machine).await?;
-                    }
-                }
+                Ok(Some(machine)) => drop(self.start(machine).await?),
+                Ok(None) => {}
                 Err(fault) => drop(broken.insert(*partition, fault)),
             }
         }
@@ -197,8 +213,8 @@ impl Groups {
         {
             return Err(fault);
         }
-        *groups.broken.lock() = broken;
-        Ok(groups)
+        *self.broken.lock() = broken;
+        Ok(())
     }
 
     /// The replicas that could not be opened at the start, and why: each stays down alone.
@@ -311,6 +327,11 @@ impl Groups {
     async fn open_machine(&self, partition: PartitionId) -> Result<Option<Machine>, Fault> {
         let engine = self.engine().clone();
         try_blocking(self.exec(), "opening a replica", move || Machine::open(engine, partition)).await
+    }
+
+    /// Where the tasks of all groups run.
+    pub(crate) fn worker(&self) -> &Worker {
+        &self.worker
     }
 
     /// Where blocking work runs.

@@ -1,6 +1,7 @@
 //! All replicas of one node: how they are opened, created, removed and brought back, and what arrives for them from
 //! other nodes.
 
+mod appends;
 pub(crate) mod groups;
 pub(crate) mod heartbeat;
 pub(crate) mod inbound;

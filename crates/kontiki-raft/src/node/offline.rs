@@ -21,7 +21,7 @@ use kontiki_storage::machine::{self, Machine, MachineReader};
 use kontiki_types::{Descriptor, Fault, NodeId, PartitionId, ReplicaId, StoreId, Version};
 use openraft::EntryPayload;
 
-use crate::adapter::state_machine::Prepared;
+use crate::adapter::applier::Prepared;
 use crate::base::codec;
 use crate::base::type_config::{Entry, LogId, Membership};
 use crate::node::groups::open_log;

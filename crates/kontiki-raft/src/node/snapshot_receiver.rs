@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::adapter::state_machine::SnapshotData;
+use crate::adapter::state_machine::{Received, SnapshotData};
 use crate::base::codec::{self, kind};
 use crate::base::transport::{Envelope, Refusal, TransportError};
 use crate::base::type_config::{LogId, StoredMembership, TypeConfig, Vote};
@@ -297,7 +297,8 @@ impl Session {
         }
         tracing::debug!(%partition, "a snapshot is durable; it takes the place of what the replica holds");
         let meta = SnapshotMeta { last_log_id: Some(offer.last), last_membership: offer.membership.clone() };
-        let snapshot = Snapshot { meta, snapshot: SnapshotData::Staged(Box::new(import)) };
+        let received = Received { import: Some(Box::new(import)), exec: self.groups.config().exec.clone() };
+        let snapshot = Snapshot { meta, snapshot: SnapshotData::Staged(received) };
         let (group, vote) = (self.group.clone(), offer.vote);
         let installing = group.call_raft(move |raft| async move { raft.install_full_snapshot(vote, snapshot).await });
         let installed = self.meanwhile(installing).await?;

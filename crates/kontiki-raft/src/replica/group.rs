@@ -10,17 +10,17 @@ use bytes::Bytes;
 use kontiki_storage::machine::MachineReader;
 use kontiki_types::{
     CallError, ClusterLevel, Command, Descriptor, Fault, NodeId, PartitionId, Reject, ReplicaId, Reply, Retry, SessionId,
-    Version, Write, WriteReply,
+    Version, Write, WriteReply, limits,
 };
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Duration;
 
 use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
-use crate::adapter::network::Factory;
+
 use crate::adapter::raft::{Raft, run_to_completion};
 use crate::base::disk_waits::DiskWaits;
 use crate::base::type_config::{ReplicaNode, TypeConfig};
@@ -31,7 +31,8 @@ use crate::replica::freshness::Freshness;
 use crate::replica::leadership::Leadership;
 use crate::replica::proposer::{Held, Proposer, WallMs};
 use crate::replica::quiescence::Quiescence;
-use crate::replica::read_index::{LeaderCheck, ReadIndex};
+use crate::replica::read_index::ReadIndex;
+use crate::replica::read_index::rounds::Rounds;
 use crate::replica::status::GroupStatus;
 use crate::snapshot::registry::{Incoming, Outgoing};
 
@@ -52,7 +53,7 @@ struct Inner {
     replica: ReplicaId,
     raft: Raft,
     proposer: Proposer,
-    read_index: ReadIndex,
+    read_index: Arc<ReadIndex>,
     reader: MachineReader,
     waits: Arc<DiskWaits>,
     exec: Arc<dyn Exec>,
@@ -82,7 +83,8 @@ pub(crate) struct Parts {
     pub(crate) waits: Arc<DiskWaits>,
     pub(crate) exec: Arc<dyn Exec>,
     pub(crate) applied: watch::Receiver<u64>,
-    pub(crate) peers: Factory,
+    pub(crate) acknowledged: Arc<Acknowledged>,
+    pub(crate) rounds: Rounds,
     pub(crate) log: GroupLog,
     pub(crate) progress: Arc<ReplicaProgress>,
     pub(crate) flush: Arc<FlushBarrier>,
@@ -95,12 +97,21 @@ pub(crate) struct Parts {
 
 impl Group {
     pub(crate) fn start(parts: Parts) -> Self {
-        let Parts { node, partition, replica, raft, reader, applied, peers, log, progress, flush, outgoing, wall_ms, .. } = parts;
+        let Parts {
+            node, partition, replica, raft, reader, applied, acknowledged, log, progress, flush, outgoing, wall_ms, ..
+        } = parts;
         let (waits, exec, freshness, quiescence) = (parts.waits, parts.exec, parts.freshness, parts.quiescence);
         let proposer = Proposer::start(partition, raft.clone(), quiescence.clone(), wall_ms.clone(), parts.level);
-        let acknowledged = peers.acknowledged();
-        let read_index =
-            ReadIndex::start(LeaderCheck { partition, replica, raft: raft.clone(), peers, log: log.clone() }, applied.clone());
+        let read_index = Arc::new(ReadIndex {
+            partition,
+            replica,
+            raft: raft.clone(),
+            acknowledged: acknowledged.clone(),
+            log: log.clone(),
+            applied: applied.clone(),
+            rounds: parts.rounds,
+            places: Semaphore::new(limits::READS_QUEUED_MAX),
+        });
         let leadership = Leadership::follow(&raft, replica);
         let inner = Inner {
             node,

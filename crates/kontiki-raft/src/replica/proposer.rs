@@ -17,6 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::adapter::raft::Raft;
 use crate::base::type_config::{Payload, TypeConfig};
+use crate::base::worker;
 use crate::replica::quiescence::Quiescence;
 
 type WriteAnswer = oneshot::Sender<Result<WriteReply, CallError>>;
@@ -43,7 +44,7 @@ pub(crate) struct Held(#[expect(dead_code, reason = "it is held, not used")] Own
 /// Wall clock of the node, in ms since the Unix epoch.
 pub(crate) type WallMs = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-struct Worker {
+struct Packer {
     partition: PartitionId,
     raft: Raft,
     quiescence: Arc<Quiescence>,
@@ -76,8 +77,8 @@ impl Proposer {
         let queued_bytes = Arc::new(AtomicUsize::new(0));
         let in_flight = Arc::new(Semaphore::new(limits::ENTRIES_IN_FLIGHT_MAX));
         let waiting = Waiting { queue, queued_bytes: queued_bytes.clone(), held: None };
-        let worker = Worker { partition, raft, quiescence, wall_ms, waiting, in_flight: in_flight.clone() };
-        tokio::spawn(worker.run());
+        let packer = Packer { partition, raft, quiescence, wall_ms, waiting, in_flight: in_flight.clone() };
+        worker::spawn(packer.run());
         Self { partition, sender, queued_bytes, in_flight, level }
     }
 
@@ -131,7 +132,7 @@ fn overloaded(what: &str, limit: usize) -> CallError {
     CallError::Retry(Retry::Overloaded { what: what.to_owned(), limit: limit as u64, retry_after_ms: 50 })
 }
 
-impl Worker {
+impl Packer {
     async fn run(mut self) {
         loop {
             let Some(first) = self.waiting.next().await else { return };
@@ -170,7 +171,7 @@ impl Worker {
             done(Err(CallError::unavailable(format!("the replica of {partition} has stopped: {fatal}"))));
             return;
         }
-        tokio::spawn(async move {
+        worker::spawn(async move {
             let result = match reply.await {
                 Ok(Ok(response)) => Ok(response.data),
                 Ok(Err(error)) => Err(write_error(partition, error)),

@@ -1,5 +1,5 @@
 //! Quiescence of one replica: while its group has nothing to do, openraft's ticks are off. openraft wakes the core of
-//! every replica fifty times a second, busy or not. That, not heartbeats, is what hundreds of idle groups cost.
+//! every replica twenty times a second, busy or not. That, not heartbeats, is what hundreds of idle groups cost.
 //!
 //! ```text
 //!             the leader and its followers are idle              a write, a change of members, a silent leader

@@ -70,6 +70,8 @@ pub(crate) struct Cluster {
     pub(crate) retention: LogRetention,
     pub(crate) snapshots: SnapshotOptions,
     pub(crate) options: RaftOptions,
+    /// Shared by all nodes.
+    pub(crate) level: ClusterLevel,
 }
 
 pub(crate) fn config(node: &TestNode, wires: &Wires) -> GroupsConfig {
@@ -137,9 +139,17 @@ impl Cluster {
         Self { options, ..Self::empty() }.filled(3).await
     }
 
-    fn empty() -> Self {
+    pub(crate) fn empty() -> Self {
         let (retention, snapshots) = (LogRetention::default(), SnapshotOptions::default());
-        Self { wires: Wires::default(), nodes: vec![], groups: vec![], retention, snapshots, options: options() }
+        Self {
+            wires: Wires::default(),
+            nodes: vec![],
+            groups: vec![],
+            retention,
+            snapshots,
+            options: options(),
+            level: ClusterLevel::new(Level::NEWEST, Level::NEWEST),
+        }
     }
 
     async fn filled(mut self, voters: u64) -> Self {
@@ -167,6 +177,7 @@ impl Cluster {
             retention: self.retention.clone(),
             snapshots: self.snapshots.clone(),
             options: self.options.clone(),
+            level: self.level.clone(),
             ..config(&self.nodes[at], &self.wires)
         };
         let groups = Groups::open(config).await.expect("opens");

@@ -341,14 +341,14 @@ async fn messages_that_come_once_more_and_late_change_nothing() {
     }
     let last = cluster.write("last", "written").await.version;
     let messages = cluster.wires.kept();
-    let kinds = [codec::kind::APPEND, codec::kind::VOTE];
+    let kinds = [codec::kind::APPENDS, codec::kind::VOTE];
     for kind in kinds {
         assert!(messages.iter().any(|(_, message)| message.kind == kind), "no message of kind {kind} was sent");
     }
     // As they came, then backwards: the newest first.
     for (to, message) in messages.iter().chain(messages.iter().rev()) {
         let at = cluster.nodes.iter().position(|node| node.id == *to).expect("one of the three");
-        if message.kind == codec::kind::APPEND {
+        if matches!(message.kind, codec::kind::APPEND | codec::kind::APPENDS) {
             let again = futures::stream::iter([message.clone()]).boxed();
             drop(cluster.groups(at).receive_stream(again).collect::<Vec<_>>().await);
         }

@@ -12,3 +12,4 @@ mod read_index;
 mod reopen;
 mod snapshot;
 mod snapshot_offer;
+mod turns;

@@ -15,6 +15,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
 use tempfile::TempDir;
 
+use crate::adapter::applier::Applier;
 use crate::adapter::log_store::GroupLog;
 use crate::adapter::state_machine::{Parts, StateMachine, applied_state};
 use crate::base::type_config::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote};
@@ -44,7 +45,7 @@ fn open(dir: &TempDir) -> (GroupLog, StateMachine) {
         machine,
         partition: GROUP,
         engine,
-        waits: Arc::default(),
+        applier: Arc::new(Applier::new(Arc::default())),
         exec,
         log: group_log.clone(),
         outgoing: Arc::default(),

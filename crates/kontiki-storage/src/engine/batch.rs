@@ -59,6 +59,14 @@ impl Batch {
         self.changes.push(Span { key, value: None });
     }
 
+    /// Adds the changes of another batch.
+    pub fn extend(&mut self, other: &Self) {
+        let start = self.append(|bytes| bytes.extend_from_slice(&other.bytes)).start;
+        let moved = |range: &Range<usize>| range.start + start..range.end + start;
+        self.changes
+            .extend(other.changes.iter().map(|span| Span { key: moved(&span.key), value: span.value.as_ref().map(moved) }));
+    }
+
     fn append(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Range<usize> {
         let start = self.bytes.len();
         write(&mut self.bytes);
@@ -113,6 +121,8 @@ mod tests {
             [Change::Put { key: b"a", value: b"" }, Change::Delete { key: b"b" }, Change::Put { key: b"cc", value: b"value" }];
         assert!(batch.changes().eq(expected));
         assert_eq!((batch.len(), batch.size_bytes()), (3, 9));
+        batch.extend(&batch.clone());
+        assert!(batch.changes().eq(expected.into_iter().chain(expected)));
         batch.clear();
         batch.put(b"d", b"");
         assert!(batch.changes().eq([Change::Put { key: b"d", value: b"" }]));

@@ -1,6 +1,7 @@
 //! Applies log entries: a slice of them becomes one engine batch. `write` runs a single write; this file does the rest:
 //! the order of entries, the other commands, the batch, and publishing.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -36,7 +37,7 @@ pub(super) struct Changed {
 pub struct Held(Done);
 
 /// Entries that were run, and are not written yet.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Done {
     batch: Batch,
     replies: Vec<Reply>,
@@ -58,24 +59,49 @@ impl Machine {
     /// As [`Machine::apply`], for a thread that must not block: where the engine holds writers back, the rest is left
     /// for [`Machine::finish`].
     pub fn apply_now(&mut self, entries: &[Entry<'_>]) -> Result<Result<Applied, Held>, Fault> {
+        let done = self.run_next(entries)?;
+        let written = if done.batch.is_empty() { Ok(true) } else { self.engine.write_now(&done.batch) };
+        self.settle(done, written)
+    }
+
+    /// As [`Machine::apply_now`] for several machines of one engine, in one engine batch. Returns one result for each,
+    /// in order. A fault in the entries of one machine stops that machine alone.
+    pub fn apply_together(work: &mut [(&mut Self, Vec<Entry<'_>>)]) -> Vec<Result<Result<Applied, Held>, Fault>> {
+        let engine = match work {
+            [] => return Vec::new(),
+            [(machine, entries)] => return vec![machine.apply_now(entries)],
+            [(first, _), ..] => Arc::clone(&first.engine),
+        };
+        debug_assert!(work.iter().all(|(machine, _)| Arc::ptr_eq(&machine.engine, &engine)), "the machines share an engine");
+        let done: Vec<_> = work.iter_mut().map(|(machine, entries)| machine.run_next(entries)).collect();
+        let mut batch = Batch::new();
+        done.iter().flatten().for_each(|done| batch.extend(&done.batch));
+        let written = engine.write_now(&batch);
+        work.iter_mut().zip(done).map(|((machine, _), done)| machine.settle(done?, written.clone())).collect()
+    }
+
+    /// Runs entries, unless a fault has stopped the machine.
+    fn run_next(&mut self, entries: &[Entry<'_>]) -> Result<Done, Fault> {
         if let Some(fault) = &self.fault {
             return Err(fault.clone());
         }
-        let Some(last) = entries.last() else { return Ok(Ok(Applied::default())) };
-        let applied = self.run(entries, last).and_then(|done| match self.engine.write_now(&done.batch)? {
-            true => Ok(Ok(self.publish(done))),
-            false => Ok(Err(Held(done))),
-        });
-        match &applied {
-            Ok(Ok(_)) => {}
-            // The machine's state is ahead of the disk until that is written.
-            Ok(Err(_)) => {
-                let why = format!("{} was given entries before the last ones were written", self.partition());
-                self.fault = Some(Fault::Invariant(why));
-            }
-            Err(fault) => self.fault = Some(fault.clone()),
+        let Some(last) = entries.last() else { return Ok(Done::default()) };
+        // A panic must not take the other machines of a batch with it. The fault hides the half-changed state.
+        let done = catch_unwind(AssertUnwindSafe(|| self.run(entries, last)));
+        let panicked =
+            |_| Err(Fault::Invariant(format!("{} has panicked before entry {} was applied", self.partition(), last.index)));
+        done.unwrap_or_else(panicked).inspect_err(|fault| self.fault = Some(fault.clone()))
+    }
+
+    /// Publishes entries if the engine has taken their batch.
+    fn settle(&mut self, done: Done, written: Result<bool, Fault>) -> Result<Result<Applied, Held>, Fault> {
+        if written.inspect_err(|fault| self.fault = Some(fault.clone()))? {
+            return Ok(Ok(self.publish(done)));
         }
-        applied
+        // The machine's state is ahead of the disk until that is written.
+        let why = format!("{} was given entries before the last ones were written", self.partition());
+        self.fault = Some(Fault::Invariant(why));
+        Ok(Err(Held(done)))
     }
 
     /// Writes what was held back. Blocks for as long as the engine does.

@@ -401,3 +401,28 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn machines_share_a_batch_and_a_bad_entry_stops_only_its_own() {
+    let engine = MemoryEngine::new();
+    let keys = [(2, "a", "b"), (3, "b", "c"), (4, "c", "d")];
+    let mut machines = keys.map(|(id, start, end)| {
+        let descriptor = Descriptor { range: KeyRange::new(user(start), user(end)), ..descriptor(id) };
+        Machine::create(engine.clone(), descriptor, ReplicaId(1)).expect("creates")
+    });
+    let mut commands = keys.map(|(_, key, _)| encoding::encode(&write(vec![], vec![put(key, key)])));
+    commands[1].truncate(3);
+    let entries =
+        commands.iter().map(|command| vec![Entry { index: 1, position: b"p", membership: None, command: Some(command) }]);
+    let results = Machine::apply_together(&mut machines.iter_mut().zip(entries).collect::<Vec<_>>());
+    assert!(matches!(results[..], [Ok(Ok(_)), Err(_), Ok(Ok(_))]), "{results:?}");
+    assert_eq!(machines.each_ref().map(|machine| machine.fault().is_some()), [false, true, false]);
+    let stored = keys.map(|(id, key, _)| {
+        let reader = Machine::open(engine.clone(), PartitionId(id)).expect("opens").expect("is there").reader();
+        let ReadData::Values(mut rows) = reader.read(&Read::Get { keys: vec![user(key)] }, None).expect("reads").data else {
+            panic!("values")
+        };
+        rows.remove(0).map(|row| row.value)
+    });
+    assert_eq!(stored, [Some("a".into()), None, Some("c".into())]);
+}

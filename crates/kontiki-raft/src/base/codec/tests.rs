@@ -95,3 +95,24 @@ fn messages_round_trip() {
     vote.leadership_transfer = true;
     assert_eq!(decode_vote_request(&encode_vote_request(&vote)).expect("decodes"), vote);
 }
+
+#[test]
+fn golden_bytes_of_batched_messages() {
+    use kontiki_types::{PartitionId, ReplicaId};
+
+    let address = crate::base::transport::Address { partition: PartitionId(4), from: ReplicaId(5), to: ReplicaId(6) };
+    let vote = Vote { leader_id: LeaderId { term: 3, node_id: 2 }, committed: true };
+    let entries = vec![Entry::new(log_id(3, 2, 0), EntryPayload::Blank)];
+    let request = AppendRequest { vote, prev_log_id: None, entries, leader_commit: None };
+    assert_eq!(
+        hex(&batched::encode_appends(&[batched::Append { number: 9, address, request }]).0),
+        "01010904050603020100000103020000"
+    );
+    assert_eq!(hex(&batched::encode_answers(&[(9, Ok(Ok(None)))])), "010109000000");
+    assert_eq!(hex(&batched::encode_addresses(&[address])), "0101040506");
+    let votes = [None, Some(None), Some(Some(vote))];
+    let encoded = batched::encode_votes(votes.into_iter());
+    assert_eq!(hex(&encoded), "01030001000101030201");
+    assert_eq!(batched::decode_votes(&encoded, 3), Ok(votes.to_vec()));
+    assert!(batched::decode_votes(&encoded, 2).is_err(), "more than were asked");
+}

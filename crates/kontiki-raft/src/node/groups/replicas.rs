@@ -148,7 +148,7 @@ impl Groups {
         let partition = machine.partition();
         let found = self.recovered.lock().get(&partition).cloned();
         let log = GroupLog::open(partition, self.queue.clone(), self.reader.clone(), found.as_ref())?;
-        let group = self.start_on(machine, log).await?;
+        let group = self.worker.enter(self.start_on(machine, log)).await?;
         // Only now: another attempt after a fault must find the votes and the entries.
         self.recovered.lock().remove(&partition);
         Ok(group)
@@ -164,7 +164,7 @@ impl Groups {
             machine,
             partition,
             engine: self.config.engine.clone(),
-            waits: self.waits.clone(),
+            applier: self.applier.clone(),
             exec: self.config.exec.clone(),
             log: log.clone(),
             progress: progress.clone(),
@@ -178,8 +178,8 @@ impl Groups {
         let snapshots =
             SnapshotSending { shared: self.snapshots.clone(), outgoing: outgoing.clone(), exec: self.config.exec.clone() };
         let freshness = Freshness::new(from.clone(), self.config.transport.clone(), applied.clone());
-        let factory = Factory::new(from, self.config.transport.clone(), snapshots, log.clone());
-        let peers = factory.clone();
+        let factory = Factory::new(from, self.config.transport.clone(), snapshots, log.clone(), self.links.clone());
+        let acknowledged = factory.acknowledged();
         let raft = Raft::new(replica.0, self.raft_config.clone(), factory, log.clone(), state_machine).await;
         let raft = raft.map_err(|fatal| Fault::Invariant(format!("{partition} cannot start: {fatal}")))?;
         let (wall_ms, quiescence) = (self.config.wall_ms.clone(), Quiescence::new(raft.clone(), self.config.options.lease()));
@@ -192,7 +192,8 @@ impl Groups {
             waits: self.waits.clone(),
             exec: self.config.exec.clone(),
             applied,
-            peers,
+            acknowledged,
+            rounds: self.rounds.clone(),
             log,
             progress,
             flush: self.flush.clone(),

@@ -1,0 +1,194 @@
+//! Links: the streams that carry the appends of all groups to another node, those of one turn in one message.
+//!
+//! ```text
+//!   pipelines ── send ──> queue ── at the end of the turn: one message ──> the follower's node (node/appends.rs)
+//!       ^                                                                    │ each append when it is durable
+//!       └────────────────── unanswered, by number <───────── one message ────┘
+//! ```
+//!
+//! **Invariant:** every append is answered, or told why its link has ended. A replica that refuses or hangs affects
+//! only its own appends.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::Context;
+use std::time::Duration;
+
+use futures::task::AtomicWaker;
+use futures::{Stream, StreamExt, stream};
+use kontiki_types::{NodeId, limits};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::base::codec::batched::{self, Append};
+use crate::base::codec::{self, kind};
+use crate::base::identity::Identity;
+use crate::base::transport::{Address, Envelope, Transport, TransportError};
+use crate::base::type_config::{AppendReply, AppendRequest, append_bytes};
+use crate::base::worker;
+
+/// Time to open a link, connection included.
+pub(super) const SETUP: Duration = Duration::from_secs(1);
+
+pub(super) type Answer = Result<AppendReply, TransportError>;
+
+/// Which link to a node an append takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lane {
+    /// For all groups that have little under way.
+    Shared,
+    /// For one group: one append in each message, answered in order. For large values and followers that catch up,
+    /// because the connection interleaves its streams; and for all groups below `Level::BATCHED`.
+    Single,
+}
+
+/// The links of one node.
+pub(crate) struct Links {
+    identity: Identity,
+    transport: Arc<dyn Transport>,
+    shared: Mutex<BTreeMap<NodeId, Arc<Link>>>,
+}
+
+/// One stream, which ends when this is dropped.
+pub(super) struct Link {
+    /// Woken when the connection takes an append from the queue.
+    taken: Arc<AtomicWaker>,
+    queue: mpsc::Sender<Append>,
+    state: Arc<Mutex<State>>,
+    _open: DropGuard,
+}
+
+#[derive(Default)]
+struct State {
+    last_number: u64,
+    unanswered: BTreeMap<u64, oneshot::Sender<Answer>>,
+    ended: Option<TransportError>,
+}
+
+/// The two ends of a link, and how its messages are framed.
+#[derive(Clone)]
+struct Ends {
+    identity: Identity,
+    to: NodeId,
+    lane: Lane,
+    address: Address,
+    taken: Arc<AtomicWaker>,
+}
+
+impl Links {
+    pub(crate) fn new(identity: Identity, transport: Arc<dyn Transport>) -> Self {
+        Self { identity, transport, shared: Mutex::default() }
+    }
+
+    /// The link that all groups share. Opens one if there is none, or if it has ended.
+    pub(super) fn shared(&self, to: NodeId) -> Arc<Link> {
+        let mut shared = self.shared.lock();
+        shared.retain(|_, link| !link.has_ended());
+        shared.entry(to).or_insert_with(|| self.start(to, Address::NODE, Lane::Shared)).clone()
+    }
+
+    /// Opens a link for one group.
+    pub(super) fn single(&self, to: NodeId, address: Address) -> Arc<Link> {
+        self.start(to, address, Lane::Single)
+    }
+
+    fn start(&self, to: NodeId, address: Address, lane: Lane) -> Arc<Link> {
+        let (queue, queued) = mpsc::channel(limits::LINK_APPENDS_MAX);
+        let (state, dropped) = (Arc::<Mutex<State>>::default(), CancellationToken::new());
+        let link = Link { taken: Arc::default(), queue, state: state.clone(), _open: dropped.clone().drop_guard() };
+        let (ends, transport) =
+            (Ends { identity: self.identity.clone(), to, lane, address, taken: link.taken.clone() }, self.transport.clone());
+        worker::spawn(async move {
+            let carried = dropped.run_until_cancelled(ends.carry(transport.as_ref(), queued, &state)).await;
+            let why = carried.and_then(Result::err);
+            let why = why.unwrap_or_else(|| TransportError::Unreachable(format!("the link to {to} has ended")));
+            tracing::debug!(%to, ?lane, %why, "a link has ended");
+            let mut state = state.lock();
+            std::mem::take(&mut state.unanswered).into_values().for_each(|answer| drop(answer.send(Err(why.clone()))));
+            state.ended = Some(why);
+        });
+        Arc::new(link)
+    }
+}
+
+impl Link {
+    pub(super) fn has_ended(&self) -> bool {
+        self.queue.is_closed() || self.state.lock().ended.is_some()
+    }
+
+    /// Whether the connection has taken all appends of a single link. If not, the caller is woken when it has.
+    pub(super) fn is_drained(&self, context: &Context<'_>) -> bool {
+        self.taken.register(context.waker());
+        self.queue.capacity() == self.queue.max_capacity()
+    }
+
+    /// Queues an append, and returns where its answer will arrive.
+    pub(super) fn send(&self, address: Address, request: AppendRequest) -> Result<oneshot::Receiver<Answer>, TransportError> {
+        let mut state = self.state.lock();
+        if let Some(why) = &state.ended {
+            return Err(why.clone());
+        }
+        state.last_number += 1;
+        let (number, (answer, answered)) = (state.last_number, oneshot::channel());
+        let queued = self.queue.try_send(Append { number, address, request });
+        queued.map_err(|error| TransportError::Unreachable(format!("the link takes no appends: {error}")))?;
+        state.unanswered.insert(number, answer);
+        Ok(answered)
+    }
+}
+
+impl Ends {
+    /// Opens the stream, and hands out its answers until it ends.
+    async fn carry(
+        &self,
+        transport: &dyn Transport,
+        queued: mpsc::Receiver<Append>,
+        state: &Mutex<State>,
+    ) -> Result<(), TransportError> {
+        let opened = transport.stream(self.to, self.clone().messages(queued).boxed(), SETUP).await;
+        let mut messages = opened.inspect_err(|error| self.identity.note_refused(self.to, error))?;
+        while let Some(message) = messages.next().await {
+            let payload = self.identity.checked(self.to, self.address, message)?.payload;
+            let unanswered = &mut state.lock().unanswered;
+            let answers = match self.lane {
+                Lane::Single => vec![(unanswered.keys().next().copied().unwrap_or(0), codec::decode_append_reply(&payload))],
+                Lane::Shared => batched::decode_answers(&payload)?,
+            };
+            for (number, answer) in answers {
+                let unasked = || TransportError::Unreachable(format!("{} has answered an append that was not sent", self.to));
+                // The pipeline may have ended.
+                let _ = unanswered.remove(&number).ok_or_else(unasked)?.send(answer);
+            }
+        }
+        Ok(())
+    }
+
+    /// The messages of the stream, each made when the connection asks for it.
+    fn messages(self, queued: mpsc::Receiver<Append>) -> impl Stream<Item = Envelope> {
+        stream::unfold((self, queued), |(ends, mut queued)| async move {
+            let first = worker::recv_after_turn(&mut queued).await?;
+            ends.taken.wake();
+            let (kind, (payload, bodies)) = match ends.lane {
+                Lane::Single => (kind::APPEND, codec::encode_append(&first.request)),
+                Lane::Shared => (kind::APPENDS, batched::encode_appends(&gather(first, &mut queued))),
+            };
+            Some((ends.identity.envelope(ends.to, ends.address, kind, payload, bodies), (ends, queued)))
+        })
+        .fuse()
+    }
+}
+
+/// Takes appends until a message is full. `limits::PEER_MESSAGE_BYTES_MAX` has room for the last one, whatever its size.
+fn gather(first: Append, queued: &mut mpsc::Receiver<Append>) -> Vec<Append> {
+    let mut bytes = append_bytes(&first.request);
+    let mut appends = Vec::with_capacity(1 + queued.len());
+    appends.push(first);
+    while bytes < limits::APPEND_BYTES_MAX
+        && let Ok(append) = queued.try_recv()
+    {
+        bytes += append_bytes(&append.request);
+        appends.push(append);
+    }
+    appends
+}

@@ -1,0 +1,172 @@
+//! The appends of one leader to one follower: takes them from openraft, sends them over a link without waiting for
+//! earlier answers, and returns the answers in order. openraft's replication task drives both directions.
+//!
+//! **Invariant:** all unanswered appends have taken the same link, so the follower gets them in order.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use futures::stream::Fuse;
+use futures::{FutureExt, Stream, StreamExt};
+use kontiki_types::{Level, limits};
+use tokio::sync::oneshot;
+use tokio::time::{Duration, Instant, Sleep, sleep};
+
+use crate::adapter::link::{Answer, Lane, Link};
+use crate::adapter::network::Peer;
+use crate::base::transport::TransportError;
+use crate::base::type_config::{AppendRequest, Vote, append_bytes};
+
+/// An append that only carries the commit point waits this many round trips for one with entries, which carries it
+/// too: while writes go on, it would be every second append. Callers wait for the commit on the leader; a read on a
+/// follower waits this much longer.
+const COMMIT_WAITS_ROUND_TRIPS: u32 = 8;
+/// The bounds of that wait.
+const COMMIT_WAITS_MIN: Duration = Duration::from_millis(2);
+const COMMIT_WAITS_MAX: Duration = Duration::from_millis(20);
+
+/// The answers to the appends of `requests`. To be dropped after its first error.
+pub(super) struct Pipeline<'p, S> {
+    peer: &'p Peer,
+    requests: Fuse<S>,
+    /// Taken from `requests`, and not sent yet.
+    next: Option<AppendRequest>,
+    /// When `next` leaves, if it has no entries. To reset a timer costs less than to make one.
+    commit_due: Pin<Box<Sleep>>,
+    round_trip: Duration,
+    /// The lane of the last append.
+    lane: Option<Lane>,
+    shared: Option<Arc<Link>>,
+    single: Option<Arc<Link>>,
+    unanswered: VecDeque<Sent>,
+    unanswered_bytes: usize,
+}
+
+struct Sent {
+    vote: Vote,
+    at: Instant,
+    bytes: usize,
+    answer: oneshot::Receiver<Answer>,
+}
+
+impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
+    pub(super) fn new(peer: &'p Peer, requests: S) -> Self {
+        Self {
+            peer,
+            requests: requests.fuse(),
+            next: None,
+            commit_due: Box::pin(sleep(Duration::ZERO)),
+            round_trip: Duration::ZERO,
+            lane: None,
+            shared: None,
+            single: None,
+            unanswered: VecDeque::new(),
+            unanswered_bytes: 0,
+        }
+    }
+
+    /// Takes requests until `next` is one that should leave now, and says whether it is.
+    fn poll_due(&mut self, context: &mut Context<'_>) -> Result<bool, TransportError> {
+        // The first append of a pipeline looks for the end of the follower's log, and never waits.
+        while self.next.as_ref().is_none_or(|next| next.entries.is_empty() && self.lane.is_some()) {
+            let request = match self.requests.poll_next_unpin(context) {
+                Poll::Ready(Some(request)) => request,
+                Poll::Ready(None) => break,
+                Poll::Pending => return Ok(self.next.is_some() && self.commit_due.poll_unpin(context).is_ready()),
+            };
+            if request.entries.is_empty() {
+                self.check_not_purged(&request)?;
+                if self.next.is_none() {
+                    let wait = (self.round_trip * COMMIT_WAITS_ROUND_TRIPS).clamp(COMMIT_WAITS_MIN, COMMIT_WAITS_MAX);
+                    self.commit_due.as_mut().reset(Instant::now() + wait);
+                }
+            }
+            self.next = Some(request);
+        }
+        Ok(self.next.is_some())
+    }
+
+    /// Fails if a request is empty because its entries were purged. openraft would go on asking for them; an error
+    /// makes it look again, and send a snapshot.
+    fn check_not_purged(&self, request: &AppendRequest) -> Result<(), TransportError> {
+        if request.prev_log_id.map_or(0, |previous| previous.index + 1) < self.peer.log.first_index() {
+            let why = "the entries that this replica lacks were purged from the leader's log; it gets a snapshot";
+            return Err(TransportError::Unreachable(why.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// The lane for an append of this size. A change of lanes waits for all answers, so a group that has left the shared
+    /// one returns only when it has far less under way.
+    fn lane_for(&self, bytes: usize) -> Lane {
+        let has_left = self.lane == Some(Lane::Single) && !self.unanswered.is_empty();
+        let fits = self.unanswered_bytes + bytes <= limits::SHARED_BYTES_MAX / if has_left { 4 } else { 1 };
+        if fits && self.peer.from.identity.level.allows(Level::BATCHED) { Lane::Shared } else { Lane::Single }
+    }
+
+    /// The link for an append of this size; `None` while it has to wait for answers, or for the connection.
+    fn link_for(&mut self, bytes: usize, context: &Context<'_>) -> Option<&Link> {
+        let (peer, lane) = (self.peer, self.lane_for(bytes));
+        let link = if lane == Lane::Shared { &mut self.shared } else { &mut self.single };
+        if self.unanswered.is_empty() {
+            self.lane = Some(lane);
+            link.take_if(|link| link.has_ended());
+            return Some(link.get_or_insert_with(|| match lane {
+                Lane::Shared => peer.links.shared(peer.to_node),
+                Lane::Single => peer.links.single(peer.to_node, peer.address()),
+            }));
+        }
+        let has_room =
+            self.unanswered.len() < limits::APPENDS_UNANSWERED_MAX && self.unanswered_bytes < limits::APPEND_BYTES_UNANSWERED_MAX;
+        // A backlog stays in the log until the connection can take it.
+        link.as_deref().filter(|link| has_room && self.lane == Some(lane) && (lane == Lane::Shared || link.is_drained(context)))
+    }
+
+    /// Sends what is due, as far as there is room.
+    fn send_due(&mut self, context: &mut Context<'_>) -> Result<(), TransportError> {
+        while self.poll_due(context)?
+            && let Some(request) = self.next.take()
+        {
+            let (peer, vote, bytes) = (self.peer, request.vote, append_bytes(&request));
+            let Some(link) = self.link_for(bytes, context) else {
+                self.next = Some(request);
+                break;
+            };
+            peer.acknowledged.tells(request.leader_commit);
+            let (at, answer) = (Instant::now(), link.send(peer.address(), request)?);
+            self.unanswered.push_back(Sent { vote, at, bytes, answer });
+            self.unanswered_bytes += bytes;
+        }
+        Ok(())
+    }
+
+    /// The answer to the oldest append; `None` if all are answered.
+    fn poll_answer(&mut self, context: &mut Context<'_>) -> Poll<Option<Answer>> {
+        let Some(Sent { vote, at, bytes, answer }) = self.unanswered.front_mut() else { return Poll::Ready(None) };
+        let answer = ready!(answer.poll_unpin(context));
+        let answer = answer.unwrap_or_else(|_| Err(TransportError::Unreachable("the link was dropped".to_owned())));
+        let answer = answer.and_then(|reply| self.peer.believable(vote, *at, reply));
+        self.round_trip = at.elapsed();
+        self.unanswered_bytes -= *bytes;
+        self.unanswered.pop_front();
+        Poll::Ready(Some(answer))
+    }
+}
+
+impl<S: Stream<Item = AppendRequest> + Unpin> Stream for Pipeline<'_, S> {
+    type Item = Answer;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Answer>> {
+        // Answers first: to ask openraft for requests costs more, and the next poll does.
+        if let answered @ Poll::Ready(Some(_)) = self.poll_answer(context) {
+            return answered;
+        }
+        self.send_due(context)?;
+        match self.poll_answer(context) {
+            Poll::Ready(None) if !self.requests.is_done() => Poll::Pending,
+            answered => answered,
+        }
+    }
+}

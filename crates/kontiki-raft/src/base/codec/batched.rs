@@ -1,0 +1,77 @@
+//! The messages that speak for many groups, from `Level::BATCHED` on. The envelope names the two nodes, and each part
+//! names its two replicas.
+//!
+//! | kind | payload | attachments |
+//! |---|---|---|
+//! | `APPENDS` | number, address and heads of each append | the bodies of all entries, in order |
+//! | `APPENDS_REPLY` | number and answer, or why there is none; in any order | |
+//! | `VOTES` | addresses | |
+//! | `VOTES_REPLY` | for each address, in order: the replica's vote, if the replica is there | |
+
+use bytes::Bytes;
+use kontiki_types::{encoding, limits};
+
+use super::{WireAppend, WireAppendReply, WireVote, bytes, check_bodies, refused};
+use crate::base::transport::{Address, Envelope, TransportError};
+use crate::base::type_config::{AppendReply, AppendRequest, Vote};
+
+/// An append, and the number by which its answer names it.
+pub(crate) struct Append {
+    pub(crate) number: u64,
+    pub(crate) address: Address,
+    pub(crate) request: AppendRequest,
+}
+
+/// The answer to the append of this number.
+pub(crate) type Answer = (u64, Result<AppendReply, TransportError>);
+
+/// What a node says of a replica: `None` if it does not hold it, else its vote, if it has voted.
+pub(crate) type Voted = Option<Option<Vote>>;
+
+pub(crate) fn encode_appends(appends: &[Append]) -> (Bytes, Vec<Bytes>) {
+    let mut bodies = Vec::with_capacity(appends.len());
+    let wire = appends.iter().map(|append| (append.number, append.address, WireAppend::new(&append.request, &mut bodies)));
+    (bytes(&wire.collect::<Vec<_>>()), bodies)
+}
+
+pub(crate) fn decode_appends(envelope: &Envelope) -> Result<Vec<Append>, TransportError> {
+    let wire: Vec<(u64, Address, WireAppend)> = encoding::decode(&envelope.payload).map_err(|error| refused("appends", error))?;
+    check_bodies(wire.iter().map(|(.., append)| append.heads.len()).sum(), envelope)?;
+    // A small body is copied: in the log cache of a quiet group it would keep the whole message in memory.
+    let own = |body: &Bytes| if body.len() < limits::SHARED_BYTES_MAX { Bytes::copy_from_slice(body) } else { body.clone() };
+    let mut bodies = envelope.attachments.iter().map(own);
+    wire.into_iter().map(|(number, address, append)| Ok(Append { number, address, request: append.with(&mut bodies)? })).collect()
+}
+
+pub(crate) fn encode_answers(answers: &[Answer]) -> Bytes {
+    let wire =
+        answers.iter().map(|(number, answer)| (number, answer.as_ref().map(WireAppendReply::from).map_err(ToString::to_string)));
+    bytes(&wire.collect::<Vec<_>>())
+}
+
+pub(crate) fn decode_answers(payload: &[u8]) -> Result<Vec<Answer>, TransportError> {
+    let wire: Vec<(u64, Result<WireAppendReply, String>)> =
+        encoding::decode(payload).map_err(|error| refused("append replies", error))?;
+    Ok(wire.into_iter().map(|(number, answer)| (number, answer.map(Into::into).map_err(TransportError::Unreachable))).collect())
+}
+
+pub(crate) fn encode_addresses(addresses: &[Address]) -> Bytes {
+    bytes(&addresses)
+}
+
+pub(crate) fn decode_addresses(payload: &[u8]) -> Result<Vec<Address>, TransportError> {
+    encoding::decode(payload).map_err(|error| refused("leadership check", error))
+}
+
+pub(crate) fn encode_votes(votes: impl Iterator<Item = Voted>) -> Bytes {
+    bytes(&votes.map(|held| held.map(|vote| vote.as_ref().map(WireVote::from))).collect::<Vec<_>>())
+}
+
+/// Reads the votes of `asked` replicas.
+pub(crate) fn decode_votes(payload: &[u8], asked: usize) -> Result<Vec<Voted>, TransportError> {
+    let wire: Vec<Option<Option<WireVote>>> = encoding::decode(payload).map_err(|error| refused("votes", error))?;
+    if wire.len() != asked {
+        return Err(refused("votes", format!("{asked} replicas were asked, {} have answered", wire.len())));
+    }
+    Ok(wire.into_iter().map(|held| held.map(|vote| vote.map(Vote::from))).collect())
+}

@@ -1,0 +1,217 @@
+//! The Raft worker of a node: one tokio task that runs the tasks of all its groups, in turns.
+//!
+//! ```text
+//!   proposals, messages, fsyncs ──> a turn: every task that is ready, and those that it wakes, first in, first out
+//!                                     └─ at its end ──> one log frame, one message to each peer, one engine batch
+//! ```
+//!
+//! Tokio runs a task that was just woken next, so one entry would pass all its steps before the next group begins, and
+//! leave alone. Here all groups take each step together, and a Raft core finds the events of a turn in one poll.
+//!
+//! **Invariant:** no task of the worker blocks or uses the engine: every group of the node would wait.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::task::AtomicWaker;
+use futures::{FutureExt, StreamExt};
+use tokio::sync::mpsc;
+use tokio::task::coop::unconstrained;
+use tokio::time::{Duration, Instant};
+
+/// A turn begins no further pass over its tasks after this time: what it has gathered must leave.
+const TURN_TIME_MAX: Duration = Duration::from_millis(2);
+/// Nor after this many passes: the clock of a simulation stands still during a turn.
+const TURN_PASSES_MAX: usize = 16;
+
+type Task = BoxFuture<'static, ()>;
+type Deferred = Vec<Box<dyn FnOnce()>>;
+
+tokio::task_local! {
+    /// The worker of this task. openraft spawns by a function that has no place for one.
+    static WORKER: (mpsc::WeakUnboundedSender<Task>, Ticks);
+}
+
+thread_local! {
+    /// What is to be done at the end of the turn; `None` while this thread runs no turn.
+    static DEFERRED: RefCell<Option<Deferred>> = const { RefCell::new(None) };
+}
+
+/// A handle on the worker, which ends with its last handle and its last task. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Worker {
+    /// As long as tokio's own queue would be: callers bound the number of their tasks.
+    spawned: mpsc::UnboundedSender<Task>,
+    ticks: Ticks,
+}
+
+/// The moments at which the timers of all groups fire together.
+#[derive(Clone, Copy)]
+struct Ticks {
+    first: Instant,
+    every: Duration,
+}
+
+impl Worker {
+    pub(crate) fn start(tick: Duration) -> Self {
+        let ticks = Ticks { first: Instant::now(), every: tick };
+        let (spawned, arriving) = mpsc::unbounded_channel();
+        // Tokio's budget would wake all tasks after 128 steps of some. A turn has limits of its own.
+        tokio::spawn(WORKER.scope((spawned.downgrade(), ticks), unconstrained(run(arriving))));
+        Self { spawned, ticks }
+    }
+
+    /// Adds a task. A panic ends that task alone.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        // Closed: the runtime shuts down, and drops all tasks.
+        let _ = self.spawned.send(AssertUnwindSafe(task).catch_unwind().map(drop).boxed());
+    }
+
+    /// Runs `future` in the caller's task, and lets it [`spawn`] on this worker.
+    pub(crate) async fn enter<T>(&self, future: impl Future<Output = T>) -> T {
+        WORKER.scope((self.spawned.downgrade(), self.ticks), future).await
+    }
+}
+
+/// Adds a task to the caller's worker, or to tokio if the caller has none.
+pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    match WORKER.try_with(|(spawned, ticks)| Some(Worker { spawned: spawned.upgrade()?, ticks: *ticks })) {
+        Ok(Some(worker)) => worker.spawn(task),
+        Ok(None) | Err(_) => drop(tokio::spawn(task.boxed())),
+    }
+}
+
+/// The first tick of the caller's worker that is not before `deadline`.
+pub(crate) fn tick_for(deadline: Instant) -> Instant {
+    let Ok(Ticks { first, every }) = WORKER.try_with(|(_, ticks)| *ticks) else { return deadline };
+    let after = deadline.saturating_duration_since(first).as_nanos().checked_next_multiple_of(every.as_nanos());
+    after.and_then(|after| u64::try_from(after).ok()).map_or(deadline, |after| first + Duration::from_nanos(after))
+}
+
+/// Runs `action` at the end of the turn; at once if the caller is no task of a worker.
+pub(crate) fn defer(action: impl FnOnce() + 'static) {
+    if DEFERRED.try_with(|deferred| deferred.borrow().is_some()).unwrap_or(false) {
+        DEFERRED.with_borrow_mut(|deferred| deferred.get_or_insert_default().push(Box::new(action)));
+    } else {
+        action();
+    }
+}
+
+/// Receives from a queue that tasks of the worker fill. They wake the receiver at the end of their turn, so that it
+/// finds all of the turn's items.
+pub(crate) async fn recv_after_turn<T>(queue: &mut mpsc::Receiver<T>) -> Option<T> {
+    struct AfterTurn(Waker);
+
+    impl Wake for AfterTurn {
+        fn wake(self: Arc<Self>) {
+            defer(move || self.0.wake_by_ref());
+        }
+    }
+
+    poll_fn(|context| queue.poll_recv(&mut Context::from_waker(&Arc::new(AfterTurn(context.waker().clone())).into()))).await
+}
+
+/// Notes that a task is ready, and wakes the worker if it is between two turns.
+#[derive(Default)]
+struct Ready {
+    is_set: AtomicBool,
+    worker: AtomicWaker,
+}
+
+impl Wake for Ready {
+    fn wake(self: Arc<Self>) {
+        self.is_set.store(true, Ordering::SeqCst);
+        self.worker.wake();
+    }
+}
+
+/// A turn on this thread. Its end runs what was deferred.
+struct Turn {
+    begun: Instant,
+}
+
+impl Turn {
+    fn begin() -> Self {
+        DEFERRED.set(Some(Vec::new()));
+        Self { begun: Instant::now() }
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        DEFERRED.take().into_iter().flatten().for_each(|action| action());
+    }
+}
+
+async fn run(mut arriving: mpsc::UnboundedReceiver<Task>) {
+    let (mut tasks, ready) = (FuturesUnordered::new(), Arc::new(Ready::default()));
+    let waker = Waker::from(ready.clone());
+    poll_fn(|worker| {
+        let (turn, mut context) = (Turn::begin(), Context::from_waker(&waker));
+        drop(ready.worker.take());
+        for _ in 0..TURN_PASSES_MAX {
+            ready.is_set.store(false, Ordering::SeqCst);
+            while let Poll::Ready(Some(task)) = arriving.poll_recv(&mut context) {
+                tasks.push(task);
+            }
+            while tasks.poll_next_unpin(&mut context) == Poll::Ready(Some(())) {}
+            if !ready.is_set.load(Ordering::SeqCst) || turn.begun.elapsed() > TURN_TIME_MAX {
+                break;
+            }
+        }
+        drop(turn);
+        ready.worker.register(worker.waker());
+        if ready.is_set.load(Ordering::SeqCst) {
+            ready.worker.wake();
+        }
+        if tasks.is_empty() && arriving.is_closed() && arriving.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn deadlines_move_to_the_next_tick() {
+        let (worker, now) = (Worker::start(Duration::from_millis(50)), Instant::now());
+        let moved = worker.enter(async { [1, 50, 51].map(|ms| (tick_for(now + Duration::from_millis(ms)) - now).as_millis()) });
+        assert_eq!(moved.await, [50, 50, 100]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_is_deferred_follows_all_tasks_of_the_turn() {
+        let (worker, (tell, mut told)) = (Worker::start(Duration::ZERO), mpsc::channel(8));
+        for _ in 0..2 {
+            let (at_end, child) = (tell.clone(), tell.clone());
+            worker.spawn(async move {
+                defer(move || at_end.try_send("end").unwrap());
+                spawn(async move { child.try_send("child").unwrap() });
+            });
+        }
+        for expected in ["child", "child", "end", "end"] {
+            assert_eq!(recv_after_turn(&mut told).await, Some(expected));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_that_panics_or_is_always_ready_holds_up_no_other() {
+        let (worker, (tell, told)) = (Worker::start(Duration::ZERO), oneshot::channel());
+        worker.spawn(async { panic!("as the test wants") });
+        worker.spawn(poll_fn(|context| {
+            context.waker().wake_by_ref();
+            Poll::Pending
+        }));
+        worker.spawn(async { defer(|| tell.send(()).unwrap()) });
+        told.await.expect("the turn ends");
+    }
+}

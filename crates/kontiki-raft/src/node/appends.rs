@@ -1,0 +1,163 @@
+//! The follower's end of a link (`adapter/link.rs`): hands each append to its replica in the order of arrival, and
+//! returns the answers of one turn in one message.
+
+use std::future::ready;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, FuturesUnordered};
+use futures::{FutureExt, StreamExt};
+use kontiki_types::{NodeId, limits};
+use openraft::EntryPayload;
+use openraft::raft::{AppendEntriesResponse, StreamAppendError};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::base::codec::batched::{self, Answer, Append};
+use crate::base::codec::{self, kind};
+use crate::base::transport::{Address, Envelope, Refusal, TransportError};
+use crate::base::type_config::{AppendReply, AppendRequest, append_bytes};
+use crate::base::worker;
+use crate::node::groups::Groups;
+use crate::replica::group::Group;
+
+type Answers = BoxStream<'static, Result<Envelope, TransportError>>;
+
+impl Groups {
+    /// Handles a stream of appends from one node. Ends after the first error: the sender opens a new stream then.
+    pub fn receive_stream(self: &Arc<Self>, messages: BoxStream<'static, Envelope>) -> Answers {
+        let groups = self.clone();
+        let served = messages.into_future().map(move |(first, rest)| {
+            let Some(first) = first else { return stream::empty().boxed() };
+            let head = Envelope { payload: Bytes::new(), attachments: Vec::new(), ..first };
+            let messages = stream::iter([first]).chain(rest).boxed();
+            if head.kind == kind::APPENDS { groups.serve_batched(head, messages) } else { groups.serve_single(head, messages) }
+        });
+        served.flatten_stream().boxed()
+    }
+
+    /// Serves the stream of one group.
+    fn serve_single(self: Arc<Self>, head: Envelope, messages: BoxStream<'static, Envelope>) -> Answers {
+        let answers = messages.map(move |message| {
+            let (groups, fits) = (self.clone(), self.check_fits(&message, &head, kind::APPEND));
+            // Without tokio's budget each append reaches its replica in its first poll, and so in order.
+            tokio::task::coop::unconstrained(async move {
+                fits?;
+                groups.receive(message).await
+            })
+        });
+        let answers = answers.buffered(limits::APPENDS_UNANSWERED_MAX).boxed();
+        let until_error = stream::unfold(Some(answers), |answers| async move {
+            let (answer, rest) = answers?.into_future().await;
+            let rest = answer.as_ref()?.is_ok().then_some(rest);
+            Some((answer?, rest))
+        });
+        until_error.fuse().boxed()
+    }
+
+    fn serve_batched(self: Arc<Self>, head: Envelope, messages: BoxStream<'static, Envelope>) -> Answers {
+        let ((answers, answered), (end, ended)) = (mpsc::channel(limits::LINK_APPENDS_MAX), oneshot::channel());
+        let (groups, identity, to) = (self.clone(), self.identity().clone(), head.from_node);
+        self.worker().spawn(async move { groups.feed(&head, messages, answers, end).await });
+        let payloads = stream::unfold(answered, |mut answered| async move {
+            let mut answers = vec![worker::recv_after_turn(&mut answered).await?];
+            answers.extend((1..limits::LINK_ANSWERS_MAX).map_while(|_| answered.try_recv().ok()));
+            Some((batched::encode_answers(&answers), answered))
+        });
+        let messages =
+            payloads.map(move |payload| Ok(identity.envelope(to, Address::NODE, kind::APPENDS_REPLY, payload, Vec::new())));
+        messages.chain(ended.into_stream().filter_map(|error| ready(error.ok().map(Err)))).boxed()
+    }
+
+    /// Hands appends to their replicas until the link ends. Tells `end` of a message that is refused.
+    async fn feed(
+        &self,
+        head: &Envelope,
+        messages: BoxStream<'static, Envelope>,
+        answers: mpsc::Sender<Answer>,
+        end: oneshot::Sender<TransportError>,
+    ) {
+        let (mut messages, mut under_way, mut bytes) = (messages.fuse(), FuturesUnordered::new(), 0);
+        let feeding = async {
+            while !(messages.is_done() && under_way.is_empty()) {
+                let has_room = under_way.len() < limits::LINK_APPENDS_MAX && bytes < limits::LINK_BYTES_MAX;
+                tokio::select! {
+                    biased;
+                    Some((answer, freed)) = under_way.next() => {
+                        bytes -= freed;
+                        let _ = answers.send(answer).await;
+                    }
+                    message = messages.next(), if has_room && !messages.is_done() => {
+                        let Some(message) = message else { continue };
+                        self.check_fits(&message, head, kind::APPENDS)?;
+                        for append in batched::decode_appends(&message)? {
+                            let (number, size) = (append.number, append_bytes(&append.request));
+                            bytes += size;
+                            under_way.push(self.append(head.from_node, append).map(move |reply| ((number, reply), size)));
+                        }
+                    }
+                }
+            }
+            Ok(())
+        };
+        let fed = tokio::select! {
+            biased;
+            fed = feeding => fed,
+            () = answers.closed() => Ok(()),
+            () = self.stopping().cancelled() => Ok(()),
+        };
+        let _ = fed.map_err(|refusal| end.send(refusal));
+        drop((answers, messages));
+        // Calls of openraft must run to completion: see `adapter/raft.rs`.
+        under_way.count().await;
+    }
+
+    async fn append(&self, from: NodeId, append: Append) -> Result<AppendReply, TransportError> {
+        self.replica_at(from, append.address)?.append(append.request).await
+    }
+
+    /// Checks a message of a stream: its identity, and that it has the ends of the first one.
+    fn check_fits(&self, message: &Envelope, head: &Envelope, kind: u32) -> Result<(), TransportError> {
+        self.identity().check(message)?;
+        if (message.from_node, message.address(), message.kind) != (head.from_node, head.address(), kind) {
+            return Err(TransportError::refused(Refusal::Malformed, "a stream carries appends between the same two ends only"));
+        }
+        Ok(())
+    }
+}
+
+impl Group {
+    /// Answers an append that has come in a message of its own.
+    pub(super) async fn append_single(&self, message: &Envelope) -> Result<Bytes, TransportError> {
+        let (this, request) = (self.clone(), codec::decode_append(message)?);
+        Ok(codec::encode_append_reply(&self.call_raft(move |_| async move { this.append(request).await }).await?))
+    }
+
+    async fn append(&self, request: AppendRequest) -> Result<AppendReply, TransportError> {
+        self.check_may_replay(&request)?;
+        let previous = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
+        let reply = match self.raft().append_entries(request).await.map_err(|error| super::inbound::stopped(&error))? {
+            AppendEntriesResponse::Success => Ok(last),
+            AppendEntriesResponse::PartialSuccess(matched) => Ok(matched),
+            // Without a previous log id there is nothing that could conflict.
+            AppendEntriesResponse::Conflict => previous.map_or(Ok(None), |id| Err(StreamAppendError::Conflict(id))),
+            AppendEntriesResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote)),
+        };
+        Ok(reply.inspect(|_| self.note_accepted()))
+    }
+
+    /// An empty replica does not take the group's first entry unless it is a founder: it was made under a newer
+    /// descriptor, and must not replay what was done under older ones. A leader with a whole log did not lead yet when
+    /// the replica was added. It trims its log in a moment (`upkeep/compaction.rs`), and sends a snapshot.
+    fn check_may_replay(&self, request: &AppendRequest) -> Result<(), TransportError> {
+        let first = request.entries.first().filter(|first| first.log_id.index == 0).map(|first| &first.payload);
+        if let Some(EntryPayload::Membership(founders)) = first
+            && founders.get_node(&self.replica().0).is_none()
+            && self.log().last_index().is_none()
+        {
+            let why = format!("replica {} of {} joined later, and begins with a snapshot", self.replica(), self.partition());
+            return Err(TransportError::Unreachable(why));
+        }
+        Ok(())
+    }
+}

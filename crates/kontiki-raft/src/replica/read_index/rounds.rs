@@ -1,0 +1,188 @@
+//! The leadership checks of a node, in rounds: one question to a peer for the reads of all groups. While a round is
+//! under way the next one gathers.
+//!
+//! Where the quickest peer of the last round makes a majority in every group, it is asked alone, and the others only if
+//! it fails or is late.
+//!
+//! **Invariant:** a peer or a group that does not answer delays the reads of other groups by [`PATIENCE`] twice at
+//! most: once before their round, once in it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, join_all};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use kontiki_types::{CallError, Level, NodeId, limits};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Duration, Instant, sleep};
+
+use super::{Check, Outcome, ReadIndex, overloaded};
+use crate::base::codec::batched::{self, Voted};
+use crate::base::codec::{self, kind};
+use crate::base::identity::Identity;
+use crate::base::transport::{Address, Transport, TransportError};
+
+/// A peer that has not answered by then confirms nothing.
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// A longer round goes on beside the next ones, and asks all peers.
+const PATIENCE: Duration = Duration::from_millis(2);
+/// One round in this many asks all peers at once, to find the quickest.
+const RACE_EVERY: u64 = 32;
+
+type Read = (Arc<ReadIndex>, oneshot::Sender<Outcome>);
+
+/// Where reads wait for the next round. Cheap to clone; its task ends when all are gone.
+#[derive(Clone)]
+pub(crate) struct Rounds(mpsc::Sender<Read>);
+
+impl Rounds {
+    pub(crate) fn start(identity: Identity, transport: Arc<dyn Transport>) -> Self {
+        let (sender, queue) = mpsc::channel(limits::READS_QUEUED_MAX);
+        tokio::spawn(run(Arc::new(Peers { identity, transport }), queue));
+        Self(sender)
+    }
+
+    /// Adds a read to the next round.
+    pub(super) fn join(&self, index: Arc<ReadIndex>) -> Result<oneshot::Receiver<Outcome>, CallError> {
+        let (answer, outcome) = oneshot::channel();
+        if let Err(mpsc::error::TrySendError::Full(_)) = self.0.try_send((index, answer)) {
+            return Err(overloaded());
+        }
+        Ok(outcome)
+    }
+}
+
+async fn run(peers: Arc<Peers>, mut queue: mpsc::Receiver<Read>) {
+    let (mut reads, mut quickest, mut late) = (Vec::new(), None, Box::pin(sleep(PATIENCE)));
+    for number in 0u64.. {
+        if queue.recv_many(&mut reads, limits::READS_QUEUED_MAX).await == 0 {
+            return;
+        }
+        let mut round = Round::begin(peers.clone(), &mut reads);
+        if round.checks.is_empty() {
+            continue;
+        }
+        round.ask(quickest.filter(|peer| !number.is_multiple_of(RACE_EVERY) && round.suffices(*peer)));
+        late.as_mut().reset(round.since + PATIENCE);
+        tokio::select! {
+            biased;
+            () = round.listen() => {}
+            () = &mut late => {}
+        }
+        quickest = round.quickest;
+        if round.is_open() {
+            round.ask(None);
+            tokio::spawn(async move {
+                round.listen().await;
+                round.checks.into_iter().filter(Check::is_open).for_each(Check::fail);
+            });
+        }
+    }
+}
+
+/// What one peer is asked: its replicas, and the place of each one's check in the round.
+#[derive(Default)]
+struct Question {
+    addresses: Vec<Address>,
+    checks: Vec<usize>,
+}
+
+struct Round {
+    peers: Arc<Peers>,
+    since: Instant,
+    checks: Vec<Check>,
+    unasked: BTreeMap<NodeId, Question>,
+    answers: FuturesUnordered<BoxFuture<'static, (NodeId, Question, Vec<Voted>)>>,
+    /// The first peer that has answered for all its replicas.
+    quickest: Option<NodeId>,
+}
+
+impl Round {
+    fn begin(peers: Arc<Peers>, reads: &mut Vec<Read>) -> Self {
+        let (since, mut checks, mut unasked) = (Instant::now(), Vec::new(), BTreeMap::<_, Question>::new());
+        reads.sort_by_key(|(index, _)| index.partition);
+        let mut reads = reads.drain(..).peekable();
+        while let Some((index, first)) = reads.next() {
+            // Not by partition: a replica that was opened again is another one.
+            let more = std::iter::from_fn(|| reads.next_if(|(other, _)| Arc::ptr_eq(other, &index)));
+            let waiting = std::iter::once(first).chain(more.map(|(_, read)| read)).collect();
+            let Some(check) = Check::begin(index, waiting) else { continue };
+            for (node, address) in check.voters() {
+                let question = unasked.entry(node).or_default();
+                question.addresses.push(address);
+                question.checks.push(checks.len());
+            }
+            checks.push(check);
+        }
+        Self { peers, since, checks, unasked, answers: FuturesUnordered::new(), quickest: None }
+    }
+
+    fn is_open(&self) -> bool {
+        self.checks.iter().any(Check::is_open)
+    }
+
+    /// Whether this peer alone can confirm every check.
+    fn suffices(&self, peer: NodeId) -> bool {
+        self.unasked.get(&peer).is_some_and(|Question { addresses, .. }| {
+            addresses.len() == self.checks.len()
+                && self.checks.iter().zip(addresses).all(|(check, address)| check.is_quorum(&[address.to.0]))
+        })
+    }
+
+    /// Asks `only` this peer, or all that were not asked yet.
+    fn ask(&mut self, only: Option<NodeId>) {
+        while let Some((node, question)) = match only {
+            Some(node) => self.unasked.remove_entry(&node),
+            None => self.unasked.pop_first(),
+        } {
+            let peers = self.peers.clone();
+            let answer = async move {
+                let votes = peers.votes(node, &question.addresses).await;
+                (node, question, votes)
+            };
+            self.answers.push(answer.boxed());
+        }
+    }
+
+    /// Takes answers until every check has passed, or every peer that was asked has answered.
+    async fn listen(&mut self) {
+        while self.is_open()
+            && let Some((node, question, votes)) = self.answers.next().await
+        {
+            self.quickest = self.quickest.or(votes.iter().all(Option::is_some).then_some(node));
+            for ((address, at), theirs) in question.addresses.iter().zip(question.checks).zip(votes) {
+                if let Some(theirs) = theirs {
+                    self.checks[at].note((address.to, node), theirs, self.since);
+                }
+            }
+        }
+    }
+}
+
+/// The way to the other nodes.
+struct Peers {
+    identity: Identity,
+    transport: Arc<dyn Transport>,
+}
+
+impl Peers {
+    /// The votes of these replicas of a node, in order.
+    async fn votes(&self, node: NodeId, addresses: &[Address]) -> Vec<Voted> {
+        if self.identity.level.allows(Level::BATCHED) {
+            let answer = self.call(node, Address::NODE, kind::VOTES, batched::encode_addresses(addresses)).await;
+            return answer
+                .and_then(|payload| batched::decode_votes(&payload, addresses.len()))
+                .unwrap_or_else(|_| vec![None; addresses.len()]);
+        }
+        let answers = join_all(addresses.iter().map(|address| self.call(node, *address, kind::VOTED, Bytes::new()))).await;
+        answers.into_iter().map(|answer| codec::decode_voted(&answer.ok()?).ok()).collect()
+    }
+
+    async fn call(&self, to: NodeId, address: Address, kind: u32, payload: Bytes) -> Result<Bytes, TransportError> {
+        let answer = self.transport.call(to, self.identity.envelope(to, address, kind, payload, Vec::new()), ANSWER_WITHIN).await;
+        let answer = self.identity.checked(to, address, answer);
+        Ok(answer.inspect_err(|error| tracing::debug!(%to, %error, "no answer to a leadership check"))?.payload)
+    }
+}
