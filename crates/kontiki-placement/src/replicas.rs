@@ -15,15 +15,17 @@ use kontiki_types::{Descriptor, NodeId, NodeState, Replica, Role};
 use crate::{CHANGES_MAX, Step, View};
 
 /// Calls a change off that would never end: a joining replica is on a node that can no longer take it, or those that
-/// are to stay have lost their majority meanwhile.
+/// are to stay have no majority that answers. That does not wait until nodes are given up: while the change stands,
+/// none of them can be removed, or replaced by its own process with an empty disk.
 pub(crate) fn call_off(view: &View) -> Option<Step> {
     let joining = |replica: &&Replica| replica.role == Role::Joining;
     let never_ends = |descriptor: &&Descriptor| {
         let staying = || descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving);
-        let lost = staying().filter(|replica| is_missing(view, replica.node)).count();
+        let lost = staying().filter(|replica| is_missing(view, replica.node) || !view.alive.contains(&replica.node)).count();
         staying().filter(joining).any(|replica| !view.may_keep(replica.node)) || lost * 2 >= staying().count()
     };
-    let changing = view.by_id().into_iter().filter(|d| d.is_changing() && view.leaders.contains_key(&d.id));
+    let is_led = |partition| view.leaders.get(partition).is_some_and(|leader| view.alive.contains(leader));
+    let changing = view.by_id().into_iter().filter(|d| d.is_changing() && is_led(&d.id));
     let descriptor = changing.into_iter().find(never_ends)?;
     Some(step(descriptor, &[], &descriptor.replicas.iter().filter(joining).copied().collect::<Vec<_>>()))
 }
