@@ -29,7 +29,12 @@ async fn until(what: &str, cluster: &Cluster, client: &Client, holds: impl Fn(&L
         if leaders.as_ref().is_ok_and(|leaders| leaders.len() == 4 && holds(leaders)) {
             return;
         }
-        assert!(Instant::now() < deadline, "{what}: {leaders:?}");
+        if Instant::now() >= deadline {
+            // On an overloaded machine all nodes are slow, and none is slower than the others.
+            let statuses = client.status().await.unwrap_or_default().into_iter().filter_map(|(_, status)| status.ok());
+            let latencies: Vec<_> = statuses.map(|status| (status.node.id, status.fsync_us, status.round_trips_us)).collect();
+            panic!("{what}: {leaders:?}; fsyncs and round trips in us: {latencies:?}");
+        }
         sleep(ASK_EVERY).await;
     }
 }
