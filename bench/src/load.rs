@@ -261,6 +261,7 @@ impl Work for Caller {
                 Ok(written)
             }
             Step::Scan => self.scan(chosen, SCAN_ROWS).await,
+            Step::ScanFew => self.scan(chosen, SCAN_ROWS / 5).await,
             Step::ScanSome => {
                 let rows = 1 + self.source.below(SCAN_ROWS);
                 self.scan(chosen, rows).await

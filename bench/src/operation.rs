@@ -1,4 +1,4 @@
-//! The callers' operations: one kind of call, or one of YCSB's mixes (Cooper et al., "Benchmarking Cloud Serving
+//! The callers' operations: one kind of call, a service's mix, or one of YCSB's mixes (Cooper et al., "Benchmarking Cloud Serving
 //! Systems with YCSB", 2010).
 
 use clap::ValueEnum;
@@ -26,6 +26,8 @@ pub enum Operation {
     YcsbE,
     /// Half reads, half reads followed by an update of the same key
     YcsbF,
+    /// A service's mix: 70 % reads, 25 % updates, 5 % scans of 20 rows
+    Service,
 }
 
 /// One call, or two that belong together.
@@ -41,6 +43,8 @@ pub enum Step {
     Insert,
     /// Read 100 rows.
     Scan,
+    /// Read 20 rows.
+    ScanFew,
     /// Read 1 to 100 rows.
     ScanSome,
     /// Read a key, then set it.
@@ -60,11 +64,12 @@ impl Operation {
             Self::YcsbD => "YCSB D",
             Self::YcsbE => "YCSB E",
             Self::YcsbF => "YCSB F",
+            Self::Service => "service mix",
         }
     }
 
-    /// Whether it is one of YCSB's, which say themselves how keys are chosen.
-    pub fn is_ycsb(self) -> bool {
+    /// Whether it is a mix: these choose their keys by a zipfian distribution.
+    pub fn is_mix(self) -> bool {
         !matches!(self, Self::Put | Self::Get | Self::Scan)
     }
 
@@ -79,6 +84,8 @@ impl Operation {
             Self::YcsbD => (Step::Insert, Step::ReadLatest, 5),
             Self::YcsbE => (Step::Insert, Step::ScanSome, 5),
             Self::YcsbF => (Step::ReadModifyWrite, Step::Read, 50),
+            Self::Service if drawn >= 95 => return Step::ScanFew,
+            Self::Service => (Step::Update, Step::Read, 25),
         };
         if drawn < percent_rare { rare } else { often }
     }
@@ -89,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mixes_are_those_of_ycsb() {
+    fn each_mix_has_its_shares() {
         let count = |operation: Operation, step| (0..100).filter(|drawn| operation.step(*drawn) == step).count();
         assert_eq!((count(Operation::YcsbA, Step::Update), count(Operation::YcsbA, Step::Read)), (50, 50));
         assert_eq!((count(Operation::YcsbB, Step::Update), count(Operation::YcsbB, Step::Read)), (5, 95));
@@ -97,6 +104,7 @@ mod tests {
         assert_eq!((count(Operation::YcsbD, Step::Insert), count(Operation::YcsbD, Step::ReadLatest)), (5, 95));
         assert_eq!((count(Operation::YcsbE, Step::Insert), count(Operation::YcsbE, Step::ScanSome)), (5, 95));
         assert_eq!((count(Operation::YcsbF, Step::ReadModifyWrite), count(Operation::YcsbF, Step::Read)), (50, 50));
+        assert_eq!([Step::Read, Step::Update, Step::ScanFew].map(|step| count(Operation::Service, step)), [70, 25, 5]);
         assert_eq!(count(Operation::Put, Step::Update), 100);
     }
 }

@@ -140,6 +140,18 @@ pub(crate) const ALL: &[Path] = &[
         count: 3200,
         kind: Kind::Cluster(cluster::cluster_get),
     },
+    Path {
+        name: "cluster/put-spread",
+        operation: "put by 64 callers into each of 64 partitions, likewise: most are an entry of their own",
+        count: 1280,
+        kind: Kind::Cluster(cluster::cluster_put_spread),
+    },
+    Path {
+        name: "cluster/get-spread",
+        operation: "linearizable get by 64 callers from each of 64 partitions, likewise",
+        count: 3200,
+        kind: Kind::Cluster(cluster::cluster_get_spread),
+    },
 ];
 
 /// The partition of the paths that have one.

@@ -81,7 +81,7 @@ impl Cell {
     /// The cell without its way: the same for all ways that can be compared.
     pub fn question(&self) -> String {
         let mut text = format!("{}, {} clients", self.operation.name(), self.clients);
-        if self.distribution == Distribution::Zipfian && !self.operation.is_ycsb() {
+        if self.distribution == Distribution::Zipfian && !self.operation.is_mix() {
             text.push_str(", zipfian");
         }
         if self.value_bytes != workload::VALUE_BYTES {

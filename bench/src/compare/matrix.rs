@@ -20,7 +20,7 @@ pub struct Choices {
     pub ways: Vec<Way>,
     /// What is done.
     pub operations: Vec<Operation>,
-    /// With which keys. YCSB's mixes say that themselves.
+    /// With which keys. Mixes say that themselves.
     pub distributions: Vec<Distribution>,
     /// Callers.
     pub clients: Vec<usize>,
@@ -88,7 +88,7 @@ impl Choices {
             Way::Embedded => (1, 1),
             Way::Etcd | Way::Floor => (self.connections, 1),
         };
-        let distribution = if cell.operation.is_ycsb() { Distribution::Zipfian } else { cell.distribution };
+        let distribution = if cell.operation.is_mix() { Distribution::Zipfian } else { cell.distribution };
         Cell { connections, partitions, distribution, ..cell }
     }
 }
@@ -110,6 +110,16 @@ pub fn of_targets() -> Vec<Cell> {
         let clients = clients.to_vec();
         Choices { ways: ways.to_vec(), operations: vec![operation], clients, ..Choices::default() }.cells()
     };
+    let over_partitions = |operation, clients| {
+        Choices {
+            ways: vec![Way::Client],
+            operations: vec![operation],
+            clients: vec![clients],
+            partitions: vec![8, 64],
+            ..Choices::default()
+        }
+        .cells()
+    };
     [
         of(&[Way::Grpc, Way::Etcd, Way::Floor], Operation::Put, &[1, 16, 64, 256]),
         of(&[Way::Client], Operation::Put, &[64, 256]),
@@ -117,6 +127,17 @@ pub fn of_targets() -> Vec<Cell> {
         of(&[Way::Grpc, Way::Client, Way::Etcd, Way::Floor], Operation::Get, &[64, 256]),
         of(&[Way::Embedded], Operation::Get, &[64]),
         of(&[Way::Grpc, Way::Client, Way::Etcd], Operation::Scan, &[16]),
+        over_partitions(Operation::Put, 64),
+        over_partitions(Operation::Get, 64),
+        over_partitions(Operation::Scan, 16),
+        Choices {
+            ways: vec![Way::Grpc, Way::Client, Way::Etcd],
+            operations: vec![Operation::Service],
+            partitions: vec![8],
+            value_bytes: vec![1024],
+            ..Choices::default()
+        }
+        .cells(),
     ]
     .concat()
 }
@@ -129,7 +150,6 @@ pub fn once() -> Vec<Cell> {
         Choices { ways: both.clone(), operations: ycsb.to_vec(), ..Choices::default() },
         Choices { ways: both.clone(), rates: vec![2000], ..Choices::default() },
         Choices { ways: both, value_bytes: vec![16, 4096, 65536], ..Choices::default() },
-        Choices { ways: vec![Way::Client], partitions: vec![8, 64], ..Choices::default() },
     ]
     .iter()
     .flat_map(Choices::cells)

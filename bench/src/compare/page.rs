@@ -105,7 +105,7 @@ const DRAWN: [Drawn; 3] = [
 /// Whether a row belongs to the curves over the number of clients: nothing is special about it but that number.
 fn is_plain(row: &Row) -> bool {
     let cell = &row.cell;
-    !cell.operation.is_ycsb() && cell.rate.is_none() && cell.partitions == 1 && cell.value_bytes == crate::workload::VALUE_BYTES
+    !cell.operation.is_mix() && cell.rate.is_none() && cell.partitions == 1 && cell.value_bytes == crate::workload::VALUE_BYTES
 }
 
 fn curves(report: &Report) -> Markup {

@@ -4,7 +4,7 @@
 //! Other targets are measured elsewhere: `bench nodes` has hand-overs and restarts with much data. Nothing measures the
 //! ratio to openraft alone, or ZooKeeper 3.8, which does 1.3 to 1.8 times etcd's puts.
 
-use super::cell::{Measurement, Row, Way};
+use super::cell::{Cell, Measurement, Row, Way};
 use super::idle::Idle;
 use super::report::{After, Report};
 use crate::figure::{Figure, Limit, Spread};
@@ -53,6 +53,11 @@ const RATIOS: &[Ratio] = &[
     (Way::Grpc, Operation::Put, &[64], Of::Disk, Way::Etcd, Limit::AtMost(0.5)),
 ];
 
+/// Several partitions, times one.
+const PARTITIONS_MIN: f64 = 0.8;
+/// The service's mix over several partitions, times etcd: plain gRPC, and the client library.
+const SERVICE_GRPC_MIN: f64 = 2.0;
+const SERVICE_CLIENT_MIN: f64 = 4.0;
 /// A get of the embedded leader: 500,000 a second on one core.
 const EMBEDDED_GET_CPU_US_MAX: f64 = 2.0;
 /// Puts at a fixed rate, meant for seven tenths of the peak and twenty minutes.
@@ -77,24 +82,44 @@ pub(super) fn held_against(report: &Report) -> Vec<Figure> {
                 (row.cell.way, row.cell.operation, row.cell.clients, row.cell.partitions) == (*way, *operation, *count, 1)
             };
             let Some(ours) = report.rows.iter().filter(is_plain).find(asked) else { continue };
-            let Some(theirs) = report.beside(ours, *other) else { continue };
-            let Some(ratio) = ours.ratio(theirs, |round| of.get(round)) else { continue };
-            let value = |row: &Row| row.spread(|round| of.get(round)).unwrap_or_default().median;
-            figures.push(Figure {
-                experiment: way.name(),
-                name: format!("{}: {}", ours.cell.question(), of.name()),
-                value: ratio.median,
-                unit: if *other == Way::Floor { "x floor" } else { "x etcd" },
-                limit: *limit,
-                note: format!("{:.2} to {:.2}; {:.4} beside {:.4}", ratio.least, ratio.most, value(ours), value(theirs)),
-            });
+            figures.extend(report.beside(ours, *other).and_then(|theirs| ratio(ours, theirs, *of, *limit)));
         }
     }
+    figures.extend(report.rows.iter().filter_map(|row| over_partitions(report, row)));
     figures.extend(embedded(report));
     figures.extend(steady(report));
     figures.extend(waits(report));
     figures.extend(idle(report));
     figures
+}
+
+fn ratio(ours: &Row, theirs: &Row, of: Of, limit: Limit) -> Option<Figure> {
+    let ratio = ours.ratio(theirs, |round| of.get(round))?;
+    let value = |row: &Row| row.spread(|round| of.get(round)).unwrap_or_default().median;
+    let partitions = if ours.cell.partitions > 1 { format!(", {} partitions", ours.cell.partitions) } else { String::new() };
+    Some(Figure {
+        experiment: ours.cell.way.name(),
+        name: format!("{}{partitions}: {}", ours.cell.question(), of.name()),
+        value: ratio.median,
+        unit: match theirs.cell.way {
+            Way::Floor => "x floor",
+            Way::Etcd => "x etcd",
+            Way::Grpc | Way::Client | Way::Embedded => "x one",
+        },
+        limit,
+        note: format!("{:.2} to {:.2}; {:.4} beside {:.4}", ratio.least, ratio.most, value(ours), value(theirs)),
+    })
+}
+
+/// Holds a row of several partitions against the same over one; the service's mix against etcd.
+fn over_partitions(report: &Report, ours: &Row) -> Option<Figure> {
+    let (theirs, least) = match ours.cell {
+        Cell { partitions: 1, .. } | Cell { rate: Some(_), .. } => return None,
+        Cell { operation: Operation::Service, way: Way::Grpc, .. } => (report.beside(ours, Way::Etcd), SERVICE_GRPC_MIN),
+        Cell { operation: Operation::Service, .. } => (report.beside(ours, Way::Etcd), SERVICE_CLIENT_MIN),
+        cell => (report.rows.iter().find(|row| row.cell == Cell { partitions: 1, ..cell }), PARTITIONS_MIN),
+    };
+    ratio(ours, theirs?, Of::PerSecond, Limit::AtLeast(least))
 }
 
 fn steady(report: &Report) -> Vec<Figure> {
@@ -196,6 +221,15 @@ mod tests {
         assert_eq!(figures.len(), 3, "puts, CPU, disk: {figures:?}");
         assert_eq!((figures[0].value, figures[0].is_met()), (2.4, Some(true)));
         assert_eq!((figures[1].is_met(), figures[2].is_met()), (Some(false), Some(false)), "{figures:?}");
+    }
+
+    #[test]
+    fn several_partitions_are_held_against_one() {
+        let mut report = Report::empty(Machine::bad());
+        report.rows = vec![row(Way::Client, &[100.0]), row(Way::Client, &[50.0])];
+        report.rows[1].cell.partitions = 64;
+        let figures: Vec<_> = held_against(&report).iter().map(|figure| (figure.value, figure.is_met())).collect();
+        assert_eq!(figures, [(0.5, Some(false))]);
     }
 
     #[test]

@@ -67,8 +67,8 @@ fn node(call: Call, count: u64) -> Result<Allocated, Failure> {
 }
 
 /// Three nodes, called over the network.
-fn cluster(callers: u64, call: Call, count: u64) -> Result<Allocated, Failure> {
-    let run = Cluster::builder().seed(SEED).check(move |cluster| async move {
+fn cluster(partitions: u32, callers: u64, call: Call, count: u64) -> Result<Allocated, Failure> {
+    let run = Cluster::builder().seed(SEED).partitions(partitions).check(move |cluster| async move {
         let ended = counted(cluster.client().await?, callers, call, count).await;
         ended.map_err(|failure| Box::<dyn Error>::from(failure.to_string()))
     });
@@ -84,13 +84,21 @@ pub(super) fn node_get(count: u64) -> Result<Allocated, Failure> {
 }
 
 pub(super) fn cluster_put(count: u64) -> Result<Allocated, Failure> {
-    cluster(WRITERS, Call::Put, count)
+    cluster(1, WRITERS, Call::Put, count)
 }
 
 pub(super) fn cluster_get(count: u64) -> Result<Allocated, Failure> {
-    cluster(WRITERS, Call::Get, count)
+    cluster(1, WRITERS, Call::Get, count)
 }
 
 pub(super) fn cluster_put_alone(count: u64) -> Result<Allocated, Failure> {
-    cluster(1, Call::Put, count)
+    cluster(1, 1, Call::Put, count)
+}
+
+pub(super) fn cluster_put_spread(count: u64) -> Result<Allocated, Failure> {
+    cluster(64, WRITERS, Call::Put, count)
+}
+
+pub(super) fn cluster_get_spread(count: u64) -> Result<Allocated, Failure> {
+    cluster(64, WRITERS, Call::Get, count)
 }
