@@ -129,7 +129,8 @@ fn known(view: &View, node: NodeId) -> Result<NodeState, Refusal> {
     view.map.node(node).map(|info| info.state).ok_or_else(|| Refusal::Unknown { node, known: all() })
 }
 
-/// Whether what `node` holds has somewhere to go. Asking again for a node that is leaving already is no mistake.
+/// Whether what `node` holds has somewhere to go, beside the replicas of nodes that are leaving or lost already.
+/// Asking again for a node that is leaving already is no mistake.
 pub fn can_decommission(view: &View, node: NodeId) -> Result<(), Refusal> {
     let state = known(view, node)?;
     if !state.is_member() {
@@ -139,13 +140,17 @@ pub fn can_decommission(view: &View, node: NodeId) -> Result<(), Refusal> {
     if takers.is_empty() {
         return Err(Refusal::OnlyNode { node });
     }
-    let held = view.by_id().into_iter().filter(|descriptor| descriptor.replica_on(node).is_some());
-    for descriptor in held {
+    for descriptor in view.by_id() {
+        let holds = descriptor.replica_on(node).is_some();
+        if !holds && !view.may_take(node) {
+            continue;
+        }
         let staying = || descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving && replica.node != node);
         let good = staying().filter(|replica| view.may_keep(replica.node)).count();
-        let free = takers.iter().any(|taker| staying().all(|replica| replica.node != *taker));
-        let surplus = view.most() > 0 && good >= view.most();
-        if !free && !surplus {
+        let free = takers.iter().filter(|taker| staying().all(|replica| replica.node != **taker)).count();
+        let moving = usize::from(holds) + staying().filter(|replica| view.state(replica.node) != NodeState::Active).count();
+        let surplus = view.most() > 0 && good + free >= view.most();
+        if free < moving && !surplus {
             let replicas = descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving).count();
             return Err(Refusal::NowhereToGo { node, partition: descriptor.id, replicas, left: takers.len() });
         }
@@ -228,6 +233,18 @@ mod tests {
         view.stopped.insert((partition, NodeId(3)));
         let refused = Refusal::NoMajority { node: NodeId(2), partition, alive: 1, voters: 3 };
         assert_eq!(can_remove(&view, NodeId(2), false), Err(refused), "its node answers, but it does not vote");
+    }
+
+    #[test]
+    fn one_free_node_makes_room_for_one_that_leaves() {
+        let ids = [1, 2, 3, 4].map(NodeId);
+        let held = Descriptor::new(PartitionId(2), KeyRange::namespace(NamespaceId::DEFAULT), &ids[..3]);
+        let map = PartitionMap::new(vec![held], ids.map(|id| NodeInfo { id, ..NodeInfo::default() }).to_vec());
+        let mut view = View { map, alive: ids.into(), factor: 3, ..View::default() };
+        let may_go = |view: &View| ids.map(|id| can_decommission(view, id).is_ok());
+        assert_eq!(may_go(&view), [true; 4]);
+        view.map.nodes[0].state = NodeState::Leaving;
+        assert_eq!(may_go(&view), [true, false, false, false]);
     }
 
     #[test]

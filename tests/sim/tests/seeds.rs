@@ -26,6 +26,7 @@ const REGRESSIONS: &[(&str, &str)] = &[
     ("157122726", "an older copy of a node that was refused, and started again within a second, passed for a newer start"),
     ("43000008", "a replica was removed while the log failed, and its successor found its entries"),
     ("45000110", "two nodes that had lost their disks could not join again: a change of replicas waited for both"),
+    ("47000056", "three of four nodes were allowed to leave: each counted on the same free node"),
     ("200", "the simulator itself: a node that was decommissioned and then emptied may take itself for a first member"),
 ];
 /// Seeds that together have every kind of fault.
