@@ -89,7 +89,13 @@ fn the_limits_table_says_what_the_code_does() {
 }
 
 /// Limits that no caller ever meets: how the node works inside.
-const INSIDE: [&str; 12] = [
+const INSIDE: [&str; 18] = [
+    "APPENDS_UNANSWERED_MAX",
+    "APPEND_BYTES_UNANSWERED_MAX",
+    "LINK_ANSWERS_MAX",
+    "LINK_APPENDS_MAX",
+    "LINK_BYTES_MAX",
+    "SHARED_BYTES_MAX",
     "APPEND_BYTES_MAX",
     "ENTRIES_IN_FLIGHT_MAX",
     "ENTRY_BYTES_MAX",
