@@ -46,7 +46,7 @@ impl Level {
 
     /// Users, grants and audit rows in the system partition, the file `ACCESS`, and calls on behalf of another caller.
     pub const ACCESS: Self = Self(3);
-    /// Messages between nodes that carry the appends, or the leadership checks, of many groups.
+    /// Messages between nodes that carry the appends, or the leadership checks, of many groups; the file `MEMBERS`.
     pub const BATCHED: Self = Self(4);
     /// The newest level that this program knows.
     pub const NEWEST: Self = Self::BATCHED;

@@ -27,6 +27,7 @@ const REGRESSIONS: &[(&str, &str)] = &[
     ("43000008", "a replica was removed while the log failed, and its successor found its entries"),
     ("45000110", "two nodes that had lost their disks could not join again: a change of replicas waited for both"),
     ("47000056", "three of four nodes were allowed to leave: each counted on the same free node"),
+    ("47000949", "first members restarted after the system partition had moved to later ones, and found no map"),
     ("200", "the simulator itself: a node that was decommissioned and then emptied may take itself for a first member"),
 ];
 /// Seeds that together have every kind of fault.

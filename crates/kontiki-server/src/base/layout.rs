@@ -13,6 +13,8 @@ pub(crate) const JOINING_FILE: &str = "JOINING";
 pub(crate) const STARTS_FILE: &str = "STARTS";
 /// The node's copy of the rules, so that a restarted node is not open for a moment.
 pub(crate) const ACCESS_FILE: &str = "ACCESS";
+/// Where the other members were last reached.
+pub(crate) const MEMBERS_FILE: &str = "MEMBERS";
 /// In a directory that is being restored or recovered, until it has an identity: such a directory is not complete, and
 /// no node may start on it.
 const UNFINISHED: &str = "restoring";

@@ -20,7 +20,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki_client::{ClientOptions, Endpoint, NodeStatus};
-use kontiki_types::{NodeId, NodeInfo, PartitionId};
+use kontiki_types::{Level, NodeId, NodeInfo, PartitionId};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -77,6 +77,12 @@ fn has_entries(status: &NodeStatus) -> bool {
     status.partitions.iter().any(|partition| partition.id == PartitionId::SYSTEM && partition.last_index > 0)
 }
 
+/// Whether a member holds what only a map can have given it. After a restart it knows none for a while, if its replica
+/// of the system partition has moved away.
+fn has_had_map(status: &NodeStatus) -> bool {
+    status.cluster_level > Level::FIRST || status.partitions.iter().any(|partition| partition.id != PartitionId::SYSTEM)
+}
+
 /// Asks one member again and again. What it knows of the map is heard here; that it knows of none is `told`.
 async fn ask(
     this: &ThisNode,
@@ -92,9 +98,10 @@ async fn ask(
         if let Some(member) = &member
             && let (Ok(map), Ok(status)) = (member.map(ANSWER_WITHIN).await, member.status(ANSWER_WITHIN).await)
         {
+            let has_begun = has_had_map(&status) || makes_first_entry && has_entries(&status);
             if !map.partitions.is_empty() {
                 this.map_copy().hear(&map);
-            } else if status.node.id == *id && !has_told && !(makes_first_entry && has_entries(&status)) {
+            } else if status.node.id == *id && !has_told && !has_begun {
                 has_told = tell.send(status.node).await.is_ok();
             }
         }

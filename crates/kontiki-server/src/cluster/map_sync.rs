@@ -16,10 +16,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_client::{ClientOptions, Dial, Endpoint};
-use kontiki_types::{CallError, ClusterId, PartitionId, PartitionMap};
+use kontiki_types::{CallError, ClusterId, Level, NodeId, PartitionId, PartitionMap};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::base::env::DataDir;
 use crate::base::remote::remote;
+use crate::directory::members;
 use crate::state::this_node::ThisNode;
 
 /// Between two rounds of questions of a node that has no map of its own.
@@ -49,6 +51,31 @@ pub(crate) async fn run(this: ThisNode) {
         next = Instant::now() + if has_own { ASK_SELDOM } else { ASK_EVERY };
         tokio::select! {
             () = sleep(ASK_AGAIN_AFTER) => {}
+            () = this.stopping().cancelled() => return,
+        }
+    }
+}
+
+/// Stores the addresses of the other members whenever the map has one that the next start would not know. Runs until
+/// the node stops. `kept` is what the file holds.
+pub(crate) async fn keep_members(this: ThisNode, dir: Arc<dyn DataDir>, mut kept: Vec<(NodeId, String)>) {
+    let mut map = this.map_copy().subscribe();
+    loop {
+        let known = map.borrow_and_update().clone();
+        let others = known.nodes.iter().filter(|info| info.state.is_member() && info.id != this.node());
+        let others: Vec<_> = others.map(|info| (info.id, info.addr.clone())).collect();
+        let has_news = others.iter().any(|other| !kept.contains(other) && !this.identity().members.contains(other));
+        if has_news && this.level().allows(Level::BATCHED) && !this.is_excluded() {
+            let dir = dir.clone();
+            match this.blocking(move || members::keep(dir.as_ref(), &others).map(|()| others)).await {
+                Ok(Ok(stored)) => kept = stored,
+                Ok(Err(error)) => tracing::debug!(%error, "the addresses of the members are not stored yet"),
+                Err(_) => return,
+            }
+        }
+        tokio::select! {
+            changed = map.changed() => if changed.is_err() { return },
+            () = sleep(ASK_EVERY), if has_news => {}
             () = this.stopping().cancelled() => return,
         }
     }

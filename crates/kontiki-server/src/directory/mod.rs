@@ -2,5 +2,6 @@
 
 pub(crate) mod identity;
 pub(crate) mod incarnation;
+pub(crate) mod members;
 pub mod offline;
 pub(crate) mod rules;

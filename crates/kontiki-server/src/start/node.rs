@@ -114,7 +114,7 @@ impl Node {
             );
             (tokio::spawn(serving), addr)
         });
-        let Opened { dir, known, store, rules } = open_dir(&env, &options).await?;
+        let Opened { dir, known, store, rules, last_members } = open_dir(&env, &options).await?;
         let addr = advertised(&options, known.as_ref(), &sockets.addr);
         let guard = options.security.guard(&env, store, vec![addr.clone()], "h2")?;
         let access = Arc::new(Access::new(guard, rules, options.security.rules_max_age));
@@ -139,7 +139,7 @@ impl Node {
         let (level, lineage, had_log) = counted.await?.map_err(|error: Error| error)?;
         let level = ClusterLevel::new(level, known);
         let members = identity.members_now(&addr, &options);
-        let map = Arc::new(MapCopy::new(members.clone()));
+        let map = Arc::new(MapCopy::new(members.clone()).with(&last_members));
         let (changed, changes) = watch::channel(0);
         let (ended, connections) = mpsc::channel(failure_detector::ENDS_WAITING_MAX);
         let peers = Arc::new(Peers::new(map.clone(), env.dial.clone(), ended));
@@ -189,6 +189,7 @@ impl Node {
         running.tasks.push(tokio::spawn(rules::run(this.clone(), peers.clone(), dir.clone(), sockets.exposed())));
         running.tasks.push(tokio::spawn(audit::run(this.clone(), peers.clone(), audit_rows)));
         running.tasks.push(tokio::spawn(level::follow(this.clone(), env.clone(), dir.clone())));
+        running.tasks.push(tokio::spawn(map_sync::keep_members(this.clone(), dir.clone(), last_members)));
         running.tasks.push(tokio::spawn(watchdog::run(this.clone(), env, dir)));
         running.tasks.push(tokio::spawn(map_sync::run(this.clone())));
         running.tasks.push(tokio::spawn(ping::run(this.clone(), peers.clone())));
@@ -325,6 +326,7 @@ fn grpc_acceptor(this: &ThisNode, options: &NodeOptions) -> Option<Acceptor> {
 
 /// A locked data directory.
 struct Opened {
+    last_members: Vec<(NodeId, String)>,
     dir: Arc<dyn DataDir>,
     /// `None`: it is new.
     known: Option<Identity>,
@@ -339,7 +341,7 @@ async fn open_dir(env: &Env, options: &NodeOptions) -> Result<Opened, Error> {
         let known = Identity::open(dir.as_ref(), &options)?;
         let store = known.as_ref().map_or_else(|| identity::new_store(dir.as_ref(), seed), |known| Ok(known.store))?;
         let rules = directory::rules::open(dir.as_ref(), known.is_none(), &options)?;
-        Ok(Opened { dir, known, store, rules })
+        Ok(Opened { last_members: directory::members::read(dir.as_ref()), dir, known, store, rules })
     })
     .await?
 }

@@ -15,7 +15,7 @@ pub(crate) struct MapCopy {
     suspicions: watch::Sender<u64>,
     /// The last of them, for the program's log.
     suspected: Mutex<Option<Suspicion>>,
-    /// Where the members were when the cluster was created.
+    /// Where the members were when the cluster was created; then where they were when this node last ran.
     members: Vec<(NodeId, String)>,
     current: watch::Sender<Arc<PartitionMap>>,
     /// Members that were found elsewhere: where the map had them, and where they are.
@@ -54,6 +54,12 @@ impl MapCopy {
             found: Mutex::default(),
             heard: watch::Sender::new(Arc::default()),
         }
+    }
+
+    /// Adds members to begin with.
+    pub(crate) fn with(mut self, more: &[(NodeId, String)]) -> Self {
+        self.members.extend(more.iter().filter(|member| !self.members.contains(member)).cloned().collect::<Vec<_>>());
+        self
     }
 
     /// The map; empty until the cluster has been created and this node has heard of it.

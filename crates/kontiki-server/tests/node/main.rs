@@ -12,6 +12,7 @@ mod forgets;
 mod gate;
 mod hosts;
 mod metrics;
+mod moved_map;
 mod removal;
 mod slow;
 mod three;

@@ -1,0 +1,22 @@
+//! The file MEMBERS: id and address of each other member, as the map last had them. A node without a replica of the
+//! system partition starts without a map, and the members in IDENTITY may all have left since.
+//!
+//! **Invariant:** the file is a hint. A node starts also if it is missing or damaged.
+
+use std::io;
+
+use kontiki_types::NodeId;
+
+use crate::base::env::DataDir;
+use crate::base::layout::MEMBERS_FILE;
+use crate::base::small_file;
+
+/// The members that were stored last. Blocking.
+pub(crate) fn read(dir: &dyn DataDir) -> Vec<(NodeId, String)> {
+    small_file::read(dir, MEMBERS_FILE, "it is written anew").unwrap_or_default()
+}
+
+/// Stores the members durably. Blocking.
+pub(crate) fn keep(dir: &dyn DataDir, members: &[(NodeId, String)]) -> io::Result<()> {
+    small_file::write(dir.root()?.as_ref(), MEMBERS_FILE, &members)
+}
