@@ -196,7 +196,9 @@ mod tests {
     fn each_cluster_is_started_once_in_a_round_and_theirs_lies_between_ours() {
         let blocks = blocks(of_targets().into_iter());
         let homes: Vec<Home> = blocks.iter().map(|block| block.home).collect();
-        assert_eq!(homes, [Home::Floor, Home::Servers, Home::Etcd, Home::Embedded]);
+        assert_eq!(homes[..4], [Home::Floor, Home::Servers, Home::Etcd, Home::Embedded]);
+        let others: Vec<_> = blocks[4..].iter().map(|block| (block.home, block.partitions)).collect();
+        assert_eq!(others, [(Home::Servers, 8), (Home::Servers, 64), (Home::Etcd, 1), (Home::Servers, 8)]);
         let puts = blocks[2].cells.iter().filter(|cell| cell.operation == Operation::Put);
         assert_eq!(puts.count(), 4);
     }
