@@ -9,6 +9,7 @@ use std::time::Duration;
 use kontiki_client::{Client, ClientOptions};
 use kontiki_types::PartitionId;
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -188,6 +189,18 @@ impl Server {
     fn signal(&self, signal: Signal) {
         let pid = self.pid().unwrap_or_else(|| panic!("node {} does not run", self.id));
         kill(Pid::from_raw(pid as i32), signal).expect("own children can be signalled");
+    }
+
+    /// Does some work while the process stands still.
+    ///
+    /// # Panics
+    /// If it does not run.
+    pub fn frozen(&self, work: impl FnOnce(&Self)) {
+        self.signal(Signal::SIGSTOP);
+        let pid = self.pid().map(|pid| Pid::from_raw(pid as i32));
+        waitpid(pid, Some(WaitPidFlag::WUNTRACED)).expect("all its threads stop");
+        work(self);
+        self.signal(Signal::SIGCONT);
     }
 
     /// SIGKILL, and waits until the process is gone.

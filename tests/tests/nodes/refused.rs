@@ -95,7 +95,8 @@ async fn a_copy_that_was_taken_while_the_node_ran_is_refused_too() {
     until("all are registered", &cluster, &client, |map| map.nodes.iter().all(|info| info.store.is_some())).await;
     let starts = |map: &PartitionMap| map.node(3.into()).map_or(0, |info| info.incarnation.starts);
     let copy = cluster.folder().join("copy");
-    copy_all(cluster.node(3).data(), &copy);
+    // As a snapshot of its disk: files of different moments are refused as damaged.
+    cluster.node(3).frozen(|node| copy_all(node.data(), &copy));
     let copied = starts(&client.refresh_map().await.expect("a map"));
     // All that it writes is acknowledged after the copy.
     let load = Load::start(&cluster).await;
