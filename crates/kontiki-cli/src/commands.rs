@@ -13,6 +13,7 @@ mod node;
 mod recover;
 mod restore;
 mod server;
+mod txn;
 mod unheeded;
 mod user;
 
@@ -64,6 +65,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::Recover(asked) => recover::run(output, asked, !credentials()?.is_empty()).await,
         Task::Status => cluster::status(&connect().await?, output).await,
         Task::Partitions => cluster::partitions(&connect().await?, output).await,
+        Task::Transactions => txn::list(&connect().await?, output).await,
         Task::Nodes => node::list(&connect().await?, output).await,
         Task::Decommission { node, wait } => node::decommission(&connect().await?, output, node, wait).await,
         Task::RemoveNode { node, force } => node::remove(&connect().await?, output, node, force).await,

@@ -1,6 +1,7 @@
 //! The client that an application calls. It takes and returns user keys; the router, below it, works on internal keys.
 //!
 //! ```text
+//!   transaction                             reads and one write, repeated on a conflict
 //!   access admin scan changes reads writes  calls, each an `impl Client`
 //!     Client                                connecting, the token, the map
 //! ```
@@ -13,8 +14,10 @@ mod keys;
 mod public_error;
 mod reads;
 pub(crate) mod scan;
+pub(crate) mod transaction;
 pub(crate) mod writes;
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -52,11 +55,17 @@ struct Shared {
     router: Router,
     /// Everything that this client has read or written.
     token: Mutex<Token>,
+    /// The highest version of the tokens that were merged into it.
+    merged: AtomicU64,
 }
 
 impl Shared {
     fn new(local: Option<(NodeId, Arc<dyn Endpoint>)>, seeds: Vec<String>, connect: Connect, options: &ClientOptions) -> Self {
-        Self { router: Router::new(Peers::new(local, seeds, connect), options), token: Mutex::default() }
+        Self {
+            router: Router::new(Peers::new(local, seeds, connect), options),
+            token: Mutex::default(),
+            merged: AtomicU64::new(0),
+        }
     }
 }
 
@@ -188,6 +197,11 @@ impl Client {
         self.shared.token.lock().observe(partition, version);
     }
 
+    /// The highest version that this client has seen, itself or through a token.
+    fn highest_seen(&self) -> Version {
+        self.router().newest().max(Version(self.shared.merged.load(Ordering::Relaxed)))
+    }
+
     /// The error for the application.
     fn failed(&self, error: CallError) -> Error {
         match &error {
@@ -228,12 +242,15 @@ impl Client {
         Token { cluster: self.cluster(), ..self.shared.token.lock().clone() }
     }
 
-    /// Adds the versions that another client has seen, so that `ReadLevel::AtLeast(client.token())` covers them.
+    /// Adds the versions that another client has seen, so that `ReadLevel::AtLeast(client.token())` covers them, and
+    /// this client's writes get higher versions.
     /// `ErrorKind::HistoryChanged` if they are from another cluster.
     pub fn merge_token(&self, other: &Token) -> Result<(), Error> {
         let mut token = self.shared.token.lock();
         token.cluster = self.cluster();
-        Ok(token.merge(other)?)
+        token.merge(other)?;
+        self.shared.merged.fetch_max(other.seen.values().max().map_or(0, |version| version.0), Ordering::Relaxed);
+        Ok(())
     }
 
     /// The cluster that this client talks to; `None` before the first answer. It never changes: a cluster that takes

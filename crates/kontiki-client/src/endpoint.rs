@@ -8,10 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use kontiki_types::access::{AccessChange, AuditRow, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
+use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::{
     CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, SessionId, Version, Write,
     WriteReply,
@@ -28,6 +30,10 @@ pub type Answers<T> = BoxStream<'static, Result<T, CallError>>;
 
 fn unsupported<T: Send + 'static>() -> Answer<T> {
     Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no access control"))))
+}
+
+fn without_transactions<T: Send + 'static>() -> Answer<T> {
+    Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no transactions"))))
 }
 
 /// Whether an endpoint can be reached, by what its last call has shown.
@@ -56,6 +62,29 @@ pub enum Contact {
 pub trait Endpoint: Send + Sync + 'static {
     /// Applies one atomic write. `write.epoch` equals `route.epoch`.
     fn write(&self, route: Route, write: Write<Bytes>, timeout: Duration) -> Answer<WriteReply>;
+
+    /// As [`Endpoint::write`], for keys of any partitions. The route is that of the anchor, whose leader coordinates.
+    fn commit(&self, route: Route, txn: Txn, timeout: Duration) -> Answer<(Branch, WriteReply)> {
+        if txn.otherwise.is_some() {
+            return without_transactions();
+        }
+        Box::pin(self.write(route, txn.write, timeout).map_ok(|reply| (Branch::Then, reply)))
+    }
+
+    /// The version up to which ranges are as they were read; `None` if one may have changed (leader only).
+    fn validate(&self, _route: Route, _reads: Vec<ReadRange>, _timeout: Duration) -> Answer<Option<Version>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
+    /// Applies one step of a two-phase commit for another node (leader only). `waits`: it may wait for locks.
+    fn step(&self, _route: Route, _step: TxnStep, _waits: bool, _timeout: Duration) -> Answer<StepReply> {
+        without_transactions()
+    }
+
+    /// The transactions under way in the partitions that this node leads.
+    fn transactions(&self, _timeout: Duration) -> Answer<Vec<TxnStatus>> {
+        without_transactions()
+    }
 
     /// Opens a session at the partition. Repeating it only opens one more.
     fn open_session(&self, route: Route, timeout: Duration) -> Answer<SessionId>;

@@ -59,6 +59,7 @@ pub use client::access::AccessChanged;
 pub use client::batch::WriteBatch;
 pub use client::changes::{ChangesOptions, ChangesPage};
 pub use client::scan::{Page, PageStream, ScanOptions, ScanStream};
+pub use client::transaction::Transaction;
 pub use client::writes::Deletion;
 pub use client::{Client, Seen};
 pub use dial::{Dial, TcpDial};

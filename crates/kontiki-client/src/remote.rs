@@ -299,6 +299,8 @@ impl Remote {
             Question::Put(message) => Answered::Put(kv.put(self.request(message, timeout)).await?.into_inner()),
             Question::Delete(message) => Answered::Delete(kv.delete(self.request(message, timeout)).await?.into_inner()),
             Question::Write(message) => Answered::Write(kv.write(self.request(message, timeout)).await?.into_inner()),
+            Question::Validate(message) => Answered::Validate(kv.validate(self.request(message, timeout)).await?.into_inner()),
+            Question::Step(message) => Answered::Step(kv.step(self.request(message, timeout)).await?.into_inner()),
             Question::Clock(message) => Answered::Clock(kv.clock(self.request(message, timeout)).await?.into_inner()),
         })
     }

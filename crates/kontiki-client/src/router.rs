@@ -20,6 +20,7 @@ mod replaced;
 mod retry;
 mod session;
 mod stream;
+mod txn;
 mod write;
 
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use tracing::debug;
 
 pub(crate) use call::Call;
 pub(crate) use read::Served;
+pub(crate) use write::Extent;
 
 use self::map_cache::{MapCache, View};
 use self::peers::Peers;
@@ -160,6 +162,11 @@ impl Router {
         self.newest.fetch_max(version.0, Relaxed);
     }
 
+    /// The highest version of any reply.
+    pub(crate) fn newest(&self) -> Version {
+        Version(self.newest.load(Relaxed))
+    }
+
     /// Whether a reply had this version or a higher one.
     fn is_named(&self, version: Version) -> bool {
         self.newest.load(Relaxed) >= version.0
@@ -199,7 +206,7 @@ impl Router {
                 continue;
             };
             let endpoint = call.through(endpoint)?;
-            let route = Route { partition: descriptor.id, epoch: descriptor.epoch };
+            let route = descriptor.route();
             return Ok((Target { partition: descriptor.id, route, node, endpoint, view }, asked));
         }
     }

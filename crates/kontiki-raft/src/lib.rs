@@ -46,6 +46,7 @@ pub use log::exec::{Exec, run_blocking};
 pub use log::queue::LogWriter;
 pub use node::groups::{Groups, GroupsConfig, LogStats};
 pub use node::offline::{FoundReplica, LogEnd, Looked, Offline, VoterSets};
+pub use replica::claims::Claim;
 pub use replica::group::Group;
 pub use replica::membership::{GroupMembership, MembershipSeen};
 pub use replica::status::GroupStatus;

@@ -5,6 +5,7 @@
 //!   services/    gRPC and HTTP            route: none ──> Client ──┐    embedded Client
 //!                                         route: some ─┐          v        │
 //!   local.rs     this process as an endpoint           └──────> Local <────┘   limits, rights, admission, epoch, group
+//!   txn/         coordinates transactions, and finishes those of dead coordinators
 //!   cluster/     loops: bootstrap, reconcile, map_sync, placement, membership, level, ...
 //!   transport/   connections, and Raft messages to peers
 //!   state/       what the node knows and counts: the map, the rules, its status, metrics
@@ -24,6 +25,7 @@ mod services;
 mod start;
 mod state;
 mod transport;
+mod txn;
 
 pub use base::env;
 pub use base::layout::IDENTITY_FILE;

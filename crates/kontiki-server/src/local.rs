@@ -9,18 +9,20 @@
 //! Every request is checked before anything is done, and every call ends: with an answer, an error, or at its deadline.
 
 mod access;
+mod txn;
 
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
+use futures::{FutureExt, TryFutureExt as _};
 use kontiki_client::{Answer, Answers, ClusterChange, Contact, Endpoint, Joined, NodeStatus};
 use kontiki_raft::Group;
 use kontiki_types::access::{AccessChange, AuditRow, Need, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
 use kontiki_types::read::ReadData;
+use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::{
     Bytes, CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Retry,
     SessionId, Version, Write, WriteReply, limits,
@@ -30,6 +32,7 @@ use tokio::time::{Instant, timeout};
 use crate::cluster::{access_change, changes};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
+use crate::txn::keeper;
 
 /// This node, called by function. Cheap to clone.
 #[derive(Clone)]
@@ -69,21 +72,10 @@ impl Local {
         let Some(group) = self.this.replica(route.partition) else {
             return Err(Retry::UnknownPartition { partition: route.partition }.into());
         };
-        let descriptor = group.descriptor();
-        if descriptor.epoch.bounds != route.epoch.bounds {
-            let descriptors = vec![descriptor.as_ref().clone()];
-            return Err(Reject::StaleEpoch { partition: route.partition, descriptors }.into());
+        if group.descriptor().epoch.bounds != route.epoch.bounds {
+            return Err(stale(&group));
         }
         Ok(group)
-    }
-
-    async fn write_now(&self, route: Route, mut write: Write<Bytes>) -> Result<WriteReply, CallError> {
-        limits::check_write(&write)?;
-        self.judge("write", Need::Write(&write))?;
-        let _admitted = self.this.admission().write(write.size_bytes())?;
-        let group = self.group(route)?;
-        write.epoch = route.epoch;
-        group.write(write).await
     }
 
     async fn read_now(&self, route: Route, level: &ReadLevel, read: &Read, wait: Duration) -> Result<ReadReply, CallError> {
@@ -137,10 +129,40 @@ impl Local {
     }
 }
 
+/// The answer to a request that was routed by other bounds than the replica has.
+fn stale(group: &Group) -> CallError {
+    Reject::StaleEpoch { partition: group.partition(), descriptors: vec![group.descriptor().as_ref().clone()] }.into()
+}
+
 impl Endpoint for Local {
     fn write(&self, route: Route, write: Write<Bytes>, timeout: Duration) -> Answer<WriteReply> {
+        self.commit(route, write.into(), timeout).map_ok(|(_, reply)| reply).boxed()
+    }
+
+    fn commit(&self, route: Route, txn: Txn, timeout: Duration) -> Answer<(Branch, WriteReply)> {
         let local = self.clone();
-        async move { local.bounded("write", timeout, pin!(local.write_now(route, write)), CallError::ambiguous).await }.boxed()
+        async move { local.bounded("write", timeout, pin!(local.commit_now(route, txn, timeout)), CallError::ambiguous).await }
+            .boxed()
+    }
+
+    fn validate(&self, route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>> {
+        let local = self.clone();
+        async move {
+            local.bounded("validate", timeout, pin!(local.validate_now(route, &reads, timeout)), CallError::unavailable).await
+        }
+        .boxed()
+    }
+
+    fn step(&self, route: Route, step: TxnStep, waits: bool, timeout: Duration) -> Answer<StepReply> {
+        let local = self.clone();
+        async move {
+            local.bounded("txn_step", timeout, pin!(local.step_now(route, step, waits, timeout)), CallError::ambiguous).await
+        }
+        .boxed()
+    }
+
+    fn transactions(&self, _: Duration) -> Answer<Vec<TxnStatus>> {
+        std::future::ready(self.judge("Kv/Transactions", Need::Admin).map(|()| keeper::list(&self.this))).boxed()
     }
 
     fn open_session(&self, route: Route, timeout: Duration) -> Answer<SessionId> {

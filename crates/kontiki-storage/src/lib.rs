@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   machine ─ sessions ─ system      a log entry becomes records, replies, effects; reads at a version
+//!   locks                            what transactions hold between their steps
 //!   mvcc                             versions of keys
 //!   engine (RocksDB | memory)        an ordered map with atomic batches and a flush barrier
 //!   record ─ schema                  one version of a key; every key on disk
@@ -12,6 +13,7 @@
 
 pub mod disk;
 pub mod engine;
+pub mod locks;
 pub mod log;
 pub mod machine;
 pub mod mvcc;

@@ -1,10 +1,12 @@
 //! Every key that lies on disk, in one enum, each kind with a number that never changes. The numbers order the kinds;
-//! gaps are left for intents, locks and leases.
+//! gaps are left for leases.
 //!
 //! ```text
 //!   01 partition:8                                      Replica   the descriptor and who we are in it
 //!   02 partition:8                                      Applied   how far the log was applied
 //!   03 partition:8 session.partition:8 session.opened:8 Session   one session and its remembered replies
+//!   03 partition:8 ff*8 06 transaction:32               Prepared  the locks and rows of one transaction
+//!   03 partition:8 ff*8 07 transaction:32               Decided   a commit that participants may not know yet
 //!   04 partition:8                                      Floor     where the snapshot ended that was installed last
 //!   05 partition:8                                      Tombstone the newest replica that was here and was removed
 //!   10 namespace:4 escape(user key) 00 00 !version:8    Data      one version of one key
@@ -14,10 +16,12 @@
 //! by `00 00`, so that no key is a prefix of another and order is that of the keys themselves; the version is inverted,
 //! so that the newest comes first. The namespace has a fixed length and needs no escape, which saves three bytes on
 //! most keys. All but data records carry the id of the partition that *owns* them; data is found by key, so that a
-//! split moves no bytes.
+//! split moves no bytes. Records of transactions lie at the end of the sessions' range, so that a snapshot has the same
+//! ranges at every cluster level.
 
 use bytes::Bytes;
 use kontiki_types::key::{KeyRange, NAMESPACE_PREFIX_BYTES};
+use kontiki_types::txn::TxnId;
 use kontiki_types::{Fault, PartitionId, SessionId, Version};
 
 /// Bytes of the version at the end of a data key.
@@ -28,7 +32,12 @@ const APPLIED: u8 = 0x02;
 const SESSION: u8 = 0x03;
 const FLOOR: u8 = 0x04;
 const TOMBSTONE: u8 = 0x05;
+const PREPARED: u8 = 0x06;
+const DECIDED: u8 = 0x07;
 const DATA: u8 = 0x10;
+
+/// Stands in place of a session's partition in the records of transactions. No partition has this id.
+const NO_SESSION: [u8; 8] = [0xff; 8];
 
 /// Follows every `00` inside a user key.
 const ESCAPED_ZERO: u8 = 0xff;
@@ -67,6 +76,20 @@ pub enum Key<B> {
         /// The partition.
         partition: PartitionId,
     },
+    /// What a transaction holds in a participant: see `locks`.
+    Prepared {
+        /// The partition that keeps it.
+        partition: PartitionId,
+        /// The attempt.
+        txn: TxnId,
+    },
+    /// The commit of a transaction, at its anchor: see `locks`.
+    Decided {
+        /// The partition that keeps it.
+        partition: PartitionId,
+        /// The attempt.
+        txn: TxnId,
+    },
     /// One version of one key: see `record`.
     Data {
         /// The internal key, at least as long as a namespace.
@@ -96,6 +119,8 @@ impl<B: AsRef<[u8]>> Key<B> {
             }
             Self::Floor { partition } => put_partition(out, FLOOR, *partition),
             Self::Tombstone { partition } => put_partition(out, TOMBSTONE, *partition),
+            Self::Prepared { partition, txn } => put_txn(out, PREPARED, *partition, txn),
+            Self::Decided { partition, txn } => put_txn(out, DECIDED, *partition, txn),
             Self::Data { key, version } => {
                 put_data_prefix(out, key.as_ref());
                 out.extend((!version.0).to_be_bytes());
@@ -118,6 +143,9 @@ impl Key<Bytes> {
             SESSION => {
                 let (keeper, rest) = rest.split_at_checked(8)?;
                 let (opener, opened) = rest.split_at_checked(8)?;
+                if opener == NO_SESSION && opened.len() != VERSION_BYTES {
+                    return parse_txn(PartitionId(number(keeper)?), opened);
+                }
                 let session = SessionId { partition: PartitionId(number(opener)?), opened: Version(number(opened)?) };
                 Some(Self::Session { partition: PartitionId(number(keeper)?), session })
             }
@@ -141,6 +169,30 @@ fn put_partition(out: &mut Vec<u8>, kind: u8, partition: PartitionId) {
     out.extend(partition.0.to_be_bytes());
 }
 
+fn put_txn(out: &mut Vec<u8>, kind: u8, partition: PartitionId, txn: &TxnId) {
+    put_partition(out, SESSION, partition);
+    out.extend(NO_SESSION);
+    out.push(kind);
+    for number in
+        [txn.session.partition.0, txn.session.opened.0, txn.sequence, u64::from(txn.fingerprint) << 32 | u64::from(txn.attempt)]
+    {
+        out.extend(number.to_be_bytes());
+    }
+}
+
+fn parse_txn(partition: PartitionId, bytes: &[u8]) -> Option<Key<Bytes>> {
+    let (kind, numbers) = bytes.split_first()?;
+    let numbers: Vec<u64> = numbers.chunks(8).map(number).collect::<Option<_>>()?;
+    let [opener, opened, sequence, last] = numbers[..] else { return None };
+    let session = SessionId { partition: PartitionId(opener), opened: Version(opened) };
+    let txn = TxnId { session, sequence, fingerprint: (last >> 32) as u32, attempt: last as u32 };
+    match *kind {
+        PREPARED => Some(Key::Prepared { partition, txn }),
+        DECIDED => Some(Key::Decided { partition, txn }),
+        _ => None,
+    }
+}
+
 /// A key on disk, for a message.
 pub fn place(bytes: &[u8]) -> String {
     format!("record `{}`", kontiki_types::key::display(bytes))
@@ -151,13 +203,20 @@ pub fn replicas() -> (Vec<u8>, Vec<u8>) {
     (vec![REPLICA], vec![REPLICA + 1])
 }
 
-/// Every session record that a partition keeps: `[from, to)`.
+/// Every session and transaction record that a partition keeps: `[from, to)`.
 pub fn sessions(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
     let mut from = Vec::with_capacity(9);
     put_partition(&mut from, SESSION, partition);
     let mut to = from.clone();
     // Longer than any session key, and before the next partition's first.
     to.extend([0xff; 17]);
+    (from, to)
+}
+
+/// Every transaction record that a partition keeps: `[from, to)`.
+pub fn transactions(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
+    let (mut from, to) = sessions(partition);
+    from.extend(NO_SESSION);
     (from, to)
 }
 

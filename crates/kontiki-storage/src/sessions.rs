@@ -24,15 +24,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kontiki_types::limits::{SESSION_AGE_MS_MAX, SESSION_BYTES_MAX, SESSION_REPLIES_MAX, SESSION_TABLE_BYTES_MAX, SESSIONS_MAX};
+pub use kontiki_types::txn::Outcome;
+use kontiki_types::txn::Txn;
 use kontiki_types::{
-    ClockKind, Condition, Fault, Op, OpResult, PartitionId, Reject, RequestId, SessionId, Version, Write, WriteReply, encoding,
+    ClockKind, Condition, Fault, Op, OpResult, PartitionId, Reject, RequestId, SessionId, Version, Write, encoding,
 };
 
 use crate::engine::{Batch, Engine};
 use crate::schema;
-
-/// What a write was answered.
-pub type Outcome = Result<WriteReply, Reject>;
 
 /// What is on disk of one session: when it was used, the sequence below which all is forgotten, and what is remembered:
 /// sequence, fingerprint, outcome.
@@ -83,9 +82,9 @@ const REPLY_BYTES: usize = 64;
 impl Remembered {
     fn size_bytes(&self) -> usize {
         let carried = match &self.outcome {
-            Ok(reply) => reply.results.iter().map(result_bytes).sum(),
-            Err(Reject::ConditionFailed { key, .. }) => key.len(),
-            Err(_) => 0,
+            Outcome::Applied(reply) | Outcome::Otherwise(reply) => reply.results.iter().map(result_bytes).sum(),
+            Outcome::Rejected(Reject::ConditionFailed { key, .. }) => key.len(),
+            Outcome::Rejected(_) | Outcome::Aborted(_) => 0,
         };
         REPLY_BYTES + carried
     }
@@ -105,7 +104,7 @@ impl Session {
 
     fn insert(&mut self, sequence: u64, remembered: Remembered) {
         self.size_bytes += remembered.size_bytes();
-        self.replies.insert(sequence, remembered);
+        self.size_bytes -= self.replies.insert(sequence, remembered).map_or(0, |aborted| aborted.size_bytes());
     }
 
     /// Forgets everything below a sequence.
@@ -137,7 +136,7 @@ impl Sessions {
     /// Reads the table of a partition back.
     pub fn load(engine: &dyn Engine, partition: PartitionId) -> Result<Self, Fault> {
         let mut table = Self::new(partition);
-        let (from, to) = schema::sessions(partition);
+        let (from, to) = (schema::sessions(partition).0, schema::transactions(partition).0);
         let mut cursor = engine.cursor(&from, &to)?;
         cursor.seek(&from)?;
         while cursor.valid() {
@@ -262,6 +261,15 @@ impl Sessions {
 /// What a request asked, in 32 bits: conditions and operations, with every length. Not the epoch and not what it
 /// acknowledges, which differ when the same request is sent again by a newer map. Part of the format.
 pub fn fingerprint(write: &Write<&[u8]>) -> u32 {
+    fingerprint_branches(write, None)
+}
+
+/// As [`fingerprint`], and equal to it without an else branch.
+pub fn fingerprint_txn(txn: &Txn) -> u32 {
+    fingerprint_branches(&txn.write, txn.otherwise.as_deref())
+}
+
+fn fingerprint_branches<B: std::ops::Deref<Target = [u8]>>(write: &Write<B>, otherwise: Option<&[Op<B>]>) -> u32 {
     let mut hash = crc32fast::Hasher::new();
     let mut parts = |parts: &[&[u8]]| {
         for part in parts {
@@ -275,9 +283,15 @@ pub fn fingerprint(write: &Write<&[u8]>) -> u32 {
             Condition::Absent { key } => parts(&[b"absent", key]),
             Condition::VersionIs { key, version } => parts(&[b"version", key, &version.0.to_le_bytes()]),
             Condition::ValueIs { key, value } => parts(&[b"value", key, value]),
+            Condition::VersionAbove { key, version } => parts(&[b"above", key, &version.0.to_le_bytes()]),
+            Condition::VersionBelow { key, version } => parts(&[b"below", key, &version.0.to_le_bytes()]),
+            Condition::Unchanged { start, end, since } => parts(&[b"unchanged", start, end, &since.0.to_le_bytes()]),
         }
     }
-    for op in &write.ops {
+    if let Some(otherwise) = otherwise {
+        parts(&[b"else", &(otherwise.len() as u64).to_le_bytes()]);
+    }
+    for op in write.ops.iter().chain(otherwise.unwrap_or_default()) {
         match op {
             Op::Put { key, value } => parts(&[b"put", key, value]),
             Op::Delete { key } => parts(&[b"delete", key]),

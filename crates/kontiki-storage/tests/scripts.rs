@@ -46,3 +46,8 @@ fn sessions() {
 fn machine() {
     run_folder("machine", |on, script| goldenscript::run(&mut MachineRunner::new(on), script));
 }
+
+#[test]
+fn txn() {
+    run_folder("txn", |on, script| goldenscript::run(&mut MachineRunner::new(on), script));
+}

@@ -47,10 +47,9 @@ impl Stage {
         Self { machines, troubles: Vec::new(), shared }
     }
 
-    /// Steps until every node is ready.
+    /// Steps until every node is ready, and uses the level that all know: it would not rise after the test has killed one.
     pub(crate) fn start(&mut self) -> Result<(), String> {
-        let ready = |host: &Arc<Host>| host.running().is_some_and(|node| node.status().ready);
-        while !self.shared.hosts.iter().all(ready) {
+        while !self.has_started() {
             self.step()?;
             let refused = self.shared.hosts.iter().find_map(|host| host.refused().map(|why| format!("{}: {why}", host.node)));
             if let Some(why) = refused {
@@ -61,6 +60,12 @@ impl Stage {
             }
         }
         Ok(())
+    }
+
+    fn has_started(&self) -> bool {
+        let status = |host: &Arc<Host>| Some(host.running()?.status()).filter(|status| status.ready);
+        let Some(all) = self.shared.hosts.iter().map(status).collect::<Option<Vec<_>>>() else { return false };
+        all.iter().map(|status| status.cluster_level).min() >= all.iter().map(|status| status.known_level).min()
     }
 
     /// Steps until `found` returns something.

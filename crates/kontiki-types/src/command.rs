@@ -8,9 +8,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::id::PartitionId;
+use crate::key::KeyRange;
 use crate::level::Level;
 use crate::partition::{Descriptor, Epoch};
 use crate::session::RequestId;
+use crate::txn::Step;
 use crate::version::Version;
 
 /// What enters a Raft log, after openraft's own membership and blank entries.
@@ -44,6 +46,15 @@ pub enum Command<B> {
     AdvanceHorizon {
         /// The version to reach.
         to: Version,
+    },
+    /// As `Writes`, with steps of transactions among them, or for callers that have seen a higher version elsewhere.
+    Steps {
+        /// As in `Writes`.
+        stamp_ms: u64,
+        /// The clock moves to at least this version first.
+        after: Version,
+        /// The steps; one `StepReply` each.
+        steps: Vec<Step<B>>,
     },
 }
 
@@ -114,6 +125,29 @@ pub enum Condition<B> {
         /// The value that the caller saw.
         value: B,
     },
+    /// The key's version is higher than this one. An absent key has `Version::ZERO`.
+    VersionAbove {
+        /// The key.
+        key: B,
+        /// The bound.
+        version: Version,
+    },
+    /// The key's version is lower than this one. An absent key has `Version::ZERO`.
+    VersionBelow {
+        /// The key.
+        key: B,
+        /// The bound.
+        version: Version,
+    },
+    /// No key of `[start, end)` was written or deleted after a version.
+    Unchanged {
+        /// The first key.
+        start: B,
+        /// The first key outside; empty for no bound.
+        end: B,
+        /// The version at which the caller has read the range.
+        since: Version,
+    },
 }
 
 impl<B> Command<B> {
@@ -121,6 +155,7 @@ impl<B> Command<B> {
     pub fn level(&self) -> Level {
         match self {
             Self::Writes { writes, .. } => writes.iter().map(Write::level).max().unwrap_or_default(),
+            Self::Steps { .. } => Level::TRANSACTIONS,
             Self::OpenSession { .. } | Self::AdvanceClock { .. } | Self::SetDescriptor { .. } | Self::AdvanceHorizon { .. } => {
                 Level::FIRST
             }
@@ -141,6 +176,7 @@ impl<B> Condition<B> {
     pub fn level(&self) -> Level {
         match self {
             Self::Exists { .. } | Self::Absent { .. } | Self::VersionIs { .. } | Self::ValueIs { .. } => Level::FIRST,
+            Self::VersionAbove { .. } | Self::VersionBelow { .. } | Self::Unchanged { .. } => Level::TRANSACTIONS,
         }
     }
 }
@@ -155,11 +191,27 @@ impl<B> Op<B> {
 }
 
 impl<B: AsRef<[u8]>> Condition<B> {
-    /// The key that it reads.
+    /// The key that it reads, or the start of the range.
     pub fn key(&self) -> &[u8] {
         match self {
-            Self::Exists { key } | Self::Absent { key } | Self::VersionIs { key, .. } | Self::ValueIs { key, .. } => key.as_ref(),
+            Self::Exists { key }
+            | Self::Absent { key }
+            | Self::VersionIs { key, .. }
+            | Self::ValueIs { key, .. }
+            | Self::VersionAbove { key, .. }
+            | Self::VersionBelow { key, .. }
+            | Self::Unchanged { start: key, .. } => key.as_ref(),
         }
+    }
+
+    /// The keys that it reads.
+    pub fn span(&self) -> KeyRange {
+        if let Self::Unchanged { start, end, .. } = self { range_of(start, end) } else { KeyRange::of_key(self.key()) }
+    }
+
+    /// Whether all of them lie in a range.
+    pub fn lies_in(&self, range: &KeyRange) -> bool {
+        if let Self::Unchanged { .. } = self { range.contains_range(&self.span()) } else { range.contains(self.key()) }
     }
 
     /// Payload bytes: key and value.
@@ -167,6 +219,7 @@ impl<B: AsRef<[u8]>> Condition<B> {
         self.key().len()
             + match self {
                 Self::ValueIs { value, .. } => value.as_ref().len(),
+                Self::Unchanged { end, .. } => end.as_ref().len(),
                 _ => 0,
             }
     }
@@ -179,6 +232,16 @@ impl<B: AsRef<[u8]>> Op<B> {
             Self::Put { key, .. } | Self::Delete { key } => key.as_ref(),
             Self::DeleteRange { start, .. } => start.as_ref(),
         }
+    }
+
+    /// The keys that it may write.
+    pub fn span(&self) -> KeyRange {
+        if let Self::DeleteRange { start, end } = self { range_of(start, end) } else { KeyRange::of_key(self.key()) }
+    }
+
+    /// Whether all of them lie in a range.
+    pub fn lies_in(&self, range: &KeyRange) -> bool {
+        if let Self::DeleteRange { .. } = self { range.contains_range(&self.span()) } else { range.contains(self.key()) }
     }
 
     /// Payload bytes: key and value, or both ends.
@@ -198,6 +261,10 @@ impl<B: AsRef<[u8]>> Write<B> {
     }
 }
 
+fn range_of<B: AsRef<[u8]>>(start: &B, end: &B) -> KeyRange {
+    KeyRange::new(Bytes::copy_from_slice(start.as_ref()), Bytes::copy_from_slice(end.as_ref()))
+}
+
 /// A write as callers and services hold it.
 pub type OwnedWrite = Write<Bytes>;
 
@@ -208,4 +275,11 @@ pub struct Route {
     pub partition: PartitionId,
     /// The epoch of the descriptor that was used.
     pub epoch: Epoch,
+}
+
+impl Descriptor {
+    /// The route to this partition in its present shape.
+    pub fn route(&self) -> Route {
+        Route { partition: self.id, epoch: self.epoch }
+    }
 }

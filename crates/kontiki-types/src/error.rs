@@ -75,9 +75,9 @@ pub enum Reject {
         /// The partitions that hold its range now, as far as the replica knows.
         descriptors: Vec<Descriptor>,
     },
-    /// The keys of one atomic write lie in more than one partition.
+    /// The keys of one atomic write lie in more than one partition, and the cluster is below `Level::TRANSACTIONS`.
     #[error(
-        "an atomic write must stay in one partition, but `{}` is in {first} and `{}` in {second}; write them separately",
+        "an atomic write must stay in one partition, but `{}` is in {first} and `{}` in {second}; write them separately, or bring all nodes to cluster level 5 (`kontiki status`)",
         key::display(key_a),
         key::display(key_b)
     )]
@@ -354,6 +354,8 @@ pub enum ErrorKind {
     Internal,
     /// The cluster does not know the caller, the caller lacks a right, or the client trusts no node. Nothing was written.
     Denied,
+    /// Other writes have changed what a transaction has read, in every run until its time was over. Nothing was written.
+    Conflict,
 }
 
 impl ErrorKind {
@@ -373,6 +375,7 @@ impl ErrorKind {
             Self::Stopped => "stopped",
             Self::Internal => "internal",
             Self::Denied => "denied",
+            Self::Conflict => "conflict",
         }
     }
 }

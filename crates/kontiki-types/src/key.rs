@@ -86,6 +86,12 @@ impl KeyRange {
         Self { start: start.into(), end: end.into() }
     }
 
+    /// One key.
+    pub fn of_key(key: &[u8]) -> Self {
+        let end = successor(key);
+        Self { start: end.slice(..key.len()), end }
+    }
+
     /// Every key.
     pub fn all() -> Self {
         Self::default()

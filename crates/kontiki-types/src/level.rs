@@ -48,8 +48,10 @@ impl Level {
     pub const ACCESS: Self = Self(3);
     /// Messages between nodes that carry the appends, or the leadership checks, of many groups; the file `MEMBERS`.
     pub const BATCHED: Self = Self(4);
+    /// Transactions: `Command::Steps`, conditions on ranges and on the order of versions, lock and decision records.
+    pub const TRANSACTIONS: Self = Self(5);
     /// The newest level that this program knows.
-    pub const NEWEST: Self = Self::BATCHED;
+    pub const NEWEST: Self = Self::TRANSACTIONS;
 }
 
 /// A node that announces no level knows the first one.

@@ -7,6 +7,7 @@
 //! ```text
 //!   key ── range ── partition(descriptor, map)        what is stored, and who holds it
 //!   version ── session ── command ── reply ── effect  what a Raft log carries, and what applying it returns
+//!   txn                                               writes over several partitions, and their steps
 //!   read                                              what is asked without the log
 //!   error ── limits ── encoding                       how it fails, how large it may be, how it is written down
 //!   level                                             which of it all nodes of the cluster know
@@ -29,6 +30,7 @@ pub mod partition;
 pub mod read;
 pub mod reply;
 pub mod session;
+pub mod txn;
 pub mod version;
 
 pub use bytes::Bytes;

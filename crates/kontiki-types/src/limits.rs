@@ -7,6 +7,7 @@ use crate::command::{Condition, Op, Write};
 use crate::error::Reject;
 use crate::key::{self, KeyRange};
 use crate::read::{Changes, Read, Row, Scan};
+use crate::txn::{ReadRange, Txn};
 
 /// User key: keys are stored once per version and kept in index blocks; larger ones belong in values.
 pub const KEY_BYTES_MAX: usize = 16 * 1024;
@@ -18,6 +19,23 @@ pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub const WRITE_OPS_MAX: usize = 4096;
 /// Conditions of one atomic write: each is a point read inside apply.
 pub const WRITE_CONDITIONS_MAX: usize = 1024;
+/// Partitions of one transaction: each is a chance to fail.
+pub const TXN_PARTITIONS_MAX: usize = 64;
+/// Range conditions of one write in one partition: each is a walk inside apply.
+pub const CONDITION_RANGES_MAX: usize = 16;
+/// Keys with a value that one range condition covers in one partition: about 10 ms of apply. Deleted keys are walked
+/// too, and cannot count: replicas drop them at different times.
+pub const CONDITION_RANGE_KEYS_MAX: usize = 4096;
+/// Bytes of a transaction's rows and locks in one partition: they are one record, which a snapshot sends in one message.
+pub const TXN_RECORD_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
+/// Payload bytes of one step of a transaction: a whole request with the votes and bounds of its participants.
+pub const STEP_BYTES_MAX: usize = REQUEST_BYTES_MAX + 512 * 1024;
+/// Transactions that hold locks in one partition: each read and write is compared with all of them.
+pub const PREPARED_MAX: usize = 1024;
+/// Bytes of these transactions: they lie in memory.
+pub const PREPARED_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// A leader has a transaction aborted that holds locks for this long, in ms: about one election.
+pub const LOCK_PATIENCE_MS: u64 = 1000;
 /// Users of a cluster: every node holds them all.
 pub const USERS_MAX: usize = 4096;
 /// Bytes of all users with their keys and grants: nodes send them to each other in one message.
@@ -138,7 +156,8 @@ pub const RETENTION_MS_MIN: u64 = 1000;
 /// A token names at most this many partitions.
 pub const TOKEN_PARTITIONS_MAX: usize = 4096;
 
-fn at_most(what: &str, actual: usize, limit: usize) -> Result<(), Reject> {
+/// Refuses a size above its limit. `what` names it with its unit.
+pub fn at_most(what: &str, actual: usize, limit: usize) -> Result<(), Reject> {
     if actual <= limit {
         return Ok(());
     }
@@ -181,14 +200,29 @@ pub fn check_range(range: &KeyRange) -> Result<(), Reject> {
 
 /// Checks a whole write: keys, values, counts and total size.
 pub fn check_write(write: &Write<Bytes>) -> Result<(), Reject> {
+    check_branches(write, &[])
+}
+
+/// As [`check_write`]; the limits hold for both branches together.
+pub fn check_txn(txn: &Txn) -> Result<(), Reject> {
+    check_branches(&txn.write, txn.otherwise.as_deref().unwrap_or_default())
+}
+
+/// Checks the ranges of one validation.
+pub fn check_read_ranges(reads: &[ReadRange]) -> Result<(), Reject> {
+    at_most("ranges of one validation", reads.len(), BATCH_GET_KEYS_MAX)?;
+    reads.iter().try_for_each(|read| check_range(&read.range))
+}
+
+fn check_branches(write: &Write<Bytes>, otherwise: &[Op<Bytes>]) -> Result<(), Reject> {
     if write.ops.is_empty() && write.conditions.is_empty() {
         return Err(Reject::invalid("the write is empty; give at least one operation or condition"));
     }
-    at_most("operations of one write", write.ops.len(), WRITE_OPS_MAX)?;
+    at_most("operations of one write", write.ops.len() + otherwise.len(), WRITE_OPS_MAX)?;
     at_most("conditions of one write", write.conditions.len(), WRITE_CONDITIONS_MAX)?;
-    let ranges = write.ops.iter().filter(|op| matches!(op, Op::DeleteRange { .. })).count();
+    let ranges = write.ops.iter().chain(otherwise).filter(|op| matches!(op, Op::DeleteRange { .. })).count();
     at_most("range deletes of one write", ranges, DELETE_RANGES_MAX)?;
-    for op in &write.ops {
+    for op in write.ops.iter().chain(otherwise) {
         match op {
             Op::Put { key, value } => {
                 check_key(key)?;
@@ -199,7 +233,11 @@ pub fn check_write(write: &Write<Bytes>) -> Result<(), Reject> {
         }
     }
     for condition in &write.conditions {
-        check_key(condition.key())?;
+        if let Condition::Unchanged { .. } = condition {
+            check_range(&condition.span())?;
+        } else {
+            check_key(condition.key())?;
+        }
         if let Condition::ValueIs { value, .. } = condition {
             check_value(value)?;
         }
@@ -212,7 +250,7 @@ pub fn check_write(write: &Write<Bytes>) -> Result<(), Reject> {
             request.sequence, request.acknowledged_below
         )));
     }
-    at_most("request size in bytes", write.size_bytes(), REQUEST_BYTES_MAX)
+    at_most("request size in bytes", write.size_bytes() + otherwise.iter().map(Op::size_bytes).sum::<usize>(), REQUEST_BYTES_MAX)
 }
 
 /// Checks a read.

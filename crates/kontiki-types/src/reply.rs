@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::Reject;
 use crate::partition::Descriptor;
 use crate::session::SessionId;
+use crate::txn::StepReply;
 use crate::version::Version;
 
 /// What applying one `Command` returns.
@@ -27,6 +28,8 @@ pub enum Reply {
     None,
     /// The horizon after `AdvanceHorizon`.
     Horizon(Version),
+    /// One for each step of `Command::Steps`, in order; also for `Command::Writes` if a write has met a lock.
+    Steps(Vec<StepReply>),
 }
 
 /// The reply to one applied write.

@@ -46,12 +46,14 @@
 
 pub use kontiki_client::{
     AccessChanged, Certificates, ChangesOptions, ChangesPage, Client, ClientOptions, Deletion, Dial, Endpoint, Io, Issued,
-    NodeStatus, Page, PageStream, PartitionStatus, Pem, ScanOptions, ScanStream, Secret, Seen, TcpDial, UserToken, WriteBatch,
+    NodeStatus, Page, PageStream, PartitionStatus, Pem, ScanOptions, ScanStream, Secret, Seen, TcpDial, Transaction, UserToken,
+    WriteBatch,
 };
 pub use kontiki_server::{
     AdmissionOptions, HistoryOptions, LISTEN_ANYWHERE, LogOptions, LogRetention, Node, NodeBuilder, NodeOptions, RaftOptions,
     RocksOptions, SecurityOptions, SnapshotOptions, env, offline,
 };
+pub use kontiki_types::txn::{Branch, TxnStatus};
 pub use kontiki_types::{
     Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error, ErrorKind, KeyRange, Level, NamespaceId,
     NodeId, NodeInfo, NodeState, OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica, ReplicaId, RequestId, Role,

@@ -10,7 +10,7 @@ use kontiki::{NodeId, PartitionId, ReadLevel, Version, key};
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
 use super::low::{
     BackupArgs, BackupCommand, Command, ConditionArgs, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, NodeCommand,
-    OutputFormat, PutArgs, RangeArgs, RecoverArgs, VerifyArgs,
+    OutputFormat, PutArgs, RangeArgs, RecoverArgs, TxnCommand, VerifyArgs,
 };
 use crate::encoding::Encoding;
 use crate::failure::Failure;
@@ -106,6 +106,8 @@ pub enum Task {
     Status,
     /// The partitions.
     Partitions,
+    /// The transactions under way.
+    Transactions,
     /// The nodes.
     Nodes,
     /// Empty a node.
@@ -347,6 +349,7 @@ fn task(command: Command, encoding: Encoding) -> Result<Task, Failure> {
             Task::Recover(Recover { from, to, force, accept_loss, replicas, cluster_name })
         }
         Command::Status => Task::Status,
+        Command::Txn(TxnCommand::List) => Task::Transactions,
         Command::Partitions => Task::Partitions,
         Command::Nodes | Command::Node(NodeCommand::List) => Task::Nodes,
         Command::Node(NodeCommand::Decommission(args)) => Task::Decommission { node: args.node, wait: args.wait },

@@ -152,6 +152,9 @@ pub enum Command {
     Status,
     /// Show the partitions: range, leader and replicas of each
     Partitions,
+    /// Show the transactions that are under way
+    #[command(subcommand)]
+    Txn(TxnCommand),
     /// Show the nodes of the cluster (same as node list)
     Nodes,
     /// List nodes, decommission one, or remove one that is lost
@@ -194,6 +197,13 @@ pub enum NodeCommand {
     Decommission(DecommissionArgs),
     /// Remove a node that does not answer and will not return: other nodes rebuild its replicas from theirs
     Remove(RemoveArgs),
+}
+
+/// What `txn` does.
+#[derive(Debug, Subcommand)]
+pub enum TxnCommand {
+    /// List the locks that transactions hold, and the commits that not all their partitions know yet; the oldest first
+    List,
 }
 
 /// Arguments of `node remove`.

@@ -291,9 +291,12 @@ impl Survey {
 
     /// All rows of users, in key order.
     fn rows(&self) -> impl Iterator<Item = Result<(Bytes, Bytes), Failure>> {
-        let best = self.users().filter_map(|found| found.best.as_ref());
-        best.flat_map(|(node, replica)| {
-            let rows = self.survivors[node].replay(replica.descriptor.id).map(kontiki::offline::Replayed::rows);
+        let best = || self.users().filter_map(|found| found.best.as_ref());
+        // A replica that cannot be replayed fails below.
+        let replayed = best().filter_map(|(node, replica)| self.survivors[node].replay(replica.descriptor.id).ok());
+        let decisions = replayed.flat_map(|replica| replica.decisions()).collect();
+        best().flat_map(move |(node, replica)| {
+            let rows = self.survivors[node].resolve(replica.descriptor.id, &decisions).map(kontiki::offline::Replayed::rows);
             let (rows, failed) = match rows {
                 Ok(rows) => (Some(rows), None),
                 Err(error) => (None, Some(Err(Failure::from(error)))),
@@ -343,7 +346,11 @@ impl Survey {
             ]
         });
         let header = ["PARTITION", "KEYS", "TAKEN FROM", "APPLIED", "COMMITTED", "LAST ENTRY", "MAY BE LOST"];
-        output::table(Some(&header), rows)
+        let table = output::table(Some(&header), rows);
+        if self.users().count() < 2 || self.users().all(Found::has_quorum) {
+            return table;
+        }
+        format!("{table}\nwhere entries are lost, a transaction over several partitions may be left in part")
     }
 }
 

@@ -25,7 +25,7 @@ pub struct AccessChanged {
     pub unconfirmed: Vec<NodeId>,
 }
 
-fn members(map: &PartitionMap) -> impl Iterator<Item = NodeId> {
+pub(super) fn members(map: &PartitionMap) -> impl Iterator<Item = NodeId> {
     map.nodes.iter().filter(|node| node.state.is_member()).map(|node| node.id)
 }
 

@@ -5,8 +5,8 @@ use kontiki_types::{Condition, Epoch, KeyRange, NamespaceId, Op, Version, Write,
 
 use super::keys::user;
 
-/// Changes that are applied together if all conditions hold, or not at all. All keys must lie in one partition
-/// (`Reject::CrossPartition` otherwise). Conditions are checked on the state before the first change.
+/// Changes that are applied together if all conditions hold, or not at all. The keys may lie in any
+/// partitions. Conditions are checked on the state before the first change.
 ///
 /// ```
 /// use kontiki_client::WriteBatch;
@@ -48,6 +48,22 @@ impl WriteBatch {
         self.condition(Condition::ValueIs { key: key.into(), value: value.into() })
     }
 
+    /// Only if the key's version is higher than this one. An absent key has `Version::ZERO`.
+    pub fn if_version_above(self, key: impl Into<Bytes>, version: Version) -> Self {
+        self.condition(Condition::VersionAbove { key: key.into(), version })
+    }
+
+    /// Only if the key's version is lower than this one. An absent key has `Version::ZERO`.
+    pub fn if_version_below(self, key: impl Into<Bytes>, version: Version) -> Self {
+        self.condition(Condition::VersionBelow { key: key.into(), version })
+    }
+
+    /// Only if no key of `[start, end)` (an empty end: to the last key) was written or deleted after `since`, the version
+    /// of the scan that has read it. The range may hold `limits::CONDITION_RANGE_KEYS_MAX` keys in each partition.
+    pub fn if_unchanged(self, start: impl Into<Bytes>, end: impl Into<Bytes>, since: Version) -> Self {
+        self.condition(Condition::Unchanged { start: start.into(), end: end.into(), since })
+    }
+
     /// Sets a key.
     pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.op(Op::Put { key: key.into(), value: value.into() })
@@ -58,9 +74,9 @@ impl WriteBatch {
         self.op(Op::Delete { key: key.into() })
     }
 
-    /// Removes the keys of `[start, end)` (an empty end: to the last key), at most `limits::DELETE_RANGE_KEYS_MAX`. The
-    /// result states how many were removed, and where the rest begins. The range must lie in one partition;
-    /// `Client::delete_range` takes any range.
+    /// Removes the keys of `[start, end)` (an empty end: to the last key), at most `limits::DELETE_RANGE_KEYS_MAX` in
+    /// each partition. With more, a batch inside one partition stops there, and its result states where the rest begins; a
+    /// batch over several, or with an else branch, is refused. `Client::delete_range` takes any range.
     pub fn delete_range(self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         self.op(Op::DeleteRange { start: start.into(), end: end.into() })
     }
@@ -95,11 +111,15 @@ impl WriteBatch {
     /// Replaces all keys.
     fn convert(&mut self, key: impl Fn(&Bytes) -> Bytes, range: impl Fn(&Bytes, &Bytes) -> KeyRange) {
         for condition in &mut self.conditions {
-            let (Condition::Exists { key: old }
-            | Condition::Absent { key: old }
-            | Condition::VersionIs { key: old, .. }
-            | Condition::ValueIs { key: old, .. }) = condition;
-            *old = key(old);
+            match condition {
+                Condition::Exists { key: old }
+                | Condition::Absent { key: old }
+                | Condition::VersionIs { key: old, .. }
+                | Condition::VersionAbove { key: old, .. }
+                | Condition::VersionBelow { key: old, .. }
+                | Condition::ValueIs { key: old, .. } => *old = key(old),
+                Condition::Unchanged { start, end, .. } => KeyRange { start: *start, end: *end } = range(start, end),
+            }
         }
         for op in &mut self.ops {
             match op {

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use futures::future::try_join_all;
 use futures::stream::{self, StreamExt as _};
 use kontiki_types::read::ReadData;
+use kontiki_types::txn::ReadRange;
 use kontiki_types::{CallError, Error, ErrorKind, KeyRange, PartitionId, ReadLevel, Row, Token, Version, key, limits};
 
 use super::keys::{internal, user_row};
@@ -32,8 +34,8 @@ impl Client {
     }
 
     /// The rows of several keys, at most `limits::BATCH_GET_KEYS_MAX`, in the order of the keys. `ErrorKind::Invalid`
-    /// if the answer has more than `limits::BATCH_GET_BYTES_MAX` bytes, including some overhead for each row. Keys of
-    /// one partition are read at one version; at the level `Snapshot` all keys are.
+    /// if the answer has more than `limits::BATCH_GET_BYTES_MAX` bytes, including some overhead for each row. At the
+    /// levels `Linearizable` and `Snapshot` it shows all of a write or nothing of it; at the others, in each partition.
     pub async fn batch_get(&self, keys: Vec<Bytes>, level: ReadLevel) -> Result<Vec<Option<Row>>, Error> {
         Ok(self.batch_get_with(keys, level).await?.value)
     }
@@ -42,14 +44,51 @@ impl Client {
     pub async fn batch_get_with(&self, keys: Vec<Bytes>, level: ReadLevel) -> Result<Seen<Vec<Option<Row>>>, Error> {
         let keys: Vec<Bytes> = keys.iter().map(|key| internal(self.namespace, key)).collect::<Result<_, _>>()?;
         limits::check_read(&kontiki_types::Read::Get { keys: keys.clone() })?;
+        let call = self.call();
+        let (answer, clocks) = self.get_each(&keys, &level).await?;
+        let newest = newest_write(&answer.value, &clocks);
+        if level != ReadLevel::Linearizable
+            || clocks.iter().all(|clock| *clock >= newest)
+            || !self.router().has_transactions(&call).await.unwrap_or(false)
+        {
+            return Ok(answer);
+        }
+        // A partition that was read at a lower version may lack its part of a transaction that another one has shown.
+        let behind = keys.iter().zip(clocks).filter(|(_, clock)| *clock < newest);
+        let behind = behind.map(|(key, since)| ReadRange { range: KeyRange::of_key(key), since }).collect();
+        if self.with_timeout(call.left()).validate(behind).await? {
+            return Ok(answer);
+        }
+        let at = answer.token.seen.values().copied().max().unwrap_or_default();
+        let behind: Vec<_> = answer.token.seen.into_iter().filter(|(_, clock)| *clock < at).collect();
+        let advanced =
+            try_join_all(behind.into_iter().map(|(partition, _)| self.router().advance(partition, at, call.part()))).await;
+        advanced.map_err(|failure| self.failed(failure.into_call()))?;
+        Ok(self.with_timeout(call.left()).get_each(&keys, &ReadLevel::Snapshot(at)).await?.0)
+    }
+
+    /// Whether ranges of internal keys are as they were read.
+    #[doc(hidden)]
+    pub async fn validate(&self, mut reads: Vec<ReadRange>) -> Result<bool, Error> {
+        let mut reads: Vec<_> = reads.iter_mut().collect();
+        self.router().validate(&mut reads, self.call()).await.map_err(|error| self.failed(error))
+    }
+
+    /// Reads internal keys, each partition by itself. Returns also the version at which each key was read.
+    pub(super) async fn get_each(
+        &self,
+        keys: &[Bytes],
+        level: &ReadLevel,
+    ) -> Result<(Seen<Vec<Option<Row>>>, Vec<Version>), Error> {
+        let mut clocks = vec![Version::ZERO; keys.len()];
         let mut answer =
             Seen { value: vec![None; keys.len()], token: Token { cluster: self.cluster(), ..Token::default() }, age_ms: 0 };
         let mut left: Vec<usize> = (0..keys.len()).collect();
         let mut bytes = 0;
         let mut call = self.call();
         while !left.is_empty() {
-            let groups = self.by_partition(&keys, &left);
-            let reads = groups.into_iter().map(|group| self.get_group(&keys, group, &level));
+            let groups = self.by_partition(keys, &left);
+            let reads = groups.into_iter().map(|group| self.get_group(keys, group, level));
             let mut again = Vec::new();
             let mut reads = stream::iter(reads).buffer_unordered(BATCH_GET_PARTITIONS_AT_ONCE);
             while let Some((group, result)) = reads.next().await {
@@ -58,7 +97,7 @@ impl Client {
                         bytes += rows.iter().map(|row| limits::batch_get_bytes(row.as_ref())).sum::<usize>();
                         limits::check_batch_get_answer(bytes)?;
                         for (at, row) in group.into_iter().zip(rows) {
-                            answer.value[at] = row.map(user_row);
+                            (answer.value[at], clocks[at]) = (row.map(user_row), seen);
                         }
                         answer.token.observe(partition, seen);
                         answer.age_ms = answer.age_ms.max(age_ms);
@@ -74,7 +113,7 @@ impl Client {
             }
             left = again;
         }
-        Ok(answer)
+        Ok((answer, clocks))
     }
 
     /// Groups the indices of keys by their partitions. Keys without a partition on the map are a group of their own.
@@ -128,6 +167,11 @@ impl Client {
         let (partition, clock) = self.router().advance_at(&key, to, self.call()).await.map_err(|error| self.failed(error))?;
         Ok(self.seen(partition, clock, 0, clock))
     }
+}
+
+/// The highest version that a write seen in these rows may have. An absent key may have been deleted at its clock.
+pub(super) fn newest_write(rows: &[Option<Row>], clocks: &[Version]) -> Version {
+    rows.iter().zip(clocks).map(|(row, clock)| row.as_ref().map_or(*clock, |row| row.version)).max().unwrap_or_default()
 }
 
 fn values(data: ReadData) -> Result<Vec<Option<Row>>, Error> {

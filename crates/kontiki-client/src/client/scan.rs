@@ -36,12 +36,12 @@ use crate::router::{Failure, Served};
 #[must_use = "options do nothing until they are given to Client::scan"]
 pub struct ScanOptions {
     /// User keys, as are all that callers give.
-    start: Bytes,
-    end: Bytes,
-    reverse: bool,
-    keys_only: bool,
-    limit: Option<u64>,
-    level: ReadLevel,
+    pub(super) start: Bytes,
+    pub(super) end: Bytes,
+    pub(super) reverse: bool,
+    pub(super) keys_only: bool,
+    pub(super) limit: Option<u64>,
+    pub(super) level: ReadLevel,
     page_rows_max: u32,
     page_bytes_max: u32,
 }

@@ -1,15 +1,18 @@
 //! Writes, and the sessions of callers that make their own request ids.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use bytes::Bytes;
 use kontiki_types::access::Rules;
+use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{
-    Epoch, Error, ErrorKind, KeyRange, Level, Op, OpResult, RequestId, SessionId, Version, Write, WriteReply, key, limits,
+    Epoch, Error, ErrorKind, KeyRange, Level, Op, OpResult, Reject, RequestId, SessionId, Version, Write, WriteReply, key, limits,
 };
 
 use super::batch::WriteBatch;
 use super::keys::user;
 use super::{Client, Seen};
-use crate::router::Failure;
+use crate::router::{Extent, Failure};
 
 /// The outcome of a delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,16 +44,48 @@ impl Client {
     }
 
     /// As [`Client::write`], with the versions seen. `request`: the caller's own request id, instead of one of the
-    /// client's session.
+    /// client's session; its session must be open at the partition of the smallest key that the batch changes.
     pub async fn write_with(&self, batch: WriteBatch, request: Option<RequestId>) -> Result<Seen<WriteReply>, Error> {
-        let written = self.router().write(batch.into_write(self.namespace), request, self.call()).await;
-        let (partition, mut reply) = written.map_err(|failure| self.failed(failure.into_call()))?;
-        for result in &mut reply.results {
+        let txn = Write { request, ..batch.into_write(self.namespace) }.into();
+        let Seen { value: (_, value), token, age_ms } = self.commit(txn).await?;
+        Ok(Seen { value, token, age_ms })
+    }
+
+    /// As [`Client::write`], but if a condition of `batch` fails, the changes of `otherwise` are applied in its place. Returns
+    /// which were. `otherwise` has no conditions of its own.
+    pub async fn write_or_else(&self, batch: WriteBatch, otherwise: WriteBatch) -> Result<(Branch, WriteReply), Error> {
+        let Write { conditions, ops, .. } = otherwise.into_write(self.namespace);
+        if !conditions.is_empty() {
+            return Err(Reject::invalid(
+                "the else branch has conditions, and takes none; decide between more cases in `transact`",
+            )
+            .into());
+        }
+        Ok(self.commit(Txn { otherwise: Some(ops), ..batch.into_write(self.namespace).into() }).await?.value)
+    }
+
+    /// Applies a write with internal keys, as the services decode it.
+    #[doc(hidden)]
+    pub async fn commit(&self, txn: Txn) -> Result<Seen<(Branch, WriteReply)>, Error> {
+        let highest = self.highest_seen();
+        let written = self.router().write(txn, highest, Extent::Any, self.call()).await;
+        let mut written = written.map_err(|failure| self.failed(failure.into_call()))?;
+        for result in &mut written.reply.results {
             if let OpResult::DeletedRange { resume: Some(resume), .. } = result {
                 *resume = user(resume);
             }
         }
-        Ok(self.seen(partition, reply.version, 0, reply))
+        let version = written.reply.version;
+        if version <= highest {
+            // The cluster does not follow a merged version this far: later writes need not ask again.
+            let _ = self.shared.merged.compare_exchange(highest.0, 0, Relaxed, Relaxed);
+        }
+        let mut seen = self.seen(written.partition, version, 0, (written.branch, written.reply));
+        for partition in written.others {
+            self.observe(partition, version);
+            seen.token.observe(partition, version);
+        }
+        Ok(seen)
     }
 
     /// Removes the keys of `[start, end)` (an empty end: to the last key; both empty: ALL keys), and returns how many
@@ -83,14 +118,15 @@ impl Client {
             }
             let op = Op::DeleteRange { start: cut.start.clone(), end: cut.end.clone() };
             let write = Write { epoch: Epoch::default(), request: None, conditions: vec![], ops: vec![op] };
-            let (partition, reply) = match self.router().write(write, None, self.call()).await {
-                Ok(written) => written,
-                Err(Failure::Across(reject)) => {
-                    self.router().regrouped(&mut call, reject).await.map_err(|error| self.failed(error))?;
-                    continue;
-                }
-                Err(Failure::Call(error)) => return Err(self.failed(error)),
-            };
+            let (partition, reply) =
+                match self.router().write(write.into(), self.highest_seen(), Extent::Partition, self.call()).await {
+                    Ok(written) => (written.partition, written.reply),
+                    Err(Failure::Across(reject)) => {
+                        self.router().regrouped(&mut call, reject).await.map_err(|error| self.failed(error))?;
+                        continue;
+                    }
+                    Err(Failure::Call(error)) => return Err(self.failed(error)),
+                };
             call = self.call();
             answer.token.cluster = self.cluster();
             let Some(OpResult::DeletedRange { count, resume }) = reply.results.into_iter().next() else {

@@ -11,9 +11,10 @@ use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::{convert, error, v1};
 use kontiki_types::access::{AccessChange, AuditRow, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
+use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::{
     CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, SessionId, Version,
-    Write, WriteReply, key,
+    Write, WriteReply, encoding, key,
 };
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -43,13 +44,51 @@ fn with_key(error: CallError, write: &Write<Bytes>) -> CallError {
 
 impl Endpoint for Remote {
     fn write(&self, route: Route, write: Write<Bytes>, timeout: Duration) -> Answer<WriteReply> {
+        self.commit(route, write.into(), timeout).map_ok(|(_, reply)| reply).boxed()
+    }
+
+    fn commit(&self, route: Route, txn: Txn, timeout: Duration) -> Answer<(Branch, WriteReply)> {
         let this = self.clone();
         Box::pin(async move {
-            let question = Question::Write(convert::write_request(route, &write)?);
-            match this.ask(question, timeout, true).await.map_err(|error| with_key(error, &write))? {
-                Answered::Write(response) => convert::write_reply(response),
+            let question = Question::Write(convert::txn_request(route, &txn)?);
+            match this.ask(question, timeout, true).await.map_err(|error| with_key(error, &txn.write))? {
+                Answered::Write(response) => {
+                    Ok((if response.took_else { Branch::Else } else { Branch::Then }, convert::write_reply(response)?))
+                }
                 _ => Err(mixed_up(true)),
             }
+        })
+    }
+
+    fn validate(&self, route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>> {
+        let this = self.clone();
+        Box::pin(async move {
+            match this.ask(Question::Validate(convert::validate_request(route, &reads)?), timeout, false).await? {
+                Answered::Validate(v1::ValidateResponse { header: Some(header), unchanged }) => {
+                    Ok(unchanged.then_some(Version(header.clock)))
+                }
+                _ => Err(mixed_up(false)),
+            }
+        })
+    }
+
+    fn step(&self, route: Route, step: TxnStep, waits: bool, timeout: Duration) -> Answer<StepReply> {
+        let this = self.clone();
+        let message = v1::StepRequest { step: encoding::encode(&step).into(), waits, route: Some(convert::route_to(route)) };
+        Box::pin(async move {
+            match this.ask(Question::Step(message), timeout, true).await? {
+                Answered::Step(response) => encoding::decode(&response.reply).map_err(|_| mixed_up(true)),
+                _ => Err(mixed_up(true)),
+            }
+        })
+    }
+
+    fn transactions(&self, timeout: Duration) -> Answer<Vec<TxnStatus>> {
+        let this = self.clone();
+        Box::pin(async move {
+            let mut kv = this.node.kv.clone();
+            let listed = this.call(timeout, false, kv.transactions(this.request(v1::TransactionsRequest {}, timeout))).await?;
+            Ok(listed.into_inner().transactions.into_iter().map(Into::into).collect())
         })
     }
 

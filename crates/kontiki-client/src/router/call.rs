@@ -65,12 +65,12 @@ impl Call {
     }
 
     /// A call that is a part of this one, and ends with it.
-    pub(super) fn part(&self) -> Self {
+    pub(crate) fn part(&self) -> Self {
         Self::new(self.left()).on_behalf(self.on_behalf.clone())
     }
 
     /// The time that is left.
-    pub(super) fn left(&self) -> Duration {
+    pub(crate) fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 

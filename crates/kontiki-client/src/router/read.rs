@@ -167,7 +167,7 @@ impl Router {
     }
 
     /// Moves one partition's clock to at least `to`.
-    async fn advance(&self, partition: PartitionId, to: Version, call: Call) -> Result<Version, Failure> {
+    pub(crate) async fn advance(&self, partition: PartitionId, to: Version, call: Call) -> Result<Version, Failure> {
         Ok(self.advance_where(|map| place_of_partition(map, partition), to, call).await?.1)
     }
 

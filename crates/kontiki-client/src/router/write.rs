@@ -5,32 +5,54 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{
-    CallError, KeyRange, NodeId, Op, PartitionId, PartitionMap, Reject, RequestId, SessionId, Write, WriteReply, limits,
+    CallError, Condition, Level, NodeId, Op, PartitionId, PartitionMap, Reject, RequestId, SessionId, Version, WriteReply, limits,
 };
 
 use super::session::Ticket;
 use super::{Aim, Call, Failure, Next, Place, Router, Target, limited};
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
 
+/// Where the keys of a write may lie.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Extent {
+    /// In one partition; `Failure::Across` otherwise.
+    Partition,
+    /// Anywhere.
+    Any,
+}
+
+/// A write that was applied.
+pub(crate) struct Written {
+    /// The partition of its anchor.
+    pub(crate) partition: PartitionId,
+    /// Its other partitions.
+    pub(crate) others: Vec<PartitionId>,
+    pub(crate) branch: Branch,
+    pub(crate) reply: WriteReply,
+}
+
 impl Router {
-    /// Applies one atomic write exactly once, or returns an error that says that its outcome is not known. `request`:
-    /// the caller's own request id; without it, the write gets a number of the client's session with the partition.
-    pub(crate) async fn write(
-        &self,
-        mut write: Write<Bytes>,
-        request: Option<RequestId>,
-        mut call: Call,
-    ) -> Result<(PartitionId, WriteReply), Failure> {
-        write.request = request;
-        limits::check_write(&write).map_err(CallError::from)?;
+    /// Applies one atomic write exactly once, or returns an error that says that its outcome is not known. Without a
+    /// request id of the caller's own, the write gets a number of the client's session with the anchor's partition.
+    /// `seen`: the highest version that the client has seen.
+    pub(crate) async fn write(&self, mut txn: Txn, seen: Version, extent: Extent, mut call: Call) -> Result<Written, Failure> {
+        limits::check_txn(&txn).map_err(CallError::from)?;
+        let (request, demanded) = (txn.write.request, txn.after);
+        txn.after = demanded.max(seen);
         let mut ticket: Option<Ticket> = None;
         loop {
-            let target = match self.target(&mut call, Aim::Leader, |map| place(map, &write)).await {
-                Ok((target, ())) => target,
+            let (target, others) = match self.target(&mut call, Aim::Leader, |map| place(map, &txn, extent)).await {
+                Ok(found) => found,
                 Err(Failure::Across(reject)) if call.may_be_applied => return Err(call.final_error(reject.into()).into()),
                 Err(failure) => return Err(failure),
             };
+            if target.view.map.level < Level::TRANSACTIONS
+                && (!others.is_empty() || txn.otherwise.is_some() || txn.write.level() > Level::FIRST)
+            {
+                Box::pin(self.await_transactions(&mut call, crossing(&target.view.map, &txn))).await?;
+            }
             if request.is_none() && ticket.is_none() {
                 let time = self.attempt_time(&call)?;
                 match self.ticket(&call, &target, time).await {
@@ -42,13 +64,22 @@ impl Router {
                     }
                 }
             }
-            write.epoch = target.route.epoch;
-            write.request = request.or_else(|| ticket.as_ref().map(Ticket::request_id));
-            let send = |time| target.endpoint.write(target.route, write.clone(), time);
-            match self.attempt(&mut call, &target, Aim::Leader, true, send).await? {
-                Ok(reply) => {
+            txn.write.epoch = target.route.epoch;
+            txn.write.request = request.or_else(|| ticket.as_ref().map(Ticket::request_id));
+            let send = |time| target.endpoint.commit(target.route, txn.clone(), time);
+            let attempted = self.attempt(&mut call, &target, Aim::Leader, true, send).await;
+            if txn.after > demanded && matches!(attempted, Err(CallError::Reject(Reject::VersionInFuture { .. }))) {
+                // One partition's wild clock, or a bad token, must not stop the client's writes to all others.
+                txn.after = demanded;
+                continue;
+            }
+            if let Err(CallError::Reject(Reject::ConditionFailed { version: Some(version), .. })) = &attempted {
+                self.named(*version);
+            }
+            match attempted? {
+                Ok((branch, reply)) => {
                     self.named(reply.version);
-                    return Ok((target.partition, reply));
+                    return Ok(Written { partition: target.partition, others, branch, reply });
                 }
                 Err(Next::Again) => {}
                 Err(Next::NewSession(session)) => self.renew(&call, &target, session, request, ticket.take())?,
@@ -148,31 +179,26 @@ pub(super) fn place_of_partition(map: &PartitionMap, partition: PartitionId) -> 
     }
 }
 
-/// The one partition that holds every key of a write.
-fn place(map: &PartitionMap, write: &Write<Bytes>) -> Place<()> {
-    let mut keys = write.ops.iter().map(Op::key).chain(write.conditions.iter().map(|condition| condition.key()));
-    let Some(first) = keys.next() else { return Place::Nowhere };
-    let Some(at) = map.index_of(first) else { return Place::Nowhere };
+/// The partition of a write's anchor, with its other partitions.
+fn place(map: &PartitionMap, txn: &Txn, extent: Extent) -> Place<Vec<PartitionId>> {
+    let Some(at) = map.index_of(txn.anchor()) else { return Place::Nowhere };
     let home = &map.partitions[at];
-    let across = |other: &[u8]| match map.index_of(other) {
-        Some(elsewhere) => Place::Across(Reject::CrossPartition {
-            key_a: Bytes::copy_from_slice(first),
-            first: home.id,
-            key_b: Bytes::copy_from_slice(other),
-            second: map.partitions[elsewhere].id,
-        }),
-        None => Place::Nowhere,
-    };
-    if let Some(other) = keys.find(|key| !home.range.contains(key)) {
-        return across(other);
+    if txn.lies_in(&home.range) {
+        return Place::At(at, Vec::new());
     }
-    for op in &write.ops {
-        if let Op::DeleteRange { start, end } = op {
-            let range = KeyRange::new(start.clone(), end.clone());
-            if !range.is_empty() && !home.range.contains_range(&range) {
-                return across(&home.range.end);
-            }
-        }
+    if extent == Extent::Partition {
+        return Place::Across(Reject::StaleEpoch { partition: home.id, descriptors: vec![home.clone()] });
     }
-    Place::At(at, ())
+    let Some(parts) = txn.cut(map) else { return Place::Nowhere };
+    Place::At(at, parts.into_keys().filter(|other| *other != at).map(|other| map.partitions[other].id).collect())
+}
+
+/// What a cluster without transactions says of a write over several partitions.
+fn crossing(map: &PartitionMap, txn: &Txn) -> Option<Reject> {
+    let mut parts = txn.cut(map)?.into_iter().filter_map(|(at, part)| {
+        let key = part.ops().map(Op::key).chain(part.conditions().map(Condition::key)).next()?;
+        Some((Bytes::copy_from_slice(key), map.partitions[at].id))
+    });
+    let ((key_a, first), (key_b, second)) = parts.next().zip(parts.next())?;
+    Some(Reject::CrossPartition { key_a, first, key_b, second })
 }

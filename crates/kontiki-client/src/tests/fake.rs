@@ -290,6 +290,9 @@ impl Partition {
         for (index, condition) in (0..).zip(&write.conditions) {
             let found = self.get(condition.key(), u64::MAX);
             let holds = match condition {
+                Condition::VersionAbove { .. } | Condition::VersionBelow { .. } | Condition::Unchanged { .. } => {
+                    unreachable!("not sent at cluster level 1")
+                }
                 Condition::Exists { .. } => found.is_some(),
                 Condition::Absent { .. } => found.is_none(),
                 Condition::VersionIs { version, .. } => found.as_ref().map_or(Version::ZERO, |row| row.version) == *version,

@@ -79,6 +79,7 @@ impl Service {
     async fn answer(self, call: v1::StreamCall) -> v1::StreamAnswer {
         assert!(call.timeout_ms > 0, "the client states how long it waits");
         let result = match call.request.expect("a known kind") {
+            Question::Validate(_) | Question::Step(_) => unreachable!("not sent at cluster level 1"),
             Question::Get(message) => self.get(Request::new(message)).await.map(|answer| Answer::Get(answer.into_inner())),
             Question::BatchGet(message) => {
                 self.batch_get(Request::new(message)).await.map(|answer| Answer::BatchGet(answer.into_inner()))
@@ -94,6 +95,18 @@ impl Service {
 
 #[tonic::async_trait]
 impl Kv for Service {
+    async fn validate(&self, _: Request<v1::ValidateRequest>) -> Result<Response<v1::ValidateResponse>, Status> {
+        Err(Status::unimplemented("a node of cluster level 1"))
+    }
+
+    async fn step(&self, _: Request<v1::StepRequest>) -> Result<Response<v1::StepResponse>, Status> {
+        Err(Status::unimplemented("a node of cluster level 1"))
+    }
+
+    async fn transactions(&self, _: Request<v1::TransactionsRequest>) -> Result<Response<v1::TransactionsResponse>, Status> {
+        Err(Status::unimplemented("a node of cluster level 1"))
+    }
+
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
         let (from, reply) = self.read(convert::read_of_get(request.into_inner())).await?;
         convert::get_response(from, reply).map(Response::new).map_err(refused)

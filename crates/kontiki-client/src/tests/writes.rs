@@ -134,7 +134,7 @@ async fn a_failed_condition_names_the_users_key_and_its_version() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_atomic_write_stays_in_one_partition() {
+async fn an_atomic_write_stays_in_one_partition_of_an_older_cluster() {
     let cluster = Cluster::new(&["m"]);
     let client = cluster.client(options());
     let error = client.write(WriteBatch::new().put("a", "1").put("z", "1")).await.expect_err("two partitions");

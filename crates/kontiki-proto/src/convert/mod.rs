@@ -10,6 +10,7 @@
 mod access;
 mod map;
 mod read;
+mod txn;
 mod write;
 
 use bytes::Bytes;
@@ -28,8 +29,9 @@ pub use read::{
     reply_of_batch_get, reply_of_changes, reply_of_clock, reply_of_get, reply_of_scan, row, row_to, scan_request, scan_response,
     user_change, user_row,
 };
+pub use txn::{read_ranges, validate_request};
 pub use write::{
-    delete_range_response, delete_response, open_session_response, put_response, write_of, write_of_delete,
+    delete_range_response, delete_response, open_session_response, put_response, txn_of, txn_request, write_of, write_of_delete,
     write_of_delete_range, write_of_put, write_reply, write_request, write_response,
 };
 

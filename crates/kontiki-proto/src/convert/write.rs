@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use kontiki_types::command::Route;
+use kontiki_types::txn::Txn;
 use kontiki_types::{CallError, Condition, Epoch, KeyRange, Op, OpResult, Reject, SessionId, Version, Write, WriteReply, limits};
 
 use super::{
@@ -48,17 +49,28 @@ pub fn write_of_delete_range(request: v1::DeleteRangeRequest) -> Result<Asked<Wr
 }
 
 /// What a `Write` asks.
+pub fn txn_of(mut request: v1::WriteRequest) -> Result<Asked<Txn>, Reject> {
+    let after = Version(request.after_version);
+    let otherwise = request.else_branch.take().map(|branch| ops(branch.ops)).transpose()?;
+    let Asked { route, body: write } = write_of(request)?;
+    Ok(Asked { route, body: Txn { write, otherwise, after } })
+}
+
+fn ops(ops: Vec<v1::Op>) -> Result<Vec<Op<Bytes>>, Reject> {
+    (0..).zip(ops).map(|(at, change)| op(at, change)).collect()
+}
+
+/// What a `Write` asks, without its else branch and `after_version`.
 pub fn write_of(request: v1::WriteRequest) -> Result<Asked<Write<Bytes>>, Reject> {
     let conditions = (0..).zip(request.conditions).map(|(at, test)| condition(at, test)).collect::<Result<_, _>>()?;
-    let ops = (0..).zip(request.ops).map(|(at, change)| op(at, change)).collect::<Result<_, _>>()?;
-    checked(request.route, request.request_id, conditions, ops)
+    checked(request.route, request.request_id, conditions, ops(request.ops)?)
 }
 
 fn condition(at: usize, condition: v1::Condition) -> Result<Condition<Bytes>, Reject> {
     use v1::condition::Test;
     let key = internal_key(&condition.key);
     let test = condition.test.ok_or_else(|| {
-        Reject::invalid(format!("condition {at} has no test; give it one of exists, absent, version_is, value_is"))
+        Reject::invalid(format!("condition {at} has no test; give it one of exists, absent, version_is, value_is, version_above, version_below, unchanged"))
     })?;
     match test {
         Test::Exists(true) => Ok(Condition::Exists { key }),
@@ -68,6 +80,12 @@ fn condition(at: usize, condition: v1::Condition) -> Result<Condition<Bytes>, Re
         Test::Absent(false) => Err(Reject::invalid(format!("condition {at} has `absent: false`; say `exists: true`"))),
         Test::VersionIs(version) => Ok(Condition::VersionIs { key, version: Version(version) }),
         Test::ValueIs(value) => Ok(Condition::ValueIs { key, value }),
+        Test::VersionAbove(version) => Ok(Condition::VersionAbove { key, version: Version(version) }),
+        Test::VersionBelow(version) => Ok(Condition::VersionBelow { key, version: Version(version) }),
+        Test::Unchanged(unchanged) => {
+            let KeyRange { start, end } = internal_range(&condition.key, &unchanged.end);
+            Ok(Condition::Unchanged { start, end, since: Version(unchanged.since_version) })
+        }
     }
 }
 
@@ -91,7 +109,16 @@ pub fn write_request(route: Route, write: &Write<Bytes>) -> Result<v1::WriteRequ
         ops: write.ops.iter().map(op_to).collect::<Result<_, _>>()?,
         request_id: write.request.as_ref().map(request_id_to),
         route: Some(route_to(route)),
+        else_branch: None,
+        after_version: 0,
     })
+}
+
+/// As [`write_request`], for a transaction.
+pub fn txn_request(route: Route, txn: &Txn) -> Result<v1::WriteRequest, Reject> {
+    let otherwise = txn.otherwise.as_ref().map(|ops| ops.iter().map(op_to).collect()).transpose()?;
+    let else_branch = otherwise.map(|ops| v1::ElseBranch { ops });
+    Ok(v1::WriteRequest { else_branch, after_version: txn.after.0, ..write_request(route, &txn.write)? })
 }
 
 fn condition_to(condition: &Condition<Bytes>) -> Result<v1::Condition, Reject> {
@@ -101,6 +128,11 @@ fn condition_to(condition: &Condition<Bytes>) -> Result<v1::Condition, Reject> {
         Condition::Absent { key } => (key, Test::Absent(true)),
         Condition::VersionIs { key, version } => (key, Test::VersionIs(version.0)),
         Condition::ValueIs { key, value } => (key, Test::ValueIs(value.clone())),
+        Condition::VersionAbove { key, version } => (key, Test::VersionAbove(version.0)),
+        Condition::VersionBelow { key, version } => (key, Test::VersionBelow(version.0)),
+        Condition::Unchanged { start, since, .. } => {
+            (start, Test::Unchanged(v1::Unchanged { end: user_range(&condition.span())?.1, since_version: since.0 }))
+        }
     };
     Ok(v1::Condition { key: user_key(key)?, test: Some(test) })
 }
@@ -141,7 +173,7 @@ pub fn delete_range_response(from: Answerer, reply: &WriteReply) -> Result<v1::D
 /// The answer of one partition to a `Write`.
 pub fn write_response(from: Answerer, reply: &WriteReply) -> Result<v1::WriteResponse, Reject> {
     let results = reply.results.iter().map(op_result_to).collect::<Result<_, _>>()?;
-    Ok(v1::WriteResponse { header: Some(header(from, reply.version, 0)), version: reply.version.0, results })
+    Ok(v1::WriteResponse { header: Some(header(from, reply.version, 0)), version: reply.version.0, results, took_else: false })
 }
 
 fn op_result_to(result: &OpResult) -> Result<v1::OpResult, Reject> {

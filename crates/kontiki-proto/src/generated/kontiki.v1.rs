@@ -367,21 +367,36 @@ pub struct WriteRequest {
     /// Done in order; a later one sees the earlier ones. At most 4096. May be empty if there are conditions: then it is a check.
     #[prost(message, repeated, tag = "2")]
     pub ops: ::prost::alloc::vec::Vec<Op>,
-    /// For callers who make their own request ids.
+    /// Done instead of `ops` if a condition fails; the call then succeeds, with `took_else`. Limits count both branches together.
+    #[prost(message, optional, tag = "3")]
+    pub else_branch: ::core::option::Option<ElseBranch>,
+    /// The highest version that the caller has seen, such as the highest of a token. The write gets a higher one, so that no scan shows it
+    /// without what the caller had seen. OUT_OF_RANGE if it lies more than the allowed skew in the future.
+    #[prost(uint64, tag = "4")]
+    pub after_version: u64,
+    /// For callers who make their own request ids. The session is one of the partition that holds the anchor: the smallest key
+    /// that an operation names or, without operations, that a condition names.
     #[prost(message, optional, tag = "14")]
     pub request_id: ::core::option::Option<RequestId>,
-    /// For smart clients.
+    /// For smart clients: the partition that holds the anchor.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+}
+/// What a write does if a condition fails.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ElseBranch {
+    /// As `WriteRequest.ops`. May be empty.
+    #[prost(message, repeated, tag = "1")]
+    pub ops: ::prost::alloc::vec::Vec<Op>,
 }
 /// What must hold.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Condition {
-    /// The key it looks at. 1 B to 16 KiB.
+    /// The key it looks at. 1 B to 16 KiB. With `unchanged`: the first key of the range, which may be empty.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
     /// What must be true of the key.
-    #[prost(oneof = "condition::Test", tags = "2, 3, 4, 5")]
+    #[prost(oneof = "condition::Test", tags = "2, 3, 4, 5, 6, 7, 8")]
     pub test: ::core::option::Option<condition::Test>,
 }
 /// Nested message and enum types in `Condition`.
@@ -401,7 +416,111 @@ pub mod condition {
         /// The key has exactly this value. At most 1 MiB.
         #[prost(bytes, tag = "5")]
         ValueIs(::prost::bytes::Bytes),
+        /// The key's version is higher than this. An absent key has version 0.
+        #[prost(uint64, tag = "6")]
+        VersionAbove(u64),
+        /// The key's version is lower than this. An absent key has version 0.
+        #[prost(uint64, tag = "7")]
+        VersionBelow(u64),
+        /// No key of a range was written or deleted since a version. In each partition at most 16 of these, over at most 4096 keys each.
+        #[prost(message, tag = "8")]
+        Unchanged(super::Unchanged),
     }
+}
+/// The rest of a condition on a range.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Unchanged {
+    /// The first key left out. Empty: to the last key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub end: ::prost::bytes::Bytes,
+    /// The `snapshot_version` of the scan that has read the range. OUT_OF_RANGE if it is older than what is kept.
+    #[prost(uint64, tag = "2")]
+    pub since_version: u64,
+}
+/// Asks whether reads still hold.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ValidateRequest {
+    /// At most 4096.
+    #[prost(message, repeated, tag = "1")]
+    pub reads: ::prost::alloc::vec::Vec<ReadRange>,
+    /// For smart clients; all ranges must then lie in that partition.
+    #[prost(message, optional, tag = "15")]
+    pub route: ::core::option::Option<Route>,
+}
+/// The keys of `[start, end)` as they were read.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadRange {
+    /// The first key. Empty: from the first key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    /// The first key left out. Empty: to the last key. Absent: the range is the one key `start`.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub end: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The `header.clock` of the Get, or the `snapshot_version` of the Scan.
+    #[prost(uint64, tag = "3")]
+    pub since_version: u64,
+}
+/// The answer to `Validate`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ValidateResponse {
+    /// Who answered. With a `route`, `clock` is the version up to which the ranges are unchanged.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// False if a key was written or deleted since, or the version is older than what is kept: read again.
+    #[prost(bool, tag = "2")]
+    pub unchanged: bool,
+}
+/// Asks for the transactions under way.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransactionsRequest {}
+/// The answer to `Transactions`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TransactionsResponse {
+    /// The oldest first; at most 4096.
+    #[prost(message, repeated, tag = "1")]
+    pub transactions: ::prost::alloc::vec::Vec<TransactionStatus>,
+}
+/// A transaction in one of its partitions.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransactionStatus {
+    /// Session, request number and attempt: the same in all its partitions.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The partition.
+    #[prost(uint64, tag = "2")]
+    pub partition_id: u64,
+    /// The key whose partition decides; at most its first 256 bytes.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub anchor: ::prost::bytes::Bytes,
+    /// The keys and ranges that it has locked here.
+    #[prost(uint64, tag = "4")]
+    pub locks: u64,
+    /// In the anchor's partition: the version at which it has committed.
+    #[prost(uint64, optional, tag = "5")]
+    pub committed_version: ::core::option::Option<u64>,
+    /// For how long the node has known it, in ms.
+    #[prost(uint64, tag = "6")]
+    pub age_ms: u64,
+}
+/// One step of a two-phase commit.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepRequest {
+    /// A `TxnStep`, encoded as in the log.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub step: ::prost::bytes::Bytes,
+    /// Whether it may wait for locks.
+    #[prost(bool, tag = "2")]
+    pub waits: bool,
+    /// The partition.
+    #[prost(message, optional, tag = "15")]
+    pub route: ::core::option::Option<Route>,
+}
+/// The answer to `Step`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepResponse {
+    /// An encoded `StepReply`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub reply: ::prost::bytes::Bytes,
 }
 /// One change.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -443,7 +562,8 @@ pub struct DeleteOp {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
 }
-/// Removes the keys of `[start, end)`, which must lie in one partition. At most 4096 keys: see `OpResult.resume`.
+/// Removes the keys of `[start, end)`, at most 4096 in each partition. With more, a write inside one partition and without an else
+/// branch stops there (see `OpResult.resume`); any other is refused.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRangeOp {
     /// The first key removed. Empty: from the first key.
@@ -465,6 +585,9 @@ pub struct WriteResponse {
     /// One for each operation, in order.
     #[prost(message, repeated, tag = "3")]
     pub results: ::prost::alloc::vec::Vec<OpResult>,
+    /// Whether a condition failed, and the results are those of `else_branch`.
+    #[prost(bool, tag = "4")]
+    pub took_else: bool,
 }
 /// The outcome of one operation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -592,7 +715,7 @@ pub struct StreamCall {
     #[prost(bytes = "bytes", tag = "15")]
     pub on_behalf: ::prost::bytes::Bytes,
     /// What is asked, exactly as in the call of that name.
-    #[prost(oneof = "stream_call::Request", tags = "3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "stream_call::Request", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
     pub request: ::core::option::Option<stream_call::Request>,
 }
 /// Nested message and enum types in `StreamCall`.
@@ -618,6 +741,12 @@ pub mod stream_call {
         /// As `Clock`.
         #[prost(message, tag = "8")]
         Clock(super::ClockRequest),
+        /// As `Validate`.
+        #[prost(message, tag = "9")]
+        Validate(super::ValidateRequest),
+        /// As `Step`.
+        #[prost(message, tag = "10")]
+        Step(super::StepRequest),
     }
 }
 /// Some answers of a stream: those that were ready at the same time.
@@ -635,7 +764,7 @@ pub struct StreamAnswer {
     #[prost(uint64, tag = "1")]
     pub id: u64,
     /// The response of the call of that name, or how it failed.
-    #[prost(oneof = "stream_answer::Response", tags = "3, 4, 5, 6, 7, 8, 15")]
+    #[prost(oneof = "stream_answer::Response", tags = "3, 4, 5, 6, 7, 8, 9, 10, 15")]
     pub response: ::core::option::Option<stream_answer::Response>,
 }
 /// Nested message and enum types in `StreamAnswer`.
@@ -661,6 +790,12 @@ pub mod stream_answer {
         /// To a `clock`.
         #[prost(message, tag = "8")]
         Clock(super::ClockResponse),
+        /// To a `validate`.
+        #[prost(message, tag = "9")]
+        Validate(super::ValidateResponse),
+        /// To a `step`.
+        #[prost(message, tag = "10")]
+        Step(super::StepResponse),
         /// The call failed.
         #[prost(message, tag = "15")]
         Failure(super::Failure),
@@ -780,7 +915,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Get"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads several keys. Keys of one partition are read at one moment; without a `level` of `snapshot_version` keys of
+        /// Reads several keys. A linearizable or snapshot read shows all of a write or nothing of it; at the other levels, keys of
         /// different partitions may be read at different moments.
         pub async fn batch_get(
             &mut self,
@@ -915,7 +1050,8 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Changes"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Several changes as one atomic step, if all conditions hold. All keys must lie in one partition (INVALID_ARGUMENT otherwise).
+        /// Several changes as one atomic step, if all conditions hold. The keys may lie in up to 64 partitions. A transaction reads first, and
+        /// then sends one Write that has all its reads as conditions; the server keeps nothing between the calls.
         pub async fn write(
             &mut self,
             request: impl tonic::IntoRequest<super::WriteRequest>,
@@ -932,6 +1068,73 @@ pub mod kv_client {
             let path = http::uri::PathAndQuery::from_static("/kontiki.v1.Kv/Write");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Write"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Says whether ranges are still as they were read, linearizably and without a write. Ends a transaction that only reads: if they
+        /// are, all reads were true together at the start of this call.
+        pub async fn validate(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ValidateRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ValidateResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kontiki.v1.Kv/Validate");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Validate"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the transactions under way in the partitions that this node leads. For administrators.
+        pub async fn transactions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TransactionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TransactionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Kv/Transactions",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Kv", "Transactions"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Applies one step of a two-phase commit. For nodes only.
+        pub async fn step(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StepRequest>,
+        ) -> std::result::Result<tonic::Response<super::StepResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kontiki.v1.Kv/Step");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Step"));
             self.inner.unary(req, path, codec).await
         }
         /// Opens a session at one partition, for callers who make their own request ids. Most callers do not need it: for a write
@@ -1036,7 +1239,7 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::GetRequest>,
         ) -> std::result::Result<tonic::Response<super::GetResponse>, tonic::Status>;
-        /// Reads several keys. Keys of one partition are read at one moment; without a `level` of `snapshot_version` keys of
+        /// Reads several keys. A linearizable or snapshot read shows all of a write or nothing of it; at the other levels, keys of
         /// different partitions may be read at different moments.
         async fn batch_get(
             &self,
@@ -1091,11 +1294,34 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::ChangesRequest>,
         ) -> std::result::Result<tonic::Response<Self::ChangesStream>, tonic::Status>;
-        /// Several changes as one atomic step, if all conditions hold. All keys must lie in one partition (INVALID_ARGUMENT otherwise).
+        /// Several changes as one atomic step, if all conditions hold. The keys may lie in up to 64 partitions. A transaction reads first, and
+        /// then sends one Write that has all its reads as conditions; the server keeps nothing between the calls.
         async fn write(
             &self,
             request: tonic::Request<super::WriteRequest>,
         ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
+        /// Says whether ranges are still as they were read, linearizably and without a write. Ends a transaction that only reads: if they
+        /// are, all reads were true together at the start of this call.
+        async fn validate(
+            &self,
+            request: tonic::Request<super::ValidateRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ValidateResponse>,
+            tonic::Status,
+        >;
+        /// Lists the transactions under way in the partitions that this node leads. For administrators.
+        async fn transactions(
+            &self,
+            request: tonic::Request<super::TransactionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TransactionsResponse>,
+            tonic::Status,
+        >;
+        /// Applies one step of a two-phase commit. For nodes only.
+        async fn step(
+            &self,
+            request: tonic::Request<super::StepRequest>,
+        ) -> std::result::Result<tonic::Response<super::StepResponse>, tonic::Status>;
         /// Opens a session at one partition, for callers who make their own request ids. Most callers do not need it: for a write
         /// without a `request_id` the node that takes the call uses a session of its own.
         async fn open_session(
@@ -1547,6 +1773,135 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = WriteSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Kv/Validate" => {
+                    #[allow(non_camel_case_types)]
+                    struct ValidateSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::ValidateRequest>
+                    for ValidateSvc<T> {
+                        type Response = super::ValidateResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ValidateRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::validate(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ValidateSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Kv/Transactions" => {
+                    #[allow(non_camel_case_types)]
+                    struct TransactionsSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::TransactionsRequest>
+                    for TransactionsSvc<T> {
+                        type Response = super::TransactionsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TransactionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::transactions(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TransactionsSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Kv/Step" => {
+                    #[allow(non_camel_case_types)]
+                    struct StepSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::StepRequest>
+                    for StepSvc<T> {
+                        type Response = super::StepResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StepRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::step(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StepSvc(inner);
                         let codec = crate::codec::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -18,7 +18,8 @@ use kontiki_storage::disk::Disk;
 use kontiki_storage::engine::Engine;
 use kontiki_storage::log::{Log, LogOptions, LogReader, Recovered, RecoveredGroup};
 use kontiki_storage::machine::{self, Machine, MachineReader};
-use kontiki_types::{Descriptor, Fault, NodeId, PartitionId, ReplicaId, StoreId, Version};
+use kontiki_types::txn::{Decision, Step, TxnId, TxnStep};
+use kontiki_types::{Command, Descriptor, Fault, NodeId, PartitionId, ReplicaId, StoreId, Version, encoding};
 use openraft::EntryPayload;
 
 use crate::adapter::applier::Prepared;
@@ -156,6 +157,30 @@ impl Offline {
             let borrowed: Vec<machine::Entry<'_>> = prepared.iter().map(Prepared::as_entry).collect();
             machine.apply(&borrowed).map(drop)
         })?;
+        Ok(machine.reader())
+    }
+
+    /// As [`Offline::replay`], and releases all locks: transactions without a decision leave no rows. The replica is of no
+    /// use to its cluster afterwards.
+    pub fn resolve(&self, partition: PartitionId, decisions: &BTreeMap<TxnId, Decision>) -> Result<MachineReader, Fault> {
+        let reader = self.replay(partition)?;
+        let resolve = |(txn, _)| {
+            Step::Txn(reader.descriptor().epoch, Box::new(TxnStep::Resolve { txn, decision: decisions.get(&txn).copied() }))
+        };
+        let locks = reader.locks();
+        let steps: Vec<Step<&[u8]>> = locks.iter().map(resolve).collect();
+        if steps.is_empty() {
+            return Ok(reader);
+        }
+        let mut machine = self.machine(partition)?;
+        let command = encoding::encode(&Command::Steps { stamp_ms: 0, after: Version::ZERO, steps });
+        let position = machine.position().unwrap_or_default().to_vec();
+        machine.apply(&[machine::Entry {
+            index: not_applied(&machine),
+            position: &position,
+            membership: None,
+            command: Some(&command),
+        }])?;
         Ok(machine.reader())
     }
 

@@ -2,15 +2,17 @@
 //! linearizable reads in the read index. Other reads go to the state machine without touching Raft.
 
 mod read;
+mod write;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use kontiki_storage::machine::MachineReader;
 use kontiki_types::{
     CallError, ClusterLevel, Command, Descriptor, Fault, NodeId, PartitionId, Reject, ReplicaId, Reply, Retry, SessionId,
-    Version, Write, WriteReply, limits,
+    Version, limits,
 };
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -26,6 +28,7 @@ use crate::base::disk_waits::DiskWaits;
 use crate::base::type_config::{ReplicaNode, TypeConfig};
 use crate::log::exec::Exec;
 use crate::log::flush::{FlushBarrier, ReplicaProgress};
+use crate::replica::claims::Claims;
 use crate::replica::election::Lease;
 use crate::replica::freshness::Freshness;
 use crate::replica::leadership::Leadership;
@@ -71,6 +74,9 @@ struct Inner {
     incoming: Arc<Incoming>,
     wall_ms: WallMs,
     lease: Lease,
+    /// Waits for locks that the node has not counted yet.
+    lock_waits: AtomicU64,
+    claims: Claims,
 }
 
 /// What a group handle is made of.
@@ -136,6 +142,8 @@ impl Group {
             incoming: Arc::default(),
             wall_ms,
             lease: Lease::default(),
+            lock_waits: AtomicU64::new(0),
+            claims: Claims::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -285,15 +293,6 @@ impl Group {
         self.call_raft(move |raft| async move { raft.trigger().elect(true).await }).await.map_err(|fatal| self.stopped(&fatal))
     }
 
-    /// Replicates and applies one write, and returns its reply. Only the leader can; limits are the caller's to check.
-    pub async fn write(&self, write: Write<Bytes>) -> Result<WriteReply, CallError> {
-        self.leads().await?;
-        match self.inner.proposer.write(write).await {
-            Ok(reply) => Ok(reply),
-            Err(error) => Err(self.named(error).await),
-        }
-    }
-
     /// Opens a session.
     pub async fn open_session(&self) -> Result<SessionId, CallError> {
         self.leads().await?;
@@ -307,14 +306,16 @@ impl Group {
     /// Moves the partition's clock to at least `to` and returns it. Afterwards a snapshot at `to` never changes again.
     pub async fn advance_clock(&self, to: Version) -> Result<Version, CallError> {
         self.leads().await?;
-        let newest = Version::from_ms((self.inner.wall_ms)().saturating_add(CLOCK_AHEAD_MS_MAX)).max(self.inner.reader.clock());
-        if to > newest {
-            return Err(Reject::VersionInFuture { version: to, newest }.into());
-        }
+        self.check_not_far_ahead(to)?;
         match self.inner.proposer.command(Command::AdvanceClock { to }).await? {
             Reply::Clock(clock) => Ok(clock),
             other => Err(unexpected(other)),
         }
+    }
+
+    fn check_not_far_ahead(&self, version: Version) -> Result<(), Reject> {
+        let newest = Version::from_ms((self.inner.wall_ms)().saturating_add(CLOCK_AHEAD_MS_MAX)).max(self.inner.reader.clock());
+        if version > newest { Err(Reject::VersionInFuture { version, newest }) } else { Ok(()) }
     }
 
     /// This replica's status.
@@ -360,8 +361,8 @@ impl Group {
         self.inner.leadership.watch().has_changed().is_err()
     }
 
-    /// As [`Group::check_leads`], after a moment's wait if no leader is known.
-    async fn leads(&self) -> Result<(), CallError> {
+    /// Checks that this replica leads, after a moment's wait if no leader is known.
+    pub async fn leads(&self) -> Result<(), CallError> {
         let leader = self.settled().await;
         self.check_led_by(leader)
     }

@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** a replica knows no other replica of its node.
 
+pub(crate) mod claims;
 pub(crate) mod election;
 pub(crate) mod freshness;
 pub(crate) mod group;

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use kontiki_types::txn::{Step, StepReply};
 use kontiki_types::{
-    Ambiguous, CallError, ClusterLevel, Command, NodeId, PartitionId, Reject, Reply, Retry, Write, WriteReply, encoding, limits,
+    Ambiguous, CallError, ClusterLevel, Command, Level, NodeId, PartitionId, Reject, Reply, Retry, Version, encoding, limits,
 };
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
 use openraft::impls::ProgressResponder;
@@ -20,11 +21,22 @@ use crate::base::type_config::{Payload, TypeConfig};
 use crate::base::worker;
 use crate::replica::quiescence::Quiescence;
 
-type WriteAnswer = oneshot::Sender<Result<WriteReply, CallError>>;
+/// The reply to a step. A step that has met a lock comes back with it, so that no caller keeps a copy.
+pub(crate) type Stepped = (StepReply, Option<Box<Step<Bytes>>>);
+
+type StepAnswer = oneshot::Sender<Result<Stepped, CallError>>;
 type CommandAnswer = oneshot::Sender<Result<Reply, CallError>>;
 
+struct Queued {
+    step: Step<Bytes>,
+    /// The step gets a version above this one.
+    after: Version,
+    bytes: usize,
+    answer: StepAnswer,
+}
+
 enum Proposal {
-    Write { write: Write<Bytes>, bytes: usize, answer: WriteAnswer },
+    Step(Queued),
     Command { command: Command<Bytes>, answer: CommandAnswer },
 }
 
@@ -61,8 +73,8 @@ struct Waiting {
     held: Option<Proposal>,
 }
 
-/// The writes of one entry, and the answer of each.
-type Packed = (Vec<Write<Bytes>>, Vec<WriteAnswer>);
+/// The steps of one entry, the answer of each, and the version that all must be above.
+type Packed = (Vec<Step<Bytes>>, Vec<StepAnswer>, Version);
 
 impl Proposer {
     /// Starts a group's proposer.
@@ -93,17 +105,18 @@ impl Proposer {
         }
     }
 
-    /// Proposes one write and waits for its reply. The write may be applied even if the caller stops waiting.
-    pub(crate) async fn write(&self, write: Write<Bytes>) -> Result<WriteReply, CallError> {
-        self.level.check(write.level())?;
-        let bytes = write.size_bytes();
+    /// Proposes one step and waits for its reply. The step may be applied even if the caller stops waiting.
+    pub(crate) async fn step(&self, step: Step<Bytes>, after: Version) -> Result<Stepped, CallError> {
+        self.level.check(step.level())?;
+        let after = if self.level.allows(Level::TRANSACTIONS) { after } else { Version::ZERO };
+        let bytes = step.size_bytes();
         let before = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         if before + bytes > limits::PROPOSAL_BYTES_QUEUED_MAX {
             self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(overloaded("bytes of writes that wait for the log", limits::PROPOSAL_BYTES_QUEUED_MAX));
         }
         let (answer, reply) = oneshot::channel();
-        if let Err(error) = self.sender.try_send(Proposal::Write { write, bytes, answer }) {
+        if let Err(error) = self.sender.try_send(Proposal::Step(Queued { step, after, bytes, answer })) {
             self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(self.not_queued(&error));
         }
@@ -128,7 +141,7 @@ impl Proposer {
     }
 }
 
-fn overloaded(what: &str, limit: usize) -> CallError {
+pub(crate) fn overloaded(what: &str, limit: usize) -> CallError {
     CallError::Retry(Retry::Overloaded { what: what.to_owned(), limit: limit as u64, retry_after_ms: 50 })
 }
 
@@ -140,16 +153,16 @@ impl Packer {
             let Ok(permit) = self.in_flight.clone().acquire_owned().await else { return };
             self.quiescence.ensure_active().await;
             match first {
-                Proposal::Write { write, bytes, answer } => {
-                    let (writes, answers) = self.waiting.gather(write, bytes, answer);
-                    if writes.is_empty() {
+                Proposal::Step(first) => {
+                    let (steps, answers, after) = self.waiting.gather(first);
+                    if steps.is_empty() {
                         continue;
                     }
-                    let command = Command::Writes { stamp_ms: (self.wall_ms)(), writes };
-                    self.propose(&command, permit, move |result| distribute(answers, result)).await;
+                    let command = command_of(steps, after, (self.wall_ms)());
+                    self.propose(encoding::encode(&command), permit, move |result| distribute(command, answers, result)).await;
                 }
                 Proposal::Command { command, answer } => {
-                    self.propose(&command, permit, move |result| {
+                    self.propose(encoding::encode(&command), permit, move |result| {
                         let _ = answer.send(result);
                     })
                     .await;
@@ -160,11 +173,11 @@ impl Packer {
 
     async fn propose(
         &self,
-        command: &Command<Bytes>,
+        command: Vec<u8>,
         permit: OwnedSemaphorePermit,
         done: impl FnOnce(Result<Reply, CallError>) + Send + 'static,
     ) {
-        let payload = Payload(Bytes::from(encoding::encode(command)));
+        let payload = Payload(Bytes::from(command));
         let (responder, reply) = ProgressResponder::<TypeConfig, _>::complete_only();
         let partition = self.partition;
         if let Err(fatal) = self.raft.write(payload).responder(responder).await {
@@ -193,31 +206,40 @@ impl Waiting {
 
     /// Packs everything that waits and fits into one entry, in order. Drops writes whose callers have stopped waiting:
     /// each was told that the outcome is not known, and an overloaded group must not work for them.
-    fn gather(&mut self, first: Write<Bytes>, first_bytes: usize, answer: WriteAnswer) -> Packed {
-        let (mut writes, mut answers, mut packed_bytes) = (Vec::new(), Vec::new(), 0);
-        let mut next = Some((first, first_bytes, answer));
-        while let Some((write, bytes, answer)) = next.take() {
+    fn gather(&mut self, first: Queued) -> Packed {
+        let (mut steps, mut answers, mut packed_bytes, mut highest) = (Vec::new(), Vec::new(), 0, Version::ZERO);
+        let mut next = Some(first);
+        while let Some(Queued { step, after, bytes, answer }) = next.take() {
             self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             if !answer.is_closed() {
                 packed_bytes += bytes;
-                writes.push(write);
+                highest = highest.max(after);
+                steps.push(step);
                 answers.push(answer);
             }
-            if writes.len() >= limits::ENTRY_WRITES_MAX {
+            if steps.len() >= limits::ENTRY_WRITES_MAX {
                 break;
             }
             match self.queue.try_recv() {
-                Ok(Proposal::Write { write, bytes, answer })
-                    if packed_bytes + bytes <= limits::ENTRY_BYTES_MAX || writes.is_empty() =>
-                {
-                    next = Some((write, bytes, answer));
+                Ok(Proposal::Step(queued)) if packed_bytes + queued.bytes <= limits::ENTRY_BYTES_MAX || steps.is_empty() => {
+                    next = Some(queued)
                 }
                 Ok(other) => self.held = Some(other),
                 Err(_) => {}
             }
         }
-        (writes, answers)
+        (steps, answers, highest)
     }
+}
+
+/// Plain writes stay `Command::Writes` if the wall clock alone puts them above `after`.
+fn command_of(steps: Vec<Step<Bytes>>, after: Version, stamp_ms: u64) -> Command<Bytes> {
+    let is_behind = after > Version::ZERO && Version::from_ms(stamp_ms) <= after;
+    if is_behind || steps.iter().any(|step| matches!(step, Step::Txn(..))) {
+        return Command::Steps { stamp_ms, after, steps };
+    }
+    let writes = steps.into_iter().filter_map(|step| if let Step::Write(write) = step { Some(write) } else { None });
+    Command::Writes { stamp_ms, writes: writes.collect() }
 }
 
 fn write_error(partition: PartitionId, error: ClientWriteError<TypeConfig>) -> CallError {
@@ -236,11 +258,22 @@ fn write_error(partition: PartitionId, error: ClientWriteError<TypeConfig>) -> C
 }
 
 /// Sends each caller its part of the entry's reply.
-fn distribute(answers: Vec<WriteAnswer>, result: Result<Reply, CallError>) {
+fn distribute(command: Command<Bytes>, answers: Vec<StepAnswer>, result: Result<Reply, CallError>) {
     match result {
         Ok(Reply::Writes(replies)) if replies.len() == answers.len() => {
             for (answer, reply) in answers.into_iter().zip(replies) {
-                let _ = answer.send(reply.map_err(CallError::Reject));
+                let _ = answer.send(Ok((reply.map_or_else(StepReply::Rejected, StepReply::Written), None)));
+            }
+        }
+        Ok(Reply::Steps(replies)) if replies.len() == answers.len() => {
+            let steps = match command {
+                Command::Writes { writes, .. } => writes.into_iter().map(Step::Write).collect(),
+                Command::Steps { steps, .. } => steps,
+                _ => Vec::new(),
+            };
+            for ((answer, reply), step) in answers.into_iter().zip(replies).zip(steps) {
+                let step = matches!(reply, StepReply::Locked(_)).then(|| Box::new(step));
+                let _ = answer.send(Ok((reply, step)));
             }
         }
         Ok(Reply::Rejected(reject)) => fail(answers, &CallError::Reject(reject)),
@@ -249,7 +282,7 @@ fn distribute(answers: Vec<WriteAnswer>, result: Result<Reply, CallError>) {
     }
 }
 
-fn fail(answers: Vec<WriteAnswer>, error: &CallError) {
+fn fail(answers: Vec<StepAnswer>, error: &CallError) {
     for answer in answers {
         let _ = answer.send(Err(error.clone()));
     }
@@ -257,17 +290,17 @@ fn fail(answers: Vec<WriteAnswer>, error: &CallError) {
 
 #[cfg(test)]
 mod tests {
-    use kontiki_types::{Epoch, Level, Op};
+    use kontiki_types::{Epoch, Op, Write};
 
     use super::*;
 
-    fn proposal(key: &'static str, queued: &AtomicUsize) -> (Proposal, oneshot::Receiver<Result<WriteReply, CallError>>) {
+    fn proposal(key: &'static str, queued: &AtomicUsize) -> (Proposal, oneshot::Receiver<Result<Stepped, CallError>>) {
         let ops = vec![Op::Put { key: Bytes::from_static(key.as_bytes()), value: Bytes::from(vec![0; 100]) }];
         let write = Write { epoch: Epoch::default(), request: None, conditions: vec![], ops };
         let (answer, reply) = oneshot::channel();
         let bytes = write.size_bytes();
         queued.fetch_add(bytes, Ordering::Relaxed);
-        (Proposal::Write { write, bytes, answer }, reply)
+        (Proposal::Step(Queued { step: Step::Write(write), after: Version::ZERO, bytes, answer }), reply)
     }
 
     #[tokio::test]
@@ -281,8 +314,9 @@ mod tests {
             sender.try_send(proposal).unwrap_or_else(|_| panic!("there is room"));
             callers.extend((!gone).then_some(reply));
         }
-        let Some(Proposal::Write { write, bytes, answer }) = waiting.next().await else { panic!("a write waits") };
-        let (writes, answers) = waiting.gather(write, bytes, answer);
+        let Some(Proposal::Step(first)) = waiting.next().await else { panic!("a write waits") };
+        let (steps, answers, after) = waiting.gather(first);
+        let Command::Writes { writes, .. } = command_of(steps, after, 0) else { panic!("plain writes keep their command") };
         let keys: Vec<_> = writes.iter().map(|write| write.ops[0].key().to_vec()).collect();
         assert_eq!(keys, [b"b", b"d"]);
         assert_eq!((answers.len(), queued_bytes.load(Ordering::Relaxed)), (2, 0));
@@ -296,7 +330,7 @@ mod tests {
         let proposer = Proposer { partition: PartitionId(2), sender, queued_bytes, in_flight, level };
         let write = Write { epoch: Epoch::default(), request: None, conditions: vec![], ops: vec![] };
         let refused = [
-            proposer.write(write).await.map(drop).expect_err("too new"),
+            proposer.step(Step::Write(write), Version::ZERO).await.map(drop).expect_err("too new"),
             proposer.command(Command::OpenSession { stamp_ms: 1 }).await.map(drop).expect_err("too new"),
         ];
         for refused in refused {

@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** opening a directory repairs it as a start would. Callers that must not change it pass a copy.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use kontiki_storage::system;
 use kontiki_types::access::Rules;
 use kontiki_types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX};
 use kontiki_types::read::{ReadData, Scan};
+use kontiki_types::txn::{Decision, TxnId};
 use kontiki_types::{
     Bytes, CallError, Descriptor, Error, ErrorKind, Fault, KeyRange, NamespaceId, PartitionId, PartitionMap, Read, Row, Version,
     key,
@@ -62,6 +63,12 @@ impl Survivor {
     pub fn replay(&self, partition: PartitionId) -> Result<Replayed, Error> {
         Ok(Replayed { reader: self.offline.replay(partition)? })
     }
+
+    /// As [`Survivor::replay`], and finishes the transactions that hold locks, by the decisions of all partitions. Only for
+    /// a copy of a directory: its node cannot use it afterwards. Blocking.
+    pub fn resolve(&self, partition: PartitionId, decisions: &BTreeMap<TxnId, Decision>) -> Result<Replayed, Error> {
+        Ok(Replayed { reader: self.offline.resolve(partition, decisions)? })
+    }
 }
 
 /// A replica with its log's end applied.
@@ -78,6 +85,11 @@ impl Replayed {
     /// The version of its newest write.
     pub fn clock(&self) -> Version {
         self.reader.clock()
+    }
+
+    /// The commits that other partitions may not know yet.
+    pub fn decisions(&self) -> BTreeMap<TxnId, Decision> {
+        self.reader.decisions().all().into_iter().map(|(txn, decided)| (txn, decided.decision)).collect()
     }
 
     /// The map, as the system partition's replica knows it.

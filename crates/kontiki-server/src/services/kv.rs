@@ -23,6 +23,7 @@ use kontiki_proto::convert::{self, Answerer, header_with_token};
 use kontiki_proto::v1::kv_server::Kv;
 use kontiki_proto::{error, v1};
 use kontiki_types::command::Route;
+use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{Bytes, CallError, Error, Read, ReadLevel, ReadReply, Reject, Version, Write, WriteReply};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Request, Response, Status, Streaming};
@@ -98,7 +99,7 @@ impl KvService {
     }
 
     async fn write_here(&self, route: Route, write: Write<Bytes>, time: Duration) -> Result<WriteReply, Status> {
-        self.local.write(route, write, time).await.map_err(failed)
+        Ok(self.local.commit(route, write.into(), time).await.map_err(failed)?.1)
     }
 
     /// The node's own client, with the caller's time and rights; and a place among the calls that are being forwarded.
@@ -109,10 +110,9 @@ impl KvService {
     }
 
     /// A write that the node routes for its caller: the version, its results and what was seen.
-    async fn write_anywhere(&self, write: Write<Bytes>, time: Duration) -> Result<(WriteReply, v1::ResponseHeader), Status> {
+    async fn write_anywhere(&self, txn: Txn, time: Duration) -> Result<((Branch, WriteReply), v1::ResponseHeader), Status> {
         let (client, _place) = self.forward(time)?;
-        let request = write.request;
-        let seen = client.write_with(write.into(), request).await.map_err(client_failed)?;
+        let seen = client.commit(txn).await.map_err(client_failed)?;
         let header = header_with_token(self.local.this().node(), &seen.token, seen.age_ms);
         Ok((seen.value, header))
     }
@@ -253,6 +253,28 @@ impl Kv for KvService {
     async fn write(&self, request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
         let (kv, time) = (self.caller(&request), time_for(&request));
         kv.answer_write(request.into_inner(), time).await.map(Response::new)
+    }
+
+    async fn validate(&self, request: Request<v1::ValidateRequest>) -> Result<Response<v1::ValidateResponse>, Status> {
+        let (kv, time) = (self.caller(&request), time_for(&request));
+        kv.answer_validate(request.into_inner(), time).await.map(Response::new)
+    }
+
+    async fn step(&self, request: Request<v1::StepRequest>) -> Result<Response<v1::StepResponse>, Status> {
+        let (kv, time) = (self.caller(&request), time_for(&request));
+        kv.answer_step(request.into_inner(), time).await.map(Response::new)
+    }
+
+    async fn transactions(
+        &self,
+        request: Request<v1::TransactionsRequest>,
+    ) -> Result<Response<v1::TransactionsResponse>, Status> {
+        let (kv, time) = (self.caller(&request), time_for(&request));
+        kv.counted("Kv/Transactions", async {
+            let listed = kv.local.transactions(time).await.map_err(failed)?;
+            Ok(v1::TransactionsResponse { transactions: listed.into_iter().map(Into::into).collect() })
+        })
+        .await
     }
 
     async fn open_session(&self, request: Request<v1::OpenSessionRequest>) -> Result<Response<v1::OpenSessionResponse>, Status> {

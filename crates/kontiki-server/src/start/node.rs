@@ -44,6 +44,7 @@ use crate::state::this_node::{Parts, ThisNode};
 use crate::transport::Peers;
 use crate::transport::handshake::{Acceptor, secured};
 use crate::transport::incoming::{GRPC_SHARE, HTTP_SHARE, Incoming, turn_away};
+use crate::txn::keeper;
 
 /// How often readiness is checked for the gRPC health service.
 const HEALTH_EVERY: Duration = Duration::from_millis(250);
@@ -176,8 +177,12 @@ impl Node {
             cut: cut.clone(),
         };
         let this = ThisNode::new(parts, ground.groups.clone(), ground.engine());
-        let client_options = ClientOptions { seed: Some(env.seed.wrapping_add(1)), ..ClientOptions::default() };
-        let client = Client::embedded(this.node(), Arc::new(Local::new(this.clone())), env.dial.clone(), client_options);
+        let embedded = |number| {
+            let options = ClientOptions { seed: Some(env.seed.wrapping_add(number)), ..ClientOptions::default() };
+            Client::embedded(this.node(), Arc::new(Local::new(this.clone())), env.dial.clone(), options)
+        };
+        let client = embedded(1);
+        this.transactions().client.store(Some(Arc::new(embedded(2))));
         let mut running = Running::new(this.clone(), cut, ground);
         until_it_runs.into_iter().for_each(|guard| drop(guard.disarm()));
         probes.hand_over(this.clone());
@@ -388,6 +393,7 @@ impl Starting<'_> {
             tokio::spawn(reconcile::run(this.clone(), changes)),
             tokio::spawn(disk_recovery::run(this.clone())),
             tokio::spawn(announce::run(this.clone())),
+            tokio::spawn(keeper::run(this.clone())),
             tokio::spawn(address_discovery::run(this.clone(), address_discovery::told(options))),
             tokio::spawn(placement::run(this.clone(), own, client.clone(), options.balance, options.dead_after)),
         ]);

@@ -20,10 +20,12 @@ use tokio::time::Instant;
 use self::access::AccessMetrics;
 use self::raft::RaftMetrics;
 pub(crate) use self::text::Form;
+use self::txn::TxnMetrics;
 
 mod access;
 mod raft;
 mod text;
+mod txn;
 
 /// What this node's replicas were asked, embedded or over gRPC.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -66,6 +68,7 @@ struct Inner {
     partition: PartitionGauges,
     raft: RaftMetrics,
     access: AccessMetrics,
+    txn: TxnMetrics,
 }
 
 #[derive(Default)]
@@ -106,7 +109,9 @@ impl Default for Metrics {
         raft.register(&mut registry);
         let access = AccessMetrics::default();
         access.register(&mut registry);
-        Self { inner: Arc::new(Inner { registry, operations, durations, grpc, node, partition, raft, access }) }
+        let txn = TxnMetrics::default();
+        txn.register(&mut registry);
+        Self { inner: Arc::new(Inner { registry, operations, durations, grpc, node, partition, raft, access, txn }) }
     }
 }
 
@@ -169,6 +174,11 @@ impl Metrics {
         };
         self.inner.operations.get_or_create(&OperationLabels { operation, outcome }).inc();
         self.inner.durations.get_or_create(&DurationLabels { operation }).observe(since.elapsed().as_secs_f64());
+    }
+
+    /// The metrics of transactions.
+    pub(crate) fn txn(&self) -> &TxnMetrics {
+        &self.inner.txn
     }
 
     /// Counts one refused call.

@@ -9,3 +9,4 @@ pub(crate) mod refusals;
 pub(crate) mod round_trips;
 pub(crate) mod system_partition;
 pub(crate) mod this_node;
+pub(crate) mod transactions;

@@ -32,6 +32,7 @@ use crate::state::map::MapCopy;
 use crate::state::metrics::Metrics;
 use crate::state::round_trips::RoundTrips;
 use crate::state::system_partition::Held;
+use crate::state::transactions::Transactions;
 
 /// The state of this node. Cheap to clone.
 #[derive(Clone)]
@@ -61,6 +62,7 @@ struct Inner {
     /// The last view of the driver of placement, while it runs here.
     view: Mutex<Option<View>>,
     round_trips: RoundTrips,
+    transactions: Transactions,
 }
 
 /// The replicas and their engine, which is asked for its figures.
@@ -126,6 +128,7 @@ impl ThisNode {
             held: Mutex::default(),
             view: Mutex::default(),
             round_trips: RoundTrips::default(),
+            transactions: Transactions::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -150,6 +153,11 @@ impl ThisNode {
             incarnation: self.incarnation(),
             state: self.map_copy().current().node(self.node()).map(|known| known.state).unwrap_or_default(),
         }
+    }
+
+    /// The transactions that it works on.
+    pub(crate) fn transactions(&self) -> &Transactions {
+        &self.inner.transactions
     }
 
     /// How far the other nodes are.
@@ -270,6 +278,7 @@ impl ThisNode {
     /// Releases everything that holds files. Later calls fail: the node has stopped.
     pub(crate) fn release(&self) {
         self.inner.serving.store(None);
+        self.inner.transactions.client.store(None);
     }
 
     /// The node's copy of the map.

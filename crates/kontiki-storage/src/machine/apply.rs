@@ -1,11 +1,12 @@
-//! Applies log entries: a slice of them becomes one engine batch. `write` runs a single write; this file does the rest:
+//! Applies log entries: a slice of them becomes one engine batch. `write` and `txn` run single steps; this file does the rest:
 //! the order of entries, the other commands, the batch, and publishing.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kontiki_types::{ClockKind, Command, Descriptor, Effect, Fault, Reject, Reply, Version, Write, encoding};
+use kontiki_types::txn::{Outcome, Step, StepReply, TxnId};
+use kontiki_types::{ClockKind, Command, Descriptor, Effect, Fault, Reject, Reply, RequestId, Version, Write, encoding};
 
 use super::overlay::Overlay;
 use super::{Applied, Entry, Machine, State};
@@ -19,6 +20,35 @@ pub(super) struct ApplyContext<'m, 'e> {
     pub(super) batch: Batch,
     pub(super) overlay: Overlay<'e>,
     pub(super) changed: Changed,
+}
+
+/// Why a step ends early.
+pub(super) enum Stop {
+    Rejected(Reject),
+    Locked(TxnId),
+    Fault(Fault),
+}
+
+impl From<Reject> for Stop {
+    fn from(reject: Reject) -> Self {
+        Self::Rejected(reject)
+    }
+}
+
+impl From<Fault> for Stop {
+    fn from(fault: Fault) -> Self {
+        Self::Fault(fault)
+    }
+}
+
+impl Stop {
+    fn into_reply(self) -> Result<StepReply, Fault> {
+        match self {
+            Self::Rejected(reject) => Ok(StepReply::Rejected(reject)),
+            Self::Locked(txn) => Ok(StepReply::Locked(txn)),
+            Self::Fault(fault) => Err(fault),
+        }
+    }
 }
 
 /// Changes of the state that the node must hear of.
@@ -190,15 +220,41 @@ fn reads(command: &Command<&[u8]>) -> bool {
     let looks = |write: &Write<&[u8]>| {
         !write.conditions.is_empty() || write.ops.iter().any(|op| !matches!(op, kontiki_types::Op::Put { .. }))
     };
-    matches!(command, Command::Writes { writes, .. } if writes.iter().any(looks))
+    match command {
+        Command::Writes { writes, .. } => writes.iter().any(looks),
+        Command::Steps { steps, .. } => steps.iter().any(|step| if let Step::Write(write) = step { looks(write) } else { true }),
+        _ => false,
+    }
+}
+
+/// The reply to `Command::Writes`.
+fn of_writes(replies: Vec<StepReply>) -> Reply {
+    if replies.iter().any(|reply| matches!(reply, StepReply::Locked(_))) {
+        return Reply::Steps(replies);
+    }
+    let outcome = |reply| match reply {
+        StepReply::Written(reply) => Some(Ok(reply)),
+        StepReply::Rejected(reject) => Some(Err(reject)),
+        _ => None,
+    };
+    Reply::Writes(replies.into_iter().filter_map(outcome).collect())
 }
 
 impl<'e> ApplyContext<'_, 'e> {
     fn command(&mut self, command: &Command<&'e [u8]>) -> Result<Reply, Fault> {
         match command {
             Command::Writes { stamp_ms, writes } => {
-                let outcomes = writes.iter().map(|write| self.write(*stamp_ms, write)).collect::<Result<_, _>>()?;
-                Ok(Reply::Writes(outcomes))
+                let replies = writes.iter().map(|write| self.write(*stamp_ms, write).or_else(Stop::into_reply));
+                replies.collect::<Result<_, _>>().map(of_writes)
+            }
+            Command::Steps { stamp_ms, after, steps } => {
+                // A clock that counts writes stays: its versions are not compared with those of other partitions.
+                self.advance_clock(*after);
+                let replies = steps.iter().map(|step| match step {
+                    Step::Write(write) => self.write(*stamp_ms, write),
+                    Step::Txn(epoch, step) => self.txn_step(*stamp_ms, *epoch, step),
+                });
+                replies.map(|reply| reply.or_else(Stop::into_reply)).collect::<Result<_, _>>().map(Reply::Steps)
             }
             Command::OpenSession { stamp_ms } => Ok(self.open_session(*stamp_ms)),
             Command::AdvanceClock { to } => Ok(self.advance_clock(*to)),
@@ -213,6 +269,10 @@ impl<'e> ApplyContext<'_, 'e> {
             return Err(Reject::invalid("the partition has given its last version; its clock was advanced beyond use"));
         }
         Ok(self.state.clock.next(self.state.descriptor.clock, stamp_ms))
+    }
+
+    pub(super) fn remember(&mut self, request: &RequestId, fingerprint: u32, outcome: Outcome) {
+        self.state.sessions.remember(request, fingerprint, outcome, self.state.clock, self.state.descriptor.clock);
     }
 
     fn open_session(&mut self, stamp_ms: u64) -> Reply {
@@ -243,8 +303,9 @@ impl<'e> ApplyContext<'_, 'e> {
     }
 
     /// Not beyond the clock: what the clock has not reached was not written yet, and must be readable when it is.
+    /// Nor beyond a lock, whose rows may appear at any version above its own.
     fn advance_horizon(&mut self, to: Version) -> Reply {
-        let reached = to.min(self.state.clock);
+        let reached = to.min(self.state.locks.oldest().unwrap_or(self.state.clock));
         if reached > self.state.horizon {
             self.state.horizon = reached;
             self.changed.horizon = true;

@@ -10,7 +10,7 @@
 //!   reads ◄── MachineReader, any thread, beside apply
 //! ```
 //!
-//! - `apply` decodes and runs entries (folder files `apply`, `write`), seeing its own earlier writes through `overlay`.
+//! - `apply` decodes and runs entries (with `write`, `txn`, `conditions`), seeing its own earlier writes through `overlay`.
 //! - `export` and `import` carry a whole replica to another node, `destroy` removes one.
 //! - `read` answers at a version. Records above the published clock exist for a moment before they are published; no
 //!   reader can see them, because it reads at the published clock. So reads need no engine snapshot and no lock.
@@ -21,6 +21,7 @@
 //! **Invariant:** the data never runs ahead of or behind the applied record; they are one batch.
 
 mod apply;
+mod conditions;
 mod destroy;
 mod export;
 mod header;
@@ -28,6 +29,7 @@ mod import;
 mod overlay;
 mod read;
 mod row_cache;
+mod txn;
 mod write;
 
 use std::sync::Arc;
@@ -36,6 +38,7 @@ use bytes::Bytes;
 use kontiki_types::{Descriptor, Effect, Fault, PartitionId, ReplicaId, Reply, Version, encoding};
 
 use crate::engine::{Batch, Engine};
+use crate::locks::{self, Decisions, Locks};
 use crate::schema::{self, Key};
 use crate::sessions::Sessions;
 pub use apply::Held;
@@ -43,8 +46,8 @@ pub use export::{Chunk, Export, Rows};
 use header::AppliedRecord;
 pub use header::Header;
 pub use import::Import;
-pub use read::MachineReader;
 use read::Published;
+pub use read::{Hidden, MachineReader};
 
 /// One entry of the log, decoded as far as storage must know.
 #[derive(Clone, Copy, Debug)]
@@ -81,6 +84,8 @@ struct State {
     /// Where the snapshot ended that was installed last.
     floor: Option<u64>,
     sessions: Sessions,
+    locks: Locks,
+    decisions: Decisions,
 }
 
 /// What was read of a replica.
@@ -137,6 +142,8 @@ impl Machine {
             membership: None,
             floor: None,
             sessions: Sessions::new(partition),
+            locks: Locks::default(),
+            decisions: Decisions::default(),
         };
         let (from, to) = schema::data(&state.descriptor.range);
         engine.horizons().forget(&from, &to);
@@ -159,8 +166,19 @@ impl Machine {
         let Header { descriptor, applied_index, clock, horizon, position, membership } = header;
         let floor = header::load_number(&get, &Key::Floor { partition })?;
         let sessions = Sessions::load(engine, partition)?;
-        let state =
-            State { descriptor: Arc::new(descriptor), clock, horizon, applied_index, position, membership, floor, sessions };
+        let (locks, decisions) = locks::load(engine, partition)?;
+        let state = State {
+            descriptor: Arc::new(descriptor),
+            clock,
+            horizon,
+            applied_index,
+            position,
+            membership,
+            floor,
+            sessions,
+            locks,
+            decisions,
+        };
         Ok(Some(Opened { replica, state }))
     }
 

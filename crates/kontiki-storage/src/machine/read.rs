@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_types::read::{Changes, ReadData, Scan};
+use kontiki_types::txn::Spans;
 use kontiki_types::{CallError, Descriptor, Fault, KeyRange, Read, ReadReply, Reject, Retry, Row, Version, limits};
 use parking_lot::RwLock;
 
 use super::State;
 use super::row_cache::{Looked, RowCache};
 use crate::engine::{Batch, Engine};
+use crate::locks::{Decisions, Locks};
 use crate::mvcc;
 
 /// What readers see of the state: set after each engine batch, all of it at once.
@@ -37,12 +39,21 @@ struct View {
     clock: Version,
     horizon: Version,
     applied_index: u64,
+    locks: Locks,
+    decisions: Decisions,
 }
 
 impl View {
     fn of(state: &State) -> Self {
         let State { descriptor, clock, horizon, applied_index, .. } = state;
-        Self { descriptor: Arc::clone(descriptor), clock: *clock, horizon: *horizon, applied_index: *applied_index }
+        Self {
+            descriptor: Arc::clone(descriptor),
+            clock: *clock,
+            horizon: *horizon,
+            applied_index: *applied_index,
+            locks: state.locks.clone(),
+            decisions: state.decisions.clone(),
+        }
     }
 }
 
@@ -70,6 +81,15 @@ impl Published {
     }
 }
 
+/// A read that has met intents. It can be made once [`Locks::hide`] says no to these.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hidden {
+    /// What it reads.
+    pub keys: Spans,
+    /// The version at which it does.
+    pub at: Version,
+}
+
 /// Reads one replica, as far as it has applied. Whether that is far enough is the caller's business (read levels).
 #[derive(Clone)]
 pub struct MachineReader {
@@ -89,7 +109,7 @@ impl MachineReader {
 
     /// The descriptor in force.
     pub fn descriptor(&self) -> Arc<Descriptor> {
-        self.published.view().descriptor
+        Arc::clone(&self.published.view.read().descriptor)
     }
 
     /// The version of the newest write applied, or what the clock was advanced to.
@@ -105,6 +125,16 @@ impl MachineReader {
     /// The index of the last entry applied.
     pub fn applied_index(&self) -> u64 {
         self.published.view.read().applied_index
+    }
+
+    /// The locks of transactions.
+    pub fn locks(&self) -> Locks {
+        self.published.view.read().locks.clone()
+    }
+
+    /// The commits that participants may not know yet.
+    pub fn decisions(&self) -> Decisions {
+        self.published.view.read().decisions.clone()
     }
 
     /// Waits until all reads under way have ended, and refuses every later one: what is about to be deleted must not
@@ -126,7 +156,14 @@ impl MachineReader {
     /// `StaleEpoch` if a key lies elsewhere, `VersionInFuture` if the clock has not reached the version,
     /// `VersionTooOld` if its history (or that since `Changes::after`) may be gone. `Unavailable` for the moment in
     /// which a snapshot is installed or the engine is opened again, `UnknownPartition` when the replica was removed.
+    /// `Unavailable` too if an intent is in the way.
     pub fn read(&self, read: &Read, at: Option<Version>) -> Result<ReadReply, CallError> {
+        self.try_read(read, at)?.map_err(|_| CallError::unavailable("a transaction holds a key; ask again"))
+    }
+
+    /// As [`MachineReader::read`], for a caller that can wait for intents. The newest clock waits for all of them: a
+    /// transaction may be acknowledged at a version above it.
+    pub fn try_read(&self, read: &Read, at: Option<Version>) -> Result<Result<ReadReply, Hidden>, CallError> {
         limits::check_read(read)?;
         let later =
             |why: &str| Retry::Unavailable { reason: format!("this replica is being {why}; ask again, or another replica") };
@@ -143,7 +180,17 @@ impl MachineReader {
             let descriptors = vec![Descriptor::clone(&view.descriptor)];
             return Err(Reject::StaleEpoch { partition: view.descriptor.id, descriptors }.into());
         }
-        let at = version_to_read(&view, at)?;
+        let (is_newest, at) = (at.is_none(), version_to_read(&view, at)?);
+        if !view.locks.is_empty() {
+            let keys = match read {
+                Read::Clock => is_newest.then(KeyRange::all).into_iter().collect(),
+                Read::Get { keys } => keys.iter().map(|key| KeyRange::of_key(key)).collect(),
+                Read::Scan(Scan { range, .. }) | Read::Changes(Changes { range, .. }) => Spans::from_iter([range.clone()]),
+            };
+            if view.locks.hide(&keys, at) {
+                return Ok(Err(Hidden { keys, at }));
+            }
+        }
         let data = match read {
             Read::Clock => ReadData::Clock,
             Read::Get { keys } => ReadData::Values(self.values(engine, keys, at)?),
@@ -158,8 +205,8 @@ impl MachineReader {
             }
         };
         // If the horizon passed the version meanwhile, the last of the reads may have met what a compaction left.
-        check_horizon(at, self.horizon())?;
-        Ok(ReadReply { clock: view.clock, age_ms: 0, data })
+        check_horizon(if let Read::Changes(asked) = read { asked.after.min(at) } else { at }, self.horizon())?;
+        Ok(Ok(ReadReply { clock: view.clock, age_ms: 0, data }))
     }
 
     /// A page: its rows, and where the next one starts.

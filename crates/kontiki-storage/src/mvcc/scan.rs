@@ -38,19 +38,19 @@ impl<'a> Forward<'a> {
         Ok(Self { cursor, at, part: Vec::new(), steps: 0 })
     }
 
-    /// The next key that has a value.
-    pub fn next_key(&mut self) -> Result<Option<Bytes>, Fault> {
-        let mut key = None;
-        while key.is_none() {
-            let there = self.pass(|cursor, part, _| {
-                key = (kind(cursor.key(), cursor.value())? == Kind::Put).then(|| key_of(part)).transpose()?;
+    /// The next key that has a record, with the version and the kind of the one that counts.
+    pub fn next_record(&mut self) -> Result<Option<(Bytes, Version, Kind)>, Fault> {
+        let mut found = None;
+        while found.is_none() {
+            let there = self.pass(|cursor, part, version| {
+                found = Some((key_of(part)?, version, kind(cursor.key(), cursor.value())?));
                 Ok(())
             })?;
             if !there {
                 break;
             }
         }
-        Ok(key)
+        Ok(found)
     }
 
     /// Steps behind the next key, and shows `take` the record that counts at the version, if there is one. `false` at

@@ -18,11 +18,11 @@ fn request(session: SessionId, sequence: u64, acknowledged_below: u64) -> Reques
 }
 
 fn done(version: u64) -> Outcome {
-    Ok(WriteReply { version: Version(version), results: vec![OpResult::Put] })
+    Outcome::Applied(kontiki_types::WriteReply { version: Version(version), results: vec![OpResult::Put] })
 }
 
 fn failed(key: usize) -> Outcome {
-    Err(Reject::ConditionFailed { index: 0, key: Bytes::from(vec![b'k'; key]), version: None })
+    Outcome::Rejected(Reject::ConditionFailed { index: 0, key: Bytes::from(vec![b'k'; key]), version: None })
 }
 
 fn remember(table: &mut Sessions, session: SessionId, sequence: u64, outcome: Outcome, now: u64) {

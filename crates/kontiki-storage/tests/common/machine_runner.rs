@@ -6,6 +6,8 @@
 //!   wall 1000                                            the leader's wall clock from now on, in ms
 //!   write [by=alice seq=1 ack=1] [bounds=1] ARGS         one write; ARGS in order, any of
 //!         put=k/v delete=k range=a/z exists=k absent=k version=k/V value=k/v system=name/value raw=KEY/v
+//!         above=k/V below=k/V unchanged=a/z/V
+//!   prepare, commit, abort, resolve, forget, locks       transactions: see `txn`
 //!   begin ... apply                                      what lies between is applied in one call
 //!   pack                                                 inside begin: what follows is one entry of several writes
 //!   session alice                                        opens a session of that name
@@ -15,6 +17,8 @@
 //!   status           sessions        dump                entry INDEX        garbage
 //!   flush, crash, reopen, list
 //! ```
+
+mod txn;
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -149,11 +153,11 @@ impl MachineRunner {
         Ok(out)
     }
 
-    fn write(&self, line: &Line) -> Result<Command<Bytes>, Box<dyn Error>> {
+    fn write<'a>(&self, args: impl IntoIterator<Item = &'a Argument>) -> Result<Write<Bytes>, Box<dyn Error>> {
         let epoch = self.machine()?.descriptor().epoch;
         let mut write = Write { epoch, request: None, conditions: vec![], ops: vec![] };
         let mut request: Option<RequestId> = None;
-        for argument in &line.args {
+        for argument in args {
             let Argument::KeyValue(name, value) = argument else { return Err(format!("what is {argument}?").into()) };
             let (first, second) = value.split_once('/').unwrap_or((value, ""));
             let (key, rest) = (internal(first), Bytes::from(bytes(second)));
@@ -178,12 +182,18 @@ impl MachineRunner {
                 "exists" => write.conditions.push(Condition::Exists { key }),
                 "absent" => write.conditions.push(Condition::Absent { key }),
                 "version" => write.conditions.push(Condition::VersionIs { key, version: parse(second) }),
+                "above" => write.conditions.push(Condition::VersionAbove { key, version: parse(second) }),
+                "below" => write.conditions.push(Condition::VersionBelow { key, version: parse(second) }),
+                "unchanged" => {
+                    let (end, since) = second.split_once('/').ok_or("unchanged=START/END/VERSION")?;
+                    write.conditions.push(Condition::Unchanged { start: key, end: internal(end), since: parse(since) });
+                }
                 "value" => write.conditions.push(Condition::ValueIs { key, value: rest }),
                 _ => return Err(format!("what is {name}?").into()),
             }
         }
         write.request = request;
-        Ok(Command::Writes { stamp_ms: self.wall_ms, writes: vec![write] })
+        Ok(write)
     }
 
     fn describe(&self, line: &Line) -> Result<Command<Bytes>, Box<dyn Error>> {
@@ -299,6 +309,9 @@ impl MachineRunner {
                 schema::Key::Applied { partition } => writeln!(out, "applied {partition}")?,
                 schema::Key::Floor { partition } => writeln!(out, "floor {partition}")?,
                 schema::Key::Tombstone { partition } => writeln!(out, "tombstone {partition}")?,
+                schema::Key::Prepared { .. } | schema::Key::Decided { .. } => {
+                    writeln!(out, "{} {}", hex::encode(cursor.key()), hex::encode(cursor.value()))?
+                }
                 schema::Key::Session { partition, session } => {
                     let name = self.sessions.iter().find(|(_, id)| **id == session).map_or("?", |(name, _)| name);
                     writeln!(out, "session {partition} {name}: {} bytes", cursor.value().len())?;
@@ -367,6 +380,7 @@ fn show_reply(reply: &Reply) -> String {
         Reply::Clock(clock) => format!("clock {}", show(*clock)),
         Reply::Descriptor(descriptor) => format!("now {}", show_descriptor(descriptor)),
         Reply::Rejected(reject) => show_reject(reject),
+        Reply::Steps(replies) => replies.iter().map(txn::show_step).collect::<Vec<_>>().join("\n"),
         Reply::None => "none".to_owned(),
         Reply::Horizon(version) => format!("horizon {}", show(*version)),
     }
@@ -430,9 +444,11 @@ impl Runner for MachineRunner {
                 Ok(String::new())
             }
             "write" => {
-                let command = self.write(line)?;
+                let command = Command::Writes { stamp_ms: self.wall_ms, writes: vec![self.write(&line.args)?] };
                 self.push(Queued::Command(command))
             }
+            "prepare" | "commit" | "abort" | "resolve" | "forget" => self.step(line),
+            "locks" => self.locks(),
             "begin" => {
                 self.batch = Some(Vec::new());
                 self.packing = false;

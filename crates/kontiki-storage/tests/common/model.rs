@@ -129,7 +129,7 @@ impl Model {
                 self.horizon = self.horizon.max(self.clock.min(*to));
                 Reply::Horizon(self.horizon)
             }
-            Some(Command::SetDescriptor { .. }) => unreachable!("never planned"),
+            Some(Command::SetDescriptor { .. } | Command::Steps { .. }) => unreachable!("never planned"),
         }
     }
 
@@ -173,6 +173,7 @@ impl Model {
                 Condition::Absent { .. } => now.is_none(),
                 Condition::VersionIs { version, .. } => now.as_ref().map_or(0, |(version, _)| version.0) == version.0,
                 Condition::ValueIs { value, .. } => now.as_ref().map(|(_, value)| value) == Some(value),
+                _ => unreachable!("planned only by `txn_walks.rs`"),
             };
             if !holds {
                 let key = Bytes::copy_from_slice(condition.key());

@@ -245,13 +245,19 @@ impl Rights {
             Op::DeleteRange { start, end } => on_range(&self.write, Right::Write, &KeyRange::new(start.clone(), end.clone())),
         })?;
         write.conditions.iter().try_for_each(|condition| match condition {
-            Condition::Exists { key } | Condition::Absent { key } | Condition::VersionIs { key, .. } => {
+            Condition::Exists { key }
+            | Condition::Absent { key }
+            | Condition::VersionIs { key, .. }
+            | Condition::VersionAbove { key, .. }
+            | Condition::VersionBelow { key, .. } => {
                 if self.write.has(key) {
                     Ok(())
                 } else {
                     on_key(&self.read, Right::Read, key)
                 }
             }
+            // Its failure names a key of the range.
+            Condition::Unchanged { .. } => on_range(&self.read, Right::Read, &condition.span()),
             // A caller could guess a value with it.
             Condition::ValueIs { key, .. } => on_key(&self.read, Right::Read, key),
         })

@@ -1,6 +1,9 @@
 //! Reads of one replica, at each level; and how old the state is that they see.
 
-use kontiki_types::{CallError, NodeId, Read, ReadLevel, ReadReply, ReplicaId, Version};
+use kontiki_storage::machine::Hidden;
+use kontiki_types::read::ReadData;
+use kontiki_types::txn::{ReadRange, Spans};
+use kontiki_types::{CallError, NodeId, Read, ReadLevel, ReadReply, Reject, ReplicaId, Version};
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Duration, Instant, timeout};
@@ -14,21 +17,22 @@ use crate::replica::freshness::{self, ProbeReply, YOUNG_WITHIN};
 /// two.
 const FOLLOWER_BEHIND_MAX: Duration = Duration::from_millis(500);
 
+/// Leaves the time to tell the caller that a lock is the cause.
+fn lock_deadline(wait: Duration) -> Instant {
+    Instant::now() + wait * 3 / 4
+}
+
 impl Group {
     /// Answers a read at a level. Waits at most `wait` for what the level demands.
     pub async fn read(&self, level: &ReadLevel, read: &Read, wait: Duration) -> Result<ReadReply, CallError> {
         match level {
             ReadLevel::Linearizable => {
-                self.leads().await?;
-                let passed = timeout(wait, self.inner.read_index.wait()).await;
-                match passed.map_err(|_| self.late("a majority did not confirm the read", wait))? {
-                    Ok(()) => self.read_at(read, None).await,
-                    Err(error) => Err(self.named(error).await),
-                }
+                self.confirm(wait).await?;
+                self.read_at(read, None, wait).await
             }
             ReadLevel::AtLeast(token) => {
                 self.wait_clock(token.at(self.inner.partition), wait).await?;
-                self.read_at(read, None).await
+                self.read_at(read, None, wait).await
             }
             ReadLevel::BoundedStale { age_ms_max } => {
                 if self.age_ms().is_none_or(|age_ms| age_ms > *age_ms_max) {
@@ -45,7 +49,7 @@ impl Group {
                         format!("this replica of {} is {age_ms} ms old, the bound is {age_ms_max} ms", self.inner.partition);
                     return Err(CallError::unavailable(why));
                 }
-                Ok(ReadReply { age_ms, ..self.read_at(read, None).await? })
+                Ok(ReadReply { age_ms, ..self.read_at(read, None, wait).await? })
             }
             ReadLevel::Snapshot(version) => {
                 // A follower may be a little behind, and waits shortly. The version need not come at all: the clock of
@@ -54,19 +58,86 @@ impl Group {
                 if !self.is_leader() && self.reached(*version, wait.min(FOLLOWER_BEHIND_MAX)).await.is_none() {
                     return Err(self.stopped(&"it was shut down"));
                 }
-                self.read_at(read, Some(*version)).await
+                self.read_at(read, Some(*version), wait).await
+            }
+        }
+    }
+
+    /// Waits until this leader has applied everything that was acknowledged before the call.
+    async fn confirm(&self, wait: Duration) -> Result<(), CallError> {
+        self.leads().await?;
+        let passed = timeout(wait, self.inner.read_index.wait()).await;
+        match passed.map_err(|_| self.late("a majority did not confirm the read", wait))? {
+            Ok(()) => Ok(()),
+            Err(error) => Err(self.named(error).await),
+        }
+    }
+
+    /// Finds out, linearizably and without the log, whether ranges are as they were read. Returns the version up to which
+    /// they are; `None` if one has changed, or its history is gone.
+    pub async fn validate(&self, reads: &[ReadRange], wait: Duration) -> Result<Option<Version>, CallError> {
+        self.confirm(wait).await?;
+        let reader = &self.inner.reader;
+        let keys: Spans = reads.iter().map(|read| read.range.clone()).collect();
+        let at_call = reader.clock();
+        if reader.locks().hide(&keys, at_call) {
+            self.await_locks(lock_deadline(wait), |locks| !locks.hide(&keys, at_call)).await?;
+        }
+        let at = reader.clock();
+        for read in reads.iter().filter(|read| read.since < at) {
+            let mut left = read.clone();
+            loop {
+                tokio::task::consume_budget().await;
+                match self.read_at(&left.first_change(), Some(at), wait).await.map(|reply| reply.data) {
+                    Ok(ReadData::Changes { changes, resume }) if changes.is_empty() => match resume {
+                        Some(resume) => left.range.start = resume,
+                        None => break,
+                    },
+                    Ok(_) | Err(CallError::Reject(Reject::VersionTooOld { .. })) => return Ok(None),
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(Some(at))
+    }
+
+    /// Reads at a version, or at the newest, once no intent is in the way.
+    async fn read_at(&self, read: &Read, at: Option<Version>, wait: Duration) -> Result<ReadReply, CallError> {
+        match self.try_read(read, at).await? {
+            Ok(reply) => Ok(reply),
+            Err(hidden) => Box::pin(self.read_hidden(read, at, hidden, lock_deadline(wait))).await,
+        }
+    }
+
+    /// A read of the newest takes its version when the intents that it has met are gone: they may be acknowledged at a
+    /// version above the clock. It waits for none that come after that, and so ends beside a busy key.
+    async fn read_hidden(
+        &self,
+        read: &Read,
+        asked: Option<Version>,
+        mut hidden: Hidden,
+        until: Instant,
+    ) -> Result<ReadReply, CallError> {
+        let mut version = asked;
+        loop {
+            self.await_locks(until, |locks| !locks.hide(&hidden.keys, hidden.at)).await?;
+            let at = *version.get_or_insert_with(|| self.inner.reader.clock());
+            match self.try_read(read, Some(at)).await? {
+                Ok(reply) if asked.is_none() => return Ok(ReadReply { clock: at, ..reply }),
+                Ok(reply) => return Ok(reply),
+                Err(again) => hidden = again,
             }
         }
     }
 
     /// Reads on this thread, unless that would wait for the disk: a thread of the runtime serves other tasks, too.
-    async fn read_at(&self, read: &Read, at: Option<Version>) -> Result<ReadReply, CallError> {
+    async fn try_read(&self, read: &Read, at: Option<Version>) -> Result<Result<ReadReply, Hidden>, CallError> {
         let Inner { waits, exec, reader, .. } = &*self.inner;
         if !waits.are_likely() {
-            return waits.during(|| reader.read(read, at));
+            return waits.during(|| reader.try_read(read, at));
         }
         let (waits, reader, read) = (waits.clone(), reader.clone(), read.clone());
-        let done = run_blocking(exec.as_ref(), move || waits.during(|| reader.read(&read, at))).await;
+        let done = run_blocking(exec.as_ref(), move || waits.during(|| reader.try_read(&read, at))).await;
         done.unwrap_or_else(|| Err(self.stopped(&"the executor has stopped")))
     }
 

@@ -4,14 +4,17 @@
 
 use std::time::Duration;
 
+use kontiki_client::Endpoint as _;
 use kontiki_proto::convert::{self, Answerer, header_with_token};
 use kontiki_proto::v1;
 use kontiki_proto::v1::stream_answer::Response as Answer;
 use kontiki_proto::v1::stream_call::Request as Question;
-use kontiki_types::{OpResult, Reject, Version};
+use kontiki_types::access::Need;
+use kontiki_types::txn::Branch;
+use kontiki_types::{OpResult, Reject, Token, Version, encoding};
 use tonic::Status;
 
-use super::{KvService, client_failed, refused, route_of};
+use super::{KvService, client_failed, failed, refused, route_of};
 
 /// The outcome of one operation as the client hands it out: with user keys already.
 fn op_result(result: OpResult) -> v1::OpResult {
@@ -34,8 +37,10 @@ impl KvService {
             Some(Question::Delete(request)) => self.answer_delete(request, time).await.map(Answer::Delete),
             Some(Question::Write(request)) => self.answer_write(request, time).await.map(Answer::Write),
             Some(Question::Clock(request)) => self.answer_clock(request, time).await.map(Answer::Clock),
+            Some(Question::Validate(request)) => self.answer_validate(request, time).await.map(Answer::Validate),
+            Some(Question::Step(request)) => self.answer_step(request, time).await.map(Answer::Step),
             None => Err(refused(Reject::invalid(
-                "the call has no request that this node knows; give it one of get, batch_get, put, delete, write, clock",
+                "the call has no request that this node knows; give it one of get, batch_get, put, delete, write, clock, validate",
             ))),
         }
     }
@@ -86,7 +91,7 @@ impl KvService {
                 let reply = self.write_here(route, asked.body, time).await?;
                 return Ok(convert::put_response(self.answerer(route), &reply));
             }
-            let (reply, header) = Box::pin(self.write_anywhere(asked.body, time)).await?;
+            let ((_, reply), header) = Box::pin(self.write_anywhere(asked.body.into(), time)).await?;
             Ok(v1::PutResponse { header: Some(header), version: reply.version.0 })
         })
         .await
@@ -99,7 +104,7 @@ impl KvService {
                 let reply = self.write_here(route, asked.body, time).await?;
                 return Ok(convert::delete_response(self.answerer(route), &reply));
             }
-            let (reply, header) = Box::pin(self.write_anywhere(asked.body, time)).await?;
+            let ((_, reply), header) = Box::pin(self.write_anywhere(asked.body.into(), time)).await?;
             let from = Answerer { node: self.local.this().node(), partition: Default::default() };
             Ok(v1::DeleteResponse { header: Some(header), ..convert::delete_response(from, &reply) })
         })
@@ -108,14 +113,49 @@ impl KvService {
 
     pub(super) async fn answer_write(&self, request: v1::WriteRequest, time: Duration) -> Result<v1::WriteResponse, Status> {
         self.count("Kv/Write", async {
-            let asked = convert::write_of(request).map_err(refused)?;
+            let asked = convert::txn_of(request).map_err(refused)?;
             if let Some(route) = asked.route {
-                let reply = self.write_here(route, asked.body, time).await?;
-                return convert::write_response(self.answerer(route), &reply).map_err(refused);
+                let (branch, reply) = self.local.commit(route, asked.body, time).await.map_err(failed)?;
+                let response = convert::write_response(self.answerer(route), &reply).map_err(refused)?;
+                return Ok(v1::WriteResponse { took_else: branch == Branch::Else, ..response });
             }
-            let (reply, header) = Box::pin(self.write_anywhere(asked.body, time)).await?;
+            let ((branch, reply), header) = Box::pin(self.write_anywhere(asked.body, time)).await?;
             let results = reply.results.into_iter().map(op_result).collect();
-            Ok(v1::WriteResponse { header: Some(header), version: reply.version.0, results })
+            Ok(v1::WriteResponse { header: Some(header), version: reply.version.0, results, took_else: branch == Branch::Else })
+        })
+        .await
+    }
+
+    pub(super) async fn answer_validate(
+        &self,
+        request: v1::ValidateRequest,
+        time: Duration,
+    ) -> Result<v1::ValidateResponse, Status> {
+        self.count("Kv/Validate", async {
+            let asked = convert::read_ranges(request).map_err(refused)?;
+            if let Some(route) = asked.route {
+                let until = self.local.validate(route, asked.body, time).await.map_err(failed)?;
+                let header = convert::header(self.answerer(route), until.unwrap_or_default(), 0);
+                return Ok(v1::ValidateResponse { header: Some(header), unchanged: until.is_some() });
+            }
+            let (client, _place) = self.forward(time)?;
+            let unchanged = Box::pin(client.validate(asked.body)).await.map_err(client_failed)?;
+            Ok(v1::ValidateResponse {
+                header: Some(header_with_token(self.local.this().node(), &Token::default(), 0)),
+                unchanged,
+            })
+        })
+        .await
+    }
+
+    pub(super) async fn answer_step(&self, request: v1::StepRequest, time: Duration) -> Result<v1::StepResponse, Status> {
+        self.count("Kv/Step", async {
+            // Any user may open a stream: its bytes are not decoded.
+            self.local.this().judge(self.local.origin(), "Kv/Step", Need::Node).map_err(failed)?;
+            let step = encoding::decode(&request.step)
+                .map_err(|error| refused(Reject::invalid(format!("the step cannot be read: {error}"))))?;
+            let reply = self.local.step(route_of(request.route)?, step, request.waits, time).await.map_err(failed)?;
+            Ok(v1::StepResponse { reply: encoding::encode(&reply).into() })
         })
         .await
     }

@@ -1,0 +1,139 @@
+//! The calls of transactions beside reads and writes: validations, and the steps that nodes send each other.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use kontiki_types::command::Route;
+use kontiki_types::txn::{Outcome, ReadRange, StepReply, TxnStatus, TxnStep};
+use kontiki_types::{CallError, Level, NodeId, PartitionMap, Reject, Version, limits};
+
+use super::{Aim, Call, Failure, Place, Router, Target};
+
+/// With more ranges in one partition, a validation sends one of them first: the clock in the answer may settle the rest.
+const PROBED_ABOVE: usize = 32;
+
+/// The longest wait after a conflict is 2 to the power of this, in ms.
+const BACKOFF_DOUBLINGS_MAX: u32 = 7;
+
+/// A new cluster has reached its level by then.
+const LEVEL_RISES_WITHIN: Duration = Duration::from_secs(3);
+
+impl Router {
+    /// Whether the cluster has transactions. Refreshes a map that says no: nothing else tells that the level has risen.
+    pub(crate) async fn has_transactions(&self, call: &Call) -> Result<bool, CallError> {
+        let view = self.map.view();
+        if view.map.level < Level::TRANSACTIONS {
+            self.refresh(call, view.generation).await?;
+        }
+        Ok(self.map.view().map.level >= Level::TRANSACTIONS)
+    }
+
+    /// Waits until the cluster has transactions. `refusal` ends the wait for one that is in the middle of an upgrade.
+    pub(crate) async fn await_transactions(&self, call: &mut Call, mut refusal: Option<Reject>) -> Result<(), CallError> {
+        loop {
+            let view = self.map.view();
+            if view.map.level >= Level::TRANSACTIONS {
+                return Ok(());
+            }
+            if call.elapsed() >= LEVEL_RISES_WITHIN.min(call.left() / 2)
+                && !call.may_be_applied
+                && refusal.is_some()
+                && matches!(self.has_transactions(call).await, Ok(false))
+                && let Some(refusal) = refusal.take()
+            {
+                return Err(refusal.into());
+            }
+            let why = "transactions need cluster level 5: a node runs an older program, or is down; `kontiki status` shows which";
+            self.refresh_and_pause(call, view.generation, why).await?;
+        }
+    }
+
+    /// A random wait after a number of conflicts in a row. The first one is repeated at once.
+    pub(crate) fn backoff(&self, conflicts: u32) -> Duration {
+        Duration::from_millis(self.pace.pick(1 << conflicts.min(BACKOFF_DOUBLINGS_MAX)) as u64)
+    }
+
+    /// Whether ranges are as they were read. If so, raises the version of each as far as it is known to be.
+    pub(crate) async fn validate(&self, reads: &mut [&mut ReadRange], mut call: Call) -> Result<bool, CallError> {
+        self.await_transactions(&mut call, None).await?;
+        loop {
+            let view = self.map.view();
+            let Some(cut) = reads.iter().map(|read| view.map.cut(&read.range)).collect::<Option<Vec<_>>>() else {
+                self.refresh_and_pause(&mut call, view.generation, "the map has no partition for the range yet").await?;
+                continue;
+            };
+            let mut groups = BTreeMap::<usize, Vec<ReadRange>>::new();
+            for (read, pieces) in reads.iter().zip(&cut) {
+                for (at, range) in pieces {
+                    groups.entry(*at).or_default().push(ReadRange { range: range.clone(), since: read.since });
+                }
+            }
+            let asked = groups.into_iter().map(|(at, group)| {
+                let validated = self.validate_in(view.map.partitions[at].route(), group, call.part());
+                async move { Ok(validated.await?.map(|clock| (at, clock))) }
+            });
+            match try_join_all(asked).await {
+                Ok(clocks) => {
+                    let Some(clocks) = clocks.into_iter().collect::<Option<BTreeMap<_, _>>>() else { return Ok(false) };
+                    for (read, pieces) in reads.iter_mut().zip(cut) {
+                        read.since = read.since.max(pieces.iter().map(|(at, _)| clocks[at]).min().unwrap_or_default());
+                    }
+                    return Ok(true);
+                }
+                Err(Failure::Across(reject)) => self.regrouped(&mut call, reject).await?,
+                Err(Failure::Call(error)) => return Err(error),
+            }
+        }
+    }
+
+    /// Validates ranges of one partition, in as many requests as they need.
+    async fn validate_in(&self, route: Route, mut left: Vec<ReadRange>, mut call: Call) -> Result<Option<Version>, Failure> {
+        let largest = left.iter().map(|read| read.range.start.len() + read.range.end.len()).max().unwrap_or_default();
+        let most = (limits::REQUEST_BYTES_MAX / largest.max(1)).clamp(1, limits::BATCH_GET_KEYS_MAX);
+        let (mut count, mut lowest) = (if left.len() > PROBED_ABOVE { 1 } else { most }, Version::MAX);
+        while !left.is_empty() {
+            let reads = left.split_off(left.len().saturating_sub(count));
+            let send = |target: &Target, (), time| target.endpoint.validate(target.route, reads.clone(), time);
+            let (_, Some(clock)) = self.perform(&mut call, Aim::Leader, |map| place_of_route(map, route), send).await? else {
+                return Ok(None);
+            };
+            // Every write and every lock moves the clock.
+            left.retain(|read| read.since < clock);
+            (count, lowest) = (most, lowest.min(clock));
+        }
+        Ok(Some(lowest))
+    }
+
+    /// Applies a step. `StaleEpoch` if the partition's bounds are not those of the route any more. `Ambiguous` if a
+    /// `Commit` may have been applied.
+    pub(crate) async fn step(&self, route: Route, step: &TxnStep, waits: bool, mut call: Call) -> Result<StepReply, CallError> {
+        loop {
+            let (target, ()) =
+                self.target(&mut call, Aim::Leader, |map| place_of_route(map, route)).await.map_err(Failure::into_call)?;
+            let send = |time| target.endpoint.step(target.route, step.clone(), waits, time);
+            match self.attempt(&mut call, &target, Aim::Leader, matches!(step, TxnStep::Commit(_)), send).await? {
+                // Expired is not aborted: the anchor may have applied the first one, and forgotten it.
+                Ok(StepReply::Decided { outcome: Outcome::Rejected(expired @ Reject::SessionExpired { .. }), .. })
+                    if call.may_be_applied =>
+                {
+                    return Err(call.final_error(expired.into()));
+                }
+                Ok(reply) => return Ok(reply),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// The transactions under way in the partitions that one node leads.
+    pub(crate) async fn transactions(&self, map: &PartitionMap, node: NodeId, call: Call) -> Result<Vec<TxnStatus>, CallError> {
+        self.ask_node(map, node, &call, |endpoint, time| endpoint.transactions(time), |_| node).await
+    }
+}
+
+fn place_of_route(map: &PartitionMap, route: Route) -> Place<()> {
+    match map.partitions.iter().position(|known| known.id == route.partition && known.epoch.bounds == route.epoch.bounds) {
+        Some(at) => Place::At(at, ()),
+        None => Place::Across(Reject::StaleEpoch { partition: route.partition, descriptors: vec![] }),
+    }
+}

@@ -1,0 +1,122 @@
+//! Writes and steps of transactions. Apply alone finds out whether a lock is in the way: the leader then waits until it
+//! is gone, and proposes again. So a write that meets no lock pays for no look at the lock table before the log.
+
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use kontiki_storage::locks::Locks;
+use kontiki_types::txn::{Step, StepReply, TxnStep};
+use kontiki_types::{CallError, Epoch, Op, Reply, Version, Write, WriteReply, limits};
+use tokio::time::{Duration, Instant, timeout_at};
+
+use super::{Group, unexpected};
+use crate::replica::claims::Claim;
+use crate::replica::proposer::overloaded;
+
+impl Group {
+    /// Replicates and applies one write, and returns its reply. Only the leader can; limits are the caller's to check.
+    pub async fn write(&self, write: Write<Bytes>) -> Result<WriteReply, CallError> {
+        self.write_after(write, Version::ZERO, Duration::from_millis(limits::LOCK_PATIENCE_MS)).await
+    }
+
+    /// As [`Group::write`], at a version above `after`. Waits at most `wait` for locks.
+    pub async fn write_after(&self, write: Write<Bytes>, mut after: Version, wait: Duration) -> Result<WriteReply, CallError> {
+        self.leads().await?;
+        if after > self.inner.reader.clock() {
+            self.check_not_far_ahead(after)?;
+        } else {
+            after = Version::ZERO;
+        }
+        match self.propose_step(Step::Write(write), after, wait).await? {
+            StepReply::Written(reply) => Ok(reply),
+            StepReply::Locked(_) => Err(self.locked()),
+            other => Err(unexpected(Reply::Steps(vec![other]))),
+        }
+    }
+
+    /// Replicates and applies one step of a transaction. A `Prepare` waits at most `wait` for locks.
+    pub async fn step(&self, epoch: Epoch, step: TxnStep, wait: Duration) -> Result<StepReply, CallError> {
+        self.leads().await?;
+        limits::at_most("bytes of a transaction with the bounds of its partitions", step.size_bytes(), limits::STEP_BYTES_MAX)?;
+        match &step {
+            TxnStep::Prepare { txn, part, .. } => {
+                // Later attempts have claims of their own, and two of them might wait for each other.
+                if txn.attempt == 0 {
+                    self.inner.claims.give_way(part).await;
+                }
+                check_room(&self.inner.reader.locks())?;
+            }
+            TxnStep::Commit(commit) => self.check_not_far_ahead(commit.vote.version)?,
+            // These release locks, and are never refused.
+            TxnStep::Abort { .. } | TxnStep::Resolve { .. } | TxnStep::Forget { .. } => {}
+        }
+        self.propose_step(Step::Txn(epoch, Box::new(step)), Version::ZERO, wait).await
+    }
+
+    async fn propose_step(&self, mut step: Step<Bytes>, after: Version, wait: Duration) -> Result<StepReply, CallError> {
+        let mut waiting = None;
+        loop {
+            let holder = match self.inner.proposer.step(step, after).await {
+                Ok((StepReply::Locked(holder), Some(returned))) => {
+                    step = *returned;
+                    holder
+                }
+                Ok((StepReply::Rejected(reject), _)) => return Err(reject.into()),
+                Ok((reply, _)) => return Ok(reply),
+                Err(error) => return Err(self.named(error).await),
+            };
+            let claim = || match &step {
+                Step::Write(write) => Some(self.claim(write.ops.iter())),
+                Step::Txn(_, step) => {
+                    if let TxnStep::Prepare { part, .. } = &**step {
+                        Some(self.claim(part.ops()))
+                    } else {
+                        None
+                    }
+                }
+            };
+            let until = waiting.get_or_insert_with(|| (Instant::now() + wait, claim())).0;
+            if Instant::now() >= until || Box::pin(self.await_locks(until, |locks| locks.get(&holder).is_none())).await.is_err() {
+                return Ok(StepReply::Locked(holder));
+            }
+        }
+    }
+
+    /// Lets new transactions give way to a writer that has met a lock.
+    pub fn claim<'a>(&self, ops: impl Iterator<Item = &'a Op<Bytes>>) -> Claim {
+        self.inner.claims.add(ops.map(Op::span).collect())
+    }
+
+    /// Waits until the lock table is as `is_free` wants it.
+    pub(super) async fn await_locks(&self, until: Instant, is_free: impl Fn(&Locks) -> bool) -> Result<(), CallError> {
+        self.inner.lock_waits.fetch_add(1, Ordering::Relaxed);
+        let mut applied = self.applied();
+        match timeout_at(until, applied.wait_for(|_| is_free(&self.inner.reader.locks()))).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) => Err(self.stopped(&"it was shut down")),
+            Err(_) => Err(self.locked()),
+        }
+    }
+
+    /// How often reads and writes have waited for a lock since the last call.
+    pub fn take_lock_waits(&self) -> u64 {
+        self.inner.lock_waits.swap(0, Ordering::Relaxed)
+    }
+
+    fn locked(&self) -> CallError {
+        CallError::unavailable(format!(
+            "a transaction holds keys of {} that this call needs; `kontiki txn list` shows it",
+            self.partition()
+        ))
+    }
+}
+
+fn check_room(locks: &Locks) -> Result<(), CallError> {
+    if locks.iter().len() >= limits::PREPARED_MAX {
+        return Err(overloaded("the number of transactions with locks in one partition", limits::PREPARED_MAX));
+    }
+    if locks.size_bytes() >= limits::PREPARED_BYTES_MAX {
+        return Err(overloaded("the size in bytes of transactions with locks in one partition", limits::PREPARED_BYTES_MAX));
+    }
+    Ok(())
+}

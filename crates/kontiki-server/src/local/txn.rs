@@ -1,0 +1,93 @@
+//! Writes, and the other calls of transactions.
+
+use std::time::Duration;
+
+use kontiki_raft::Group;
+use kontiki_types::access::Need;
+use kontiki_types::command::Route;
+use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStep};
+use kontiki_types::{CallError, Level, Read, Reject, Version, Write, WriteReply, limits};
+
+use super::{Local, stale};
+use crate::txn::coordinator;
+
+/// How long a `Prepare` waits for locks: many commits long, and short enough that waiting steps do not fill a stream.
+const PREPARE_WAITS: Duration = Duration::from_millis(250);
+
+impl Local {
+    pub(super) async fn commit_now(
+        &self,
+        route: Route,
+        mut txn: Txn,
+        within: Duration,
+    ) -> Result<(Branch, WriteReply), CallError> {
+        limits::check_txn(&txn)?;
+        self.judge("write", Need::Write(&txn.write))?;
+        if let Some(ops) = &txn.otherwise {
+            self.judge("write", Need::Write(&Write { conditions: vec![], ops: ops.clone(), ..txn.write }))?;
+        }
+        let group = self.group(route)?;
+        if !self.this.is_exempt(&self.origin) && txn.after > group.reader().clock() {
+            // Also if a silent node might have reached the version: this error lets the client go on without it.
+            let unreached = |_| Reject::VersionInFuture { version: txn.after, newest: group.reader().clock() };
+            Box::pin(self.judge_advance(route.partition, txn.after)).await.map_err(unreached)?;
+        }
+        txn.write.epoch = route.epoch;
+        let committed = if txn.otherwise.is_none() && txn.lies_in(&group.descriptor().range) {
+            let _admitted = self.this.admission().write(txn.size_bytes())?;
+            // A write that gives up on a lock in time is certainly not applied.
+            group.write_after(txn.write, txn.after, within / 2).await.map(|reply| (Branch::Then, reply))
+        } else {
+            Box::pin(self.coordinate(&group, txn, within)).await
+        };
+        if let Err(CallError::Reject(Reject::ConditionFailed { .. })) = &committed {
+            self.this.metrics().txn().conflicts.inc();
+        }
+        committed
+    }
+
+    async fn coordinate(&self, group: &Group, txn: Txn, within: Duration) -> Result<(Branch, WriteReply), CallError> {
+        if !group.descriptor().range.contains(txn.anchor()) {
+            return Err(stale(group));
+        }
+        self.this.level().check(Level::TRANSACTIONS)?;
+        group.leads().await?;
+        let request = txn.write.request.ok_or_else(|| {
+            Reject::invalid("a write with a route needs a request_id if it has keys of other partitions or an else branch; give one, or leave the route out")
+        })?;
+        coordinator::commit(&self.this, group.partition(), txn, request, within).await
+    }
+
+    pub(super) async fn validate_now(
+        &self,
+        route: Route,
+        reads: &[ReadRange],
+        wait: Duration,
+    ) -> Result<Option<Version>, CallError> {
+        limits::check_read_ranges(reads)?;
+        self.judge("read", Need::Partition(route.partition))?;
+        reads.iter().try_for_each(|read| self.judge("read", Need::Read(route.partition, &read.first_change())))?;
+        let _admitted = self.this.admission().read(&Read::Clock)?;
+        let group = self.group(route)?;
+        let own = group.descriptor();
+        if !reads.iter().all(|read| own.range.contains_range(&read.range)) {
+            return Err(stale(&group));
+        }
+        let unchanged = group.validate(reads, wait).await?;
+        self.this.metrics().txn().conflicts.inc_by(unchanged.is_none().into());
+        Ok(unchanged)
+    }
+
+    /// Steps pass no admission: their coordinator has, and writes that wait for their locks may hold all its room.
+    pub(super) async fn step_now(
+        &self,
+        route: Route,
+        step: TxnStep,
+        waits: bool,
+        within: Duration,
+    ) -> Result<StepReply, CallError> {
+        self.judge("Kv/Step", Need::Node)?;
+        let wait = if waits { PREPARE_WAITS.min(within / 2) } else { Duration::ZERO };
+        self.group(route)?.step(route.epoch, step, wait).await
+    }
+}

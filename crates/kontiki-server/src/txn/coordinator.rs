@@ -1,0 +1,217 @@
+//! Leads one transaction through its attempts. Two coordinators of one request are normal, after a retry or a change of
+//! leader: every step can be repeated, and the anchor's first word stands.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use kontiki_storage::sessions::fingerprint_txn;
+use kontiki_types::txn::{Branch, Commit, Decision, Outcome, Part, StepReply, Txn, TxnId, TxnStep, Vote};
+use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, PartitionId, Reject, RequestId, Version, WriteReply, limits};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+use super::steps::{PATIENCE, Steps};
+use crate::state::this_node::ThisNode;
+
+type Answer = Result<(Branch, WriteReply), CallError>;
+
+/// Commits a transaction, in a task of its own: a caller that stops waiting must not leave locks behind.
+pub(crate) async fn commit(this: &ThisNode, home: PartitionId, txn: Txn, request: RequestId, within: Duration) -> Answer {
+    let id = TxnId { session: request.session, sequence: request.sequence, fingerprint: fingerprint_txn(&txn), attempt: 0 };
+    let anchor = Bytes::copy_from_slice(txn.anchor());
+    let coordinator =
+        Coordinator { this: this.clone(), home, contended: None, txn, request, id, anchor, within, started: Instant::now() };
+    let (caller, answer) = oneshot::channel();
+    tokio::spawn(this.cut().clone().run_until_cancelled_owned(Box::pin(coordinator.run(caller))));
+    answer.await.unwrap_or_else(|_| Err(CallError::ambiguous(format!("{} was stopped meanwhile", this.node()))))
+}
+
+struct Coordinator {
+    this: ThisNode,
+    /// The anchor's partition.
+    home: PartitionId,
+    /// The participant in which an attempt has last met a lock.
+    contended: Option<PartitionId>,
+    txn: Txn,
+    request: RequestId,
+    /// The present attempt.
+    id: TxnId,
+    anchor: Bytes,
+    /// The time of the call.
+    within: Duration,
+    started: Instant,
+}
+
+/// What the participants have answered to one attempt.
+#[derive(Default)]
+struct Votes {
+    merged: Vote,
+    /// The participants that may hold locks.
+    holders: Vec<KeyRange>,
+    /// The last participant that has met a lock.
+    locked: Option<PartitionId>,
+    /// Why another one has not voted.
+    error: Option<CallError>,
+}
+
+impl Votes {
+    fn is_incomplete(&self) -> bool {
+        self.locked.is_some() || self.error.is_some()
+    }
+
+    fn add(&mut self, participant: &Descriptor, reply: Result<StepReply, CallError>) {
+        let may_hold = match reply {
+            Ok(StepReply::Voted(vote)) => {
+                let holds = vote.version > Version::ZERO;
+                self.merged.merge(vote);
+                holds
+            }
+            Ok(_) => {
+                self.locked = Some(participant.id);
+                false
+            }
+            Err(error) => {
+                self.error = Some(error);
+                true
+            }
+        };
+        self.holders.extend(may_hold.then(|| participant.range.clone()));
+    }
+}
+
+/// An attempt on which the anchor has spoken.
+struct Ended {
+    decision: Option<Decision>,
+    outcome: Outcome,
+    /// Where it has to be resolved.
+    ranges: Vec<KeyRange>,
+    /// Why another attempt is of no use.
+    error: Option<CallError>,
+    /// Whether a `Commit` was sent, and has not brought the outcome.
+    is_in_doubt: bool,
+}
+
+impl Coordinator {
+    async fn run(mut self, caller: oneshot::Sender<Answer>) {
+        let this = self.this.clone();
+        let _admitted = match this.admission().write(self.txn.size_bytes()) {
+            Ok(admitted) => admitted,
+            Err(full) => return drop(caller.send(Err(full.into()))),
+        };
+        let mut claim = None;
+        for conflicts in 0.. {
+            let Ended { decision, outcome, ranges, error, is_in_doubt } = match self.attempt().await {
+                Ok(ended) => ended,
+                Err(error) => return drop(caller.send(Err(error))),
+            };
+            let answer = match outcome {
+                Outcome::Applied(reply) => Ok((Branch::Then, reply)),
+                Outcome::Otherwise(reply) => Ok((Branch::Else, reply)),
+                // A forgotten session does not tell what has become of a `Commit` without an answer.
+                Outcome::Rejected(expired @ Reject::SessionExpired { .. }) if is_in_doubt => {
+                    Err(CallError::ambiguous(expired.to_string()))
+                }
+                Outcome::Rejected(reject) => Err(reject.into()),
+                Outcome::Aborted(attempt) => {
+                    this.metrics().txn().aborts.inc();
+                    if error.is_none() && !caller.is_closed() && self.started.elapsed() < self.within / 2 {
+                        claim = claim.or_else(|| Some(this.replica(self.home)?.claim(self.txn.ops())));
+                        self.resolve(decision, &ranges).await;
+                        self.back_off(conflicts).await;
+                        self.id.attempt = attempt.saturating_add(1);
+                        continue;
+                    }
+                    Err(error.unwrap_or_else(|| {
+                        CallError::unavailable("other transactions hold keys that this one needs; `kontiki txn list` shows them")
+                    }))
+                }
+            };
+            this.metrics().txn().commits.inc_by(answer.is_ok().into());
+            let _ = caller.send(answer);
+            drop(claim);
+            return self.resolve(decision, &ranges).await;
+        }
+    }
+
+    async fn back_off(&self, conflicts: u32) {
+        let pause = Steps::of(&self.this, self.within).map_or(Duration::ZERO, |steps| steps.client.backoff(conflicts));
+        if !pause.is_zero() {
+            sleep(pause.min(self.within / 8)).await;
+        }
+    }
+
+    /// After an error the anchor has not spoken, and locks stay for the keepers.
+    async fn attempt(&mut self) -> Result<Ended, CallError> {
+        let steps = Steps::of(&self.this, self.within + PATIENCE)?;
+        let (map, (home, mut parts)) = steps.locate(|map| map.index_of(&self.anchor).zip(self.txn.cut(map))).await?;
+        limits::at_most("partitions of one transaction", parts.len(), limits::TXN_PARTITIONS_MAX)?;
+        let part = parts.remove(&home).unwrap_or_default();
+        let others: Vec<_> = parts.keys().map(|at| map.partitions[*at].range.clone()).collect();
+        let parts = parts.into_iter().map(|(at, part)| (&map.partitions[at], part)).collect();
+        let votes = self.prepare(parts).await;
+        let is_incomplete = votes.is_incomplete();
+        let Votes { merged: mut vote, holders, locked, mut error } = votes;
+        self.contended = locked.or(self.contended);
+        let mut verdict = None;
+        if !is_incomplete {
+            vote.version = vote.version.max(self.txn.after);
+            let (txn, anchor, acknowledged_below) = (self.id, self.anchor.clone(), self.request.acknowledged_below);
+            let commit = TxnStep::Commit(Commit { txn, acknowledged_below, anchor, part, others: others.clone(), vote });
+            match steps.decide(map.partitions[home].route(), &commit).await {
+                Ok(decided) => verdict = Some(decided),
+                // The caller gets this only once the anchor has said that the attempt is aborted.
+                Err(failed @ (CallError::Ambiguous(_) | CallError::Fault(_))) => {
+                    tracing::debug!(txn = %self.id, %failed, "the commit is in doubt");
+                    error = Some(CallError::unavailable("the partition that decides has not answered in time"));
+                }
+                Err(failed) => error = Some(failed),
+            }
+        }
+        let is_in_doubt = !is_incomplete && verdict.is_none();
+        let (decision, outcome) = match verdict {
+            Some(verdict) => verdict,
+            None => match Box::pin(steps.abort(self.id, &self.anchor)).await {
+                Ok(verdict) => verdict,
+                Err(failed) if is_incomplete => return Err(CallError::unavailable(failed.to_string())),
+                Err(failed) => return Err(CallError::ambiguous(failed.to_string())),
+            },
+        };
+        // The next attempt is cut by the map that the router has learned.
+        let error = error.filter(|error| !matches!(error, CallError::Reject(Reject::StaleEpoch { .. })));
+        Ok(Ended { decision, outcome, ranges: if decision.is_some() { others } else { holders }, error, is_in_doubt })
+    }
+
+    /// Only a transaction without locks waits for others, so there is no deadlock. After a conflict the contended part goes
+    /// first and alone: rivals for the same keys then queue there, and do not abort each other.
+    async fn prepare(&self, mut parts: Vec<(&Descriptor, Part)>) -> Votes {
+        let mut votes = Votes::default();
+        // The last quarter of the time is for the anchor. Locks do not wait for a silent participant beyond their patience.
+        let left = || (self.within * 3 / 4).saturating_sub(self.started.elapsed());
+        parts.sort_by_key(|(participant, _)| Some(participant.id) == self.contended);
+        if (parts.len() == 1 || self.id.attempt > 0)
+            && let Some((participant, part)) = parts.pop()
+        {
+            votes.add(participant, self.prepare_part(participant, part, true, left()).await);
+        }
+        if !votes.is_incomplete() {
+            let (participants, replies): (Vec<_>, Vec<_>) =
+                parts.into_iter().map(|(to, part)| (to, self.prepare_part(to, part, false, left().min(PATIENCE)))).unzip();
+            let replies = join_all(replies).await;
+            participants.into_iter().zip(replies).for_each(|(participant, reply)| votes.add(participant, reply));
+        }
+        votes
+    }
+
+    async fn prepare_part(&self, to: &Descriptor, part: Part, waits: bool, within: Duration) -> Result<StepReply, CallError> {
+        let step = TxnStep::Prepare { txn: self.id, anchor: self.anchor.clone(), part };
+        Steps::of(&self.this, within)?.send(to.route(), &step, waits).await
+    }
+
+    /// Leaves to the keepers what fails.
+    async fn resolve(&self, decision: Option<Decision>, ranges: &[KeyRange]) {
+        let Ok(steps) = Steps::of(&self.this, PATIENCE) else { return };
+        if steps.resolve(self.id, decision, ranges).await.is_ok() && decision.is_some() {
+            self.this.transactions().resolved.lock().insert(self.id);
+        }
+    }
+}

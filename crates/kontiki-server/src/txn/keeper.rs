@@ -1,0 +1,151 @@
+//! Finishes the transactions that their coordinators have left, in the partitions that this node leads. Compares no time
+//! between nodes: an impatient keeper costs a transaction an attempt, never its atomicity.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use kontiki_raft::Group;
+use kontiki_storage::locks::Decided;
+use kontiki_types::txn::{Spans, TxnId, TxnStatus, TxnStep};
+use kontiki_types::{Bytes, CallError, PartitionId, key};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+
+use super::steps::{PATIENCE, Steps};
+use crate::state::this_node::ThisNode;
+
+/// How often the keeper looks at the replicas.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// A coordinator gets this long to resolve its own commit.
+const RESOLVED_WITHIN: Duration = Duration::from_millis(200);
+/// Jobs at once: a dead node leaves as many transactions as it had callers.
+const JOBS_MAX: usize = 1024;
+/// Decisions that one step forgets.
+const FORGOTTEN_MAX: usize = 16 * 1024;
+/// Transactions in a list, and bytes of each anchor: the list fits in one message.
+const LISTED_MAX: usize = 4096;
+const LISTED_KEY_BYTES_MAX: usize = 256;
+
+type Place = (PartitionId, TxnId);
+
+enum Job {
+    /// Asks this anchor what becomes of a lock.
+    Release(Bytes),
+    /// Tells the participants of a commit.
+    Resolve(Arc<Decided>),
+    /// Removes decisions.
+    Forget(Vec<TxnId>),
+}
+
+/// Runs until the node stops.
+pub(crate) async fn run(this: ThisNode) {
+    let (mut jobs, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut tried = BTreeMap::<Place, Instant>::new();
+    let mut ticks = interval(LOOK_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            biased;
+            () = this.stopping().cancelled() => return,
+            Some(place) = jobs.next() => drop(busy.remove(&place)),
+            now = ticks.tick() => {
+                let mut due = look(&this);
+                tried = due.iter().filter_map(|(place, ..)| Some((*place, *tried.get(place)?))).collect();
+                // Those that wait for a lost partition must not keep all others from their turn.
+                due.sort_by_key(|(place, ..)| tried.get(place).copied());
+                for (place, group, job) in due {
+                    if busy.len() < JOBS_MAX && busy.insert(place) {
+                        tried.insert(place, now);
+                        jobs.push(work(&this, place, group, job));
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Notes what the replicas hold, and returns what is due. Followers note it too, so that a new leader acts at once.
+fn look(this: &ThisNode) -> Vec<(Place, Group, Job)> {
+    let (shared, metrics, now) = (this.transactions(), this.metrics().txn(), Instant::now());
+    let resolved = std::mem::take(&mut *shared.resolved.lock());
+    let mut seen = shared.seen.lock();
+    let before = std::mem::take(&mut *seen);
+    let mut age = |place| now - *seen.entry(place).or_insert(before.get(&place).copied().unwrap_or(now));
+    let (mut due, mut oldest) = (Vec::new(), Duration::ZERO);
+    for group in this.replicas() {
+        metrics.lock_waits.inc_by(group.take_lock_waits());
+        let partition = group.partition();
+        let mut plan = |txn, job| due.extend(group.is_leader().then(|| ((partition, txn), group.clone(), job)));
+        for (txn, prepared) in group.reader().locks().iter() {
+            let age = age((partition, txn));
+            oldest = oldest.max(age);
+            if age >= PATIENCE {
+                plan(txn, Job::Release(prepared.anchor.clone()));
+            }
+        }
+        let mut done = Vec::new();
+        for (txn, decided) in group.reader().decisions().all() {
+            if resolved.contains(&txn) {
+                done.push(txn);
+            } else if age((partition, txn)) >= RESOLVED_WITHIN {
+                plan(txn, Job::Resolve(decided));
+            }
+        }
+        done.chunks(FORGOTTEN_MAX).for_each(|txns| plan(txns[0], Job::Forget(txns.to_vec())));
+    }
+    metrics.oldest_lock_age.set(oldest.as_secs_f64());
+    due
+}
+
+async fn work(this: &ThisNode, place @ (partition, txn): Place, group: Group, job: Job) -> Place {
+    // A slow disk or network must not keep a job from ever ending.
+    let within = 5 * PATIENCE;
+    let here = |step| group.step(group.descriptor().epoch, step, Duration::ZERO);
+    let worked = timeout(2 * within, async {
+        match job {
+            Job::Release(anchor) => {
+                let (decision, _) = Steps::of(this, within)?.abort(txn, &anchor).await?;
+                here(TxnStep::Resolve { txn, decision }).await?;
+                this.metrics().txn().abandoned.inc();
+            }
+            Job::Resolve(decided) => {
+                Steps::of(this, within)?.resolve(txn, Some(decided.decision), &decided.others).await?;
+                this.transactions().resolved.lock().insert(txn);
+            }
+            Job::Forget(txns) => drop(here(TxnStep::Forget { txns }).await?),
+        }
+        Ok::<_, CallError>(())
+    });
+    if let Ok(Err(error)) = worked.await {
+        tracing::debug!(%partition, %txn, %error, "a transaction is not finished yet; it is tried again");
+    }
+    place
+}
+
+/// The transactions under way in the partitions that this node leads, the oldest first.
+pub(crate) fn list(this: &ThisNode) -> Vec<TxnStatus> {
+    let seen = this.transactions().seen.lock().clone();
+    let mut listed = Vec::new();
+    for group in this.replicas().into_iter().filter(Group::is_leader) {
+        let mut add = |txn: TxnId, anchor: &Bytes, locks: usize, committed| {
+            let user = anchor.iter().copied().skip(key::NAMESPACE_PREFIX_BYTES).take(LISTED_KEY_BYTES_MAX).collect();
+            let mut status = TxnStatus::new(txn.to_string(), group.partition(), user);
+            status.age_ms = seen.get(&(group.partition(), txn)).map_or(0, |since| since.elapsed().as_millis() as u64);
+            (status.locks, status.committed) = (locks as u64, committed);
+            listed.push(status);
+        };
+        for (txn, held) in group.reader().locks().iter() {
+            let locked: Spans = held.intents.ranges().iter().chain(held.reads.ranges()).cloned().collect();
+            add(txn, &held.anchor, locked.ranges().len(), None);
+        }
+        for (txn, decided) in group.reader().decisions().all() {
+            add(txn, &decided.anchor, 0, Some(decided.decision.version));
+        }
+    }
+    listed.sort_by_key(|status| Reverse(status.age_ms));
+    listed.truncate(LISTED_MAX);
+    listed
+}

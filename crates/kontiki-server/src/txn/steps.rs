@@ -1,0 +1,92 @@
+//! Sends steps to whichever partitions hold some keys now.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kontiki_client::Client;
+use kontiki_types::command::Route;
+use kontiki_types::limits::LOCK_PATIENCE_MS;
+use kontiki_types::txn::{Decision, Outcome, StepReply, TxnId, TxnStep};
+use kontiki_types::{CallError, Fault, KeyRange, PartitionMap};
+use tokio::time::Instant;
+
+use crate::state::this_node::ThisNode;
+
+/// After this time a lock counts as abandoned.
+pub(super) const PATIENCE: Duration = Duration::from_millis(LOCK_PATIENCE_MS);
+
+/// What the anchor says of an attempt, as in `StepReply::Decided`.
+pub(super) type Verdict = (Option<Decision>, Outcome);
+
+/// The node's client for steps, until a deadline.
+pub(super) struct Steps<'n> {
+    this: &'n ThisNode,
+    pub(super) client: Client,
+    until: Instant,
+}
+
+impl<'n> Steps<'n> {
+    pub(super) fn of(this: &'n ThisNode, within: Duration) -> Result<Self, CallError> {
+        let client = this.transactions().client.load().as_ref().map(|client| client.with_timeout(within));
+        client
+            .map(|client| Self { this, client, until: Instant::now() + within })
+            .ok_or_else(|| CallError::unavailable(format!("{} has stopped", this.node())))
+    }
+
+    /// Looks something up on the map, which is refreshed if it has a gap there.
+    pub(super) async fn locate<T>(&self, find: impl Fn(&PartitionMap) -> Option<T>) -> Result<(Arc<PartitionMap>, T), CallError> {
+        let map = self.client.map();
+        if let Some(found) = find(&map) {
+            return Ok((map, found));
+        }
+        let map = Box::pin(self.client.refresh_map()).await.map_err(|error| CallError::unavailable(error.message()))?;
+        let found =
+            find(&map).ok_or_else(|| CallError::unavailable("the map has no partition for a key of the transaction yet"))?;
+        Ok((map, found))
+    }
+
+    /// Sends one step. Follows the leader that this node's replica knows, if there is one: waiting for a dead leader's
+    /// answer would keep locks for seconds.
+    pub(super) async fn send(&self, route: Route, step: &TxnStep, waits: bool) -> Result<StepReply, CallError> {
+        let mut leadership = self.this.replica(route.partition).map(|group| group.leadership());
+        loop {
+            if let Some(leader) = leadership.as_mut().and_then(|known| *known.borrow_and_update()) {
+                self.client.suggest_leader(route.partition, leader);
+            }
+            let client = self.client.with_timeout(self.until.saturating_duration_since(Instant::now()));
+            let changed = async { leadership.as_mut()?.changed().await.ok() };
+            tokio::select! {
+                biased;
+                reply = client.step(route, step, waits) => return reply,
+                // One call has to see all sendings of a `Commit`, to know whether one may have been applied.
+                Some(()) = changed, if !matches!(step, TxnStep::Commit(_)) => {}
+            }
+        }
+    }
+
+    /// Sends `Commit` or `Abort`.
+    pub(super) async fn decide(&self, anchor: Route, step: &TxnStep) -> Result<Verdict, CallError> {
+        match self.send(anchor, step, false).await? {
+            StepReply::Decided { decision, outcome } => Ok((decision, outcome)),
+            other => Err(Fault::Invariant(format!("the anchor has answered {other:?}")).into()),
+        }
+    }
+
+    /// Aborts an attempt, unless it has committed.
+    pub(super) async fn abort(&self, txn: TxnId, anchor: &[u8]) -> Result<Verdict, CallError> {
+        let (_, route) = self.locate(|map| Some(map.lookup(anchor)?.route())).await?;
+        self.decide(route, &TxnStep::Abort { txn }).await
+    }
+
+    /// Resolves an attempt in all partitions that the ranges touch. One that does not answer holds up no other.
+    pub(super) async fn resolve(&self, txn: TxnId, decision: Option<Decision>, ranges: &[KeyRange]) -> Result<(), CallError> {
+        let (map, cut) = self.locate(|map| ranges.iter().map(|range| map.cut(range)).collect::<Option<Vec<_>>>()).await?;
+        let routes: Vec<_> = cut.iter().flatten().map(|(at, _)| map.partitions[*at].route()).collect();
+        let step = TxnStep::Resolve { txn, decision };
+        join_all(routes.into_iter().map(|route| self.send(route, &step, false)))
+            .await
+            .into_iter()
+            .try_for_each(|reply| reply.map(drop))
+    }
+}

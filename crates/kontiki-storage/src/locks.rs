@@ -1,0 +1,168 @@
+//! What transactions hold in one partition between their steps: a participant's locks, and an anchor's decisions. Both
+//! lie in memory and, one record each, in the engine. No intent lies among the data rows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kontiki_types::limits::{self, TXN_RECORD_BYTES_MAX};
+use kontiki_types::txn::{Decision, Spans, TxnId, Vote};
+use kontiki_types::{Fault, KeyRange, PartitionId, Reject, Version, encoding};
+use parking_lot::Mutex;
+
+use crate::engine::{Batch, Engine};
+use crate::schema::{self, Key};
+
+/// The rows that a transaction writes; `None` deletes the key.
+pub type Rows = BTreeMap<Bytes, Option<Bytes>>;
+
+/// What a transaction holds from `Prepare` to `Resolve`. Stored as `(anchor, vote, rows, reads)`.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Prepared {
+    /// The key whose partition decides.
+    pub anchor: Bytes,
+    /// What `Prepare` has answered, with the version of the locks.
+    pub vote: Vote,
+    /// The rows of each branch.
+    pub rows: [Rows; 2],
+    /// Read locks: others may read these keys, and not write them.
+    pub reads: Spans,
+    /// The keys of `rows`: others may neither read nor write them.
+    pub intents: Spans,
+    size_bytes: usize,
+}
+
+type Stored = (Bytes, Vote, [Rows; 2], Spans);
+
+impl Prepared {
+    fn new((anchor, vote, rows, reads): Stored, size_bytes: usize) -> Arc<Self> {
+        let intents = rows.iter().flat_map(Rows::keys).map(|key| KeyRange::of_key(key)).collect();
+        Arc::new(Self { anchor, vote, rows, reads, intents, size_bytes })
+    }
+}
+
+/// A commit, from `Commit` to `Forget`. Stored as the tuple of its fields.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Decided {
+    /// The key that it stays with.
+    pub anchor: Bytes,
+    /// Version and branch.
+    pub decision: Decision,
+    /// The ranges of the participants.
+    pub others: Vec<KeyRange>,
+}
+
+/// The lock table. A clone keeps the locks of its moment, so that a reader has locks and clock of one log entry.
+#[derive(Clone, Debug, Default)]
+pub struct Locks(Arc<BTreeMap<TxnId, Arc<Prepared>>>);
+
+/// The decisions. Clones share them, and may see one before the engine has it: its log entry is committed by then.
+#[derive(Clone, Debug, Default)]
+pub struct Decisions(Arc<Mutex<BTreeMap<TxnId, Arc<Decided>>>>);
+
+/// Reads the records of a partition back.
+pub(crate) fn load(engine: &dyn Engine, partition: PartitionId) -> Result<(Locks, Decisions), Fault> {
+    let (mut prepared, mut decided) = (BTreeMap::new(), BTreeMap::new());
+    let (from, to) = schema::transactions(partition);
+    let mut cursor = engine.cursor(&from, &to)?;
+    cursor.seek(&from)?;
+    while cursor.valid() {
+        let (key, record) = (cursor.key(), cursor.value());
+        let corrupt = |error: encoding::DecodeError| Fault::corrupt(schema::place(key), error.to_string());
+        match Key::decode(key)? {
+            Key::Prepared { txn, .. } => {
+                prepared.insert(txn, Prepared::new(encoding::decode(record).map_err(corrupt)?, record.len()));
+            }
+            Key::Decided { txn, .. } => {
+                let (anchor, decision, others) = encoding::decode(record).map_err(corrupt)?;
+                decided.insert(txn, Arc::new(Decided { anchor, decision, others }));
+            }
+            _ => return Err(Fault::corrupt(schema::place(key), "it is no transaction, though it lies among them")),
+        }
+        cursor.next()?;
+    }
+    Ok((Locks(Arc::new(prepared)), Decisions(Arc::new(Mutex::new(decided)))))
+}
+
+impl Locks {
+    /// Whether nothing is locked.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The transactions that hold locks.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (TxnId, &Prepared)> {
+        self.0.iter().map(|(txn, prepared)| (*txn, prepared.as_ref()))
+    }
+
+    /// What one of them holds.
+    pub fn get(&self, txn: &TxnId) -> Option<&Prepared> {
+        self.0.get(txn).map(Arc::as_ref)
+    }
+
+    /// Bytes of all their records.
+    pub fn size_bytes(&self) -> usize {
+        self.iter().map(|(_, prepared)| prepared.size_bytes).sum()
+    }
+
+    /// Whether a read at a version has to wait: an intent at or below it may become a row at or below it.
+    pub fn hide(&self, keys: &Spans, at: Version) -> bool {
+        self.iter().any(|(_, held)| held.vote.version <= at && held.intents.overlaps(keys))
+    }
+
+    /// The version of the oldest lock.
+    pub(crate) fn oldest(&self) -> Option<Version> {
+        self.iter().map(|(_, held)| held.vote.version).min()
+    }
+
+    /// A transaction that is in the way of reading some keys and writing others.
+    pub(crate) fn holder(&self, reads: impl Iterator<Item = KeyRange>, writes: impl Iterator<Item = KeyRange>) -> Option<TxnId> {
+        if self.is_empty() {
+            return None;
+        }
+        let (reads, writes): (Spans, Spans) = (reads.collect(), writes.collect());
+        let conflicts =
+            |held: &Prepared| held.intents.overlaps(&writes) || held.intents.overlaps(&reads) || held.reads.overlaps(&writes);
+        self.iter().find(|(_, held)| conflicts(held)).map(|(txn, _)| txn)
+    }
+
+    /// Takes locks, unless their record is too large.
+    pub(crate) fn insert(&mut self, partition: PartitionId, txn: TxnId, stored: Stored, batch: &mut Batch) -> Result<(), Reject> {
+        let record = encoding::encode(&stored);
+        limits::at_most("bytes that a transaction locks and writes in one partition", record.len(), TXN_RECORD_BYTES_MAX)?;
+        batch.put(&Key::<&[u8]>::Prepared { partition, txn }.encode(), &record);
+        Arc::make_mut(&mut self.0).insert(txn, Prepared::new(stored, record.len()));
+        Ok(())
+    }
+
+    /// Releases locks.
+    pub(crate) fn remove(&mut self, partition: PartitionId, txn: TxnId, batch: &mut Batch) -> Option<Arc<Prepared>> {
+        let prepared = Arc::make_mut(&mut self.0).remove(&txn)?;
+        batch.delete(&Key::<&[u8]>::Prepared { partition, txn }.encode());
+        Some(prepared)
+    }
+}
+
+impl Decisions {
+    /// All of them.
+    pub fn all(&self) -> BTreeMap<TxnId, Arc<Decided>> {
+        self.0.lock().clone()
+    }
+
+    /// How an attempt has committed.
+    pub fn get(&self, txn: &TxnId) -> Option<Decision> {
+        self.0.lock().get(txn).map(|decided| decided.decision)
+    }
+
+    pub(crate) fn insert(&self, partition: PartitionId, txn: TxnId, decided: Decided, batch: &mut Batch) {
+        let (key, stored) = (Key::<&[u8]>::Decided { partition, txn }, (&decided.anchor, decided.decision, &decided.others));
+        batch.put_with(|out| key.encode_into(out), |out| encoding::encode_into(&stored, out));
+        self.0.lock().insert(txn, Arc::new(decided));
+    }
+
+    pub(crate) fn remove(&self, partition: PartitionId, txn: TxnId, batch: &mut Batch) {
+        if self.0.lock().remove(&txn).is_some() {
+            batch.delete(&Key::<&[u8]>::Decided { partition, txn }.encode());
+        }
+    }
+}

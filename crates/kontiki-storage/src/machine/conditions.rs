@@ -1,0 +1,102 @@
+//! Reads the newest state during an apply, from engine and overlay, and judges conditions by it.
+//!
+//! **Invariant:** no result depends on how entries are grouped into applies, nor on deletes at or below the horizon,
+//! which replicas drop at different times.
+
+use std::borrow::Cow;
+use std::iter;
+
+use bytes::Bytes;
+use kontiki_types::limits::{self, CONDITION_RANGE_KEYS_MAX};
+use kontiki_types::txn::Unmet;
+use kontiki_types::{Condition, Fault, KeyRange, Reject, Version};
+
+use super::apply::{ApplyContext, Stop};
+use super::overlay::Pending;
+use crate::mvcc::{self, Forward, Kind};
+
+/// A key's newest version and value.
+type Newest<'a> = (Version, Cow<'a, [u8]>);
+
+/// A key with its newest record.
+type Record = (Bytes, Version, Kind);
+
+impl ApplyContext<'_, '_> {
+    /// The first condition that fails.
+    pub(super) fn unmet<'c, B: AsRef<[u8]> + 'c>(
+        &self,
+        conditions: impl Iterator<Item = (u32, &'c Condition<B>)>,
+    ) -> Result<Option<Unmet>, Stop> {
+        for (index, condition) in conditions {
+            if let Some((key, version)) = self.check(condition)? {
+                return Ok(Some(Unmet { index, key, version }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The key that fails a condition, with its version.
+    fn check<B: AsRef<[u8]>>(&self, condition: &Condition<B>) -> Result<Option<(Bytes, Option<Version>)>, Stop> {
+        let now = if let Condition::Unchanged { .. } = condition { None } else { self.newest(condition.key())? };
+        let found = now.as_ref().map(|(version, _)| *version);
+        let holds = match condition {
+            Condition::Exists { .. } => now.is_some(),
+            Condition::Absent { .. } => now.is_none(),
+            Condition::VersionIs { version, .. } => found.unwrap_or_default() == *version,
+            Condition::VersionAbove { version, .. } => found.unwrap_or_default() > *version,
+            Condition::VersionBelow { version, .. } => found.unwrap_or_default() < *version,
+            Condition::ValueIs { value, .. } => now.is_some_and(|(_, found)| found == value.as_ref()),
+            Condition::Unchanged { since, .. } => return self.first_change(&condition.span(), *since),
+        };
+        Ok((!holds).then(|| (Bytes::copy_from_slice(condition.key()), found)))
+    }
+
+    fn first_change(&self, range: &KeyRange, since: Version) -> Result<Option<(Bytes, Option<Version>)>, Stop> {
+        if since < self.state.horizon {
+            return Err(Reject::VersionTooOld { version: since, oldest: self.state.horizon }.into());
+        }
+        let mut live = 0;
+        for record in self.records(range)? {
+            let (key, version, kind) = record?;
+            if version > since {
+                return Ok(Some((key, (kind == Kind::Put).then_some(version))));
+            }
+            live += usize::from(kind == Kind::Put);
+            limits::at_most("keys counted so far in a range that a write depends on", live, CONDITION_RANGE_KEYS_MAX)?;
+        }
+        Ok(None)
+    }
+
+    /// A key's newest value, this apply's own writes included.
+    pub(super) fn newest(&self, key: &[u8]) -> Result<Option<Newest<'_>>, Fault> {
+        if let Some(Pending { version, value }) = self.overlay.get(key) {
+            return Ok(value.as_deref().map(|value| (*version, Cow::Borrowed(value))));
+        }
+        let found = mvcc::value_at(self.engine, key, Version::MAX)?;
+        Ok(found.map(|(version, value)| (version, Cow::Owned(value.into()))))
+    }
+
+    /// The first `max` keys of a range that have a value now.
+    pub(super) fn live_keys(&self, range: &KeyRange, max: usize) -> Result<Vec<Bytes>, Fault> {
+        let live = self.records(range)?.filter(|record| !matches!(record, Ok((_, _, Kind::Delete))));
+        live.take(max).map(|record| record.map(|(key, ..)| key)).collect()
+    }
+
+    /// The keys of a range, in order, each with its newest record.
+    fn records(&self, range: &KeyRange) -> Result<impl Iterator<Item = Result<Record, Fault>>, Fault> {
+        let mut walk = (!range.is_empty()).then(|| Forward::open(self.engine, range, Version::MAX)).transpose()?;
+        let mut stored = iter::from_fn(move || walk.as_mut()?.next_record().transpose()).peekable();
+        let mut pending = self.overlay.range(range).peekable();
+        Ok(iter::from_fn(move || {
+            let Some((next, ..)) = pending.peek() else { return stored.next() };
+            match stored.peek() {
+                Some(Err(_)) => return stored.next(),
+                Some(Ok((key, ..))) if key < next => return stored.next(),
+                // The pending record is the newer one.
+                Some(Ok((key, ..))) if key == next => drop(stored.next()),
+                _ => {}
+            }
+            pending.next().map(Ok)
+        }))
+    }
+}

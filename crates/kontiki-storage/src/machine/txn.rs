@@ -1,0 +1,201 @@
+//! Applies the steps of a transaction's two-phase commit.
+//!
+//! **Invariant:** the anchor answers without a decision only if the attempt cannot commit from then on.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use kontiki_types::limits::{self, DELETE_RANGE_KEYS_MAX};
+use kontiki_types::txn::{Branch, Commit, Decision, Indexed, Outcome, Part, StepReply, TxnId, TxnStep, Unmet, Vote};
+use kontiki_types::{ClockKind, Condition, Epoch, Op, OpResult, PartitionId, Reject, RequestId, Version, WriteReply};
+
+use super::apply::{ApplyContext, Stop};
+use crate::locks::{Decided, Rows};
+use crate::sessions::Admission;
+
+impl ApplyContext<'_, '_> {
+    /// Runs one step.
+    pub(super) fn txn_step(&mut self, stamp_ms: u64, epoch: Epoch, step: &TxnStep) -> Result<StepReply, Stop> {
+        self.check_epoch(epoch)?;
+        let partition = self.state.descriptor.id;
+        if partition == PartitionId::SYSTEM || self.state.descriptor.clock == ClockKind::Counter {
+            return Err(Reject::invalid(format!("{partition} takes no part in transactions; write its keys alone")).into());
+        }
+        match step {
+            TxnStep::Prepare { txn, anchor, part } => self.prepare(stamp_ms, *txn, anchor, part).map(StepReply::Voted),
+            TxnStep::Commit(commit) => self.commit(stamp_ms, commit).map(|outcome| self.decided(&commit.txn, outcome)),
+            TxnStep::Abort { txn } => {
+                let outcome = self.abort(txn);
+                Ok(self.decided(txn, outcome))
+            }
+            TxnStep::Resolve { txn, decision } => {
+                self.resolve(*txn, *decision);
+                Ok(StepReply::Done)
+            }
+            TxnStep::Forget { txns } => {
+                txns.iter().for_each(|txn| self.state.decisions.remove(partition, *txn, &mut self.batch));
+                Ok(StepReply::Done)
+            }
+        }
+    }
+
+    fn decided(&self, txn: &TxnId, outcome: Outcome) -> StepReply {
+        StepReply::Decided { decision: self.state.decisions.get(txn), outcome }
+    }
+
+    fn unmet_in(&self, part: &Part) -> Result<Option<Unmet>, Stop> {
+        self.unmet(part.conditions.iter().map(|(index, condition)| (*index, condition)))
+    }
+
+    fn prepare(&mut self, stamp_ms: u64, txn: TxnId, anchor: &Bytes, part: &Part) -> Result<Vote, Stop> {
+        self.check_shape(part.conditions(), part.ops())?;
+        if let Some(known) = self.state.locks.get(&txn) {
+            return Ok(known.vote.clone());
+        }
+        self.check_free(part.conditions(), part.ops())?;
+        let mut vote = Vote { unmet: self.unmet_in(part)?, ..Vote::default() };
+        if vote.unmet.is_some() && !part.has_else {
+            return Ok(vote);
+        }
+        vote.version = self.next_version(stamp_ms)?;
+        // A condition in another partition may still fail, so the else branch is always planned.
+        let mut rows = <[Rows; 2]>::default();
+        for (branch, ops) in part.ops.iter().enumerate().skip(vote.unmet.is_some().into()) {
+            (rows[branch], vote.results[branch]) = self.plan(ops)?;
+        }
+        // A delete relies on the absence of the keys for which it has no row.
+        let relies =
+            |op: &&Op<Bytes>| matches!(op, Op::DeleteRange { .. }) || !rows.iter().any(|rows| rows.contains_key(op.key()));
+        let reads = part.conditions().map(Condition::span).chain(part.ops().filter(relies).map(Op::span)).collect();
+        self.state.locks.insert(self.state.descriptor.id, txn, (anchor.clone(), vote.clone(), rows, reads), &mut self.batch)?;
+        self.state.clock = vote.version;
+        Ok(vote)
+    }
+
+    /// The outcome of a request, unless this attempt of it may still commit.
+    fn known(&self, request: &RequestId, txn: &TxnId) -> Option<Outcome> {
+        match self.state.sessions.admit(request, txn.fingerprint) {
+            Admission::New => None,
+            Admission::Known(Outcome::Aborted(attempt)) if attempt < txn.attempt => None,
+            Admission::Known(outcome) => Some(outcome),
+            Admission::Refused(reject) => Some(Outcome::Rejected(reject)),
+        }
+    }
+
+    fn commit(&mut self, stamp_ms: u64, commit: &Commit) -> Result<Outcome, Stop> {
+        let Commit { txn, part, .. } = commit;
+        self.check_shape(part.conditions(), part.ops())?;
+        let request = request_of(txn, commit.acknowledged_below);
+        if let Some(known) = self.known(&request, txn) {
+            return Ok(known);
+        }
+        let outcome = match self.decide(stamp_ms, commit) {
+            Err(Stop::Locked(_)) => Outcome::Aborted(txn.attempt),
+            decided => decided?,
+        };
+        self.remember(&request, txn.fingerprint, outcome.clone());
+        Ok(outcome)
+    }
+
+    fn decide(&mut self, stamp_ms: u64, commit: &Commit) -> Result<Outcome, Stop> {
+        let Commit { txn, anchor, part, others, vote, .. } = commit;
+        self.check_free(part.conditions(), part.ops())?;
+        let branch = match self.unmet_in(part)?.into_iter().chain(vote.unmet.clone()).min() {
+            None => Branch::Then,
+            Some(_) if part.has_else => Branch::Else,
+            Some(unmet) => return Ok(Outcome::Rejected(unmet.into())),
+        };
+        let (rows, mut results) = self.plan(&part.ops[branch as usize])?;
+        let version = self.next_version(stamp_ms)?.max(Version(vote.version.0.saturating_add(1)));
+        self.state.clock = version;
+        self.write_rows(&rows, version);
+        if !others.is_empty() {
+            let decided = Decided { anchor: anchor.clone(), decision: Decision { version, branch }, others: others.clone() };
+            self.state.decisions.insert(self.state.descriptor.id, *txn, decided, &mut self.batch);
+        }
+        results.extend_from_slice(&vote.results[branch as usize]);
+        let reply = WriteReply { version, results: in_order(results) };
+        Ok(if branch == Branch::Then { Outcome::Applied(reply) } else { Outcome::Otherwise(reply) })
+    }
+
+    fn abort(&mut self, txn: &TxnId) -> Outcome {
+        let request = request_of(txn, 0);
+        self.known(&request, txn).unwrap_or_else(|| {
+            self.remember(&request, txn.fingerprint, Outcome::Aborted(txn.attempt));
+            Outcome::Aborted(txn.attempt)
+        })
+    }
+
+    fn resolve(&mut self, txn: TxnId, decision: Option<Decision>) {
+        let prepared = self.state.locks.remove(self.state.descriptor.id, txn, &mut self.batch);
+        let Some(Decision { version, branch }) = decision else { return };
+        // Locks above the commit are from a late `Prepare`: their keys were resolved, and may be written since.
+        if let Some(prepared) = prepared.filter(|prepared| prepared.vote.version < version) {
+            self.write_rows(&prepared.rows[branch as usize], version);
+        }
+        self.state.clock = self.state.clock.max(version);
+    }
+
+    /// The rows that operations would write now, and their results.
+    fn plan(&self, ops: &Indexed<Op<Bytes>>) -> Result<(Rows, Indexed<OpResult>), Stop> {
+        let (mut rows, mut results) = (Rows::new(), Vec::with_capacity(ops.len()));
+        for (index, op) in ops {
+            let result = match op {
+                Op::Put { key, value } => {
+                    rows.insert(key.clone(), Some(value.clone()));
+                    OpResult::Put
+                }
+                Op::Delete { key } => {
+                    let existed = match rows.get(key) {
+                        Some(planned) => planned.is_some(),
+                        None => self.newest(key)?.is_some(),
+                    };
+                    rows.extend(existed.then(|| (key.clone(), None)));
+                    OpResult::Deleted { existed }
+                }
+                Op::DeleteRange { .. } => {
+                    let range = op.span();
+                    let mut keys = self.live_keys(&range, DELETE_RANGE_KEYS_MAX + 1)?;
+                    limits::at_most(
+                        "keys counted so far in a range that a transaction deletes",
+                        keys.len(),
+                        DELETE_RANGE_KEYS_MAX,
+                    )?;
+                    keys.retain(|key| !rows.contains_key(key));
+                    keys.extend(
+                        rows.iter().filter(|(key, value)| value.is_some() && range.contains(key)).map(|(key, _)| key.clone()),
+                    );
+                    let count = keys.len() as u64;
+                    rows.extend(keys.into_iter().map(|key| (key, None)));
+                    OpResult::DeletedRange { count, resume: None }
+                }
+            };
+            results.push((*index, result));
+        }
+        Ok((rows, results))
+    }
+
+    fn write_rows(&mut self, rows: &Rows, version: Version) {
+        for (key, value) in rows {
+            self.record(Cow::Owned(key.to_vec()), version, value.as_ref().map(|value| Cow::Owned(value.to_vec())));
+        }
+    }
+}
+
+fn request_of(txn: &TxnId, acknowledged_below: u64) -> RequestId {
+    RequestId { session: txn.session, sequence: txn.sequence, acknowledged_below: acknowledged_below.min(txn.sequence) }
+}
+
+/// One result for each of the caller's operations: those of a range delete in several partitions add up.
+fn in_order(mut results: Indexed<OpResult>) -> Vec<OpResult> {
+    results.sort_by_key(|(index, _)| *index);
+    results.dedup_by(|(index, piece), (first, whole)| {
+        if let (true, OpResult::DeletedRange { count, .. }, OpResult::DeletedRange { count: sum, .. }) =
+            (index == first, piece, whole)
+        {
+            *sum = sum.saturating_add(*count);
+        }
+        index == first
+    });
+    results.into_iter().map(|(_, result)| result).collect()
+}

@@ -1,0 +1,310 @@
+//! Transactions: writes over any partitions, and the steps of their two-phase commit. `docs/design/transactions.md`
+//! describes the protocol. Keys are internal keys.
+
+mod cut;
+mod spans;
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+pub use self::spans::Spans;
+use crate::read::{Changes, Read};
+use crate::{Condition, Epoch, KeyRange, Level, Op, OpResult, PartitionId, Reject, SessionId, Version, Write, WriteReply};
+
+/// An atomic write over keys of any partitions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Txn {
+    /// The conditions, and the operations that apply if all of them hold.
+    pub write: Write<Bytes>,
+    /// The operations that apply if a condition fails. `None`: the write is refused then.
+    pub otherwise: Option<Vec<Op<Bytes>>>,
+    /// The highest version that the caller has seen. The write gets a higher one.
+    pub after: Version,
+}
+
+impl From<Write<Bytes>> for Txn {
+    fn from(write: Write<Bytes>) -> Self {
+        Self { write, otherwise: None, after: Version::ZERO }
+    }
+}
+
+/// The operations of a write that were applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Branch {
+    /// All conditions held.
+    Then,
+    /// A condition failed.
+    Else,
+}
+
+/// A range that a transaction has read, and the version at which it has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReadRange {
+    /// The keys, with or without a value.
+    pub range: KeyRange,
+    /// The read has seen every write up to this version.
+    pub since: Version,
+}
+
+impl ReadRange {
+    /// The read that finds the first key that has changed since.
+    pub fn first_change(&self) -> Read {
+        Read::Changes(Changes { range: self.range.clone(), after: self.since, rows_max: 1, bytes_max: 1 })
+    }
+}
+
+/// One attempt to commit a request. At most one attempt of a request commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct TxnId {
+    /// The caller's session with the anchor's partition.
+    pub session: SessionId,
+    /// The request's number in it.
+    pub sequence: u64,
+    /// The fingerprint of the whole request, however it is cut.
+    pub fingerprint: u32,
+    /// From 0.
+    pub attempt: u32,
+}
+
+impl fmt::Display for TxnId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}#{}.{}", self.session, self.sequence, self.attempt)
+    }
+}
+
+/// Items with their indices in the caller's request.
+pub type Indexed<T> = Vec<(u32, T)>;
+
+/// The share of a transaction that lies in one partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Part {
+    /// Its conditions.
+    pub conditions: Indexed<Condition<Bytes>>,
+    /// Its operations, by [`Branch`].
+    pub ops: [Indexed<Op<Bytes>>; 2],
+    /// Whether the transaction has an else branch, in any partition.
+    pub has_else: bool,
+}
+
+impl Part {
+    /// Its conditions, without their indices.
+    pub fn conditions(&self) -> impl Iterator<Item = &Condition<Bytes>> + Clone {
+        self.conditions.iter().map(|(_, condition)| condition)
+    }
+
+    /// The operations of both branches.
+    pub fn ops(&self) -> impl Iterator<Item = &Op<Bytes>> + Clone {
+        self.ops.iter().flatten().map(|(_, op)| op)
+    }
+
+    fn size_bytes(&self) -> usize {
+        self.conditions().map(Condition::size_bytes).chain(self.ops().map(Op::size_bytes)).sum()
+    }
+}
+
+/// A condition that does not hold, as in [`Reject::ConditionFailed`].
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Unmet {
+    /// Which condition.
+    pub index: u32,
+    /// Its key; of a range, the first key that has changed.
+    pub key: Bytes,
+    /// The key's version; `None` if it is absent.
+    pub version: Option<Version>,
+}
+
+impl From<Unmet> for Reject {
+    fn from(Unmet { index, key, version }: Unmet) -> Self {
+        Self::ConditionFailed { index, key, version }
+    }
+}
+
+/// What one or several participants have found.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Vote {
+    /// The version of their locks, above which the transaction must commit; zero if they hold none.
+    pub version: Version,
+    /// The first condition that fails.
+    pub unmet: Option<Unmet>,
+    /// The results that their operations will have, by [`Branch`].
+    pub results: [Indexed<OpResult>; 2],
+}
+
+impl Vote {
+    /// Adds the vote of another participant.
+    pub fn merge(&mut self, other: Self) {
+        self.version = self.version.max(other.version);
+        self.unmet = self.unmet.take().into_iter().chain(other.unmet).min();
+        self.results.iter_mut().zip(other.results).for_each(|(own, other)| own.extend(other));
+    }
+}
+
+/// How an attempt has committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decision {
+    /// The version of all its rows.
+    pub version: Version,
+    /// The operations that apply.
+    pub branch: Branch,
+}
+
+/// One item of `Command::Steps`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step<B> {
+    /// As in `Command::Writes`.
+    Write(Write<B>),
+    /// A step of a transaction, with the epoch by which it was routed.
+    Txn(Epoch, Box<TxnStep>),
+}
+
+impl<B> Step<B> {
+    /// The cluster level that introduced it.
+    pub fn level(&self) -> Level {
+        match self {
+            Self::Write(write) => write.level(),
+            Self::Txn(..) => Level::TRANSACTIONS,
+        }
+    }
+}
+
+impl Step<Bytes> {
+    /// Payload bytes.
+    pub fn size_bytes(&self) -> usize {
+        match self {
+            Self::Write(write) => write.size_bytes(),
+            Self::Txn(_, step) => step.size_bytes(),
+        }
+    }
+}
+
+/// A step of the two-phase commit. Repeating one does no harm.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TxnStep {
+    /// Checks and locks a participant's part.
+    Prepare {
+        /// The attempt.
+        txn: TxnId,
+        /// The key whose partition decides.
+        anchor: Bytes,
+        /// The part.
+        part: Part,
+    },
+    /// Checks and writes the anchor's part, and so decides.
+    Commit(Commit),
+    /// Makes sure at the anchor that an attempt never commits, unless it has.
+    Abort {
+        /// The attempt.
+        txn: TxnId,
+    },
+    /// Releases a participant's locks, and writes its rows if the attempt has committed.
+    Resolve {
+        /// The attempt.
+        txn: TxnId,
+        /// What the anchor has answered.
+        decision: Option<Decision>,
+    },
+    /// Removes decisions that all participants have resolved.
+    Forget {
+        /// Their attempts.
+        txns: Vec<TxnId>,
+    },
+}
+
+/// See [`TxnStep::Commit`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Commit {
+    /// The attempt.
+    pub txn: TxnId,
+    /// As in the caller's request id.
+    pub acknowledged_below: u64,
+    /// The key that the decision stays with.
+    pub anchor: Bytes,
+    /// The anchor's part.
+    pub part: Part,
+    /// The ranges of the participants.
+    pub others: Vec<KeyRange>,
+    /// Their merged votes.
+    pub vote: Vote,
+}
+
+impl TxnStep {
+    /// Payload bytes.
+    pub fn size_bytes(&self) -> usize {
+        /// An encoded result with its index, at most.
+        const RESULT_BYTES: usize = 8;
+        match self {
+            Self::Prepare { anchor, part, .. } => anchor.len() + part.size_bytes(),
+            Self::Commit(Commit { anchor, part, others, vote, .. }) => {
+                let ranges: usize = others.iter().map(|range| range.start.len() + range.end.len()).sum();
+                let results: usize = vote.results.iter().map(Vec::len).sum();
+                let unmet = vote.unmet.as_ref().map_or(0, |unmet| unmet.key.len());
+                anchor.len() + part.size_bytes() + ranges + results * RESULT_BYTES + unmet
+            }
+            Self::Abort { .. } | Self::Resolve { .. } => size_of::<TxnId>(),
+            Self::Forget { txns } => size_of_val(txns.as_slice()),
+        }
+    }
+}
+
+/// What has become of a request. Session tables store it; the first two variants are the format of cluster level 1.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    /// Its conditions held, and it was applied.
+    Applied(WriteReply),
+    /// It was refused.
+    Rejected(Reject),
+    /// Its else branch was applied.
+    Otherwise(WriteReply),
+    /// No attempt up to this one commits; a later one may.
+    Aborted(u32),
+}
+
+/// What applying one [`Step`] returns.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StepReply {
+    /// To `Write`.
+    Written(WriteReply),
+    /// The step was refused, and has changed no key and no lock.
+    Rejected(Reject),
+    /// To `Write` and `Prepare`: this transaction holds one of the keys. Nothing has changed.
+    Locked(TxnId),
+    /// To `Prepare`.
+    Voted(Vote),
+    /// To `Commit` and `Abort`.
+    Decided {
+        /// For the locks of this attempt. `None`: they may go without a row, because the attempt never commits, or
+        /// was resolved everywhere before they were taken.
+        decision: Option<Decision>,
+        /// For the caller.
+        outcome: Outcome,
+    },
+    /// To `Resolve` and `Forget`.
+    Done,
+}
+
+/// A transaction under way, as the leader of one partition sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TxnStatus {
+    /// Session, request number and attempt: the same in all its partitions.
+    pub id: String,
+    /// The partition.
+    pub partition: PartitionId,
+    /// The user key whose partition decides.
+    pub anchor: Bytes,
+    /// The keys and ranges that it has locked here; 0 in the anchor's partition.
+    pub locks: u64,
+    /// In the anchor's partition: the version at which it has committed.
+    pub committed: Option<Version>,
+    /// For how long the node has known it, in ms.
+    pub age_ms: u64,
+}
+
+impl TxnStatus {
+    /// A transaction without locks, decision and age.
+    pub fn new(id: String, partition: PartitionId, anchor: Bytes) -> Self {
+        Self { id, partition, anchor, locks: 0, committed: None, age_ms: 0 }
+    }
+}

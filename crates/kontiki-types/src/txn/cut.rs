@@ -1,0 +1,76 @@
+//! Cuts a transaction at the bounds of partitions.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::{Part, Txn};
+use crate::{Condition, KeyRange, Op, PartitionMap};
+
+impl Txn {
+    /// The operations of both branches.
+    pub fn ops(&self) -> impl Iterator<Item = &Op<Bytes>> {
+        self.write.ops.iter().chain(self.otherwise.iter().flatten())
+    }
+
+    /// The key whose partition decides: the smallest that is written; without operations, the smallest that is read.
+    pub fn anchor(&self) -> &[u8] {
+        let read = || self.write.conditions.iter().map(Condition::key).min();
+        self.ops().map(Op::key).min().or_else(read).unwrap_or_default()
+    }
+
+    /// Whether all its keys lie in a range.
+    pub fn lies_in(&self, range: &KeyRange) -> bool {
+        self.write.conditions.iter().all(|condition| condition.lies_in(range)) && self.ops().all(|op| op.lies_in(range))
+    }
+
+    /// Payload bytes of its conditions and both branches.
+    pub fn size_bytes(&self) -> usize {
+        self.write.size_bytes() + self.otherwise.iter().flatten().map(Op::size_bytes).sum::<usize>()
+    }
+
+    /// Its parts, by the index of their partition in the map. `None` if the map has no partition for some key.
+    pub fn cut(&self, map: &PartitionMap) -> Option<BTreeMap<usize, Part>> {
+        let mut parts = BTreeMap::new();
+        let empty = || Part { has_else: self.otherwise.is_some(), ..Part::default() };
+        for (index, condition) in (0..).zip(&self.write.conditions) {
+            let mut add = |at, piece| parts.entry(at).or_insert_with(empty).conditions.push((index, piece));
+            if let Condition::Unchanged { since, .. } = condition {
+                for (at, KeyRange { start, end }) in map.cut(&condition.span())? {
+                    add(at, Condition::Unchanged { start, end, since: *since });
+                }
+            } else {
+                add(map.index_of(condition.key())?, condition.clone());
+            }
+        }
+        for (branch, ops) in [&self.write.ops].into_iter().chain(&self.otherwise).enumerate() {
+            for (index, op) in (0..).zip(ops) {
+                let mut add = |at, piece| parts.entry(at).or_insert_with(empty).ops[branch].push((index, piece));
+                if let Op::DeleteRange { .. } = op {
+                    for (at, KeyRange { start, end }) in map.cut(&op.span())? {
+                        add(at, Op::DeleteRange { start, end });
+                    }
+                } else {
+                    add(map.index_of(op.key())?, op.clone());
+                }
+            }
+        }
+        Some(parts)
+    }
+}
+
+impl PartitionMap {
+    /// The pieces of a range, at least one, each with the index of its partition. `None` if the map has a gap there.
+    pub fn cut(&self, range: &KeyRange) -> Option<Vec<(usize, KeyRange)>> {
+        let (mut left, mut pieces) = (range.clone(), Vec::new());
+        loop {
+            let at = self.index_of(&left.start)?;
+            let own = &self.partitions[at].range;
+            pieces.push((at, left.intersect(own)));
+            if own.contains_range(&left) {
+                return Some(pieces);
+            }
+            left.start = own.end.clone();
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Sets of keys, for locks.
+
+use serde::{Deserialize, Serialize};
+
+use crate::KeyRange;
+
+/// A set of keys, as sorted ranges that are not empty and do not touch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Spans(Vec<KeyRange>);
+
+impl FromIterator<KeyRange> for Spans {
+    fn from_iter<I: IntoIterator<Item = KeyRange>>(ranges: I) -> Self {
+        let mut ranges: Vec<_> = ranges.into_iter().filter(|range| !range.is_empty()).collect();
+        ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+        ranges.dedup_by(|next, last| {
+            let touches = last.end.is_empty() || next.start <= last.end;
+            if touches && !last.contains_range(next) {
+                last.end = next.end.clone();
+            }
+            touches
+        });
+        Self(ranges)
+    }
+}
+
+impl Spans {
+    /// The ranges, in order.
+    pub fn ranges(&self) -> &[KeyRange] {
+        &self.0
+    }
+
+    /// Whether some key lies in both. Takes one binary search for each range of the smaller set.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        let (few, many) = if self.0.len() <= other.0.len() { (&self.0, &other.0) } else { (&other.0, &self.0) };
+        few.iter().any(|range| {
+            let first = many.partition_point(|other| !other.end.is_empty() && other.end <= range.start);
+            many.get(first).is_some_and(|other| range.end.is_empty() || other.start < range.end)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn ranges() -> impl Strategy<Value = Vec<KeyRange>> {
+        vec((vec(0..6_u8, 0..3), vec(0..6_u8, 0..3)).prop_map(|(start, end)| KeyRange::new(start, end)), 0..5)
+    }
+
+    proptest! {
+        #[test]
+        fn sets_overlap_if_any_two_of_their_ranges_do(a in ranges(), b in ranges()) {
+            let expected = a.iter().any(|a| b.iter().any(|b| a.overlaps(b)));
+            prop_assert_eq!(Spans::from_iter(a).overlaps(&Spans::from_iter(b)), expected);
+        }
+    }
+}
