@@ -26,7 +26,7 @@ use tonic::{Request, Response, Status};
 
 use crate::Failure;
 use crate::connection::etcd_v3::kv_server::{Kv, KvServer};
-use crate::connection::etcd_v3::{KeyValue, PutRequest, PutResponse, RangeRequest, RangeResponse};
+use crate::connection::etcd_v3::{KeyValue, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 
 /// Bytes of the file. It is written from its start again when it is full.
 const FILE_BYTES: usize = 64 * 1024 * 1024;
@@ -169,10 +169,14 @@ fn commit(
 
 #[tonic::async_trait]
 impl Kv for Leader {
+    async fn txn(&self, _: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        Err(Status::unimplemented("the floor has no transactions"))
+    }
+
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let RangeRequest { key, limit, .. } = request.into_inner();
         let rows = usize::try_from(limit).unwrap_or_default().max(1);
-        Ok(Response::new(RangeResponse { kvs: vec![KeyValue { key, value: self.value.clone() }; rows] }))
+        Ok(Response::new(RangeResponse { kvs: vec![KeyValue { mod_revision: 0, key, value: self.value.clone() }; rows] }))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {

@@ -44,6 +44,7 @@ pub mod quick;
 pub mod report;
 pub mod stall;
 pub mod tls;
+pub mod txn;
 pub mod usage;
 pub mod workload;
 

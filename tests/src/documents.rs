@@ -11,3 +11,6 @@ struct Testing;
 
 #[doc = include_str!("../../docs/security.md")]
 struct Security;
+
+#[doc = include_str!("../../docs/transactions.md")]
+struct Transactions;

@@ -19,6 +19,7 @@
     reason = "tests start processes, read files and use clocks: they are the outside world of the product"
 )]
 
+pub mod abandoned;
 pub mod bulk;
 pub mod catalogue;
 pub mod checks;

@@ -13,7 +13,7 @@ use kontiki_bench::keys::Distribution;
 use kontiki_bench::nodes::{self, Experiment};
 use kontiki_bench::operation::Operation;
 use kontiki_bench::quick::{self, Plan};
-use kontiki_bench::{Failure, floor, processes, tls};
+use kontiki_bench::{Failure, floor, processes, tls, txn};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// As in `kontiki`: a node may run in this process.
@@ -41,6 +41,20 @@ enum Command {
         /// Turns of each cell
         #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u64).range(1..=100))]
         rounds: u64,
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Transactions: their latency beside a put's, and transfers between accounts beside etcd, in turns
+    Txn {
+        /// Turns of each cell
+        #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=100))]
+        rounds: u64,
+        /// Partitions that the accounts are spread over
+        #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(2..=256))]
+        partitions: u32,
+        /// The program etcd [default: the one on the path]
+        #[arg(long, value_name = "PATH")]
+        etcd: Option<PathBuf>,
         #[command(flatten)]
         common: Common,
     },
@@ -301,6 +315,9 @@ fn main() -> ExitCode {
             Command::Floor(Floor { listen, followers, file, .. }) if followers.is_empty() => floor::follow(listen, file),
             Command::Floor(leader) => floor::lead(&leader.listen, &leader.followers, &leader.file, leader.value_bytes).await,
             Command::Tls { rounds, common } => bounded(3600, run_tls(*rounds, common)).await,
+            Command::Txn { rounds, partitions, etcd, common } => {
+                bounded(3600, run_txn(*rounds, *partitions, etcd.clone(), common)).await
+            }
             Command::Quick(quick) => bounded(quick.give_up_after, run(quick)).await,
             Command::Nodes(nodes) => bounded(nodes.give_up_after, run_nodes(nodes)).await,
         }
@@ -397,6 +414,12 @@ async fn run_compare(asked: &Compare) -> Result<(), Failure> {
 async fn run_tls(rounds: u64, common: &Common) -> Result<(), Failure> {
     let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
     tls::run(&processes::server_binary(common.server.clone())?, &directory, rounds, &|line| println!("{line}")).await
+}
+
+async fn run_txn(rounds: u64, partitions: u32, etcd: Option<PathBuf>, common: &Common) -> Result<(), Failure> {
+    let (server, directory) =
+        (processes::server_binary(common.server.clone())?, common.dir.clone().map_or_else(beside_this_program, Ok)?);
+    txn::run(&txn::Plan { server, directory, etcd: Etcd::find(etcd), rounds, partitions }, &|line| println!("{line}")).await
 }
 
 async fn run_nodes(asked: &Nodes) -> Result<(), Failure> {

@@ -4,9 +4,9 @@ pub mod counts;
 
 use std::fmt;
 
-use kontiki_checker::history::Operation;
+use kontiki_checker::history::{Operation, Transaction};
 use kontiki_checker::linear::{self, Budget};
-use kontiki_checker::{age, cut, explain, session, timeline};
+use kontiki_checker::{age, cut, explain, serial, session, timeline};
 use serde::Serialize;
 
 use counts::Counts;
@@ -110,6 +110,8 @@ impl Judgement {
 pub struct Noticed {
     /// What clients saw that is wrong by itself.
     pub wrongs: Vec<String>,
+    /// The transactions on lists.
+    pub transactions: Vec<Transaction>,
     /// Nodes that did not come back, keys that could not be read, and the like.
     pub troubles: Vec<String>,
     /// Processes that ended by themselves or panicked.
@@ -145,6 +147,16 @@ pub fn judge(history: &[Operation], noticed: &Noticed) -> Judgement {
         plain(&noticed.troubles),
     ));
     checks.push(Check::of("No process ends by itself", "exits and panics in the logs".to_owned(), plain(&noticed.ended)));
+    if !noticed.transactions.is_empty() {
+        let serial = serial::check(&noticed.transactions);
+        let judged = format!("{} transactions on lists", noticed.transactions.len());
+        let anomaly = serial
+            .as_ref()
+            .err()
+            .map(|anomaly| Finding { caption: "Each comes before the next.".to_owned(), ..Finding::plain(anomaly) });
+        let check = Check::of("Transactions are strictly serializable", judged, anomaly.into_iter().collect());
+        checks.push(if serial == Ok(0) { Check { verdict: Verdict::Undecided, ..check } } else { check });
+    }
     Judgement { checks, counts }
 }
 

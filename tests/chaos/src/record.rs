@@ -59,6 +59,11 @@ impl Record {
         recorder.end(ticket, outcome, self.now_us());
     }
 
+    /// Hands over the recorder, with the time.
+    pub fn with<T>(&self, work: impl FnOnce(&mut Recorder, u64) -> T) -> T {
+        work(&mut self.0.recorder.lock(), self.now_us())
+    }
+
     /// A client saw something that is wrong by itself.
     pub fn wrong(&self, what: String) {
         self.0.wrong.lock().push(what);

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_checker::history::Operation;
+use kontiki_checker::history::{Operation, Transaction};
 use kontiki_client::{ClientOptions, Secret};
 use parking_lot::Mutex as Cell;
 use serde::{Deserialize, Serialize};
@@ -98,6 +98,9 @@ pub struct Outcome {
     pub ended_us: u64,
     /// What clients saw that is wrong by itself.
     pub wrongs: Vec<String>,
+    /// The transactions on lists.
+    #[serde(default)]
+    pub transactions: Vec<Transaction>,
     /// What does not work although it should.
     pub troubles: Vec<String>,
     /// Processes that ended by themselves or panicked.
@@ -109,7 +112,12 @@ pub struct Outcome {
 impl Outcome {
     /// For the judges.
     pub fn noticed(&self) -> Noticed {
-        Noticed { wrongs: self.wrongs.clone(), troubles: self.troubles.clone(), ended: self.ended.clone() }
+        Noticed {
+            transactions: self.transactions.clone(),
+            wrongs: self.wrongs.clone(),
+            troubles: self.troubles.clone(),
+            ended: self.ended.clone(),
+        }
     }
 }
 
@@ -211,6 +219,7 @@ pub async fn run(
         stopped_us,
         ended_us: record.now_us(),
         wrongs: record.wrongs(),
+        transactions: record.with(|recorder, _| recorder.transactions().to_vec()),
         troubles,
         ended,
         notes,

@@ -2,7 +2,7 @@
 //! gRPC; `kontiki-workload` has the calls.
 //!
 //! ```text
-//!   machine of clients ── caller ── Client ── register, counter, exact, set, scan, session
+//!   machine of clients ── caller ── Client ── register, counter, exact, set, scan, session, txn
 //! ```
 //!
 //! Each caller has a client of its own, as processes on many machines would. So the failed writes of other callers do
@@ -23,10 +23,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::ValueEnum;
-use kontiki_checker::history::{Operation, Outcome, Ticket};
+use kontiki_checker::history::{Operation, Outcome, Recorder, Ticket};
 use kontiki_client::{Client, ClientOptions};
 pub use kontiki_workload::STALE_MS_MAX;
-use kontiki_workload::{counter, register, session};
+use kontiki_workload::{counter, register, session, txn};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -62,6 +62,8 @@ pub enum Kind {
     Scan,
     /// Read your writes, monotonic reads, on any replica
     Session,
+    /// Lists, accounts and write skew over several partitions: strictly serializable
+    Txn,
 }
 
 impl Kind {
@@ -143,6 +145,7 @@ impl Clients {
                 Kind::Exact => running.spawn(loops::counters_alone(caller)),
                 Kind::Set => running.spawn(loops::sets(caller)),
                 Kind::Scan => running.spawn(loops::scans(caller)),
+                Kind::Txn => running.spawn(txn::run(caller)),
                 Kind::Session => running.spawn(session::run(caller)),
             };
         }
@@ -233,6 +236,14 @@ impl kontiki_workload::Caller for Caller {
         let letter = self.letter();
         let epoch = self.scene.record.now_us() / EPOCH_US;
         format!("{letter}{kind}/{epoch}-{}", self.dice.below(self.scene.load.keys))
+    }
+
+    fn prefixes(&self, kind: char) -> Vec<String> {
+        self.scene.load.letters().iter().map(|letter| format!("{letter}{kind}/")).collect()
+    }
+
+    fn record<T>(&self, write: impl FnOnce(&mut Recorder, u64) -> T) -> T {
+        self.scene.record.with(write)
     }
 
     fn value(&mut self) -> String {

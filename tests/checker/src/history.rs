@@ -15,6 +15,7 @@
 mod edn;
 mod json;
 mod recorder;
+mod transaction;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,6 +23,7 @@ use std::fmt;
 pub use edn::write_edn;
 pub use json::{ReadError, read_json, write_json};
 pub use recorder::{Recorder, Ticket};
+pub use transaction::{Fate, ListOp, Transaction, write_elle};
 
 /// The call that an operation makes on its key.
 #[derive(Clone, Debug, PartialEq, Eq)]

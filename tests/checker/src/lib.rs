@@ -6,6 +6,7 @@
 //!      ├─ linear ── model       linearizable? one object at a time; search over sequential specifications
 //!      │    └───── explain      the smallest part that shows why not
 //!      ├─ cut                   does a snapshot over many keys show one cut, by the versions?
+//!      ├─ serial                strictly serializable? transactions that append to lists, by the cycles of their dependencies
 //!      ├─ session               read your writes, monotonic reads, monotonic writes
 //!      ├─ age                   is a read as young as it was asked to be?
 //!      └─ availability          the longest time without a success, and how soon after a fault there was one
@@ -29,5 +30,6 @@ pub mod explain;
 pub mod history;
 pub mod linear;
 pub mod model;
+pub mod serial;
 pub mod session;
 pub mod timeline;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use kontiki_storage::engine::Engine as _;
 use kontiki_storage::machine::Machine;
+use kontiki_storage::schema;
 use kontiki_types::PartitionId;
 
 use crate::cluster::Cluster;
@@ -43,7 +44,16 @@ fn at_rest(seen: &Seen, partition: PartitionId) -> bool {
     let content = |node: &NodeSeen| Machine::export(node.engine.view(), partition).ok().flatten()?.content_hash().ok();
     let mut contents = of_it().map(|(node, group)| (group.applied_next, content(node)));
     let first = contents.next();
-    holders == voters && is_whole(voters.len(), nodes) && contents.all(|content| Some(content) == first)
+    holders == voters
+        && of_it().all(|(node, _)| is_resolved(node, partition))
+        && is_whole(voters.len(), nodes)
+        && contents.all(|content| Some(content) == first)
+}
+
+/// Whether no lock and no decision is left.
+fn is_resolved(node: &NodeSeen, partition: PartitionId) -> bool {
+    let (from, to) = schema::transactions(partition);
+    node.engine.view().cursor(&from, &to).is_ok_and(|mut records| records.seek(&from).is_ok() && !records.valid())
 }
 
 /// The state of every node and replica in words, to explain a run that did not converge.

@@ -1,8 +1,8 @@
 //! Runs all judges on a history.
 
-use kontiki_checker::history::Operation;
+use kontiki_checker::history::{Operation, Transaction};
 use kontiki_checker::linear::{self, Budget, Verdict};
-use kontiki_checker::{age, cut, explain, session};
+use kontiki_checker::{age, cut, explain, serial, session};
 
 use crate::workload::STALE_MS_MAX;
 
@@ -18,8 +18,9 @@ pub struct Judgement {
     pub judged: Vec<String>,
 }
 
-/// Judges a history: each object linearizable, each snapshot one cut, each session true to its token, no read older than it may be.
-pub fn judge(history: &[Operation]) -> Judgement {
+/// Judges a history: each object linearizable, each snapshot one cut, each session true to its token, no read older than it may be,
+/// transactions strictly serializable.
+pub fn judge(history: &[Operation], transactions: &[Transaction]) -> Judgement {
     let mut judgement = Judgement::default();
     let budget = Budget::default();
     let report = linear::check(history, budget);
@@ -40,6 +41,10 @@ pub fn judge(history: &[Operation]) -> Judgement {
                 judgement.violations.push(format!("not linearizable: {more} objects more"));
             }
         }
+    }
+    match serial::check(transactions) {
+        Ok(committed) => judgement.judged.push(format!("{committed} of {} transactions on lists committed", transactions.len())),
+        Err(anomaly) => judgement.violations.push(anomaly),
     }
     let cuts = cut::check(history);
     judgement.judged.push(format!("{} scans at one version, {} rows", cuts.snapshots, cuts.rows));

@@ -38,6 +38,8 @@ pub struct Plan {
     pub dead_after_ms: u64,
     /// Partitions that hold users' keys; the system's own comes on top.
     pub partitions: usize,
+    /// Callers that run transactions, beside the other clients.
+    pub transactors: usize,
     /// Machines on which clients run.
     pub client_hosts: usize,
     /// Clients, spread over these machines.
@@ -159,6 +161,7 @@ impl Plan {
             nodes: if dice.chance(1, 10) { 5 } else { 3 },
             spares: 0,
             is_closed: Dice::of(seed, "access").chance(1, 2),
+            transactors: *Dice::of(seed, "transactions").pick(&[0, 2, 4, 6]),
             dead_after_ms: 600_000,
             partitions: *dice.pick(&[1, 2, 3, 4, 8]),
             client_hosts: dice.between(1, 3) as usize,

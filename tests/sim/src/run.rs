@@ -116,7 +116,7 @@ impl Run {
         self.until(STOP_WITHIN_MS, "every client's call ends", |run| run.shared.is_idle())?;
         self.shared.enter(Phase::Reading);
         self.until(READ_WITHIN_MS, "every key is read", |run| run.shared.is_read())?;
-        self.until(plan.converge_within_ms(), "all replicas have applied the same, and hold the same", |run| {
+        self.until(plan.converge_within_ms(), "all replicas have applied the same, hold the same, and no lock is left", |run| {
             run.cluster.steps().is_multiple_of(100) && converged(&run.cluster, &Seen::look(&run.cluster))
         })
     }
@@ -151,7 +151,7 @@ impl Run {
 
     fn report(mut self, plan: &Plan, served_after_ms: Option<u64>) -> Report {
         let history = self.shared.history();
-        let judgement = judge::judge(&history);
+        let judgement = judge::judge(&history, &self.shared.transactions());
         let mut failures: Vec<String> = self.broken.take().into_iter().collect();
         failures.extend(judgement.violations);
         Report {

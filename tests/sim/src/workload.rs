@@ -2,7 +2,7 @@
 //! what they see; `kontiki-workload` has the calls.
 //!
 //! ```text
-//!   machine ── one Client ── caller   register, counter, set, scan
+//!   machine ── one Client ── caller   register, counter, set, scan, txn
 //!           ── a Client   ── caller   session: calls of other callers must not help it
 //!                               └── Shared: the history, the phase
 //!   node    ── its own Client ── caller   stale
@@ -23,12 +23,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use kontiki_checker::history::{Operation, Outcome, Recorder, Ticket};
+use kontiki_checker::history::{Operation, Outcome, Recorder, Ticket, Transaction};
 use kontiki_client::{Client, ClientOptions, UserToken};
 use kontiki_testing::machines::{Ended, PORT};
 use kontiki_types::NodeId;
 pub use kontiki_workload::STALE_MS_MAX;
-use kontiki_workload::{counter, register, session};
+use kontiki_workload::{counter, register, session, txn};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -165,6 +165,11 @@ impl Shared {
         self.recorder.lock().operations().to_vec()
     }
 
+    /// The transactions on lists, so far.
+    pub fn transactions(&self) -> Vec<Transaction> {
+        self.recorder.lock().transactions().to_vec()
+    }
+
     /// Links between machines are in trouble from now on, or in none.
     pub(crate) fn note_trouble(&self, trouble: bool) {
         self.trouble.send_replace(trouble);
@@ -233,6 +238,9 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
             5 => running.spawn(loops::scans(caller)),
             _ => running.spawn(loops::counter_alone(caller)),
         };
+    }
+    for _ in (0..shared.plan.transactors).filter(own) {
+        running.spawn(txn::run(Caller::new(&shared, client.clone())));
     }
     while let Some(ended) = running.join_next().await {
         ended?;
@@ -310,6 +318,14 @@ impl kontiki_workload::Caller for Caller {
     fn key(&mut self, kind: char) -> String {
         let letter = self.letter();
         format!("{letter}/{kind}/{}", self.dice.below(self.shared.plan.keys))
+    }
+
+    fn prefixes(&self, kind: char) -> Vec<String> {
+        self.shared.plan.letters().iter().map(|letter| format!("{letter}/{kind}/")).collect()
+    }
+
+    fn record<T>(&self, write: impl FnOnce(&mut Recorder, u64) -> T) -> T {
+        write(&mut self.shared.recorder.lock(), clock::now_us())
     }
 
     fn value(&mut self) -> String {

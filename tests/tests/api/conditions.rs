@@ -80,26 +80,6 @@ pub async fn all_or_nothing(case: &Case) {
     refused(case.client.write(WriteBatch::new().if_value(z, "3")).await, ErrorKind::ConditionFailed, "condition 0 on key *");
 }
 
-/// One atomic write stays in one partition, and says where the keys lie otherwise.
-pub async fn one_partition(case: &Case) {
-    let (left, right) = (case.key("c/l"), case.key("t/r"));
-    let (first, second) = (case.partition("c/l"), case.partition("t/r"));
-    assert_ne!(first, second);
-    let sentence = format!(
-        "an atomic write must stay in one partition, but `{left}` is in {first} and `{right}` in {second}; write them separately"
-    );
-    let batch = WriteBatch::new().put(left.clone(), "1").put(right.clone(), "1");
-    let error = refused(case.client.write(batch).await, ErrorKind::Invalid, &sentence);
-    assert!(matches!(error.reject(), Some(Reject::CrossPartition { .. })), "{error:?}");
-    refused(
-        case.client.write(WriteBatch::new().if_absent(right.clone()).put(left.clone(), "1")).await,
-        ErrorKind::Invalid,
-        "*in one partition*",
-    );
-    refused(case.client.write(WriteBatch::new().delete_range(left, right)).await, ErrorKind::Invalid, "*in one partition*");
-    assert_eq!(case.get("c/l").await, None);
-}
-
 /// Many who add one to the same key, each under the condition of the version it read: none is lost.
 pub async fn compare_and_set(case: &Case) {
     let add = async |_: usize| {

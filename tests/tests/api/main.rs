@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   case ── keys, together, conditions, scans, levels, ...        the suite: functions of a client and its part of the keys
+//!   txn_faults                                                    transactions with dead nodes and wrong clocks, simulated
 //!   unrouted                                                      a way in that lets the nodes do the routing
 //!   wire ── raw                                                   codes, routes, malformed calls
 //!   streams                                                       many calls over one stream
@@ -24,6 +25,8 @@ mod scans;
 mod sessions;
 mod streams;
 mod together;
+mod transactions;
+mod txn_faults;
 mod unrouted;
 mod wire;
 
@@ -57,7 +60,7 @@ async fn suite(client: &Client, prefix: &'static str) {
 
     conditions::each_kind(case).await;
     conditions::all_or_nothing(case).await;
-    conditions::one_partition(case).await;
+
     conditions::compare_and_set(case).await;
 
     scans::directions_and_pages(case).await;
@@ -84,6 +87,8 @@ async fn suite(client: &Client, prefix: &'static str) {
     sessions::too_old(case).await;
     sessions::window(case).await;
     sessions::shared(case).await;
+
+    Box::pin(transactions::all(case)).await;
 }
 
 fn boundaries(prefixes: &[&str]) -> Vec<String> {

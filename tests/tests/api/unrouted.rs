@@ -16,6 +16,7 @@ use kontiki_proto::{convert, v1};
 use kontiki_types::command::Route;
 use kontiki_types::limits::MESSAGE_BYTES_MAX;
 use kontiki_types::read::{Changes, ReadData, Scan};
+use kontiki_types::txn::{Branch, ReadRange, Txn};
 use kontiki_types::{
     Bytes, CallError, Descriptor, NodeId, NodeInfo, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, SessionId, Version,
     Write, WriteReply, key,
@@ -60,7 +61,7 @@ impl Unrouted {
             ..Descriptor::new(partition.id, partition.range.clone(), &[EVERYTHING])
         });
         let this = NodeInfo { id: EVERYTHING, addr: addrs[0].clone(), ..NodeInfo::default() };
-        let map = PartitionMap::new(partitions.collect(), vec![this]);
+        let map = PartitionMap { level: real.level, ..PartitionMap::new(partitions.collect(), vec![this]) };
         let shared = Arc::new(Shared { role, nodes, leaders: leaders.clone(), map });
         Client::embedded(EVERYTHING, Arc::new(Self { shared }), Arc::new(TcpDial), ClientOptions::default())
     }
@@ -160,11 +161,27 @@ impl Shared {
 
 impl Endpoint for Unrouted {
     fn write(&self, route: Route, write: Write<Bytes>, timeout: Duration) -> Answer<WriteReply> {
+        self.commit(route, write.into(), timeout).map(|answer| Ok(answer?.1)).boxed()
+    }
+
+    fn commit(&self, route: Route, txn: Txn, timeout: Duration) -> Answer<(Branch, WriteReply)> {
         let shared = Arc::clone(&self.shared);
         async move {
-            let request = v1::WriteRequest { route: None, ..convert::write_request(route, &write)? };
+            let request = v1::WriteRequest { route: None, ..convert::txn_request(route, &txn)? };
             let answer = shared.kv(route.partition).write(timed(request, timeout)).await;
-            convert::write_reply(answer.map_err(|status| from_status(&status, true))?.into_inner())
+            let answer = answer.map_err(|status| from_status(&status, true))?.into_inner();
+            Ok((if answer.took_else { Branch::Else } else { Branch::Then }, convert::write_reply(answer)?))
+        }
+        .boxed()
+    }
+
+    fn validate(&self, route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>> {
+        let shared = Arc::clone(&self.shared);
+        async move {
+            let request = v1::ValidateRequest { route: None, ..convert::validate_request(route, &reads)? };
+            let answer = shared.kv(route.partition).validate(timed(request, timeout)).await;
+            let unchanged = answer.map_err(|status| from_status(&status, false))?.into_inner().unchanged;
+            Ok(reads.iter().map(|read| read.since).min().filter(|_| unchanged))
         }
         .boxed()
     }

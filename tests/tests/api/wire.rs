@@ -163,8 +163,17 @@ impl Door {
         let op = |key: Bytes| v1::Op { op: Some(v1::op::Op::Put(v1::PutOp { key, value: Bytes::new() })) };
         let ops = vec![op(key.clone()), op(Bytes::from(case.key("q/wire")))];
         let across = v1::WriteRequest { ops, ..Default::default() };
-        let sentence = "an atomic write must stay in one partition, but `*` is in p* and `*` in p*; write them separately";
-        refused(kv.write(across).await, Code::InvalidArgument, "CROSS_PARTITION", sentence);
+        let written = kv.write(across).await.expect("any keys").into_inner();
+        assert_eq!(written.header.and_then(|header| header.token).map(|token| token.seen.len()), Some(2));
+        for (since_version, unchanged) in [(written.version, true), (written.version - 1, false)] {
+            let reads = vec![v1::ReadRange { start: case.key("q/wire").into(), end: None, since_version }];
+            assert_eq!(
+                kv.validate(v1::ValidateRequest { reads, route: None }).await.expect("validate").into_inner().unchanged,
+                unchanged
+            );
+        }
+        let wild = v1::WriteRequest { ops: vec![op(key.clone())], after_version: u64::MAX, ..Default::default() };
+        refused(kv.write(wild).await, Code::OutOfRange, "VERSION_IN_FUTURE", "version * lies in the future*");
 
         let at = |version| Some(v1::ReadLevel { level: Some(v1::read_level::Level::SnapshotVersion(version)) });
         let get = |version| v1::GetRequest { key: key.clone(), level: at(version), route: None };

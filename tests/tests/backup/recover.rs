@@ -13,9 +13,9 @@ use kontiki_tests::checks::kept::{Look, Rows, ends_at, newest, prefix};
 use kontiki_tests::history::{History, Operation, Outcome};
 use kontiki_tests::load::{Load, by_partition, cuts, groups, none, rows};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
-use kontiki_tests::program;
 use kontiki_tests::progress::{leaders, statuses};
 use kontiki_tests::workload::judge_counts;
+use kontiki_tests::{abandoned, program};
 use kontiki_types::{ErrorKind, ReadLevel};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -102,6 +102,24 @@ async fn what_is_left_of_a_cluster_becomes_a_new_one() {
     assert_eq!(error.kind(), ErrorKind::HistoryChanged, "{error}");
     let error = new.get_with("after", ReadLevel::AtLeast(client.token())).await.expect_err("a token of the old cluster");
     assert_eq!(error.kind(), ErrorKind::HistoryChanged, "{error}");
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recover_finishes_the_transactions_that_were_under_way() {
+    let mut cluster = Cluster::start(1, Cuts::At(vec!["m".into()])).await;
+    let client = cluster.client().await.with_timeout(DEADLINE);
+    abandoned::prepare(&client, "b", "y", "undecided").await.expect("prepared");
+    abandoned::commit(&client, "a", "z", "committed").await.expect("committed");
+    cluster.kill_all().await;
+    let home = cluster.folder().join("recovered");
+    program::run(["recover", "--force", "--from", &text(cluster.node(1).data()), "--to", &text(&home.join("node-1"))])
+        .await
+        .expect_ok();
+    let mut server = serve(&home, cluster.node(1).addr()).await;
+    let new = Client::connect([server.addr()]).await.expect("it answers").with_timeout(DEADLINE);
+    let keys: Vec<_> = state(&new, ReadLevel::Linearizable).await.into_keys().collect();
+    assert_eq!(keys, ["a", "z"]);
     server.stop().await;
 }
 

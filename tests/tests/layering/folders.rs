@@ -16,8 +16,11 @@ use crate::sources::{Source, code, only_in_tests};
 const FOLDERS: &[(&str, &[&str])] = &[
     ("kontiki-client", &["client", "remote", "router", "endpoint", "dial", "options"]),
     ("kontiki-raft", &["upkeep", "node", "replica", "adapter", "snapshot", "log", "base"]),
-    ("kontiki-server", &["start", "services", "local", "cluster", "transport", "state", "directory", "base"]),
-    ("kontiki-storage", &["system", "machine", "sessions", "mvcc", "engine", "record", "schema", "log", "disk", "open_files"]),
+    ("kontiki-server", &["start", "services", "local", "txn", "cluster", "transport", "state", "directory", "base"]),
+    (
+        "kontiki-storage",
+        &["system", "machine", "sessions", "locks", "mvcc", "engine", "record", "schema", "log", "disk", "open_files"],
+    ),
 ];
 
 /// An identifier, `::`, or one other character, with its line.

@@ -59,6 +59,12 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
         client.add_user("kept", Some(DEADLINE)).await.expect("added");
         client.grant("kept", [Right::Read.on_prefix("a/")]).await.expect("granted");
     }
+    if client.map().level >= Level::TRANSACTIONS {
+        // A lock, a decision and the outcome of an else branch, none of which changes a row.
+        kontiki_tests::abandoned::prepare(&client, "a/last", "c/last", "never").await.expect("prepared");
+        let failing = kontiki::WriteBatch::new().if_absent("b/last");
+        client.write_or_else(failing, kontiki::WriteBatch::new().delete("a/absent")).await.expect("written");
+    }
     cluster.kill_all().await;
     (cluster, left)
 }

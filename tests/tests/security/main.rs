@@ -13,6 +13,7 @@ mod files;
 mod matrix;
 mod methods;
 mod rules;
+mod transactions;
 
 use std::sync::Arc;
 use std::time::Duration;

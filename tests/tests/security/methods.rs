@@ -21,7 +21,8 @@ use crate::{Closed, channel, until, with_token};
 /// `.` let through, `U` unauthenticated, `P` permission denied.
 fn expected(service: &str, method: &str) -> &'static str {
     match (service, method) {
-        ("Peer", _) | ("Cluster", "Join") => "UUPPPP.",
+        ("Peer", _) | ("Cluster", "Join") | ("Kv", "Step") => "UUPPPP.",
+        ("Kv", "Transactions") => "UUPP...",
         ("Kv", _) | ("Cluster", "Partitions") => "UU.....",
         // An empty change is invalid before it is judged.
         ("Access", "Users" | "Change" | "AwaitRules" | "CheckWrite") => "UU.....",

@@ -16,8 +16,9 @@ pub mod register;
 pub mod scan;
 pub mod session;
 pub mod set;
+pub mod txn;
 
-use kontiki_checker::history::{Call, Operation, Outcome, Ticket};
+use kontiki_checker::history::{Call, Operation, Outcome, Recorder, Ticket};
 use kontiki_client::Client;
 use kontiki_types::{Error, ErrorKind, NamespaceId, key};
 
@@ -41,8 +42,14 @@ pub trait Caller: Send + Sync {
     /// A random number below `bound`.
     fn below(&mut self, bound: u64) -> u64;
 
-    /// A random key for an object of this kind: `r` register, `c` counter, `s` set.
+    /// A random key for an object of this kind: `r` register, `c` counter, `s` set, `l` list.
     fn key(&mut self, kind: char) -> String;
+
+    /// For each partition a prefix of keys of this kind: `a` accounts, `d` duties.
+    fn prefixes(&self, kind: char) -> Vec<String>;
+
+    /// Writes to the record, given the time in us.
+    fn record<T>(&self, write: impl FnOnce(&mut Recorder, u64) -> T) -> T;
 
     /// A value that no other call writes.
     fn value(&mut self) -> String;
@@ -78,9 +85,12 @@ pub trait Caller: Send + Sync {
 pub fn failed_write(error: &Error) -> Outcome {
     let text = format!("{}: {error}", error.kind().name());
     match error.kind() {
-        ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Invalid | ErrorKind::Version | ErrorKind::Denied => {
-            Outcome::Failed { error: text }
-        }
+        ErrorKind::Unavailable
+        | ErrorKind::Overloaded
+        | ErrorKind::Invalid
+        | ErrorKind::Version
+        | ErrorKind::Denied
+        | ErrorKind::Conflict => Outcome::Failed { error: text },
         ErrorKind::ConditionFailed => Outcome::Refused,
         _ => Outcome::Unknown { error: text },
     }

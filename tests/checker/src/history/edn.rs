@@ -116,7 +116,7 @@ fn call(operation: &Operation, answered: bool) -> (&'static str, String) {
     }
 }
 
-fn strings(texts: &[String]) -> String {
+pub(super) fn strings(texts: &[String]) -> String {
     texts.iter().map(|text| string(text)).collect::<Vec<_>>().join(" ")
 }
 
@@ -125,7 +125,7 @@ fn optional(text: Option<&str>) -> String {
 }
 
 /// An EDN string: quotes, backslashes and control characters escaped.
-fn string(text: &str) -> String {
+pub(super) fn string(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
     for char in text.chars() {

@@ -3,12 +3,13 @@
 //!
 //! **Invariant:** no moment is given twice, so nothing overlaps but what did.
 
-use super::{Operation, Outcome};
+use super::{Fate, ListOp, Operation, Outcome, Transaction};
 
 /// A history that grows.
 #[derive(Debug, Default)]
 pub struct Recorder {
     operations: Vec<Operation>,
+    transactions: Vec<Transaction>,
     last_us: Option<u64>,
 }
 
@@ -44,6 +45,24 @@ impl Recorder {
         if let Some(operation) = self.operations.get_mut(ticket.0) {
             (operation.outcome, operation.end_us) = (outcome, Some(end_us));
         }
+    }
+
+    /// A transaction begins. Returns its index.
+    pub fn begin_transaction(&mut self, ops: Vec<ListOp>, now_us: u64) -> usize {
+        let start_us = self.moment(now_us);
+        self.transactions.push(Transaction { ops, fate: Fate::Unknown, start_us, end_us: start_us });
+        self.transactions.len() - 1
+    }
+
+    /// Its caller stops waiting for it.
+    pub fn end_transaction(&mut self, index: usize, ops: Vec<ListOp>, fate: Fate, now_us: u64) {
+        let end_us = self.moment(now_us);
+        self.transactions[index] = Transaction { ops, fate, end_us, ..self.transactions[index] };
+    }
+
+    /// All transactions so far.
+    pub fn transactions(&self) -> &[Transaction] {
+        &self.transactions
     }
 
     /// All calls so far, in their order.

@@ -6,10 +6,11 @@
 //! Source: `kontiki_types::level`.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use kontiki_storage::log::LogReader;
-use kontiki_storage::system;
-use kontiki_types::{Command, Level, NodeId, Op, PartitionId, encoding};
+use kontiki_storage::{mvcc, system};
+use kontiki_types::{Command, Level, NodeId, Op, PartitionId, Version, encoding};
 
 use super::Invariant;
 use super::entries;
@@ -50,7 +51,14 @@ impl Invariant for Levels {
             for (node, group) in seen.replicas().filter(|(_, group)| is_system(group.partition) == system) {
                 let Some(log) = &node.log else { continue };
                 let life = (node.node, node.start, group.partition);
-                self.look(life, log, group.last_next).map_err(|why| format!("{} on {}: {why}", group.partition, node.node))?;
+                if system {
+                    // The entry may be purged between two looks.
+                    let stored = mvcc::value_at(node.engine.as_ref(), &system::level_key(), Version::MAX).ok().flatten();
+                    self.reached =
+                        self.reached.max(stored.and_then(|(_, level)| encoding::decode(&level).ok()).unwrap_or_default());
+                }
+                self.look(life, log, group.purged_next..group.last_next)
+                    .map_err(|why| format!("{} on {}: {why}", group.partition, node.node))?;
             }
         }
         Ok(())
@@ -63,12 +71,14 @@ impl Levels {
         Self { reached: Level::FIRST, next: BTreeMap::new(), level_of }
     }
 
-    fn look(&mut self, life: Life, log: &LogReader, end: u64) -> Result<(), String> {
-        let next = *self.next.entry(life).or_insert(0);
+    fn look(&mut self, life: Life, log: &LogReader, Range { start, end }: Range<u64>) -> Result<(), String> {
+        let next = start.max(*self.next.entry(life).or_insert(0));
         if next >= end {
             return Ok(());
         }
         for (index, bytes) in log.read(life.2, next..end, usize::MAX).unwrap_or_default() {
+            // Raft knows of entries that the log has not written yet.
+            self.next.insert(life, index + 1);
             let Some(command) = entries::command(&bytes) else { continue };
             self.reached = self.reached.max(raised(&command));
             let level = (self.level_of)(&command);
@@ -76,7 +86,7 @@ impl Levels {
                 return Err(format!("entry {index} came with level {level}, and the cluster has reached {}", self.reached));
             }
         }
-        self.next.insert(life, end);
+
         Ok(())
     }
 }

@@ -56,7 +56,7 @@ pub struct FaultArgs {
 #[derive(Debug, clap::Args)]
 pub struct ClusterArgs {
     /// What clients do
-    #[arg(long, value_delimiter = ',', default_value = "register,counter,exact,set,scan,session", value_name = "KIND")]
+    #[arg(long, value_delimiter = ',', default_value = "register,counter,exact,set,scan,session,txn", value_name = "KIND")]
     pub workload: Vec<workload::Kind>,
     /// Decides what is drawn; without it, a new one
     #[arg(long, value_name = "N")]
@@ -68,7 +68,7 @@ pub struct ClusterArgs {
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=26), value_name = "N")]
     pub partitions: u64,
     /// Callers: each makes one call at a time
-    #[arg(long, default_value_t = 18, value_parser = clap::value_parser!(u64).range(1..=1000), value_name = "N")]
+    #[arg(long, default_value_t = 21, value_parser = clap::value_parser!(u64).range(1..=1000), value_name = "N")]
     pub callers: u64,
     /// Machines from which they call
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=20), value_name = "N")]

@@ -9,7 +9,7 @@ use kontiki_chaos::judge::{Judgement, Verdict, judge};
 use kontiki_chaos::report::{duration, gaps, summaries, worst};
 use kontiki_chaos::run::{self, Means, Order, Outcome, seconds};
 use kontiki_chaos::workload::Load;
-use kontiki_checker::history::{Operation, read_json, write_edn, write_json};
+use kontiki_checker::history::{Operation, read_json, write_edn, write_elle, write_json};
 
 use crate::args::{ClusterArgs, FaultArgs};
 
@@ -74,7 +74,9 @@ pub async fn run(args: &ClusterArgs, task: &Task, missing: Vec<String>) -> Resul
     let (outcome, history) = run::run(&order, &means, folder.path(), &report, |line| println!("{line}")).await?;
     write_json(BufWriter::new(File::create(report.join(HISTORY)).map_err(text)?), &history).map_err(text)?;
     write_edn(BufWriter::new(File::create(report.join("history.edn")).map_err(text)?), &history).map_err(text)?;
-    serde_json::to_writer_pretty(File::create(report.join(OUTCOME)).map_err(text)?, &outcome).map_err(text)?;
+    write_elle(BufWriter::new(File::create(report.join("list-append.edn")).map_err(text)?), &outcome.transactions)
+        .map_err(text)?;
+    std::fs::write(report.join(OUTCOME), serde_json::to_vec_pretty(&outcome).map_err(text)?).map_err(text)?;
     finish(&report, &outcome, &history)
 }
 

@@ -1,0 +1,207 @@
+//! Transactions: one caller's latency beside that of a put, and transfers between accounts beside etcd, in turns.
+//!
+//! A transfer on etcd makes the calls of its STM at their fewest, as with `WithPrefetch`: one `Txn` reads both accounts, a
+//! second compares their revisions and puts. On both stores a scan checks the sum four times a second.
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kontiki::{Bytes, Client, ClientOptions, ScanOptions, WriteBatch};
+use tokio::time::{Instant, sleep};
+use tonic::transport::Channel;
+
+use crate::connection::etcd_v3::kv_client::KvClient;
+use crate::connection::etcd_v3::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use crate::connection::{Connection, channel};
+use crate::etcd::{Etcd, HOW_TO_INSTALL};
+use crate::figure::Spread;
+use crate::processes::{self, ClusterSettings, Members, Servers};
+use crate::workload::{key, mix};
+use crate::{Failure, leaders};
+
+const ACCOUNTS: u64 = 10_000;
+const BALANCE: i64 = 1000;
+const CALLERS: u64 = 64;
+const WINDOW: Duration = Duration::from_secs(4);
+const SCAN_EVERY: Duration = Duration::from_millis(250);
+/// Writes of one turn of the lone caller.
+const WRITES: u64 = 1000;
+
+type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+
+/// What to measure.
+pub struct Plan {
+    /// The program `kontiki`.
+    pub server: PathBuf,
+    /// Where the data lies.
+    pub directory: PathBuf,
+    /// What to compare with.
+    pub etcd: Option<Etcd>,
+    /// Turns of each cell.
+    pub rounds: u64,
+    /// Partitions of Kontiki, at least two.
+    pub partitions: u32,
+}
+
+#[derive(Clone)]
+enum Bank {
+    Kontiki(Client),
+    Etcd(KvClient<Channel>),
+}
+
+fn balance(value: &[u8]) -> i64 {
+    value.try_into().map_or(0, i64::from_be_bytes)
+}
+
+fn plus(value: &[u8], amount: i64) -> Bytes {
+    Bytes::copy_from_slice(&(balance(value) + amount).to_be_bytes())
+}
+
+impl Bank {
+    async fn fill(&self) -> Outcome<()> {
+        let connection = match self.clone() {
+            Self::Kontiki(client) => Connection::Library(client),
+            Self::Etcd(etcd) => Connection::Etcd(etcd),
+        };
+        let puts = stream::iter(0..ACCOUNTS).map(async |account| connection.clone().put(key(account), plus(&[], BALANCE)).await);
+        Ok(puts.buffer_unordered(CALLERS as usize).try_collect().await?)
+    }
+
+    async fn transfer(&mut self, accounts: [Bytes; 2]) -> Outcome<()> {
+        match self {
+            Self::Kontiki(client) => Ok(client
+                .transact(async |tx| {
+                    for (row, amount) in tx.batch_get(accounts.to_vec()).await?.into_iter().flatten().zip([-1, 1]) {
+                        tx.put(row.key, plus(&row.value, amount));
+                    }
+                    Ok(())
+                })
+                .await?),
+            Self::Etcd(etcd) => loop {
+                let get = |key| RequestOp { request_range: Some(RangeRequest { key, ..Default::default() }), request_put: None };
+                let read =
+                    etcd.txn(TxnRequest { compare: vec![], success: accounts.clone().map(get).into() }).await?.into_inner();
+                let mut write = TxnRequest::default();
+                for (row, amount) in read.responses.into_iter().filter_map(|one| one.response_range?.kvs.pop()).zip([-1, 1]) {
+                    write.compare.push(Compare { target: 2, key: row.key.clone(), mod_revision: Some(row.mod_revision) });
+                    write.success.push(RequestOp {
+                        request_put: Some(PutRequest { key: row.key, value: plus(&row.value, amount) }),
+                        request_range: None,
+                    });
+                }
+                if etcd.txn(write).await?.into_inner().succeeded {
+                    return Ok(());
+                }
+            },
+        }
+    }
+
+    async fn check_sum(&self) -> Outcome<()> {
+        let balances: Vec<i64> = match self.clone() {
+            Self::Kontiki(client) => client.scan(ScanOptions::all()).map_ok(|row| balance(&row.value)).try_collect().await?,
+            Self::Etcd(mut etcd) => {
+                let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), limit: 0 };
+                etcd.range(all).await?.into_inner().kvs.iter().map(|row| balance(&row.value)).collect()
+            }
+        };
+        let (sum, expected) = (balances.iter().sum::<i64>(), BALANCE * ACCOUNTS.cast_signed());
+        if sum == expected { Ok(()) } else { Err(format!("the accounts add up to {sum}, not {expected}").into()) }
+    }
+
+    async fn transfers_per_second(&self, round: u64) -> Outcome<f64> {
+        let until = Instant::now() + WINDOW;
+        let caller = |number: u64| {
+            let mut bank = self.clone();
+            tokio::spawn(async move {
+                let (mut dice, mut done) = (mix(round * CALLERS + number), 0_u32);
+                while Instant::now() < until {
+                    dice = mix(dice);
+                    let (from, distance) = (dice % ACCOUNTS, 1 + (dice >> 32) % (ACCOUNTS - 1));
+                    bank.transfer([key(from), key((from + distance) % ACCOUNTS)]).await?;
+                    done += u32::from(Instant::now() < until);
+                }
+                Outcome::Ok(done)
+            })
+        };
+        let callers: Vec<_> = (0..CALLERS).map(caller).collect();
+        while Instant::now() < until {
+            tokio::join!(self.check_sum(), sleep(SCAN_EVERY)).0?;
+        }
+        let done = try_join_all(callers).await?.into_iter().sum::<Outcome<u32>>()?;
+        Ok(f64::from(done) / WINDOW.as_secs_f64())
+    }
+}
+
+/// The median latency of writes with one key under each of these first bytes, in us.
+async fn latency_us(client: &Client, firsts: &[u8]) -> Outcome<f64> {
+    let mut took = Vec::new();
+    for number in 0..WRITES {
+        let batch = firsts.iter().fold(WriteBatch::new(), |batch, first| batch.put(vec![*first, number as u8], plus(&[], 0)));
+        let since = Instant::now();
+        client.write(batch).await?;
+        took.push(since.elapsed().as_secs_f64() * 1e6);
+    }
+    Ok(Spread::of(&took).median)
+}
+
+/// The medians of pairs of figures, and their ratios as text.
+fn compared(pairs: &[(f64, f64)]) -> (f64, f64, String) {
+    let of = |figure: fn(&(f64, f64)) -> f64| Spread::of(&pairs.iter().map(figure).collect::<Vec<_>>());
+    let Spread { median, least, most } = of(|pair| pair.0 / pair.1);
+    (of(|pair| pair.0).median, of(|pair| pair.1).median, format!("{median:.2} ({least:.2} to {most:.2})"))
+}
+
+/// Measures, and hands each line of the result to `say`.
+pub async fn run(plan: &Plan, say: &dyn Fn(&str)) -> Result<(), Failure> {
+    measure(plan, say).await.map_err(Failure::doing("measuring transactions"))
+}
+
+async fn measure(plan: &Plan, say: &dyn Fn(&str)) -> Outcome<()> {
+    let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(&plan.directory)?;
+    let (members, partitions) = (Members::on_loopback(3)?, plan.partitions);
+    let addrs = members.addrs();
+    let settings = ClusterSettings {
+        binary: plan.server.clone(),
+        directory: directory.path().into(),
+        name: "txn".to_owned(),
+        members,
+        partitions,
+        http: None,
+        flags: vec![],
+    };
+    let mut servers = Servers::start(settings, &[1, 2, 3])?;
+    let client = processes::connect(&mut servers, &addrs, &ClientOptions::default()).await?;
+    processes::wait_until_served(&mut servers, &client, addrs.len()).await?;
+    leaders::wait_until_spread(&client, 3).await?;
+    let mut pairs = Vec::new();
+    for _ in 0..plan.rounds {
+        pairs.push((latency_us(&client, &[0, u8::MAX]).await?, latency_us(&client, &[0]).await?));
+    }
+    let (txn, put, ratio) = compared(&pairs);
+    say(&format!("one caller: a write over two partitions {txn:.0} us, a put {put:.0} us: {ratio}; target under 2.5"));
+    client.delete_range("", "").await?;
+
+    let ours = Bank::Kontiki(client);
+    ours.fill().await?;
+    let Some(etcd) = &plan.etcd else {
+        say(&format!("{:.0} transfers per second; {HOW_TO_INSTALL}", ours.transfers_per_second(0).await?));
+        return Ok(());
+    };
+    let mut nodes = etcd.start(directory.path())?;
+    let leader = nodes.leader().await?;
+    let theirs = Bank::Etcd(KvClient::new(channel(&nodes.members().addrs()[leader as usize - 1]).await?));
+    theirs.fill().await?;
+    pairs.clear();
+    for round in 0..plan.rounds {
+        pairs.push((ours.transfers_per_second(round).await?, theirs.transfers_per_second(round).await?));
+    }
+    let (ours, theirs, ratio) = compared(&pairs);
+    say(&format!(
+        "{CALLERS} callers: {ours:.0} transfers per second over {partitions} partitions, etcd {} {theirs:.0}: {ratio}; target 3",
+        etcd.version
+    ));
+    Ok(())
+}

@@ -1,0 +1,189 @@
+//! Judges whether transactions on lists are strictly serializable. Reads reveal the order of appends, that order gives the
+//! dependencies between transactions, and with the order of real time they must have no cycle (Kingsbury and Alvaro, "Elle",
+//! VLDB 2020).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::history::{Fate, ListOp, Transaction};
+
+/// Transactions of a cycle that are shown.
+const SHOWN_MAX: usize = 8;
+
+/// For each node those that must come before it, with the reason. The first nodes are the transactions.
+type Graph = Vec<Vec<(usize, &'static str)>>;
+
+/// One list.
+#[derive(Default)]
+struct List<'h> {
+    /// The transaction that appends each element.
+    writers: BTreeMap<&'h String, usize>,
+    /// The longest read.
+    order: &'h [String],
+    /// Each reader, with the number of elements of others that it has seen.
+    reads: Vec<(usize, usize)>,
+}
+
+/// Returns how many transactions have committed.
+///
+/// # Errors
+/// The first anomaly, in words.
+pub fn check(history: &[Transaction]) -> Result<usize, String> {
+    let mut graph: Graph = vec![Vec::new(); history.len()];
+    let lists = lists(history)?;
+    let observed = lists.values().flat_map(|list| list.order.iter().filter_map(|element| list.writers.get(element).copied()));
+    let applied: BTreeSet<usize> = observed.chain((0..history.len()).filter(|at| history[*at].fate == Fate::Committed)).collect();
+    for (key, mut list) in lists {
+        let mut edge = |from: usize, to: usize, why| graph[to].extend((from != to).then_some((from, why)));
+        let mut order = Vec::new();
+        for element in list.order {
+            let writer = list.writers.remove(element).filter(|writer| history[*writer].fate != Fate::Failed);
+            order.push(
+                writer
+                    .ok_or_else(|| format!("`{key}` holds `{element}` twice, or from no transaction that may have committed"))?,
+            );
+        }
+        order.windows(2).for_each(|pair| edge(pair[0], pair[1], "appends before"));
+        let unread: Vec<_> = list.writers.into_values().filter(|writer| applied.contains(writer)).collect();
+        order.last().into_iter().for_each(|last| unread.iter().for_each(|writer| edge(*last, *writer, "appends before")));
+        for (reader, seen) in list.reads {
+            order[..seen].last().into_iter().for_each(|writer| edge(*writer, reader, "is read by"));
+            order.get(seen..=seen).unwrap_or(&unread).iter().for_each(|writer| edge(reader, *writer, "does not see"));
+        }
+    }
+    let committed = add_real_time(&mut graph, history);
+    let Some(cycle) = cycle(&graph) else { return Ok(committed) };
+    let steps = cycle.iter().filter_map(|(node, why)| {
+        let txn = history.get(*node)?;
+        Some(format!("\n  {} to {} us {} {why}", txn.start_us, txn.end_us, txn.edn(txn.fate == Fate::Committed)))
+    });
+    Err(format!("transactions are not strictly serializable; a cycle:{}", steps.take(SHOWN_MAX).collect::<String>()))
+}
+
+fn lists(history: &[Transaction]) -> Result<BTreeMap<&String, List<'_>>, String> {
+    let mut lists = BTreeMap::<_, List<'_>>::new();
+    for (at, txn) in history.iter().enumerate() {
+        let mut own = BTreeMap::<_, Vec<String>>::new();
+        for op in &txn.ops {
+            match op {
+                ListOp::Append(key, element) => {
+                    lists.entry(key).or_default().writers.insert(element, at);
+                    own.entry(key).or_default().push(element.clone());
+                }
+                ListOp::Read(key, read) if txn.fate == Fate::Committed => {
+                    let list = lists.entry(key).or_default();
+                    let others = read.strip_suffix(own.entry(key).or_default().as_slice());
+                    list.reads.push((at, others.ok_or_else(|| format!("{} does not see its own appends", txn.edn(true)))?.len()));
+                    if let Some((one, other)) = read.iter().zip(list.order).find(|(one, other)| one != other) {
+                        return Err(format!(
+                            "`{key}` was read with `{one}` and with `{other}` in the same place: an append is lost"
+                        ));
+                    }
+                    if read.len() > list.order.len() {
+                        list.order = read;
+                    }
+                }
+                ListOp::Read(..) => {}
+            }
+        }
+    }
+    Ok(lists)
+}
+
+/// Adds a chain with one node for each end of a committed transaction, which takes a linear number of edges. Returns its length.
+fn add_real_time(graph: &mut Graph, history: &[Transaction]) -> usize {
+    const WHY: &str = "ends before the start of";
+    let mut ends: Vec<_> =
+        history.iter().zip(0..).filter(|(txn, _)| txn.fate == Fate::Committed).map(|(txn, at)| (txn.end_us, at)).collect();
+    ends.sort_unstable();
+    let last_of = |count: usize| count.checked_sub(1).map(|last| (history.len() + last, WHY));
+    for (before, txn) in graph.iter_mut().zip(history) {
+        before.extend(last_of(ends.partition_point(|(end_us, _)| *end_us < txn.start_us)));
+    }
+    graph.extend(ends.iter().zip(0..).map(|((_, txn), count)| [(*txn, WHY)].into_iter().chain(last_of(count)).collect()));
+    ends.len()
+}
+
+/// A cycle: each node with the reason why it comes before the next.
+fn cycle(graph: &Graph) -> Option<Vec<(usize, &'static str)>> {
+    let (mut entered, mut left) = (vec![false; graph.len()], vec![false; graph.len()]);
+    for root in 0..graph.len() {
+        let mut path = vec![(root, "", graph[root].iter())];
+        while let Some((node, _, edges)) = path.last_mut() {
+            entered[*node] = true;
+            match edges.find(|(next, _)| !left[*next]) {
+                None => {
+                    left[*node] = true;
+                    path.pop();
+                }
+                Some(&(next, why)) if entered[next] => {
+                    let back = path.iter().rev().take_while(|(node, ..)| *node != next).map(|(node, why, _)| (*node, *why));
+                    return Some([(next, why)].into_iter().chain(back).collect());
+                }
+                Some(&(next, why)) => path.push((next, why, graph[next].iter())),
+            }
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::write_elle;
+
+    /// `x+1` appends and `x=12` reads; `?` is unknown and `!` failed. Transactions between `|` overlap, `;` orders them.
+    fn history(text: &str) -> Vec<Transaction> {
+        let op = |word: &str| {
+            let append = word.split_once('+').map(|(key, element)| ListOp::Append(key.into(), element.into()));
+            append.or_else(|| {
+                word.split_once('=').map(|(key, read)| ListOp::Read(key.into(), read.chars().map(String::from).collect()))
+            })
+        };
+        let txn = |text: &str, round: u64| {
+            let fate = if text.contains('?') {
+                Fate::Unknown
+            } else if text.contains('!') {
+                Fate::Failed
+            } else {
+                Fate::Committed
+            };
+            Transaction { ops: text.split(' ').filter_map(op).collect(), fate, start_us: 2 * round, end_us: 2 * round + 1 }
+        };
+        text.split(';').zip(0..).flat_map(|(all, round)| all.split('|').map(move |one| txn(one, round))).collect()
+    }
+
+    #[test]
+    fn serial_histories_pass() {
+        for text in ["x+1 y+2; x=1 y=2", "x+1 y+2 | x= y= | x=1 y=2", "x+1 ?; x=; x=1", "x+1 !; x=", "x= x+1 x=1 x+2; x=12"] {
+            check(&history(text)).expect(text);
+        }
+    }
+
+    #[test]
+    fn each_anomaly_is_found() {
+        for (name, text, said) in [
+            ("write skew", "x= y+1 | y= x+2", "does not see"),
+            ("half a transaction", "x+1 y+2 | x=1 y=", "is read by"),
+            ("half of an unknown one", "x+1 y+2 ?; x=1; y=", "cycle"),
+            ("stale read", "x+1; z=; x=", "ends before"),
+            ("reversed appends", "x+1; x+2; x=21", "appends before"),
+            ("write cycle", "x+1 y+2 | x+3 y+4; x=13 y=42", "appends before"),
+            ("long fork", "x+1 | y+2 | x=1 y= | x= y=2", "cycle"),
+            ("intermediate read", "x+1 x+2 | x=1", "cycle"),
+            ("lost update", "x+1 x=1 | x+2 x=2", "is lost"),
+            ("aborted read", "x+1 !; x=1", "no transaction"),
+            ("applied twice", "x+1; x=11", "twice"),
+            ("own write", "x+1 x=", "its own"),
+        ] {
+            let found = check(&history(text)).expect_err(name);
+            assert!(found.contains(said), "{name}: {found}");
+        }
+    }
+
+    #[test]
+    fn the_example_for_elle_is_what_is_written() {
+        let mut written = Vec::new();
+        write_elle(&mut written, &history("x= y+1 | y= x+2; x=2 y=1")).unwrap();
+        assert_eq!(String::from_utf8(written).unwrap(), include_str!("../write-skew.edn"));
+    }
+}

@@ -1,0 +1,36 @@
+//! Plays a coordinator that dies between the steps of a transaction, which puts one value under two keys.
+
+use kontiki_client::Client;
+use kontiki_types::txn::{Commit, Part, StepReply, TxnId, TxnStep};
+use kontiki_types::{Bytes, Descriptor, Error, NamespaceId, Op, key};
+
+fn part(client: &Client, user: &str, value: &str) -> (Descriptor, Bytes, Part) {
+    let key = key::internal(NamespaceId::DEFAULT, user.as_bytes());
+    let ops = [vec![(0, Op::Put { key: key.clone(), value: value.to_owned().into() })], vec![]];
+    (client.map().lookup(&key).expect("the map covers everything").clone(), key, Part { ops, ..Part::default() })
+}
+
+/// Locks `other`, and returns the commit that would follow.
+pub async fn prepare(client: &Client, anchor: &str, other: &str, value: &str) -> Result<Commit, Error> {
+    let txn = TxnId { session: client.open_session(anchor.to_owned()).await?.value, sequence: 1, fingerprint: 0, attempt: 0 };
+    let ((_, anchor, own), (participant, _, part)) = (part(client, anchor, value), part(client, other, value));
+    match client.step(participant.route(), &TxnStep::Prepare { txn, anchor: anchor.clone(), part }, true).await? {
+        StepReply::Voted(vote) => {
+            Ok(Commit { txn, acknowledged_below: 0, anchor, part: own, others: vec![participant.range], vote })
+        }
+        other => panic!("not prepared: {other:?}"),
+    }
+}
+
+/// Commits, and does not tell the partition of `other`.
+pub async fn commit(client: &Client, anchor: &str, other: &str, value: &str) -> Result<(), Error> {
+    loop {
+        let commit = TxnStep::Commit(prepare(client, anchor, other, value).await?);
+        // On a stalled machine a keeper may come first.
+        if let StepReply::Decided { decision: Some(_), .. } =
+            client.step(part(client, anchor, value).0.route(), &commit, false).await?
+        {
+            return Ok(());
+        }
+    }
+}

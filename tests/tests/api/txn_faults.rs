@@ -1,0 +1,166 @@
+//! Transactions in a simulated cluster, where the test decides who dies and whose clock is wrong.
+
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use kontiki::testing::{Cluster, Outcome};
+use kontiki::{Client, ErrorKind, NodeId, PartitionId, ScanOptions, Token, Version, WriteBatch};
+use kontiki_tests::abandoned;
+use tokio::time::sleep;
+
+use crate::case::refused;
+
+/// Runs a test where n1 leads the keys below `m`, and n2 the others.
+fn run<R: Future<Output = Outcome<()>> + 'static>(test: fn(Cluster, Client) -> R) {
+    Cluster::builder().seed(3).boundaries(["m"]).options(|options| options.balance = false).run(move |cluster| async move {
+        let client = cluster.client().await?;
+        for node in [1, 2] {
+            client.transfer_leader(PartitionId(node + 1), NodeId(node)).await?;
+        }
+        client.write(WriteBatch::new().put("a", "0").put("z", "0")).await?;
+        settled(&client).await?;
+        test(cluster, client).await
+    });
+}
+
+async fn settled(client: &Client) -> Outcome<()> {
+    while client.transactions().await?.into_iter().any(|(_, listed)| listed.is_ok_and(|listed| !listed.is_empty())) {
+        sleep(Duration::from_millis(10)).await;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_dead_coordinator_frees_its_keys_after_about_a_second() {
+    run(|cluster, client| async move {
+        abandoned::prepare(&client, "a", "z", "1").await?;
+        let (_, listed) = client.transactions().await?.remove(1);
+        assert!(matches!(&listed?[..], [held] if held.anchor == "a" && held.locks == 1 && held.committed.is_none()));
+        cluster.power_cut(NodeId(1)).await?;
+        let died = cluster.now();
+        client.put("y", "other keys are free").await?;
+        refused(client.with_timeout(Duration::from_millis(300)).get("z").await, ErrorKind::Unavailable, "*");
+        client.write(WriteBatch::new().if_value("z", "0").put("z", "2")).await?;
+        let waited = cluster.now() - died;
+        assert!((900..1600).contains(&waited.as_millis()), "{waited:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_commit_outlives_its_coordinator_and_a_blackout() {
+    run(|cluster, client| async move {
+        abandoned::commit(&client, "a", "z", "1").await?;
+        assert_eq!(client.get("z").await?.map(|row| row.value), Some("1".into()));
+        abandoned::commit(&client, "a", "z", "2").await?;
+        cluster.blackout().await;
+        cluster.restart_all().await;
+        assert_eq!(client.get("z").await?.map(|row| row.value), Some("2".into()));
+        settled(&client).await
+    });
+}
+
+#[test]
+fn no_scan_shows_an_effect_without_its_cause() {
+    run(|cluster, client| async move {
+        cluster.jump_clock(NodeId(2), -3_600_000).await?;
+        let (told, stranger) = (cluster.client().await?, cluster.client().await?);
+        let cause = client.put("a", "cause").await?;
+        assert!(stranger.put("y", "").await? < cause, "the second leader's clock is behind");
+        assert!(client.put("z", "effect").await? > cause);
+        client.put("a", "1").await?;
+        told.merge_token(&client.token())?;
+        let effect = told.put("z", "1").await?;
+        let rows: Vec<_> = stranger.scan(ScanOptions::all().level(kontiki::ReadLevel::Snapshot(effect))).try_collect().await?;
+        assert_eq!(rows.iter().map(|row| &row.value).collect::<Vec<_>>(), ["1", "", "1"]);
+
+        told.merge_token(&Token { seen: [(PartitionId(2), Version::MAX)].into(), cluster: None })?;
+        let written = told.write(WriteBatch::new().put("a", "2").put("z", "2")).await?;
+        assert!(written.version.ms() < effect.ms() + 60_000, "a bad token moves no clock");
+        Ok(())
+    });
+}
+
+#[test]
+fn reading_alone_makes_no_log_entry_and_agrees_with_real_time() {
+    run(|cluster, client| async move {
+        cluster.jump_clock(NodeId(2), -3_600_000).await?;
+        let (first, second) = (cluster.client().await?, cluster.client().await?);
+        let clocks = || {
+            cluster
+                .nodes()
+                .into_iter()
+                .flat_map(|node| cluster.status(node).unwrap().unwrap().partitions)
+                .filter(|one| one.id != PartitionId::SYSTEM)
+                .map(|one| one.clock)
+                .collect::<Vec<_>>()
+        };
+        first.put("b", "ahead").await?;
+        cluster.converged().await?;
+        let before = clocks();
+        assert_eq!(client.transact(async |tx| tx.scan(ScanOptions::all()).await).await?.len(), 3);
+        assert_eq!(clocks(), before);
+
+        // The later write has the lower version: only the last validation notices.
+        let seen = client.transact(async |tx| {
+            let a = tx.get("a").await?.map(|row| row.value);
+            if a == Some("0".into()) {
+                assert!(first.put("a", "1").await? > second.put("z", "1").await?);
+            }
+            Ok((a, tx.get("z").await?.map(|row| row.value)))
+        });
+        assert_eq!(seen.await?, (Some("1".into()), Some("1".into())));
+        Ok(())
+    });
+}
+
+#[test]
+fn endless_conflicts_end_with_the_time() {
+    run(|_, client| async move {
+        let lost = client.transact(async |tx| {
+            tx.get("z").await?;
+            tx.put("b", "never");
+            client.put("z", "again").await
+        });
+        refused(lost.await, ErrorKind::Conflict, "other writes changed what the transaction read, in each of * runs within *");
+        assert_eq!(client.get("b").await?, None);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_key_that_many_transactions_read_can_be_written() {
+    run(|cluster, client| async move {
+        for number in 0..48 {
+            let (client, batch) = (client.clone(), WriteBatch::new().if_exists("z").put(format!("b{number}"), ""));
+            tokio::spawn(async move { while client.write(batch.clone()).await.is_ok() {} });
+            sleep(Duration::from_millis(1)).await;
+        }
+        // Alone, as a participant, and as the anchor.
+        for batch in [WriteBatch::new(), WriteBatch::new().put("a", ""), WriteBatch::new().if_exists("a")] {
+            sleep(Duration::from_millis(300)).await;
+            let since = cluster.now();
+            client.write(batch.put("z", "new")).await?;
+            assert!(cluster.now() - since < Duration::from_millis(500), "{:?}", cluster.now() - since);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_long_transaction_sees_one_state() {
+    run(|_, client| async move {
+        let seen = client.transact(async |tx| {
+            let before = tx.get("a").await?.is_some();
+            for number in 0..80 {
+                client.put("y", "busy").await?;
+                tx.get(format!("{}{number}", ["b", "x"][number % 2])).await?;
+            }
+            client.write(WriteBatch::new().delete("a").delete("z")).await?;
+            assert_eq!(tx.get("z").await?.is_some(), before);
+            Ok(before)
+        });
+        assert!(!seen.await?);
+        Ok(())
+    });
+}

@@ -1,0 +1,170 @@
+//! Transactions over several partitions.
+//!
+//! | workload | what must hold |
+//! |---|---|
+//! | lists | the history is strictly serializable, with plain gets and writes of one key among it |
+//! | accounts | every snapshot, batch get and transaction sees the sum 0 |
+//! | duties | of callers that each insert a key only if no range has one, at most one does: no write skew, no phantom |
+
+use futures::TryStreamExt as _;
+use kontiki_checker::history::{Fate, ListOp, Outcome};
+use kontiki_client::{ScanOptions, WriteBatch};
+use kontiki_types::{Bytes, Error, ReadLevel, Row};
+
+use crate::{Caller, failed_write};
+
+/// Accounts in each partition.
+const ACCOUNTS: u64 = 2;
+
+/// Takes the workloads at random.
+pub async fn run(mut caller: impl Caller) {
+    while caller.turn().await {
+        let done = match caller.below(10) {
+            0..6 => lists(&mut caller).await,
+            6 | 7 => transfer(&mut caller).await,
+            8 => audit(&mut caller).await,
+            _ => duty(&mut caller).await,
+        };
+        if done.is_err() {
+            caller.breathe().await;
+        }
+    }
+}
+
+fn text(row: Option<&Row>) -> String {
+    row.map(|row| String::from_utf8_lossy(&row.value).into_owned()).unwrap_or_default()
+}
+
+async fn lists(caller: &mut impl Caller) -> Result<(), Error> {
+    let keys: Vec<_> = (0..=caller.below(3)).map(|_| caller.key('l')).collect();
+    let mut ops = Vec::new();
+    for key in &keys {
+        if caller.chance(1, 2) {
+            ops.push(ListOp::Append(key.clone(), caller.value()));
+        }
+        ops.push(ListOp::Read(key.clone(), vec![]));
+    }
+    on_lists(caller, ops).await?;
+    // A read right after the answer may come before the commit is known in its partition.
+    on_lists(caller, keys.into_iter().max().map(|key| ListOp::Read(key, vec![])).into_iter().collect()).await
+}
+
+async fn on_lists(caller: &impl Caller, ops: Vec<ListOp>) -> Result<(), Error> {
+    let index = caller.record(|record, now_us| record.begin_transaction(ops.clone(), now_us));
+    let done = caller
+        .client()
+        .transact(async |tx| {
+            let mut done = ops.clone();
+            for op in &mut done {
+                let (ListOp::Append(key, _) | ListOp::Read(key, _)) = op;
+                let list = text(tx.get(key.clone()).await?.as_ref());
+                match op {
+                    ListOp::Append(key, element) => tx.put(key.clone(), format!("{list} {element}")),
+                    ListOp::Read(_, elements) => *elements = list.split_whitespace().map(str::to_owned).collect(),
+                }
+            }
+            Ok(done)
+        })
+        .await;
+    let fate = match done.as_ref().map_err(failed_write) {
+        Ok(_) => Fate::Committed,
+        Err(Outcome::Unknown { .. }) => Fate::Unknown,
+        Err(_) => Fate::Failed,
+    };
+    caller.record(|record, now_us| record.end_transaction(index, done.clone().unwrap_or(ops), fate, now_us));
+    done.map(drop)
+}
+
+fn accounts(caller: &impl Caller) -> Vec<Bytes> {
+    caller.prefixes('a').iter().flat_map(|prefix| (0..ACCOUNTS).map(move |number| format!("{prefix}{number}").into())).collect()
+}
+
+fn balance(row: Option<&Row>) -> i64 {
+    text(row).parse().unwrap_or(0)
+}
+
+async fn transfer(caller: &mut impl Caller) -> Result<(), Error> {
+    let (all, amount) = (accounts(caller), 1 + caller.below(3).cast_signed());
+    let moves = [amount, -amount].map(|by| (all[caller.below(all.len() as u64) as usize].clone(), by));
+    caller
+        .client()
+        .transact(async |tx| {
+            for (account, by) in moves.clone() {
+                match balance(tx.get(account.clone()).await?.as_ref()) + by {
+                    0 => tx.delete(account),
+                    left => tx.put(account, left.to_string()),
+                }
+            }
+            Ok(())
+        })
+        .await
+}
+
+fn check_sum(caller: &impl Caller, how: &str, rows: &[Row]) {
+    let sum: i64 = rows.iter().map(Some).map(balance).sum();
+    if sum != 0 {
+        caller.violated(format!("{how} sees half of a transfer: the accounts add up to {sum}, not 0: {rows:?}"));
+    }
+}
+
+async fn audit(caller: &mut impl Caller) -> Result<(), Error> {
+    let (way, caller) = (caller.below(3), &*caller);
+    let (client, mut rows) = (caller.client(), Vec::new());
+    if way == 0 {
+        rows.extend(client.batch_get(accounts(caller), ReadLevel::Linearizable).await?.into_iter().flatten());
+        check_sum(caller, "a batch get", &rows);
+    } else if way == 1 {
+        let at = ReadLevel::Snapshot(client.snapshot_version().await?);
+        for prefix in caller.prefixes('a') {
+            rows.extend(client.scan(ScanOptions::prefix(prefix).level(at.clone())).try_collect::<Vec<_>>().await?);
+        }
+        check_sum(caller, "a snapshot", &rows);
+    } else {
+        client
+            .transact(async move |tx| {
+                for prefix in caller.prefixes('a') {
+                    rows.extend(tx.scan(ScanOptions::prefix(prefix)).await?);
+                }
+                // Also a run that is repeated must see one state.
+                check_sum(caller, "a transaction", &rows);
+                Ok(())
+            })
+            .await?;
+    }
+    Ok(())
+}
+
+async fn duty(caller: &mut impl Caller) -> Result<(), Error> {
+    let mut prefixes = caller.prefixes('d');
+    prefixes.truncate(2);
+    let own = format!("{}{}", prefixes[caller.below(prefixes.len() as u64) as usize], caller.process());
+    let taken = caller
+        .client()
+        .transact(async |tx| {
+            let mut taken = Vec::new();
+            for prefix in prefixes.clone() {
+                taken.extend(tx.scan(ScanOptions::prefix(prefix)).await?);
+            }
+            if taken.is_empty() {
+                tx.put(own.clone(), "on duty");
+            }
+            Ok(taken)
+        })
+        .await?;
+    match &taken[..] {
+        [] => {}
+        // Takes the duty over, or else frees it.
+        [one] => {
+            let take = WriteBatch::new()
+                .if_version(one.key.clone(), one.version)
+                .if_absent(own.clone())
+                .delete(one.key.clone())
+                .put(own, "on duty");
+            let free =
+                prefixes.iter().fold(WriteBatch::new(), |batch, prefix| batch.delete_range(prefix.clone(), format!("{prefix}~")));
+            caller.client().write_or_else(take, free).await?;
+        }
+        _ => caller.violated(format!("write skew: several callers are on duty: {taken:?}")),
+    }
+    Ok(())
+}
