@@ -1,6 +1,6 @@
 //! One proposer per group: gathers the writes of concurrent callers, packs them into one log entry, encodes it once,
-//! and hands it to openraft. Packing multiplies the writes per second by three to eight. There is no timer: while the
-//! entries in flight are at their limit, the next batch gathers.
+//! and hands it to openraft. Packing multiplies the writes per second by three to eight. No caller waits for a timer: while
+//! the entries in flight are at their limit, the next batch gathers.
 //!
 //! **Invariant:** nothing newer than the cluster level is proposed, and nothing else makes entries with commands.
 
@@ -8,18 +8,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use kontiki_types::txn::{Step, StepReply};
+use kontiki_types::txn::{Step, StepReply, TxnStep};
 use kontiki_types::{
     Ambiguous, CallError, ClusterLevel, Command, Level, NodeId, PartitionId, Reject, Reply, Retry, Version, encoding, limits,
 };
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
 use openraft::impls::ProgressResponder;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::{Duration, sleep};
 
 use crate::adapter::raft::Raft;
 use crate::base::type_config::{Payload, TypeConfig};
 use crate::base::worker;
 use crate::replica::quiescence::Quiescence;
+
+/// How long the `Resolve` of a commit waits for a step to share its entry with: its caller has its answer already.
+const RESOLVE_LINGERS: Duration = Duration::from_millis(1);
 
 /// The reply to a step. A step that has met a lock comes back with it, so that no caller keeps a copy.
 pub(crate) type Stepped = (StepReply, Option<Box<Step<Bytes>>>);
@@ -47,6 +51,7 @@ pub(crate) struct Proposer {
     sender: mpsc::Sender<Proposal>,
     queued_bytes: Arc<AtomicUsize>,
     in_flight: Arc<Semaphore>,
+    hurry: Arc<Notify>,
     level: ClusterLevel,
 }
 
@@ -63,13 +68,14 @@ struct Packer {
     wall_ms: WallMs,
     waiting: Waiting,
     in_flight: Arc<Semaphore>,
+    hurry: Arc<Notify>,
 }
 
 /// Proposals that are not in an entry yet.
 struct Waiting {
     queue: mpsc::Receiver<Proposal>,
     queued_bytes: Arc<AtomicUsize>,
-    /// Taken from the queue, but did not fit into the entry before.
+    /// Taken from the queue, and not packed yet.
     held: Option<Proposal>,
 }
 
@@ -89,9 +95,10 @@ impl Proposer {
         let queued_bytes = Arc::new(AtomicUsize::new(0));
         let in_flight = Arc::new(Semaphore::new(limits::ENTRIES_IN_FLIGHT_MAX));
         let waiting = Waiting { queue, queued_bytes: queued_bytes.clone(), held: None };
-        let packer = Packer { partition, raft, quiescence, wall_ms, waiting, in_flight: in_flight.clone() };
+        let hurry = Arc::new(Notify::new());
+        let packer = Packer { partition, raft, quiescence, wall_ms, waiting, in_flight: in_flight.clone(), hurry: hurry.clone() };
         worker::spawn(packer.run());
-        Self { partition, sender, queued_bytes, in_flight, level }
+        Self { partition, sender, queued_bytes, in_flight, hurry, level }
     }
 
     /// Waits until every entry under way is answered. Places are given in the order in which they were asked for, so
@@ -103,6 +110,11 @@ impl Proposer {
             // The semaphore is never closed.
             Err(_) => std::future::pending().await,
         }
+    }
+
+    /// Proposes a lingering `Resolve` now: a call waits for a lock.
+    pub(crate) fn hurry(&self) {
+        self.hurry.notify_one();
     }
 
     /// Proposes one step and waits for its reply. The step may be applied even if the caller stops waiting.
@@ -149,6 +161,16 @@ impl Packer {
     async fn run(mut self) {
         loop {
             let Some(first) = self.waiting.next().await else { return };
+            if let Proposal::Step(Queued { step: Step::Txn(_, step), .. }) = &first
+                && let TxnStep::Resolve { decision: Some(_), .. } = **step
+            {
+                tokio::select! {
+                    biased;
+                    next = self.waiting.queue.recv() => self.waiting.held = next,
+                    () = self.hurry.notified() => {}
+                    () = sleep(RESOLVE_LINGERS) => {}
+                }
+            }
             // The batch is taken only when a place is free: proposals that arrive meanwhile are packed with it.
             let Ok(permit) = self.in_flight.clone().acquire_owned().await else { return };
             self.quiescence.ensure_active().await;
@@ -220,7 +242,7 @@ impl Waiting {
             if steps.len() >= limits::ENTRY_WRITES_MAX {
                 break;
             }
-            match self.queue.try_recv() {
+            match self.held.take().map_or_else(|| self.queue.try_recv(), Ok) {
                 Ok(Proposal::Step(queued)) if packed_bytes + queued.bytes <= limits::ENTRY_BYTES_MAX || steps.is_empty() => {
                     next = Some(queued)
                 }
@@ -327,7 +349,7 @@ mod tests {
         let (sender, mut queue) = mpsc::channel(16);
         let (queued_bytes, in_flight) = (Arc::default(), Arc::new(Semaphore::new(1)));
         let level = ClusterLevel::new(Level(0), Level::NEWEST);
-        let proposer = Proposer { partition: PartitionId(2), sender, queued_bytes, in_flight, level };
+        let proposer = Proposer { partition: PartitionId(2), sender, queued_bytes, in_flight, hurry: Arc::default(), level };
         let write = Write { epoch: Epoch::default(), request: None, conditions: vec![], ops: vec![] };
         let refused = [
             proposer.step(Step::Write(write), Version::ZERO).await.map(drop).expect_err("too new"),

@@ -90,6 +90,7 @@ impl Group {
     /// Waits until the lock table is as `is_free` wants it.
     pub(super) async fn await_locks(&self, until: Instant, is_free: impl Fn(&Locks) -> bool) -> Result<(), CallError> {
         self.inner.lock_waits.fetch_add(1, Ordering::Relaxed);
+        self.inner.proposer.hurry();
         let mut applied = self.applied();
         match timeout_at(until, applied.wait_for(|_| is_free(&self.inner.reader.locks()))).await {
             Ok(Ok(_)) => Ok(()),
