@@ -5,7 +5,10 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use kontiki::testing::{Cluster, Outcome};
 use kontiki::{Client, ErrorKind, NodeId, PartitionId, ScanOptions, Token, Version, WriteBatch};
+use kontiki_storage::sessions::fingerprint_txn;
 use kontiki_tests::abandoned;
+use kontiki_types::txn::{StepReply, TxnStep};
+use kontiki_types::{Epoch, NamespaceId, Op, RequestId, Write, key};
 use tokio::time::sleep;
 
 use crate::case::refused;
@@ -161,6 +164,26 @@ fn a_long_transaction_sees_one_state() {
             Ok(before)
         });
         assert!(!seen.await?);
+        Ok(())
+    });
+}
+
+#[test]
+fn an_attempt_that_one_coordinator_has_given_up_is_not_committed_by_another() {
+    run(|_, client| async move {
+        let mut late = abandoned::prepare(&client, "a", "z", "holds the lock").await?;
+        let request = Some(RequestId { session: late.txn.session, sequence: 2, acknowledged_below: 0 });
+        let ops = [b"a", b"z"].map(|user| Op::Put { key: key::internal(NamespaceId::DEFAULT, user), value: "1".into() }).into();
+        let write = Write { epoch: Epoch::default(), request, conditions: vec![], ops };
+        client.with_timeout(Duration::from_millis(400)).write_with(write.clone().into(), request).await.expect_err("locked");
+
+        (late.txn.sequence, late.txn.fingerprint) = (2, fingerprint_txn(&write.clone().into()));
+        let route = client.map().lookup(&late.anchor).ok_or("a partition")?.route();
+        let reply = client.step(route, &TxnStep::Commit(late), false).await?;
+        assert!(matches!(reply, StepReply::Decided { decision: None, .. }), "{reply:?}");
+        // The request itself can still commit.
+        client.write_with(write.into(), request).await?;
+        assert_eq!(client.get("z").await?.map(|row| row.value), Some("1".into()));
         Ok(())
     });
 }
