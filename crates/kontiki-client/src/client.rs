@@ -10,6 +10,7 @@ pub(crate) mod access;
 mod admin;
 pub(crate) mod batch;
 pub(crate) mod changes;
+pub(crate) mod contention;
 mod keys;
 mod public_error;
 mod reads;
@@ -57,6 +58,7 @@ struct Shared {
     token: Mutex<Token>,
     /// The highest version of the tokens that were merged into it.
     merged: AtomicU64,
+    contended: contention::Queues,
 }
 
 impl Shared {
@@ -65,6 +67,7 @@ impl Shared {
             router: Router::new(Peers::new(local, seeds, connect), options),
             token: Mutex::default(),
             merged: AtomicU64::new(0),
+            contended: Mutex::default(),
         }
     }
 }

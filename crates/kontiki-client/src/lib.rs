@@ -58,6 +58,8 @@ mod router;
 pub use client::access::AccessChanged;
 pub use client::batch::WriteBatch;
 pub use client::changes::{ChangesOptions, ChangesPage};
+#[doc(hidden)]
+pub use client::contention::Contention;
 pub use client::scan::{Page, PageStream, ScanOptions, ScanStream};
 pub use client::transaction::Transaction;
 pub use client::writes::Deletion;

@@ -134,11 +134,14 @@ fn endless_conflicts_end_with_the_time() {
 #[test]
 fn a_key_that_many_transactions_read_can_be_written() {
     run(|cluster, client| async move {
-        for number in 0..48 {
-            let (client, batch) = (client.clone(), WriteBatch::new().if_exists("z").put(format!("b{number}"), ""));
-            tokio::spawn(async move { while client.write(batch.clone()).await.is_ok() {} });
-            sleep(Duration::from_millis(1)).await;
-        }
+        let reader = client.clone();
+        tokio::spawn(async move {
+            loop {
+                let client = reader.clone();
+                tokio::spawn(async move { client.write(WriteBatch::new().if_exists("z").put("b", "")).await });
+                sleep(Duration::from_millis(1)).await;
+            }
+        });
         // Alone, as a participant, and as the anchor.
         for batch in [WriteBatch::new(), WriteBatch::new().put("a", ""), WriteBatch::new().if_exists("a")] {
             sleep(Duration::from_millis(300)).await;

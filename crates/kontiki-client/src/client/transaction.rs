@@ -16,10 +16,10 @@ use kontiki_types::{
     CallError, Condition, Epoch, Error, ErrorKind, KeyRange, NodeId, Op, PartitionId, ReadLevel, Reject, Row, Version, Write,
     key, limits,
 };
-use tokio::time::sleep;
 
 use super::Client;
 use super::access::members;
+use super::contention::Contention;
 use super::keys::{internal, user, user_row};
 use super::reads::newest_write;
 use super::scan::ScanOptions;
@@ -63,20 +63,17 @@ impl Client {
     ) -> Result<(T, Option<Version>), E> {
         let mut call = self.call();
         self.router().await_transactions(&mut call, None).await.map_err(|error| self.failed(error))?;
-        let mut runs = 0;
+        let (mut runs, mut contention) = (0, Contention::default());
         loop {
             let (mut tx, before) = (Transaction::new(self.clone(), call.part()), call.left());
             let ended = match body.clone()(&mut tx).await {
                 Ok(value) => tx.commit().await.map(|version| (value, version)).map_err(E::from),
                 Err(error) => Err(error),
             };
-            if !tx.has_conflict {
-                return ended;
-            }
-            let pause = self.router().backoff(runs);
+            let Some(contended) = tx.conflict else { return ended };
             runs += 1;
             // A run that the deadline cuts off during its commit would end ambiguous.
-            let needed = pause + before.saturating_sub(call.left()) + self.timeout / 10;
+            let needed = before.saturating_sub(call.left()) + self.timeout / 10;
             if needed >= call.left() {
                 let message = format!(
                     "other writes changed what the transaction read, in each of {runs} runs within {:?}; read fewer keys, allow more \
@@ -85,9 +82,7 @@ impl Client {
                 );
                 return Err(Error::new(ErrorKind::Conflict, message).into());
             }
-            if !pause.is_zero() {
-                sleep(pause).await;
-            }
+            contention.wait(self, contended, call.left().saturating_sub(needed) / 2).await;
         }
     }
 
@@ -109,12 +104,6 @@ impl Client {
     pub fn suggest_leader(&self, partition: PartitionId, leader: NodeId) {
         self.router().map.set_leader(partition, leader);
     }
-
-    /// How long a node waits after a number of conflicts in a row.
-    #[doc(hidden)]
-    pub fn backoff(&self, conflicts: u32) -> std::time::Duration {
-        self.router().backoff(conflicts)
-    }
 }
 
 /// One run of the closure of [`Client::transact`]. Reads see its own writes, as rows with `Version::ZERO`. A read fails
@@ -134,7 +123,8 @@ pub struct Transaction {
     oldest: Version,
     /// The highest version that a write seen since the last validation may have.
     newest: Version,
-    has_conflict: bool,
+    /// After a conflict: the user key that has changed or, if that is not known, the first that may have.
+    conflict: Option<Bytes>,
 }
 
 impl std::fmt::Debug for Transaction {
@@ -155,7 +145,7 @@ impl Transaction {
             fresh: Vec::new(),
             oldest: Version::MAX,
             newest: Version::ZERO,
-            has_conflict: false,
+            conflict: None,
         }
     }
 
@@ -274,14 +264,16 @@ impl Transaction {
 
     /// Checks that the reads made below a version still hold.
     async fn validate_below(&mut self, version: Version) -> Result<(), Error> {
-        if !self.has_conflict && self.oldest < version {
+        if self.conflict.is_none() && self.oldest < version {
             let reads = self.keys.values_mut().map(|(_, read)| read).chain(&mut self.ranges);
             let mut behind: Vec<_> = reads.filter(|read| read.since < version).collect();
             let holds = self.client.router().validate(&mut behind, self.call.part()).await;
-            self.has_conflict = !holds.map_err(|error| self.client.failed(error))?;
+            if !holds.map_err(|error| self.client.failed(error))? {
+                self.conflict = behind.first().map(|read| user(&read.range.start));
+            }
             self.oldest = behind.iter().map(|read| read.since).fold(version, Version::min);
         }
-        if self.has_conflict {
+        if self.conflict.is_some() {
             return Err(Error::new(
                 ErrorKind::Conflict,
                 "another write has changed what the transaction has read; it runs again",
@@ -324,8 +316,11 @@ impl Transaction {
         let write =
             Write { epoch: Epoch::default(), request: None, conditions: keys.chain(ranges).collect(), ops: ops.collect() };
         let committed = self.in_time().commit(write.into()).await;
-        let refusal = committed.as_ref().err().and_then(Error::reject);
-        self.has_conflict = matches!(refusal, Some(Reject::ConditionFailed { .. } | Reject::VersionTooOld { .. }));
+        self.conflict = match committed.as_ref().err().and_then(Error::reject) {
+            Some(Reject::ConditionFailed { key, .. }) => Some(key.clone()),
+            Some(Reject::VersionTooOld { .. }) => Some(Bytes::new()),
+            _ => None,
+        };
         Ok(Some(committed?.value.1.version))
     }
 }

@@ -49,7 +49,7 @@ impl Router {
         }
     }
 
-    /// A random wait after a number of conflicts in a row. The first one is repeated at once.
+    /// A random wait after a number of conflicts in a row.
     pub(crate) fn backoff(&self, conflicts: u32) -> Duration {
         Duration::from_millis(self.pace.pick(1 << conflicts.min(BACKOFF_DOUBLINGS_MAX)) as u64)
     }

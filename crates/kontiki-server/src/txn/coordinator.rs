@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use kontiki_client::Contention;
 use kontiki_storage::sessions::fingerprint_txn;
 use kontiki_types::txn::{Branch, Commit, Decision, Outcome, Part, StepReply, Txn, TxnId, TxnStep, Vote};
 use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, PartitionId, Reject, RequestId, Version, WriteReply, limits};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::steps::{PATIENCE, Steps};
 use crate::state::this_node::ThisNode;
@@ -98,8 +99,8 @@ impl Coordinator {
             Ok(admitted) => admitted,
             Err(full) => return drop(caller.send(Err(full.into()))),
         };
-        let mut claim = None;
-        for conflicts in 0.. {
+        let (mut claim, mut contention) = (None, Contention::default());
+        loop {
             let Ended { decision, outcome, ranges, error, is_in_doubt } = match self.attempt().await {
                 Ok(ended) => ended,
                 Err(error) => return drop(caller.send(Err(error))),
@@ -115,9 +116,17 @@ impl Coordinator {
                 Outcome::Aborted(attempt) => {
                     this.metrics().txn().aborts.inc();
                     if error.is_none() && !caller.is_closed() && self.started.elapsed() < self.within / 2 {
-                        claim = claim.or_else(|| Some(this.replica(self.home)?.claim(self.txn.ops())));
                         self.resolve(decision, &ranges).await;
-                        self.back_off(conflicts).await;
+                        if let Ok(steps) = Steps::of(&this, self.within) {
+                            contention
+                                .wait(
+                                    &steps.client,
+                                    self.anchor.clone(),
+                                    (self.within / 2).saturating_sub(self.started.elapsed()),
+                                )
+                                .await;
+                        }
+                        claim = claim.or_else(|| Some(this.replica(self.home)?.claim(self.txn.ops())));
                         self.id.attempt = attempt.saturating_add(1);
                         continue;
                     }
@@ -128,15 +137,8 @@ impl Coordinator {
             };
             this.metrics().txn().commits.inc_by(answer.is_ok().into());
             let _ = caller.send(answer);
-            drop(claim);
+            drop((claim, contention));
             return self.resolve(decision, &ranges).await;
-        }
-    }
-
-    async fn back_off(&self, conflicts: u32) {
-        let pause = Steps::of(&self.this, self.within).map_or(Duration::ZERO, |steps| steps.client.backoff(conflicts));
-        if !pause.is_zero() {
-            sleep(pause.min(self.within / 8)).await;
         }
     }
 

@@ -1,0 +1,41 @@
+//! Queues the transactions of one client that have lost a conflict on the same key. With back-off alone they would keep
+//! aborting each other, and the oldest would try least often. Nothing depends on it but fairness.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::{sleep, timeout};
+
+use super::Client;
+
+/// The queue of each contended key.
+pub(super) type Queues = parking_lot::Mutex<BTreeMap<Bytes, Weak<Mutex<()>>>>;
+
+/// The conflicts of one transaction. Dropping it lets the next one in its queue run.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct Contention {
+    conflicts: u32,
+    head: Option<OwnedMutexGuard<()>>,
+}
+
+impl Contention {
+    /// Waits after a conflict on a key, at most `within`: the first time for the head of its queue, then a random while.
+    pub async fn wait(&mut self, client: &Client, key: Bytes, within: Duration) {
+        self.conflicts += 1;
+        if self.conflicts > 1 {
+            return sleep(client.router().backoff(self.conflicts - 1).min(within)).await;
+        }
+        let queue = {
+            let mut queues = client.shared.contended.lock();
+            queues.retain(|_, queue| queue.strong_count() > 0);
+            let queue = queues.get(&key).and_then(Weak::upgrade).unwrap_or_default();
+            queues.insert(key, Arc::downgrade(&queue));
+            queue
+        };
+        self.head = timeout(within, queue.lock_owned()).await.ok();
+    }
+}
