@@ -117,7 +117,7 @@ async fn recover_finishes_the_transactions_that_were_under_way() {
         .await
         .expect_ok();
     let mut server = serve(&home, cluster.node(1).addr()).await;
-    let new = Client::connect([server.addr()]).await.expect("it answers").with_timeout(DEADLINE);
+    let new = Client::connect([cluster.node(1).addr()]).await.expect("it answers").with_timeout(DEADLINE);
     let keys: Vec<_> = state(&new, ReadLevel::Linearizable).await.into_keys().collect();
     assert_eq!(keys, ["a", "z"]);
     server.stop().await;

@@ -176,9 +176,10 @@ mod tests {
         rows.sort_unstable();
         assert_eq!(methods, rows);
 
-        // The gate sees only the stream, so no call inside of it may need more than the stream does.
+        // The gate sees only the stream, so no call inside of it may need more than the stream does. A step does, and is
+        // judged again where it is answered: `tests/tests/security/transactions.rs` holds that.
         let call = files.iter().flat_map(|file| &file.message_type).find(|message| message.name() == "StreamCall").unwrap();
-        for kind in call.field.iter().filter(|field| field.oneof_index.is_some()) {
+        for kind in call.field.iter().filter(|field| field.oneof_index.is_some() && field.name() != "step") {
             let name = kind.type_name().replace(".kontiki.v1.", "Kv/").replace("Request", "");
             assert!(METHODS.iter().any(|(method, need)| *method == name && matches!(need, Need::Known)), "{name}");
         }
