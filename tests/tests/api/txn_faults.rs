@@ -156,6 +156,7 @@ fn a_key_that_many_transactions_read_can_be_written() {
 #[test]
 fn a_long_transaction_sees_one_state() {
     run(|_, client| async move {
+        let client = client.with_timeout(Duration::MAX);
         let seen = client.transact(async |tx| {
             let before = tx.get("a").await?.is_some();
             for number in 0..80 {

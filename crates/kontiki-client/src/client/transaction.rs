@@ -63,6 +63,7 @@ impl Client {
     ) -> Result<(T, Option<Version>), E> {
         let mut call = self.call();
         self.router().await_transactions(&mut call, None).await.map_err(|error| self.failed(error))?;
+        let reserve = call.left() / 10;
         let (mut runs, mut contention) = (0, Contention::default());
         loop {
             let (mut tx, before) = (Transaction::new(self.clone(), call.part()), call.left());
@@ -73,7 +74,7 @@ impl Client {
             let Some(contended) = tx.conflict else { return ended };
             runs += 1;
             // A run that the deadline cuts off during its commit would end ambiguous.
-            let needed = before.saturating_sub(call.left()) + self.timeout / 10;
+            let needed = before.saturating_sub(call.left()) + reserve;
             if needed >= call.left() {
                 let message = format!(
                     "other writes changed what the transaction read, in each of {runs} runs within {:?}; read fewer keys, allow more \

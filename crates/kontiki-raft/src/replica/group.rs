@@ -44,6 +44,9 @@ use crate::snapshot::registry::{Incoming, Outgoing};
 /// clock must be reached in the other partitions, or no scan crosses them until its time has come.
 const CLOCK_AHEAD_MS_MAX: u64 = 30 * 24 * 60 * 60 * 1000;
 
+/// The longest wait for a lock: a caller's timeout may be too long to add to an instant.
+const LOCK_WAIT_MAX: Duration = Duration::from_secs(3600);
+
 /// A handle on one replica. Cheap to clone.
 #[derive(Clone)]
 pub struct Group {

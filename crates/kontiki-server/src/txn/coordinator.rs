@@ -14,10 +14,16 @@ use tokio::time::Instant;
 use super::steps::{PATIENCE, Steps};
 use crate::state::this_node::ThisNode;
 
+/// A coordinator counts as a write of at least this size, so that admission bounds the number of their tasks too.
+const ADMITTED_BYTES_MIN: usize = 16 * 1024;
+/// The longest time of a coordinator: it outlives its caller, whose timeout may be endless.
+const WITHIN_MAX: Duration = Duration::from_secs(3600);
+
 type Answer = Result<(Branch, WriteReply), CallError>;
 
 /// Commits a transaction, in a task of its own: a caller that stops waiting must not leave locks behind.
 pub(crate) async fn commit(this: &ThisNode, home: PartitionId, txn: Txn, request: RequestId, within: Duration) -> Answer {
+    let within = within.min(WITHIN_MAX);
     let id = TxnId { session: request.session, sequence: request.sequence, fingerprint: fingerprint_txn(&txn), attempt: 0 };
     let anchor = Bytes::copy_from_slice(txn.anchor());
     let coordinator =
@@ -95,7 +101,7 @@ struct Ended {
 impl Coordinator {
     async fn run(mut self, caller: oneshot::Sender<Answer>) {
         let this = self.this.clone();
-        let _admitted = match this.admission().write(self.txn.size_bytes()) {
+        let _admitted = match this.admission().write(self.txn.size_bytes().max(ADMITTED_BYTES_MIN)) {
             Ok(admitted) => admitted,
             Err(full) => return drop(caller.send(Err(full.into()))),
         };

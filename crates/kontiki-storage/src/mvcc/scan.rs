@@ -38,6 +38,16 @@ impl<'a> Forward<'a> {
         Ok(Self { cursor, at, part: Vec::new(), steps: 0 })
     }
 
+    /// The next key that has a value.
+    pub fn next_key(&mut self) -> Result<Option<Bytes>, Fault> {
+        while let Some((key, _, kind)) = self.next_record()? {
+            if kind == Kind::Put {
+                return Ok(Some(key));
+            }
+        }
+        Ok(None)
+    }
+
     /// The next key that has a record, with the version and the kind of the one that counts.
     pub fn next_record(&mut self) -> Result<Option<(Bytes, Version, Kind)>, Fault> {
         let mut found = None;

@@ -8,7 +8,7 @@ use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Duration, Instant, timeout};
 
-use super::{Group, Inner};
+use super::{Group, Inner, LOCK_WAIT_MAX};
 use crate::base::type_config::TypeConfig;
 use crate::log::exec::run_blocking;
 use crate::replica::freshness::{self, ProbeReply, YOUNG_WITHIN};
@@ -19,7 +19,7 @@ const FOLLOWER_BEHIND_MAX: Duration = Duration::from_millis(500);
 
 /// Leaves the time to tell the caller that a lock is the cause.
 fn lock_deadline(wait: Duration) -> Instant {
-    Instant::now() + wait * 3 / 4
+    Instant::now() + wait.min(LOCK_WAIT_MAX) * 3 / 4
 }
 
 impl Group {
@@ -86,8 +86,14 @@ impl Group {
         let at = reader.clock();
         for read in reads.iter().filter(|read| read.since < at) {
             let mut left = read.clone();
+            let is_one_key = read.range.end.strip_suffix(&[0]) == Some(&read.range.start);
             loop {
-                tokio::task::consume_budget().await;
+                // A page of a range may take milliseconds: other tasks run between two.
+                if is_one_key {
+                    tokio::task::consume_budget().await;
+                } else {
+                    tokio::task::yield_now().await;
+                }
                 match self.read_at(&left.first_change(), Some(at), wait).await.map(|reply| reply.data) {
                     Ok(ReadData::Changes { changes, resume }) if changes.is_empty() => match resume {
                         Some(resume) => left.range.start = resume,

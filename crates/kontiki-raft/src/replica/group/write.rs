@@ -9,7 +9,7 @@ use kontiki_types::txn::{Step, StepReply, TxnStep};
 use kontiki_types::{CallError, Epoch, Op, Reply, Version, Write, WriteReply, limits};
 use tokio::time::{Duration, Instant, timeout_at};
 
-use super::{Group, unexpected};
+use super::{Group, LOCK_WAIT_MAX, unexpected};
 use crate::replica::claims::Claim;
 use crate::replica::proposer::overloaded;
 
@@ -75,7 +75,7 @@ impl Group {
                     }
                 }
             };
-            let until = waiting.get_or_insert_with(|| (Instant::now() + wait, claim())).0;
+            let until = waiting.get_or_insert_with(|| (Instant::now() + wait.min(LOCK_WAIT_MAX), claim())).0;
             if Instant::now() >= until || Box::pin(self.await_locks(until, |locks| locks.get(&holder).is_none())).await.is_err() {
                 return Ok(StepReply::Locked(holder));
             }
