@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   transaction                             reads and one write, repeated on a conflict
-//!   access admin scan changes reads writes  calls, each an `impl Client`
+//!   access admin partitioning               calls, each an `impl Client`
+//!   scan changes reads writes
 //!     Client                                connecting, the token, the map
 //! ```
 
@@ -12,6 +13,7 @@ pub(crate) mod batch;
 pub(crate) mod changes;
 pub(crate) mod contention;
 mod keys;
+mod partitioning;
 mod public_error;
 mod reads;
 pub(crate) mod scan;

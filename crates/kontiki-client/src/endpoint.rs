@@ -13,10 +13,12 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use kontiki_types::access::{AccessChange, AuditRow, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
+use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::{
-    CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, SessionId, Version, Write,
-    WriteReply,
+    CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply, SessionId, Version,
+    Write, WriteReply,
 };
 
 use self::cluster_change::{ClusterChange, Joined};
@@ -34,6 +36,10 @@ fn unsupported<T: Send + 'static>() -> Answer<T> {
 
 fn without_transactions<T: Send + 'static>() -> Answer<T> {
     Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no transactions"))))
+}
+
+fn without_splits<T: Send + 'static>() -> Answer<T> {
+    Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no splits and merges"))))
 }
 
 /// Whether an endpoint can be reached, by what its last call has shown.
@@ -69,6 +75,12 @@ pub trait Endpoint: Send + Sync + 'static {
             return without_transactions();
         }
         Box::pin(self.write(route, txn.write, timeout).map_ok(|reply| (Branch::Then, reply)))
+    }
+
+    /// As [`Endpoint::commit`], but `StaleEpoch` unless its other keys lie in exactly these partitions: the caller's
+    /// token will name them.
+    fn commit_among(&self, route: Route, txn: Txn, _others: Vec<PartitionId>, timeout: Duration) -> Answer<(Branch, WriteReply)> {
+        self.commit(route, txn, timeout)
     }
 
     /// The version up to which ranges are as they were read; `None` if one may have changed (leader only).
@@ -109,6 +121,26 @@ pub trait Endpoint: Send + Sync + 'static {
     fn change_cluster(&self, change: ClusterChange, timeout: Duration) -> Answer<Option<Joined>> {
         let _ = (change, timeout);
         Box::pin(std::future::ready(Err(CallError::unavailable("this node cannot change the cluster"))))
+    }
+
+    /// Splits or merges at a key, unless the bounds are so already (leader of the system partition only).
+    fn reshape(&self, _bound: Bound, _at: Bytes, _timeout: Duration) -> Answer<Reshaped> {
+        without_splits()
+    }
+
+    /// Changes the settings of automatic splits and merges, and returns all (leader of the system partition only).
+    fn partition_settings(&self, _change: SettingsChange, _timeout: Duration) -> Answer<PartitionSettings> {
+        without_splits()
+    }
+
+    /// The node's replicas. `settings`: what the leader of the system partition tells it.
+    fn reports(&self, _settings: Option<PartitionSettings>, _timeout: Duration) -> Answer<Vec<ReplicaReport>> {
+        without_splits()
+    }
+
+    /// Carries out one step of a split or a merge for the leader of the system partition.
+    fn reshape_step(&self, _partition: PartitionId, _step: ReshapeStep, _timeout: Duration) -> Answer<Reply> {
+        without_splits()
     }
 
     /// The same node, for calls that are judged as those of other callers. `None` if it cannot judge them.

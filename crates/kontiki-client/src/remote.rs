@@ -10,6 +10,7 @@
 mod breaker;
 mod calls;
 mod cluster_change;
+mod partitioning;
 mod pipeline;
 mod silence;
 mod unusable;
@@ -26,6 +27,7 @@ use hyper_util::rt::TokioIo;
 use kontiki_proto::v1::access_client::AccessClient;
 use kontiki_proto::v1::cluster_client::ClusterClient;
 use kontiki_proto::v1::kv_client::KvClient;
+use kontiki_proto::v1::partitioning_client::PartitioningClient;
 use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::{CALLER_METADATA, CLUSTER_METADATA, NODE_METADATA, error};
@@ -99,6 +101,7 @@ struct Node {
     kv: KvClient<Channel>,
     cluster: ClusterClient<Channel>,
     access: AccessClient<Channel>,
+    partitioning: PartitioningClient<Channel>,
     pipeline: Pipeline,
     breaker: Mutex<Breaker>,
     last: LastCall,
@@ -158,18 +161,21 @@ impl Drop for Home {
     }
 }
 
+/// The services of a node, over one connection.
+type Clients = (KvClient<Channel>, ClusterClient<Channel>, AccessClient<Channel>, PartitioningClient<Channel>);
+
 impl Node {
     fn new(
         addr: Arc<str>,
         behind: Option<NodeId>,
-        (kv, cluster, access): (KvClient<Channel>, ClusterClient<Channel>, AccessClient<Channel>),
+        (kv, cluster, access, partitioning): Clients,
         breaker: Breaker,
         silence: Silence,
         home: Arc<Home>,
     ) -> Self {
         let (pipeline, last, breaker) = (Pipeline::default(), LastCall::default(), Mutex::new(breaker));
         let (unreached, onward) = (Mutex::default(), Mutex::default());
-        Self { addr, behind, kv, cluster, access, pipeline, breaker, last, silence, unreached, onward, home }
+        Self { addr, behind, kv, cluster, access, partitioning, pipeline, breaker, last, silence, unreached, onward, home }
     }
 }
 
@@ -211,9 +217,10 @@ impl Remote {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let access = AccessClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let partitioning = PartitioningClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let cluster = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let breaker = Breaker::new(options.breaker_failures, options.breaker_open);
-        let node = Node::new(dialed, None, (kv, cluster, access), breaker, silence, Home::here());
+        let node = Node::new(dialed, None, (kv, cluster, access, partitioning), breaker, silence, Home::here());
         Ok(Self { node: Arc::new(node), known: KnownCluster::default(), on_behalf: Bytes::new() })
     }
 

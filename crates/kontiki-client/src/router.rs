@@ -13,6 +13,7 @@ mod access;
 mod call;
 mod choose;
 mod map_cache;
+mod partitioning;
 pub(crate) mod peers;
 mod read;
 mod refresh;
@@ -20,6 +21,7 @@ mod replaced;
 mod retry;
 mod session;
 mod stream;
+mod token;
 mod txn;
 mod write;
 
@@ -66,6 +68,8 @@ pub(crate) struct Router {
     /// The highest version of any reply. A snapshot at this version or a lower one certainly exists.
     newest: AtomicU64,
     replaced: Replaced,
+    /// When the map was last refreshed because a token named an unknown partition.
+    refreshed_for_token: parking_lot::Mutex<Option<Instant>>,
 }
 
 /// The replica that a call is for.
@@ -146,6 +150,7 @@ impl Router {
             attempt_timeout: options.attempt_timeout,
             newest: AtomicU64::new(0),
             replaced: Replaced::new(),
+            refreshed_for_token: parking_lot::Mutex::default(),
         }
     }
 

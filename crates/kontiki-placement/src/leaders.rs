@@ -17,16 +17,26 @@
 //!
 //! Where no chain is left, no other spread is more even (as in every matching: Berge, 1957), and leaderships only go
 //! home.
+//!
+//! All that concerns cold partitions. Those with a load that counts are spread by [`by_load`] alone, which comes first
+//! in the cost: if heads and loads were added up, many idle partitions on one node would push two hot ones together on
+//! another.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_types::{Descriptor, NodeId, PartitionId, Role};
+use kontiki_types::{Descriptor, NodeId, PartitionId};
 
 use crate::{Step, View};
+
+/// What a taker may lead afterwards, in percent of what the giver leads before. A smaller gain is not worth an election.
+const TAKER_PERCENT_MAX: u128 = 85;
 
 /// How good a step is: larger is better, compared field by field.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Gain {
+    /// For a partition with a load: the less the taker leads, the better.
+    taker_us: Reverse<u64>,
     /// How much more evenly leaders are spread: `x - y - 1`.
     evenness: isize,
     /// 1 if the step brings a partition home to its first voter, -1 if it takes it away from there, else 0.
@@ -35,12 +45,36 @@ struct Gain {
 
 /// The best step that takes a leadership away from a node that should not lead.
 pub(crate) fn escape(view: &View) -> Option<Step> {
-    best(view, |from| !view.is_fit_to_lead(from), |_| true)
+    best(view, |_, from| !view.is_fit_to_lead(from), |_| true)
+}
+
+/// The hand-over that lowers the sum of the squared loads of the nodes most.
+pub(crate) fn by_load(view: &View) -> Option<Step> {
+    if view.awaits_figures() {
+        return None;
+    }
+    let loads = view.led_loads_us();
+    let led_by = |node: NodeId| u128::from(loads.get(&node).copied().unwrap_or(0));
+    let mut best: Option<(u128, Step)> = None;
+    for descriptor in view.by_id().into_iter().filter(|descriptor| view.load_us(descriptor.id) > 0) {
+        let Some(from) = view.leaders.get(&descriptor.id).copied() else { continue };
+        let load = u128::from(view.load_us(descriptor.id));
+        for to in view.takers(descriptor).filter(|to| (led_by(*to) + load) * 100 <= led_by(from) * TAKER_PERCENT_MAX) {
+            let gain = load * (led_by(from) - led_by(to) - load);
+            if best.as_ref().is_none_or(|(known, _)| gain > *known) {
+                best = Some((gain, Step::TransferLeader { partition: descriptor.id, from, to }));
+            }
+        }
+    }
+    best.map(|(_, step)| step)
 }
 
 /// The best step that lowers the cost; of equals the one with the lowest partition, then the replica listed first.
 pub(crate) fn spread(view: &View) -> Option<Step> {
-    let is_fit = |from| view.is_fit_to_lead(from);
+    if view.awaits_figures() {
+        return None;
+    }
+    let is_fit = |partition, from| view.is_fit_to_lead(from) && view.load_us(partition) == 0;
     let evens_out = best(view, is_fit, |gain| gain.evenness > 0).or_else(|| chain(view));
     evens_out.or_else(|| best(view, is_fit, |gain| gain.evenness == 0 && gain.home > 0))
 }
@@ -57,11 +91,9 @@ fn chain(view: &View) -> Option<Step> {
     let mut crowded = counts.iter().filter(|(node, count)| **count >= fewest + 2 && view.is_fit_to_lead(**node)).peekable();
     crowded.peek()?;
     let mut transfers = Transfers::new();
-    for descriptor in view.by_id() {
+    for descriptor in view.by_id().into_iter().filter(|descriptor| view.load_us(descriptor.id) == 0) {
         let Some(from) = view.leaders.get(&descriptor.id) else { continue };
-        let voters = descriptor.replicas.iter().filter(|replica| replica.role == Role::Voter).map(|replica| replica.node);
-        let takers = voters.filter(|to| view.may_lead(descriptor.id, *to)).map(|to| (descriptor.id, to));
-        transfers.entry(*from).or_default().extend(takers);
+        transfers.entry(*from).or_default().extend(view.takers(descriptor).map(|to| (descriptor.id, to)));
     }
     let chains = crowded.filter_map(|(from, _)| shortest(&transfers, &counts, *from));
     chains.min_by_key(|(length, _)| *length).map(|(_, last)| last)
@@ -86,17 +118,20 @@ fn shortest(transfers: &Transfers, counts: &BTreeMap<NodeId, usize>, first: Node
     None
 }
 
-fn best(view: &View, concerns: impl Fn(NodeId) -> bool, lowers_cost: impl Fn(Gain) -> bool) -> Option<Step> {
-    let counts = view.leads();
+fn best(view: &View, concerns: impl Fn(PartitionId, NodeId) -> bool, lowers_cost: impl Fn(Gain) -> bool) -> Option<Step> {
+    let (counts, loads) = (view.leads(), view.led_loads_us());
     let mut best: Option<(Gain, Step)> = None;
     for descriptor in view.by_id() {
         let Some((from, _)) = view.leaders.get(&descriptor.id).and_then(|from| counts.get_key_value(from)) else { continue };
-        if !concerns(*from) {
+        if !concerns(descriptor.id, *from) {
             continue;
         }
-        let voters = descriptor.replicas.iter().filter(|replica| replica.role == Role::Voter && replica.node != *from);
-        for to in voters.map(|replica| replica.node).filter(|to| view.may_lead(descriptor.id, *to)) {
-            let gain = Gain { evenness: leads(&counts, *from) - leads(&counts, to) - 1, home: homeward(descriptor, *from, to) };
+        for to in view.takers(descriptor).filter(|to| to != from) {
+            let gain = Gain {
+                taker_us: Reverse(loads.get(&to).copied().filter(|_| view.load_us(descriptor.id) > 0).unwrap_or(0)),
+                evenness: leads(&counts, *from) - leads(&counts, to) - 1,
+                home: homeward(descriptor, *from, to),
+            };
             if lowers_cost(gain) && best.as_ref().is_none_or(|(known, _)| gain > *known) {
                 best = Some((gain, Step::TransferLeader { partition: descriptor.id, from: *from, to }));
             }

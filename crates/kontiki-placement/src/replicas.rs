@@ -1,5 +1,5 @@
 //! Decides where replicas should be: not on dead or leaving nodes, as many as configured, in different zones, evenly
-//! spread.
+//! spread by weight.
 //!
 //! ```text
 //!   bad replica + a node that can take one ──> one change: add there, remove here
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_types::{Descriptor, NodeId, NodeState, Replica, Role};
 
-use crate::{CHANGES_MAX, Step, View};
+use crate::{CHANGES_MAX, Step, View, merges};
 
 /// Calls a change off that would never end: a joining replica is on a node that can no longer take it, or those that
 /// are to stay have no majority that answers. That does not wait until nodes are given up: while the change stands,
@@ -84,7 +84,7 @@ pub(crate) fn resize(view: &View) -> Option<Step> {
 /// The replica that is missed least: its zone has another one, its node has the most to do, it does not lead, it is
 /// listed last.
 fn surplus(view: &View, descriptor: &Descriptor) -> Option<Replica> {
-    let holds = view.holds();
+    let holds = view.weights();
     let leads = |replica: &Replica| view.leaders.get(&descriptor.id) == Some(&replica.node);
     let without = |replica: &Replica| conflicts(view, nodes(descriptor).filter(|node| *node != replica.node));
     let listed = descriptor.replicas.iter().enumerate().filter(|(_, replica)| can_do_without(view, descriptor, replica));
@@ -117,21 +117,25 @@ struct Gain {
 /// an empty one.
 ///
 /// That is a luxury, so it waits for calm: while a node that should answer does not, or a partition has fewer replicas
-/// than it should, a move would only put more at risk.
+/// than it should, a move would only put more at risk. Moving weight `w` from a node with `x` to one with `y` lowers the
+/// sum of squares if `x - y > w`. Partitions that are about to be merged stay where the merge wants them.
 pub(crate) fn balance(view: &View) -> Option<Step> {
-    if !is_calm(view) {
+    if !is_calm(view) || view.awaits_figures() {
         return None;
     }
-    let holds = view.holds();
+    let holds = view.weights();
     let mut best: Option<(Gain, Step)> = None;
     let complete = |descriptor: &&Descriptor| view.most() > 0 && descriptor.replicas.len() >= view.most();
-    for descriptor in settled_partitions(view).into_iter().filter(complete) {
+    let merging: BTreeSet<_> = merges::pairs(view).into_iter().flat_map(|(left, right)| [left.id, right.id]).collect();
+    let is_free = |descriptor: &&Descriptor| !merging.contains(&descriptor.id) && !view.unsettled.contains(&descriptor.id);
+    for descriptor in settled_partitions(view).into_iter().filter(complete).filter(is_free) {
+        let weight = view.weight(descriptor.id) as isize;
         let now = conflicts(view, nodes(descriptor)) as isize;
         for (replica, to) in moves(view, descriptor) {
             let then = nodes(descriptor).filter(|node| *node != replica.node).chain([to]);
             let gain = Gain {
                 zones: now - conflicts(view, then) as isize,
-                evenness: load(&holds, replica.node) - load(&holds, to) - 1,
+                evenness: weight.saturating_mul(load(&holds, replica.node) - load(&holds, to) - weight),
                 follows: view.leaders.get(&descriptor.id) != Some(&replica.node),
             };
             let lowers_cost = (gain.zones, gain.evenness) > (0, 0);
@@ -167,7 +171,7 @@ fn settled_partitions(view: &View) -> Vec<&Descriptor> {
 /// The best node for another replica of a partition, beside those that it has (but for the one on `instead_of`) and
 /// those on `besides`: in a zone of its own, with little to hold, with the lowest id.
 fn best_node(view: &View, descriptor: &Descriptor, instead_of: Option<NodeId>, besides: &[NodeId]) -> Option<NodeId> {
-    let holds = view.holds();
+    let holds = view.weights();
     let others: Vec<_> = nodes(descriptor).filter(|node| Some(*node) != instead_of).chain(besides.iter().copied()).collect();
     let free = |node: &NodeId| view.may_take(*node) && !others.contains(node) && descriptor.replica_on(*node).is_none();
     let candidates = view.map.nodes.iter().map(|node| node.id).filter(free);

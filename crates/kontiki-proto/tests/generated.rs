@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 
-const FILES: [&str; 5] = [
+const FILES: [&str; 6] = [
     "kontiki/v1/kv.proto",
     "kontiki/v1/cluster.proto",
     "kontiki/v1/peer.proto",
     "kontiki/v1/error.proto",
     "kontiki/v1/access.proto",
+    "kontiki/v1/partitioning.proto",
 ];
 
 /// Compiles the proto files into a folder with protox, a protobuf compiler in Rust.

@@ -9,6 +9,8 @@
 //! Every request is checked before anything is done, and every call ends: with an answer, an error, or at its deadline.
 
 mod access;
+mod reshape;
+mod route;
 mod txn;
 
 use std::future::Future;
@@ -18,13 +20,14 @@ use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt as _};
 use kontiki_client::{Answer, Answers, ClusterChange, Contact, Endpoint, Joined, NodeStatus};
-use kontiki_raft::Group;
 use kontiki_types::access::{AccessChange, AuditRow, Need, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
+use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::read::ReadData;
+use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::{
-    Bytes, CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Retry,
+    Bytes, CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply, Retry,
     SessionId, Version, Write, WriteReply, limits,
 };
 use tokio::time::{Instant, timeout};
@@ -67,17 +70,6 @@ impl Local {
         &self.this
     }
 
-    /// The replica that a route names, if it is here and has the bounds by which the caller routed.
-    fn group(&self, route: Route) -> Result<Group, CallError> {
-        let Some(group) = self.this.replica(route.partition) else {
-            return Err(Retry::UnknownPartition { partition: route.partition }.into());
-        };
-        if group.descriptor().epoch.bounds != route.epoch.bounds {
-            return Err(stale(&group));
-        }
-        Ok(group)
-    }
-
     async fn read_now(&self, route: Route, level: &ReadLevel, read: &Read, wait: Duration) -> Result<ReadReply, CallError> {
         limits::check_read(read)?;
         let judged_by = (!self.this.is_exempt(&self.origin)).then(|| self.this.access().version());
@@ -86,11 +78,15 @@ impl Local {
             self.this.check_cluster(token.cluster)?;
         }
         let _admitted = self.this.admission().read(read)?;
-        let reply = self.group(route)?.read(level, read, wait).await?;
+        let group = self.group(route).await?;
+        let reply = group.read(level, read, wait).await;
+        let reply =
+            if *read == Read::Clock { self.of_whole(&group, route, reply) } else { self.with_heirs(&group, route, reply) }?;
         // A read may wait for minutes, and must not return what was written after a revocation.
         if !self.this.is_exempt(&self.origin) && judged_by != Some(self.this.access().version()) {
             self.judge("read", Need::Read(route.partition, read))?;
         }
+        self.this.meters().read(route.partition, read, &reply.data);
         if let ReadData::Values(rows) = &reply.data
             && rows.len() > 1
         {
@@ -129,19 +125,18 @@ impl Local {
     }
 }
 
-/// The answer to a request that was routed by other bounds than the replica has.
-fn stale(group: &Group) -> CallError {
-    Reject::StaleEpoch { partition: group.partition(), descriptors: vec![group.descriptor().as_ref().clone()] }.into()
-}
-
 impl Endpoint for Local {
     fn write(&self, route: Route, write: Write<Bytes>, timeout: Duration) -> Answer<WriteReply> {
         self.commit(route, write.into(), timeout).map_ok(|(_, reply)| reply).boxed()
     }
 
     fn commit(&self, route: Route, txn: Txn, timeout: Duration) -> Answer<(Branch, WriteReply)> {
+        self.commit_among(route, txn, Vec::new(), timeout)
+    }
+
+    fn commit_among(&self, route: Route, txn: Txn, others: Vec<PartitionId>, timeout: Duration) -> Answer<(Branch, WriteReply)> {
         let local = self.clone();
-        async move { local.bounded("write", timeout, pin!(local.commit_now(route, txn, timeout)), CallError::ambiguous).await }
+        async move { local.bounded("write", timeout, pin!(local.commit_now(route, txn, others, timeout)), CallError::ambiguous).await }
             .boxed()
     }
 
@@ -169,7 +164,9 @@ impl Endpoint for Local {
         let local = self.clone();
         let work = async move |local: &Self| {
             local.judge("open_session", Need::Partition(route.partition))?;
-            local.group(route)?.open_session().await
+            let group = local.group(route).await?;
+            // A session that is opened behind a split is unknown to the child.
+            local.of_whole(&group, route, group.open_session().await)
         };
         async move { local.bounded("open_session", timeout, work(&local), CallError::unavailable).await }.boxed()
     }
@@ -187,7 +184,8 @@ impl Endpoint for Local {
         let local = self.clone();
         let work = async move |local: &Self| {
             local.judge_advance(route.partition, to).await?;
-            local.group(route)?.advance_clock(to).await
+            let group = local.group(route).await?;
+            local.of_whole(&group, route, group.advance_clock(to).await)
         };
         // Advancing a clock is idempotent, so a late answer is no ambiguity.
         async move { local.bounded("advance_clock", timeout, work(&local), CallError::unavailable).await }.boxed()
@@ -261,6 +259,31 @@ impl Endpoint for Local {
         };
         // A transfer is idempotent, so a late answer is no ambiguity.
         async move { local.bounded("transfer_leader", timeout, work(&local), CallError::unavailable).await }.boxed()
+    }
+
+    fn reshape(&self, bound: Bound, at: Bytes, timeout: Duration) -> Answer<Reshaped> {
+        let local = self.clone();
+        let work = async move |local: &Self| {
+            local.judge(if bound == Bound::Add { "Partitioning/Split" } else { "Partitioning/Merge" }, Need::Admin)?;
+            crate::cluster::reshape::reshape(&local.this, local.this.caller_name(&local.origin), bound, at).await
+        };
+        async move { local.bounded("reshape", timeout, work(&local), CallError::unavailable).await }.boxed()
+    }
+
+    fn partition_settings(&self, change: SettingsChange, timeout: Duration) -> Answer<PartitionSettings> {
+        let local = self.clone();
+        async move { local.bounded("partition_settings", timeout, local.settings_now(change), CallError::unavailable).await }
+            .boxed()
+    }
+
+    fn reports(&self, settings: Option<PartitionSettings>, _: Duration) -> Answer<Vec<ReplicaReport>> {
+        std::future::ready(self.reports_now(settings)).boxed()
+    }
+
+    fn reshape_step(&self, partition: PartitionId, step: ReshapeStep, timeout: Duration) -> Answer<Reply> {
+        let local = self.clone();
+        async move { local.bounded("reshape_step", timeout, local.reshape_step_now(partition, step), CallError::ambiguous).await }
+            .boxed()
     }
 
     fn change_cluster(&self, change: ClusterChange, timeout: Duration) -> Answer<Option<Joined>> {

@@ -3,7 +3,7 @@
 //! ```text
 //!   machine ─ sessions ─ system      a log entry becomes records, replies, effects; reads at a version
 //!   locks                            what transactions hold between their steps
-//!   mvcc                             versions of keys
+//!   size ─ mvcc                      the live bytes of a range; versions of keys
 //!   engine (RocksDB | memory)        an ordered map with atomic batches and a flush barrier
 //!   record ─ schema                  one version of a key; every key on disk
 //!   log ─ disk                       one raft log for all groups of a node, in recycled segments; the files under it
@@ -21,4 +21,5 @@ pub mod open_files;
 mod record;
 pub mod schema;
 pub mod sessions;
+pub mod size;
 pub mod system;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kontiki_types::limits::{self, TXN_RECORD_BYTES_MAX};
 use kontiki_types::txn::{Decision, Spans, TxnId, Vote};
-use kontiki_types::{Fault, KeyRange, PartitionId, Reject, Version, encoding};
+use kontiki_types::{Descriptor, Fault, KeyRange, PartitionId, Reject, Version, encoding};
 use parking_lot::Mutex;
 
 use crate::engine::{Batch, Engine};
@@ -38,6 +38,16 @@ impl Prepared {
     fn new((anchor, vote, rows, reads): Stored, size_bytes: usize) -> Arc<Self> {
         let intents = rows.iter().flat_map(Rows::keys).map(|key| KeyRange::of_key(key)).collect();
         Arc::new(Self { anchor, vote, rows, reads, intents, size_bytes })
+    }
+
+    /// What it holds inside a range; `None` if that is nothing.
+    fn inside(&self, range: &KeyRange) -> Option<Stored> {
+        let rows = self.rows.each_ref().map(|rows| {
+            rows.iter().filter(|(key, _)| range.contains(key)).map(|(key, value)| (key.clone(), value.clone())).collect::<Rows>()
+        });
+        let reads: Spans = self.reads.ranges().iter().map(|read| read.intersect(range)).collect();
+        let holds = !reads.ranges().is_empty() || rows.iter().any(|rows| !rows.is_empty());
+        holds.then(|| (self.anchor.clone(), self.vote.clone(), rows, reads))
     }
 }
 
@@ -130,9 +140,29 @@ impl Locks {
     pub(crate) fn insert(&mut self, partition: PartitionId, txn: TxnId, stored: Stored, batch: &mut Batch) -> Result<(), Reject> {
         let record = encoding::encode(&stored);
         limits::at_most("bytes that a transaction locks and writes in one partition", record.len(), TXN_RECORD_BYTES_MAX)?;
-        batch.put(&Key::<&[u8]>::Prepared { partition, txn }.encode(), &record);
-        Arc::make_mut(&mut self.0).insert(txn, Prepared::new(stored, record.len()));
+        self.put(partition, txn, stored, &record, batch);
         Ok(())
+    }
+
+    fn put(&mut self, partition: PartitionId, txn: TxnId, stored: Stored, record: &[u8], batch: &mut Batch) {
+        batch.put(&Key::<&[u8]>::Prepared { partition, txn }.encode(), record);
+        Arc::make_mut(&mut self.0).insert(txn, Prepared::new(stored, record.len()));
+    }
+
+    /// Cuts all locks at the new bound of a split, and returns those of the child.
+    pub(crate) fn split(&mut self, parent: &Descriptor, child: &Descriptor, batch: &mut Batch) -> Self {
+        let mut born = Self::default();
+        for (txn, held) in self.clone().iter() {
+            let Some(given) = held.inside(&child.range) else { continue };
+            let record = encoding::encode(&given);
+            born.put(child.id, txn, given, &record, batch);
+            self.remove(parent.id, txn, batch);
+            if let Some(kept) = held.inside(&parent.range) {
+                let record = encoding::encode(&kept);
+                self.put(parent.id, txn, kept, &record, batch);
+            }
+        }
+        born
     }
 
     /// Releases locks.
@@ -158,6 +188,21 @@ impl Decisions {
         let (key, stored) = (Key::<&[u8]>::Decided { partition, txn }, (&decided.anchor, decided.decision, &decided.others));
         batch.put_with(|out| key.encode_into(out), |out| encoding::encode_into(&stored, out));
         self.0.lock().insert(txn, Arc::new(decided));
+    }
+
+    /// Gives the child of a split the decisions whose anchors it holds, and returns them.
+    pub(crate) fn split(&self, parent: PartitionId, child: &Descriptor, batch: &mut Batch) -> Self {
+        let born = Self::default();
+        for (txn, decided) in self.all().into_iter().filter(|(_, decided)| child.range.contains(&decided.anchor)) {
+            self.remove(parent, txn, batch);
+            born.insert(child.id, txn, Decided::clone(&decided), batch);
+        }
+        born
+    }
+
+    /// Takes over the decisions of an absorbed partition.
+    pub(crate) fn unite(&self, partition: PartitionId, other: &Self, batch: &mut Batch) {
+        other.all().into_iter().for_each(|(txn, decided)| self.insert(partition, txn, Decided::clone(&decided), batch));
     }
 
     pub(crate) fn remove(&self, partition: PartitionId, txn: TxnId, batch: &mut Batch) {

@@ -7,6 +7,8 @@
 //!   03 partition:8 session.partition:8 session.opened:8 Session   one session and its remembered replies
 //!   03 partition:8 ff*8 06 transaction:32               Prepared  the locks and rows of one transaction
 //!   03 partition:8 ff*8 07 transaction:32               Decided   a commit that participants may not know yet
+//!   03 partition:8 ff*8 08                              Seal      the partition waits to be absorbed
+//!   03 partition:8 ff*8 09                              Inheritance  when its bounds changed, which sessions it evicted
 //!   04 partition:8                                      Floor     where the snapshot ended that was installed last
 //!   05 partition:8                                      Tombstone the newest replica that was here and was removed
 //!   10 namespace:4 escape(user key) 00 00 !version:8    Data      one version of one key
@@ -16,8 +18,8 @@
 //! by `00 00`, so that no key is a prefix of another and order is that of the keys themselves; the version is inverted,
 //! so that the newest comes first. The namespace has a fixed length and needs no escape, which saves three bytes on
 //! most keys. All but data records carry the id of the partition that *owns* them; data is found by key, so that a
-//! split moves no bytes. Records of transactions lie at the end of the sessions' range, so that a snapshot has the same
-//! ranges at every cluster level.
+//! split moves no bytes. Records of transactions, splits and merges lie at the end of the sessions' range, so that a
+//! snapshot has the same ranges at every cluster level.
 
 use bytes::Bytes;
 use kontiki_types::key::{KeyRange, NAMESPACE_PREFIX_BYTES};
@@ -34,9 +36,11 @@ const FLOOR: u8 = 0x04;
 const TOMBSTONE: u8 = 0x05;
 const PREPARED: u8 = 0x06;
 const DECIDED: u8 = 0x07;
+const SEAL: u8 = 0x08;
+const INHERITANCE: u8 = 0x09;
 const DATA: u8 = 0x10;
 
-/// Stands in place of a session's partition in the records of transactions. No partition has this id.
+/// Stands in place of a session's partition in the records that follow the sessions. No partition has this id.
 const NO_SESSION: [u8; 8] = [0xff; 8];
 
 /// Follows every `00` inside a user key.
@@ -90,6 +94,16 @@ pub enum Key<B> {
         /// The attempt.
         txn: TxnId,
     },
+    /// That a partition waits to be absorbed: `encode(seal)`.
+    Seal {
+        /// The partition.
+        partition: PartitionId,
+    },
+    /// What a partition remembers of the changes of its bounds: see `sessions`.
+    Inheritance {
+        /// The partition.
+        partition: PartitionId,
+    },
     /// One version of one key: see `record`.
     Data {
         /// The internal key, at least as long as a namespace.
@@ -121,6 +135,8 @@ impl<B: AsRef<[u8]>> Key<B> {
             Self::Tombstone { partition } => put_partition(out, TOMBSTONE, *partition),
             Self::Prepared { partition, txn } => put_txn(out, PREPARED, *partition, txn),
             Self::Decided { partition, txn } => put_txn(out, DECIDED, *partition, txn),
+            Self::Seal { partition } => put_after_sessions(out, SEAL, *partition),
+            Self::Inheritance { partition } => put_after_sessions(out, INHERITANCE, *partition),
             Self::Data { key, version } => {
                 put_data_prefix(out, key.as_ref());
                 out.extend((!version.0).to_be_bytes());
@@ -144,7 +160,12 @@ impl Key<Bytes> {
                 let (keeper, rest) = rest.split_at_checked(8)?;
                 let (opener, opened) = rest.split_at_checked(8)?;
                 if opener == NO_SESSION && opened.len() != VERSION_BYTES {
-                    return parse_txn(PartitionId(number(keeper)?), opened);
+                    let partition = PartitionId(number(keeper)?);
+                    return match opened {
+                        [SEAL] => Some(Self::Seal { partition }),
+                        [INHERITANCE] => Some(Self::Inheritance { partition }),
+                        _ => parse_txn(partition, opened),
+                    };
                 }
                 let session = SessionId { partition: PartitionId(number(opener)?), opened: Version(number(opened)?) };
                 Some(Self::Session { partition: PartitionId(number(keeper)?), session })
@@ -169,10 +190,14 @@ fn put_partition(out: &mut Vec<u8>, kind: u8, partition: PartitionId) {
     out.extend(partition.0.to_be_bytes());
 }
 
-fn put_txn(out: &mut Vec<u8>, kind: u8, partition: PartitionId, txn: &TxnId) {
+fn put_after_sessions(out: &mut Vec<u8>, kind: u8, partition: PartitionId) {
     put_partition(out, SESSION, partition);
     out.extend(NO_SESSION);
     out.push(kind);
+}
+
+fn put_txn(out: &mut Vec<u8>, kind: u8, partition: PartitionId, txn: &TxnId) {
+    put_after_sessions(out, kind, partition);
     for number in
         [txn.session.partition.0, txn.session.opened.0, txn.sequence, u64::from(txn.fingerprint) << 32 | u64::from(txn.attempt)]
     {
@@ -203,7 +228,7 @@ pub fn replicas() -> (Vec<u8>, Vec<u8>) {
     (vec![REPLICA], vec![REPLICA + 1])
 }
 
-/// Every session and transaction record that a partition keeps: `[from, to)`.
+/// Every session that a partition keeps, and the records that follow them: `[from, to)`.
 pub fn sessions(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
     let mut from = Vec::with_capacity(9);
     put_partition(&mut from, SESSION, partition);
@@ -215,9 +240,9 @@ pub fn sessions(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
 
 /// Every transaction record that a partition keeps: `[from, to)`.
 pub fn transactions(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
-    let (mut from, to) = sessions(partition);
+    let (mut from, _) = sessions(partition);
     from.extend(NO_SESSION);
-    (from, to)
+    (from, Key::<&[u8]>::Seal { partition }.encode())
 }
 
 /// Every data record of the keys in `range`: `[from, to)`.

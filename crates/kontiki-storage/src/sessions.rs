@@ -20,6 +20,8 @@
 //!   below.
 //! - A forgotten request is answered `SessionExpired`, never run a second time.
 
+mod reshape;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -30,6 +32,7 @@ use kontiki_types::{
     ClockKind, Condition, Fault, Op, OpResult, PartitionId, Reject, RequestId, SessionId, Version, Write, encoding,
 };
 
+use self::reshape::Inheritance;
 use crate::engine::{Batch, Engine};
 use crate::schema;
 
@@ -47,6 +50,8 @@ pub struct Sessions {
     size_bytes: usize,
     /// Changed since they were last written.
     dirty: BTreeSet<SessionId>,
+    inheritance: Inheritance,
+    is_inheritance_dirty: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,7 +135,15 @@ impl Session {
 impl Sessions {
     /// An empty table.
     pub fn new(partition: PartitionId) -> Self {
-        Self { partition, sessions: BTreeMap::new(), by_use: BTreeSet::new(), size_bytes: 0, dirty: BTreeSet::new() }
+        Self {
+            partition,
+            sessions: BTreeMap::new(),
+            by_use: BTreeSet::new(),
+            size_bytes: 0,
+            dirty: BTreeSet::new(),
+            inheritance: Inheritance::default(),
+            is_inheritance_dirty: false,
+        }
     }
 
     /// Reads the table of a partition back.
@@ -152,6 +165,11 @@ impl Sessions {
             }
             table.insert(id, session);
             cursor.next()?;
+        }
+        let key = schema::Key::<&[u8]>::Inheritance { partition }.encode();
+        if let Some(stored) = engine.get(&key)? {
+            table.inheritance =
+                encoding::decode(&stored).map_err(|error| Fault::corrupt(schema::place(&key), error.to_string()))?;
         }
         Ok(table)
     }
@@ -176,7 +194,7 @@ impl Sessions {
         let id = SessionId { partition: self.partition, opened };
         self.insert(id, Session::new(opened));
         self.dirty.insert(id);
-        self.evict(opened, kind, id);
+        self.evict(opened, kind, Some(id));
         id
     }
 
@@ -213,7 +231,7 @@ impl Sessions {
         session.trim();
         self.size_bytes += session.size_bytes;
         self.dirty.insert(id);
-        self.evict(now, kind, request.session);
+        self.evict(now, kind, Some(id));
     }
 
     fn insert(&mut self, id: SessionId, session: Session) {
@@ -230,19 +248,24 @@ impl Sessions {
     }
 
     /// Forgets the least recently used sessions until the limits hold, but never the one in use.
-    fn evict(&mut self, now: Version, kind: ClockKind, in_use: SessionId) {
-        while let Some((used, id)) = self.by_use.iter().find(|(_, id)| *id != in_use).copied() {
+    fn evict(&mut self, now: Version, kind: ClockKind, in_use: Option<SessionId>) {
+        while let Some((used, id)) = self.by_use.iter().find(|(_, id)| Some(*id) != in_use).copied() {
             let aged = kind == ClockKind::Hybrid && now.ms().saturating_sub(used.ms()) > SESSION_AGE_MS_MAX;
             if !aged && self.sessions.len() <= SESSIONS_MAX && self.size_bytes <= SESSION_TABLE_BYTES_MAX {
                 break;
             }
             self.remove(&id);
             self.dirty.insert(id);
+            self.is_inheritance_dirty |= self.inheritance.note_evicted(id);
         }
     }
 
     /// Appends every change since the last call to a batch.
     pub fn write_changes(&mut self, batch: &mut Batch) {
+        if std::mem::take(&mut self.is_inheritance_dirty) {
+            let key = schema::Key::<&[u8]>::Inheritance { partition: self.partition };
+            batch.put(&key.encode(), &encoding::encode(&self.inheritance));
+        }
         for id in std::mem::take(&mut self.dirty) {
             let key = schema::Key::<&[u8]>::Session { partition: self.partition, session: id };
             match self.sessions.get(&id) {

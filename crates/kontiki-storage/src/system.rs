@@ -10,9 +10,13 @@
 //!   user/<name>    one user
 //!   audit          the number of the last audit row
 //!   audit/<n be>   one audit row
+//!   next-partition the id of the next child; its absence means one above the highest (level 6, as those below)
+//!   partitioning   when partitions split and merge; its absence means the defaults
+//!   cut/<key>      a bound that a user has asked for, by its internal key; empty
 //! ```
 
 pub mod access;
+pub mod partitioning;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kontiki_types::key::{self, KeyRange};

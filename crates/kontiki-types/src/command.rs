@@ -11,6 +11,7 @@ use crate::id::PartitionId;
 use crate::key::KeyRange;
 use crate::level::Level;
 use crate::partition::{Descriptor, Epoch};
+use crate::reshape::Reshape;
 use crate::session::RequestId;
 use crate::txn::Step;
 use crate::version::Version;
@@ -56,6 +57,8 @@ pub enum Command<B> {
         /// The steps; one `StepReply` each.
         steps: Vec<Step<B>>,
     },
+    /// A split, or a step of a merge.
+    Reshape(Box<Reshape>),
 }
 
 /// One caller's atomic write: all of it or nothing.
@@ -156,6 +159,7 @@ impl<B> Command<B> {
         match self {
             Self::Writes { writes, .. } => writes.iter().map(Write::level).max().unwrap_or_default(),
             Self::Steps { .. } => Level::TRANSACTIONS,
+            Self::Reshape(_) => Level::SPLITS,
             Self::OpenSession { .. } | Self::AdvanceClock { .. } | Self::SetDescriptor { .. } | Self::AdvanceHorizon { .. } => {
                 Level::FIRST
             }

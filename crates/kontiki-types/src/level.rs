@@ -50,8 +50,11 @@ impl Level {
     pub const BATCHED: Self = Self(4);
     /// Transactions: `Command::Steps`, conditions on ranges and on the order of versions, lock and decision records.
     pub const TRANSACTIONS: Self = Self(5);
+    /// Splits and merges: `Command::Reshape`, the records of seals and inheritance, and the system keys of settings,
+    /// cuts and the next partition id.
+    pub const SPLITS: Self = Self(6);
     /// The newest level that this program knows.
-    pub const NEWEST: Self = Self::TRANSACTIONS;
+    pub const NEWEST: Self = Self::SPLITS;
 }
 
 /// A node that announces no level knows the first one.

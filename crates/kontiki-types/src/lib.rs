@@ -8,6 +8,7 @@
 //!   key ── range ── partition(descriptor, map)        what is stored, and who holds it
 //!   version ── session ── command ── reply ── effect  what a Raft log carries, and what applying it returns
 //!   txn                                               writes over several partitions, and their steps
+//!   reshape ── partitioning                           splits and merges; the settings and figures that they go by
 //!   read                                              what is asked without the log
 //!   error ── limits ── encoding                       how it fails, how large it may be, how it is written down
 //!   level                                             which of it all nodes of the cluster know
@@ -27,8 +28,10 @@ pub mod level;
 pub mod limits;
 pub mod lineage;
 pub mod partition;
+pub mod partitioning;
 pub mod read;
 pub mod reply;
+pub mod reshape;
 pub mod session;
 pub mod txn;
 pub mod version;

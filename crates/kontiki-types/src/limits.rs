@@ -144,6 +144,8 @@ pub const SESSION_TABLE_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub const SESSION_AGE_MS_MAX: u64 = 60 * 60 * 1000;
 /// Partitions of one node: openraft allocates about 1.7 MB of queues for each replica.
 pub const PARTITIONS_MAX: u32 = 1024;
+/// Bytes of a user key at which a partition is split: the map holds each twice, and travels as one message.
+pub const SPLIT_KEY_BYTES_MAX: usize = 1024;
 /// Members of a cluster.
 pub const NODES_MAX: usize = 64;
 /// Node ids of a cluster, over its whole life. An id is never given twice, so removed nodes stay on the map, which is
@@ -170,6 +172,18 @@ pub fn check_user_key(user: &[u8]) -> Result<(), Reject> {
         return Err(Reject::invalid("the key is empty; a key has 1 byte or more"));
     }
     at_most("key size in bytes", user.len(), KEY_BYTES_MAX)
+}
+
+/// Checks an internal key at which a partition is to be split.
+pub fn check_split_key(internal: &[u8]) -> Result<(), Reject> {
+    check_key(internal)?;
+    let (actual, limit) = (internal.len() - key::NAMESPACE_PREFIX_BYTES, SPLIT_KEY_BYTES_MAX);
+    if actual > limit {
+        return Err(Reject::invalid(format!(
+            "the key to split at has {actual} bytes, the limit is {limit}; split at a prefix of it"
+        )));
+    }
+    Ok(())
 }
 
 /// Checks an internal key: a namespace prefix and a user key within the limits.

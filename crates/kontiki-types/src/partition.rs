@@ -235,12 +235,31 @@ impl PartitionMap {
         NodeId(self.nodes.last().map_or(0, |node| node.id.0) + 1)
     }
 
-    /// Adds the descriptors that are newer (by epoch) than the map's own, and removes those that they overlap. Returns
-    /// whether the map has changed.
+    /// Whether the ranges cover all keys, each once.
+    pub fn tiles(&self) -> bool {
+        let meet = |pair: &[Descriptor]| !pair[0].range.end.is_empty() && pair[0].range.end == pair[1].range.start;
+        let (Some(first), Some(last)) = (self.partitions.first(), self.partitions.last()) else { return false };
+        first.range.start.is_empty() && last.range.end.is_empty() && self.partitions.windows(2).all(meet)
+    }
+
+    /// Whether a descriptor is newer than all that the map has of its partition and of its keys. For each key, the
+    /// bounds number of its partition only grows.
+    pub fn is_news(&self, descriptor: &Descriptor) -> bool {
+        // Most descriptors are known as they are, and found without a walk.
+        if self.lookup(&descriptor.range.start).is_some_and(|known| known.id == descriptor.id && known.epoch >= descriptor.epoch)
+        {
+            return false;
+        }
+        let is_older = |other: &Descriptor| other.id == descriptor.id || other.epoch.bounds < descriptor.epoch.bounds;
+        self.get(descriptor.id).is_none_or(|known| known.epoch < descriptor.epoch)
+            && self.overlapping(&descriptor.range).all(is_older)
+    }
+
+    /// Adds the descriptors that are news, and removes those that they overlap. Returns whether the map has changed.
     pub fn learn(&mut self, newer: &[Descriptor]) -> bool {
         let mut changed = false;
         for descriptor in newer {
-            if self.get(descriptor.id).is_some_and(|known| known.epoch >= descriptor.epoch) {
+            if !self.is_news(descriptor) {
                 continue;
             }
             self.partitions.retain(|known| known.id != descriptor.id && !known.range.overlaps(&descriptor.range));
@@ -317,11 +336,16 @@ mod tests {
         left.epoch.bounds += 1;
         let mut right = Descriptor::new(PartitionId(3), KeyRange::new(middle.clone(), old.range.end.clone()), &NODES);
         right.epoch.bounds = left.epoch.bounds;
-        assert!(map.learn(&[left.clone(), right]));
+        assert!(map.learn(&[left.clone(), right.clone()]));
         assert_eq!(map.lookup(&middle).map(|d| d.id), Some(PartitionId(3)));
         assert_eq!(map.partitions.len(), 3);
         assert!(!map.learn(&[old]));
         assert_eq!(map.get(PartitionId(2)), Some(&left));
+        assert!(map.tiles());
+        assert!(map.learn(&[crate::reshape::merged(&left, &right)]));
+        assert!(!map.learn(&[right]), "a partition that was merged away does not drive out its heir");
+        assert!(map.tiles());
+        assert!(!PartitionMap::new(vec![map.partitions[0].clone(), left], vec![]).tiles());
     }
 
     #[test]

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Reject;
+use crate::id::{PartitionId, ReplicaId};
 use crate::partition::Descriptor;
+use crate::reshape::Seal;
 use crate::session::SessionId;
 use crate::txn::StepReply;
 use crate::version::Version;
@@ -30,6 +32,10 @@ pub enum Reply {
     Horizon(Version),
     /// One for each step of `Command::Steps`, in order; also for `Command::Writes` if a write has met a lock.
     Steps(Vec<StepReply>),
+    /// The descriptors of the parent and the child after `Reshape::Split`.
+    Split(Box<[Descriptor; 2]>),
+    /// The seal after `Reshape::Seal`.
+    Sealed(Seal),
 }
 
 /// The reply to one applied write.
@@ -67,4 +73,8 @@ pub enum Effect {
     MapChanged,
     /// This partition's descriptor changed.
     DescriptorChanged(Descriptor),
+    /// A split has recorded a replica of this new partition in the engine: start its group.
+    Born(Descriptor),
+    /// A merge has removed this replica from the engine: end its group.
+    Absorbed(PartitionId, ReplicaId),
 }

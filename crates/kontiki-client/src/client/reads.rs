@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use futures::future::try_join_all;
+use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
 use kontiki_types::read::ReadData;
 use kontiki_types::txn::ReadRange;
@@ -60,10 +60,13 @@ impl Client {
             return Ok(answer);
         }
         let at = answer.token.seen.values().copied().max().unwrap_or_default();
-        let behind: Vec<_> = answer.token.seen.into_iter().filter(|(_, clock)| *clock < at).collect();
-        let advanced =
-            try_join_all(behind.into_iter().map(|(partition, _)| self.router().advance(partition, at, call.part()))).await;
-        advanced.map_err(|failure| self.failed(failure.into_call()))?;
+        let behind = answer.token.seen.into_iter().filter(|(_, clock)| *clock < at);
+        for advanced in join_all(behind.map(|(partition, _)| self.router().advance(partition, at, call.part()))).await {
+            // The read itself moves the clocks of partitions that splits and merges have made meanwhile.
+            if let Err(Failure::Call(error)) = advanced {
+                return Err(self.failed(error));
+            }
+        }
         Ok(self.with_timeout(call.left()).get_each(&keys, &ReadLevel::Snapshot(at)).await?.0)
     }
 

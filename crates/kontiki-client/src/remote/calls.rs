@@ -11,10 +11,12 @@ use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::{convert, error, v1};
 use kontiki_types::access::{AccessChange, AuditRow, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
+use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::{
-    CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, SessionId, Version,
-    Write, WriteReply, encoding, key,
+    CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Reply, SessionId,
+    Version, Write, WriteReply, encoding, key,
 };
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -48,9 +50,14 @@ impl Endpoint for Remote {
     }
 
     fn commit(&self, route: Route, txn: Txn, timeout: Duration) -> Answer<(Branch, WriteReply)> {
+        self.commit_among(route, txn, Vec::new(), timeout)
+    }
+
+    fn commit_among(&self, route: Route, txn: Txn, others: Vec<PartitionId>, timeout: Duration) -> Answer<(Branch, WriteReply)> {
         let this = self.clone();
         Box::pin(async move {
-            let question = Question::Write(convert::txn_request(route, &txn)?);
+            let participant_ids = others.into_iter().map(|partition| partition.0).collect();
+            let question = Question::Write(v1::WriteRequest { participant_ids, ..convert::txn_request(route, &txn)? });
             match this.ask(question, timeout, true).await.map_err(|error| with_key(error, &txn.write))? {
                 Answered::Write(response) => {
                     Ok((if response.took_else { Branch::Else } else { Branch::Then }, convert::write_reply(response)?))
@@ -195,6 +202,22 @@ impl Endpoint for Remote {
         Box::pin(async move { this.change(change, true, timeout).await })
     }
 
+    fn reshape(&self, bound: Bound, at: Bytes, timeout: Duration) -> Answer<Reshaped> {
+        self.send_reshape(bound, &at, timeout)
+    }
+
+    fn partition_settings(&self, change: SettingsChange, timeout: Duration) -> Answer<PartitionSettings> {
+        self.send_settings(change, timeout)
+    }
+
+    fn reports(&self, settings: Option<PartitionSettings>, timeout: Duration) -> Answer<Vec<ReplicaReport>> {
+        self.send_report(settings, timeout)
+    }
+
+    fn reshape_step(&self, partition: PartitionId, step: ReshapeStep, timeout: Duration) -> Answer<Reply> {
+        self.send_step(partition, &step, timeout)
+    }
+
     fn on_behalf(&self, callers: &Arc<OnBehalf>) -> Option<Arc<dyn Endpoint>> {
         self.on_behalf.is_empty().then(|| Arc::new(Self { on_behalf: callers.encode().into(), ..self.clone() }) as _)
     }
@@ -254,7 +277,7 @@ impl Endpoint for Remote {
         }
         let through = || {
             let addr = format!("{node} through {}", this.addr).into();
-            let clients = (this.kv.clone(), this.cluster.clone(), this.access.clone());
+            let clients = (this.kv.clone(), this.cluster.clone(), this.access.clone(), this.partitioning.clone());
             let silence = Silence::new(this.silence.heard.clone(), this.silence.lasts_max);
             Arc::new(Node::new(addr, Some(node), clients, this.breaker.lock().another(), silence, this.home.clone()))
         };

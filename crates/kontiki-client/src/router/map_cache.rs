@@ -43,20 +43,19 @@ impl MapCache {
     pub(crate) fn install(&self, mut fetched: PartitionMap) {
         let _one = self.change.lock();
         let ours = self.view.load_full();
-        for known in &ours.map.partitions {
-            if is_news(&fetched, known) {
-                fetched.learn(std::slice::from_ref(known));
-            }
-        }
+        fetched.learn(&ours.map.partitions);
         self.set(fetched);
     }
 
     /// Adds descriptors from a `StaleEpoch` reply. Returns whether one was new.
     pub(crate) fn learn(&self, descriptors: &[Descriptor]) -> bool {
+        let known = self.view.load();
+        if !descriptors.iter().any(|descriptor| known.map.is_news(descriptor)) {
+            return false;
+        }
         let _one = self.change.lock();
         let mut map = PartitionMap::clone(&self.view.load().map);
-        let news: Vec<_> = descriptors.iter().filter(|descriptor| is_news(&map, descriptor)).cloned().collect();
-        let changed = map.learn(&news);
+        let changed = map.learn(descriptors);
         if changed {
             self.set(map);
         }
@@ -79,15 +78,6 @@ impl MapCache {
         if leaders.get(&partition) == Some(&node) {
             leaders.remove(&partition);
         }
-    }
-}
-
-/// Whether `descriptor` is newer than all that `map` has for its range. If an overlapping partition has the same or a
-/// newer bounds epoch, the descriptor's partition was split or merged since.
-fn is_news(map: &PartitionMap, descriptor: &Descriptor) -> bool {
-    match map.get(descriptor.id) {
-        Some(known) => known.epoch < descriptor.epoch,
-        None => map.overlapping(&descriptor.range).all(|other| other.epoch.bounds < descriptor.epoch.bounds),
     }
 }
 

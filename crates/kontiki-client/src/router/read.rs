@@ -4,8 +4,9 @@
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use kontiki_types::read::{Changes, Scan};
-use kontiki_types::{CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Token, Version};
+use kontiki_types::{CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Version};
 
+use super::token::level_for;
 use super::write::{place_of_key, place_of_partition};
 use super::{Aim, Call, Failure, Place, Router, Target};
 
@@ -34,20 +35,6 @@ fn aim_of(level: &ReadLevel) -> Aim {
         ReadLevel::Linearizable => Aim::Leader,
         ReadLevel::AtLeast(_) | ReadLevel::BoundedStale { .. } => Aim::Any,
         ReadLevel::Snapshot(_) => Aim::Near,
-    }
-}
-
-/// The level with only the partition's own part of a token.
-fn level_for(level: &ReadLevel, partition: PartitionId) -> ReadLevel {
-    match level {
-        ReadLevel::AtLeast(token) => {
-            let mut part = Token { cluster: token.cluster, ..Token::default() };
-            if let Some(version) = token.seen.get(&partition) {
-                part.observe(partition, *version);
-            }
-            ReadLevel::AtLeast(part)
-        }
-        level => level.clone(),
     }
 }
 
@@ -148,15 +135,17 @@ impl Router {
                 }
                 Err(Failure::Call(error)) => return Err(error),
             };
-            if shape(&self.map.view().map, range) != touched {
-                // A partition was split meanwhile: the clock of one part may be missing.
-                let moved = Reject::StaleEpoch { partition: touched[0].0, descriptors: vec![] };
-                self.regrouped(&mut call, moved).await?;
+            // A child that was born meanwhile was neither asked for its clock, nor is it moved with its parent.
+            let has_changed = || shape(&self.map.view().map, range) != touched;
+            let moved = || Reject::StaleEpoch { partition: touched[0].0, descriptors: vec![] };
+            if has_changed() {
+                self.regrouped(&mut call, moved()).await?;
                 continue;
             }
             let version = clocks.iter().map(|served| served.reply.clock).max().unwrap_or_default();
             let behind = clocks.iter().filter(|served| served.reply.clock < version).map(|served| served.partition);
             match try_join_all(behind.map(|partition| self.advance(partition, version, call.part()))).await {
+                Ok(_) if has_changed() => self.regrouped(&mut call, moved()).await?,
                 Ok(_) => return Ok(version),
                 Err(Failure::Across(_)) => {
                     self.refresh_and_pause(&mut call, view.generation, "a partition of the range is gone").await?;
@@ -192,8 +181,13 @@ impl Router {
         call: &mut Call,
         place: impl Fn(&PartitionMap) -> Place<Read>,
     ) -> Result<Served, Failure> {
-        let read =
-            |target: &Target, read, time| target.endpoint.read(target.route, level_for(level, target.partition), read, time);
+        let level = match level {
+            ReadLevel::AtLeast(token) if self.needs_leader(token, call, &place).await => &ReadLevel::Linearizable,
+            level => level,
+        };
+        let read = |target: &Target, read, time| {
+            target.endpoint.read(target.route, level_for(level, &target.view.map, target.partition), read, time)
+        };
         let (mut aim, mut clock_moves) = (aim_of(level), 0);
         loop {
             let error = match self.perform(call, aim, &place, read).await {
@@ -226,18 +220,28 @@ impl Router {
     /// a snapshot of all partitions. A version that no partition has reached is refused.
     async fn reach(&self, version: Version, partition: PartitionId, call: &Call) -> Result<(), Failure> {
         if !self.is_named(version) {
-            let view = self.map.view();
-            let users = view.map.partitions.iter().map(|descriptor| descriptor.id).filter(|id| *id != PartitionId::SYSTEM);
-            let clocks = join_all(users.map(|partition| self.clock_boxed(partition, call.part()))).await;
+            let users = || {
+                let view = self.map.view();
+                shape(&view.map, &KeyRange::all()).into_iter().filter(|(id, _)| *id != PartitionId::SYSTEM).collect::<Vec<_>>()
+            };
+            let (generation, asked) = (self.map.view().generation, users());
+            let clocks = join_all(asked.iter().map(|(partition, _)| self.clock_boxed(*partition, call.part()))).await;
             let newest = clocks.iter().filter_map(|clock| clock.as_ref().ok().copied()).max().unwrap_or_default();
             if newest < version {
-                // A partition that did not answer may have reached it.
+                if asked.is_empty() || users() != asked {
+                    // A partition that the map lacked may have reached it: the read comes here again.
+                    return Ok(self.refresh(call, generation).await?);
+                }
+                // So may one that did not answer.
                 clocks.into_iter().collect::<Result<Vec<_>, _>>()?;
                 return Err(CallError::from(Reject::VersionInFuture { version, newest }).into());
             }
         }
-        self.advance(partition, version, call.part()).await?;
-        Ok(())
+        match self.advance(partition, version, call.part()).await {
+            // If the partition was merged away, the read finds its heir.
+            Ok(_) | Err(Failure::Across(_)) => Ok(()),
+            Err(failure) => Err(failure),
+        }
     }
 
     /// Boxed, because a read may need clocks, which are reads.
@@ -246,9 +250,10 @@ impl Router {
     }
 }
 
-/// The partitions that a range touches, and the epochs of their bounds.
+/// The partitions that a range touches, and the epochs of their bounds. None if the map has a gap there.
 fn shape(map: &PartitionMap, range: &KeyRange) -> Vec<(PartitionId, u64)> {
-    map.overlapping(range).map(|descriptor| (descriptor.id, descriptor.epoch.bounds)).collect()
+    let touched = map.cut(range).unwrap_or_default().into_iter().map(|(at, _)| &map.partitions[at]);
+    touched.map(|descriptor| (descriptor.id, descriptor.epoch.bounds)).collect()
 }
 
 /// The index of the partition at the end of the range where the scan goes on.
@@ -262,5 +267,7 @@ fn near_end(map: &PartitionMap, scan: &Scan) -> Option<usize> {
         false => map.partitions.partition_point(|descriptor| descriptor.range.start < *end),
     };
     let at = at.checked_sub(1)?;
-    map.partitions[at].range.overlaps(&scan.range).then_some(at)
+    // After a split the map may have a gap at the end of the range, which the scan must not skip.
+    let own = &map.partitions[at].range;
+    (own.overlaps(&scan.range) && own.intersect(&scan.range).end == *end).then_some(at)
 }

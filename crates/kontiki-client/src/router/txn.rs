@@ -17,7 +17,7 @@ const PROBED_ABOVE: usize = 32;
 const BACKOFF_DOUBLINGS_MAX: u32 = 7;
 
 /// A new cluster has reached its level by then.
-const LEVEL_RISES_WITHIN: Duration = Duration::from_secs(3);
+pub(super) const LEVEL_RISES_WITHIN: Duration = Duration::from_secs(3);
 
 impl Router {
     /// Whether the cluster has transactions. Refreshes a map that says no: nothing else tells that the level has risen.

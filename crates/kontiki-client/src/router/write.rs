@@ -12,6 +12,7 @@ use kontiki_types::{
 
 use super::session::Ticket;
 use super::{Aim, Call, Failure, Next, Place, Router, Target, limited};
+use crate::endpoint::Answer;
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
 
 /// Where the keys of a write may lie.
@@ -66,7 +67,10 @@ impl Router {
             }
             txn.write.epoch = target.route.epoch;
             txn.write.request = request.or_else(|| ticket.as_ref().map(Ticket::request_id));
-            let send = |time| target.endpoint.commit(target.route, txn.clone(), time);
+            let send = |time| match others.is_empty() {
+                true => target.endpoint.commit(target.route, txn.clone(), time),
+                false => target.endpoint.commit_among(target.route, txn.clone(), others.clone(), time),
+            };
             let attempted = self.attempt(&mut call, &target, Aim::Leader, true, send).await;
             if txn.after > demanded && matches!(attempted, Err(CallError::Reject(Reject::VersionInFuture { .. }))) {
                 // One partition's wild clock, or a bad token, must not stop the client's writes to all others.
@@ -147,19 +151,20 @@ impl Router {
     /// Changes the nodes of the cluster, or the replicas of a partition.
     pub(crate) async fn change_cluster(&self, change: ClusterChange, mut call: Call) -> Result<Option<Joined>, CallError> {
         let partition = change.partition();
-        let send = |target: &Target, (), time| {
-            let answer = target.endpoint.change_cluster(change.clone(), time);
-            // A refusal is the answer, also one that the router could repair for a write: the caller has decided by
-            // what it saw of the cluster, and has to look again.
-            let settled = answer.map(|answer| match answer {
-                Err(CallError::Reject(reject)) if !matches!(reject, Reject::OtherCluster { .. }) => Ok(Err(reject)),
-                answer => answer.map(Ok),
-            });
-            settled.boxed()
-        };
+        let send = |target: &Target, (), time| final_refusal(target.endpoint.change_cluster(change.clone(), time));
         let answer = self.perform(&mut call, Aim::Leader, |map| place_of_partition(map, partition), send).await;
         Ok(answer.map_err(Failure::into_call)?.1?)
     }
+}
+
+/// Makes a refusal the answer, also one that the router could repair for a write: the caller has decided by what it saw of
+/// the cluster, and has to look again.
+pub(super) fn final_refusal<T: 'static>(answer: Answer<T>) -> Answer<Result<T, Reject>> {
+    let settled = answer.map(|answer| match answer {
+        Err(CallError::Reject(reject)) if !matches!(reject, Reject::OtherCluster { .. }) => Ok(Err(reject)),
+        answer => answer.map(Ok),
+    });
+    settled.boxed()
 }
 
 pub(super) fn place_of_key(map: &PartitionMap, key: &[u8]) -> Place<()> {

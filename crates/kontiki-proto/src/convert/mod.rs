@@ -9,6 +9,7 @@
 
 mod access;
 mod map;
+mod partitioning;
 mod read;
 mod txn;
 mod write;

@@ -111,6 +111,7 @@ pub fn write_request(route: Route, write: &Write<Bytes>) -> Result<v1::WriteRequ
         route: Some(route_to(route)),
         else_branch: None,
         after_version: 0,
+        participant_ids: Vec::new(),
     })
 }
 

@@ -374,6 +374,10 @@ pub struct WriteRequest {
     /// without what the caller had seen. OUT_OF_RANGE if it lies more than the allowed skew in the future.
     #[prost(uint64, tag = "4")]
     pub after_version: u64,
+    /// For smart clients, with a route: the other partitions that hold its keys by the caller's map. If they are others by now, the
+    /// write is refused as routed by an old map. So the caller's token names the partitions that have the write. Empty: not checked.
+    #[prost(uint64, repeated, tag = "5")]
+    pub participant_ids: ::prost::alloc::vec::Vec<u64>,
     /// For callers who make their own request ids. The session is one of the partition that holds the anchor: the smallest key
     /// that an operation names or, without operations, that a condition names.
     #[prost(message, optional, tag = "14")]
@@ -5589,4 +5593,772 @@ pub struct Denied {
     /// What is missing.
     #[prost(string, tag = "1")]
     pub message: ::prost::alloc::string::String,
+}
+/// Asks for a split or a merge.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReshapeRequest {
+    /// The bound: the first key of the right partition. 1 B to 1 KiB for a split.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// Answer only if the called node leads the system partition; never forward.
+    #[prost(bool, tag = "2")]
+    pub local_only: bool,
+}
+/// The bounds are as asked.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReshapeResponse {
+    /// Whether this call has changed them.
+    #[prost(bool, tag = "1")]
+    pub changed: bool,
+    /// In key order: after a split the partitions on both sides of the key, after a merge the one that holds it.
+    #[prost(message, repeated, tag = "2")]
+    pub partitions: ::prost::alloc::vec::Vec<Descriptor>,
+    /// The partition that this call has merged away.
+    #[prost(uint64, optional, tag = "3")]
+    pub gone_partition_id: ::core::option::Option<u64>,
+}
+/// A limit above which a partition is split.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SplitLimit {
+    /// Absent: the cluster chooses it.
+    #[prost(oneof = "split_limit::Limit", tags = "1, 2")]
+    pub limit: ::core::option::Option<split_limit::Limit>,
+}
+/// Nested message and enum types in `SplitLimit`.
+pub mod split_limit {
+    /// Absent: the cluster chooses it.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Limit {
+        /// No partition is split for this reason. The bool is ignored; set it to true.
+        #[prost(bool, tag = "1")]
+        Off(bool),
+        /// This figure.
+        #[prost(uint64, tag = "2")]
+        At(u64),
+    }
+}
+/// When partitions split and merge by themselves.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PartitionSettings {
+    /// In bytes of the newest versions; at least 1 MiB.
+    #[prost(message, optional, tag = "1")]
+    pub split_size: ::core::option::Option<SplitLimit>,
+    /// In ms of processor time per second; at least 1.
+    #[prost(message, optional, tag = "2")]
+    pub split_load: ::core::option::Option<SplitLimit>,
+    /// Whether small, cold neighbours are merged.
+    #[prost(bool, optional, tag = "3")]
+    pub merge: ::core::option::Option<bool>,
+}
+/// Reads or changes the settings.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PartitionSettingsRequest {
+    /// The fields that are present are set; the others stay.
+    #[prost(message, optional, tag = "1")]
+    pub change: ::core::option::Option<PartitionSettings>,
+    /// As in `ReshapeRequest`.
+    #[prost(bool, tag = "2")]
+    pub local_only: bool,
+}
+/// Asks for the node's replicas.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportRequest {
+    /// For nodes only: the settings, for a node without a replica of the system partition.
+    #[prost(message, optional, tag = "1")]
+    pub settings: ::core::option::Option<PartitionSettings>,
+}
+/// The answer to `Report`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportResponse {
+    /// The replicas that run.
+    #[prost(message, repeated, tag = "1")]
+    pub replicas: ::prost::alloc::vec::Vec<ReplicaReport>,
+}
+/// One replica.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReplicaReport {
+    /// Its node.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// The descriptor that it has applied.
+    #[prost(message, optional, tag = "2")]
+    pub descriptor: ::core::option::Option<Descriptor>,
+    /// False while it waits for its first snapshot.
+    #[prost(bool, tag = "3")]
+    pub has_state: bool,
+    /// Present while the partition waits to be absorbed.
+    #[prost(message, optional, tag = "4")]
+    pub seal: ::core::option::Option<Seal>,
+    /// Present on a leader that has measured them.
+    #[prost(message, optional, tag = "5")]
+    pub figures: ::core::option::Option<Figures>,
+}
+/// The state of the right partition in the middle of a merge.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Seal {
+    /// The left partition.
+    #[prost(uint64, tag = "1")]
+    pub into_partition_id: u64,
+    /// `conf` of the only epoch at which that may absorb this one.
+    #[prost(uint64, tag = "2")]
+    pub into_conf: u64,
+    /// `bounds` of that epoch.
+    #[prost(uint64, tag = "3")]
+    pub into_bounds: u64,
+    /// The log entry that has sealed it.
+    #[prost(uint64, tag = "4")]
+    pub index: u64,
+}
+/// Size and load of a partition. Loads are processor time by a price list, in us per second. Keys are internal keys, as in `Descriptor`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Figures {
+    /// Bytes of the newest versions, estimated.
+    #[prost(uint64, tag = "1")]
+    pub size_bytes: u64,
+    /// A key near the middle of the data.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub size_cut: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The load now.
+    #[prost(uint64, tag = "3")]
+    pub load_us: u64,
+    /// The highest load of the last ten minutes, once the leader has watched for so long.
+    #[prost(uint64, optional, tag = "4")]
+    pub peak_load_us: ::core::option::Option<u64>,
+    /// With `hot_cut`: the load of the left half.
+    #[prost(uint64, tag = "7")]
+    pub left_load_us: u64,
+    /// Whether writes go to the end of the range.
+    #[prost(bool, tag = "8")]
+    pub writes_at_end: bool,
+    /// Where the load of a hot partition lies.
+    #[prost(oneof = "figures::Hot", tags = "5, 6")]
+    pub hot: ::core::option::Option<figures::Hot>,
+}
+/// Nested message and enum types in `Figures`.
+pub mod figures {
+    /// Where the load of a hot partition lies.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Hot {
+        /// A cut at this key divides it well.
+        #[prost(bytes, tag = "5")]
+        HotCut(::prost::bytes::Bytes),
+        /// No cut divides it: most of it is on this key.
+        #[prost(bytes, tag = "6")]
+        HotKey(::prost::bytes::Bytes),
+    }
+}
+/// One step, from the leader of the system partition.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReshapeStepRequest {
+    /// The partition.
+    #[prost(uint64, tag = "1")]
+    pub partition_id: u64,
+    /// The step, in the encoding of the log.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub step: ::prost::bytes::Bytes,
+}
+/// The answer to `Step`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReshapeStepResponse {
+    /// The reply, in the encoding of the log.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub reply: ::prost::bytes::Bytes,
+}
+/// Generated client implementations.
+pub mod partitioning_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The bounds of partitions. Needs cluster level 6.
+    #[derive(Debug, Clone)]
+    pub struct PartitioningClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> PartitioningClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> PartitioningClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            PartitioningClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Lets a partition begin at a key, and keeps automatic merges from removing that bound. Asking again is no mistake.
+        /// UNAVAILABLE while the partition moves a replica, or its replicas are catching up.
+        ///   grpcurl -plaintext -d '{"key": "bQ=="}' 127.0.0.1:7601 kontiki.v1.Partitioning/Split
+        pub async fn split(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReshapeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReshapeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Partitioning/Split",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Partitioning", "Split"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Joins the partition that begins at a key with the one before. Moves its replicas to the other's nodes first, if need be, which
+        /// may take longer than a call: asking again is no mistake. UNAVAILABLE while a node of theirs does not answer.
+        pub async fn merge(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReshapeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReshapeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Partitioning/Merge",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Partitioning", "Merge"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes the settings that the request names, and returns all.
+        pub async fn settings(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PartitionSettingsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PartitionSettings>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Partitioning/Settings",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Partitioning", "Settings"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The replicas of the node that is called, with size and load of those that lead. Never forwarded.
+        pub async fn report(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReportResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Partitioning/Report",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Partitioning", "Report"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// For nodes only: one step of a split or a merge.
+        pub async fn step(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReshapeStepRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReshapeStepResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Partitioning/Step",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Partitioning", "Step"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod partitioning_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with PartitioningServer.
+    #[async_trait]
+    pub trait Partitioning: std::marker::Send + std::marker::Sync + 'static {
+        /// Lets a partition begin at a key, and keeps automatic merges from removing that bound. Asking again is no mistake.
+        /// UNAVAILABLE while the partition moves a replica, or its replicas are catching up.
+        ///   grpcurl -plaintext -d '{"key": "bQ=="}' 127.0.0.1:7601 kontiki.v1.Partitioning/Split
+        async fn split(
+            &self,
+            request: tonic::Request<super::ReshapeRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReshapeResponse>, tonic::Status>;
+        /// Joins the partition that begins at a key with the one before. Moves its replicas to the other's nodes first, if need be, which
+        /// may take longer than a call: asking again is no mistake. UNAVAILABLE while a node of theirs does not answer.
+        async fn merge(
+            &self,
+            request: tonic::Request<super::ReshapeRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReshapeResponse>, tonic::Status>;
+        /// Changes the settings that the request names, and returns all.
+        async fn settings(
+            &self,
+            request: tonic::Request<super::PartitionSettingsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PartitionSettings>,
+            tonic::Status,
+        >;
+        /// The replicas of the node that is called, with size and load of those that lead. Never forwarded.
+        async fn report(
+            &self,
+            request: tonic::Request<super::ReportRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReportResponse>, tonic::Status>;
+        /// For nodes only: one step of a split or a merge.
+        async fn step(
+            &self,
+            request: tonic::Request<super::ReshapeStepRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReshapeStepResponse>,
+            tonic::Status,
+        >;
+    }
+    /// The bounds of partitions. Needs cluster level 6.
+    #[derive(Debug)]
+    pub struct PartitioningServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> PartitioningServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for PartitioningServer<T>
+    where
+        T: Partitioning,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/kontiki.v1.Partitioning/Split" => {
+                    #[allow(non_camel_case_types)]
+                    struct SplitSvc<T: Partitioning>(pub Arc<T>);
+                    impl<
+                        T: Partitioning,
+                    > tonic::server::UnaryService<super::ReshapeRequest>
+                    for SplitSvc<T> {
+                        type Response = super::ReshapeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReshapeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Partitioning>::split(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SplitSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Partitioning/Merge" => {
+                    #[allow(non_camel_case_types)]
+                    struct MergeSvc<T: Partitioning>(pub Arc<T>);
+                    impl<
+                        T: Partitioning,
+                    > tonic::server::UnaryService<super::ReshapeRequest>
+                    for MergeSvc<T> {
+                        type Response = super::ReshapeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReshapeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Partitioning>::merge(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MergeSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Partitioning/Settings" => {
+                    #[allow(non_camel_case_types)]
+                    struct SettingsSvc<T: Partitioning>(pub Arc<T>);
+                    impl<
+                        T: Partitioning,
+                    > tonic::server::UnaryService<super::PartitionSettingsRequest>
+                    for SettingsSvc<T> {
+                        type Response = super::PartitionSettings;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PartitionSettingsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Partitioning>::settings(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SettingsSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Partitioning/Report" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportSvc<T: Partitioning>(pub Arc<T>);
+                    impl<
+                        T: Partitioning,
+                    > tonic::server::UnaryService<super::ReportRequest>
+                    for ReportSvc<T> {
+                        type Response = super::ReportResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Partitioning>::report(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Partitioning/Step" => {
+                    #[allow(non_camel_case_types)]
+                    struct StepSvc<T: Partitioning>(pub Arc<T>);
+                    impl<
+                        T: Partitioning,
+                    > tonic::server::UnaryService<super::ReshapeStepRequest>
+                    for StepSvc<T> {
+                        type Response = super::ReshapeStepResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReshapeStepRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Partitioning>::step(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StepSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for PartitioningServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "kontiki.v1.Partitioning";
+    impl<T> tonic::server::NamedService for PartitioningServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
 }

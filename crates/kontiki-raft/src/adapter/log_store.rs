@@ -80,6 +80,19 @@ impl GroupLog {
         Ok(Self { group, queue, reader, state: Arc::new(Mutex::new(state)) })
     }
 
+    /// Gives a replica that was born, and has not voted yet, the vote of its birth: openraft demands one that is not
+    /// older than its state.
+    pub(crate) fn assume_vote(&self, born_at: LogId) {
+        self.state.lock().vote.get_or_insert(Vote { leader_id: born_at.leader_id, committed: false });
+    }
+
+    /// Writes the commit point, at least `applied`, before all later records of any group. Does not wait for the disk.
+    pub(crate) async fn push_committed(&self, applied: LogId) -> Result<(), Fault> {
+        let committed = self.state.lock().committed.map_or(applied, |known| known.max(applied));
+        let record = Record::Committed { group: self.group, committed: codec::encode_log_id(&committed) };
+        self.queue.push(vec![record], Completion::Ignore).await.map(drop)
+    }
+
     /// The index of the last entry, or of the purge point if nothing follows it.
     pub(crate) fn last_index(&self) -> Option<u64> {
         self.state.lock().last.map(|id| id.index)

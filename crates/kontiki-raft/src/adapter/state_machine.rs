@@ -8,11 +8,12 @@ use std::sync::Arc;
 use futures::{Stream, TryStreamExt};
 use kontiki_storage::engine::Engine;
 use kontiki_storage::machine::{self, Import, Machine};
-use kontiki_types::{Effect, Fault, PartitionId, limits};
+use kontiki_types::{Effect, Fault, PartitionId, ReplicaId, limits};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 
 use crate::adapter::applier::{Applier, Lent, Prepared, as_entries, membership_of};
 use crate::adapter::log_store::GroupLog;
@@ -63,6 +64,14 @@ fn stage(pin: &Pin, engine: &dyn Engine) -> Result<Import, Fault> {
 /// Receives the effects of applied commands. Called from apply, must not block.
 pub(crate) type EffectSink = Arc<dyn Fn(PartitionId, Effect) + Send + Sync>;
 
+/// What a split or a merge has done to another replica of this node.
+pub(crate) enum Reshaped {
+    /// It is in the engine since `at`. `is_logged`: the log has the commit point by which a crash bears it again.
+    Born { child: PartitionId, at: Instant, is_logged: bool },
+    /// It is gone from the engine.
+    Absorbed(PartitionId, ReplicaId),
+}
+
 /// One replica's state machine, as openraft drives it.
 pub(crate) struct StateMachine {
     /// Away only while it is lent.
@@ -81,6 +90,7 @@ pub(crate) struct StateMachine {
     /// Which start of the node this is, for the names of transfers.
     start: u64,
     effects: EffectSink,
+    reshaped: mpsc::UnboundedSender<Reshaped>,
     /// Where the last snapshot ended. `None` until openraft has asked for one: it expects none before.
     snapshot_at: Option<Option<LogId>>,
 }
@@ -99,12 +109,27 @@ pub(crate) struct Parts {
     pub(crate) replicas: Arc<tokio::sync::Mutex<()>>,
     pub(crate) start: u64,
     pub(crate) effects: EffectSink,
+    pub(crate) reshaped: mpsc::UnboundedSender<Reshaped>,
 }
 
 impl StateMachine {
     /// The state machine, and a watch of the *next* index to apply (applied index + 1, 0 before the first).
     pub(crate) fn new(parts: Parts) -> (Self, watch::Receiver<u64>) {
-        let Parts { machine, partition, engine, applier, exec, log, progress, flush, outgoing, replicas, start, effects } = parts;
+        let Parts {
+            machine,
+            partition,
+            engine,
+            applier,
+            exec,
+            log,
+            progress,
+            flush,
+            outgoing,
+            replicas,
+            start,
+            effects,
+            reshaped,
+        } = parts;
         let next = machine.position().map_or(0, |_| machine.applied_index() + 1);
         let (applied, watched) = watch::channel(next);
         let machine = Some(Box::new(machine));
@@ -123,6 +148,7 @@ impl StateMachine {
             replicas,
             start,
             effects,
+            reshaped,
             snapshot_at,
         };
         (machine, watched)
@@ -165,10 +191,20 @@ impl StateMachine {
             self.progress.set_durable(self.progress.applied());
         }
         self.applied.send_replace(applied.map_or(0, |id| id.index + 1));
+        self.tell(effects, true);
+        Ok(())
+    }
+
+    fn tell(&self, effects: Vec<Effect>, is_logged: bool) {
         for effect in effects {
+            // Nobody listens once the node stops.
+            let _ = match &effect {
+                Effect::Born(child) => self.reshaped.send(Reshaped::Born { child: child.id, at: Instant::now(), is_logged }),
+                Effect::Absorbed(partition, replica) => self.reshaped.send(Reshaped::Absorbed(*partition, *replica)),
+                Effect::MapChanged | Effect::DescriptorChanged(_) => Ok(()),
+            };
             (self.effects)(self.partition, effect);
         }
-        Ok(())
     }
 
     /// Takes over a state, in one step, off the runtime's threads.
@@ -202,19 +238,32 @@ impl StateMachine {
     /// Applies entries with those of the other groups, unless that would wait for the disk: a thread of the runtime
     /// serves other tasks, too.
     async fn apply_prepared(&mut self, prepared: Vec<Prepared>) -> Result<machine::Applied, Fault> {
-        if self.applier.waits.are_likely() {
+        let applied = if self.applier.waits.are_likely() {
             let waits = self.applier.waits.clone();
-            return self.lend(move |machine| waits.during(|| machine.apply(&as_entries(&prepared)))).await;
-        }
-        let lent = self.take()?;
-        let lost =
-            |_| Fault::Invariant(format!("the task that applied entries of {} has ended; see the node's log", self.partition));
-        let (lent, applied) = self.applier.apply(lent, prepared).await.map_err(lost)?;
-        self.machine = Some(lent.machine);
-        match applied? {
-            Ok(applied) => Ok(applied),
-            Err(held) => self.lend(move |machine| machine.finish(held)).await,
-        }
+            let apply = move |machine: &mut Machine| match machine.apply_now(&as_entries(&prepared))? {
+                Err(held) if !held.is_exclusive() => machine.finish(held).map(Ok),
+                applied => Ok(applied),
+            };
+            self.lend(move |machine| waits.during(|| apply(machine))).await
+        } else {
+            let lent = self.take()?;
+            let lost = |_| {
+                Fault::Invariant(format!("the task that applied entries of {} has ended; see the node's log", self.partition))
+            };
+            let (lent, applied) = self.applier.apply(lent, prepared).await.map_err(lost)?;
+            self.machine = Some(lent.machine);
+            applied
+        };
+        let held = match applied? {
+            Ok(applied) => return Ok(applied),
+            Err(held) => held,
+        };
+        let alone = if held.is_exclusive() { Some(self.replicas.clone().lock_owned().await) } else { None };
+        self.lend(move |machine| {
+            let _alone = alone;
+            machine.finish(held)
+        })
+        .await
     }
 
     /// Applies one chunk in one engine batch, then publishes and answers.
@@ -222,20 +271,23 @@ impl StateMachine {
         let Some((last, _)) = chunk.last() else { return Ok(()) };
         let (last_id, last_index) = (last.log_id, last.log_id.index);
         self.log.wait_durable(last_index).await?;
+        if let Some(delay) = self.exec.before_apply(self.partition) {
+            delay.await;
+        }
         let prepared: Vec<Prepared> = chunk.iter().map(|(entry, _)| Prepared::new(entry)).collect();
         let outcome = self.apply_prepared(prepared).await?;
         let membership = chunk.iter().rev().find_map(|(entry, _)| membership_of(entry));
         self.progress.set_applied(last_id, membership);
         self.applied.send_replace(last_index + 1);
-        for effect in outcome.effects {
-            (self.effects)(self.partition, effect);
-        }
+        let bears = outcome.effects.iter().any(|effect| matches!(effect, Effect::Born(_)));
+        let logged = if bears { self.log.push_committed(last_id).await } else { Ok(()) };
+        self.tell(outcome.effects, logged.is_ok());
         for ((_, responder), reply) in chunk.into_iter().zip(outcome.replies) {
             if let Some(responder) = responder {
                 responder.send(reply);
             }
         }
-        Ok(())
+        logged
     }
 }
 

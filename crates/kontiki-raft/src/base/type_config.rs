@@ -50,6 +50,12 @@ pub(crate) type AppendReply = openraft::raft::StreamAppendResult<TypeConfig>;
 pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
 pub(crate) type VoteReply = openraft::raft::VoteResponse<TypeConfig>;
 
+/// The log position at which the child of a split begins, as if it had installed a snapshot. No replica has the id 0, so
+/// no leader can write another entry with this id.
+pub(crate) fn birth_position() -> LogId {
+    LogId { leader_id: LeaderId { term: 1, node_id: 0 }, index: 0 }
+}
+
 /// What an entry takes besides its command, in memory or in a message, at most.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 

@@ -4,7 +4,7 @@
 use std::io;
 
 use futures::future::BoxFuture;
-use kontiki_types::Fault;
+use kontiki_types::{Fault, PartitionId};
 
 use crate::log::queue::LogWriter;
 
@@ -15,6 +15,12 @@ pub trait Exec: Send + Sync + 'static {
 
     /// Runs work that blocks on the disk. The future ends when the work has ended.
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
+
+    /// What a replica waits for before it applies a chunk of entries. A simulation has one thread, and so needs this to
+    /// let one replica fall behind the others.
+    fn before_apply(&self, _partition: PartitionId) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
 }
 
 /// Runs `work` on `exec` and returns its result; `None` if the executor has stopped, because the node stops.

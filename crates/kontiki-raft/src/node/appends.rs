@@ -146,13 +146,13 @@ impl Group {
         Ok(reply.inspect(|_| self.note_accepted()))
     }
 
-    /// An empty replica does not take the group's first entry unless it is a founder: it was made under a newer
-    /// descriptor, and must not replay what was done under older ones. A leader with a whole log did not lead yet when
-    /// the replica was added. It trims its log in a moment (`upkeep/compaction.rs`), and sends a snapshot.
+    /// An empty replica does not take the group's first entry unless it is a founder with the first bounds: it was made
+    /// under a newer descriptor, and must not replay what was done under older ones. A leader with a whole log
+    /// trims its log in a moment (`upkeep/compaction.rs`), and sends a snapshot.
     fn check_may_replay(&self, request: &AppendRequest) -> Result<(), TransportError> {
         let first = request.entries.first().filter(|first| first.log_id.index == 0).map(|first| &first.payload);
         if let Some(EntryPayload::Membership(founders)) = first
-            && founders.get_node(&self.replica().0).is_none()
+            && (founders.get_node(&self.replica().0).is_none() || self.descriptor().epoch.bounds > 1)
             && self.log().last_index().is_none()
         {
             let why = format!("replica {} of {} joined later, and begins with a snapshot", self.replica(), self.partition());

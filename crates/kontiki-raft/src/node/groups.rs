@@ -1,6 +1,8 @@
 //! All groups of a node: one worker, one log, one engine, one transport, and a replica for each partition held
 //! here.
 
+mod births;
+mod creating;
 mod reopen;
 mod replicas;
 
@@ -18,6 +20,8 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::births::Births;
+use self::creating::Creating;
 use crate::adapter::applier::Applier;
 use crate::adapter::link::Links;
 use crate::adapter::state_machine::EffectSink;
@@ -124,8 +128,8 @@ pub struct Groups {
     stopping: CancellationToken,
     broken: Mutex<BTreeMap<PartitionId, Fault>>,
     heartbeats: Heartbeats,
-    /// One creation at a time: a group must never be built twice on one log.
-    creating: tokio::sync::Mutex<()>,
+    creating: Creating,
+    births: Births,
     /// Whether the engine's disk is slow.
     waits: Arc<DiskWaits>,
     /// When the last attempt to open stopped replicas ended.
@@ -182,7 +186,8 @@ impl Groups {
             stopping: CancellationToken::new(),
             broken: Mutex::default(),
             heartbeats: Heartbeats::default(),
-            creating: tokio::sync::Mutex::new(()),
+            creating: Creating::default(),
+            births: Births::new(),
             waits,
             reopening: tokio::sync::Mutex::default(),
             closed: Mutex::default(),

@@ -19,6 +19,11 @@ impl Groups {
         let group = match message.kind {
             heartbeat::HEARTBEAT => return self.answer_heartbeat(&message),
             kind::VOTES => return self.answer_votes(&message),
+            kind::VOTE | kind::PRE_VOTE => {
+                self.identity().check(&message)?;
+                self.await_birth(message.partition).await;
+                self.addressee(&message)?
+            }
             _ => self.addressee(&message)?,
         };
         let (kind, payload) = match message.kind {

@@ -9,15 +9,20 @@
 //! What was acknowledged is in the log of a majority, whether or not this disk knows it as committed. So all of the log
 //! counts. Its end may hold entries that were never acknowledged; keeping them is the lesser evil.
 //!
+//! A replay changes which replicas are held: a split bears a child, whose own log may be here already, and a merge
+//! removes the right neighbour.
+//!
 //! **Invariant:** nothing here votes, sends or takes part in a group.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use kontiki_storage::disk::Disk;
 use kontiki_storage::engine::Engine;
 use kontiki_storage::log::{Log, LogOptions, LogReader, Recovered, RecoveredGroup};
 use kontiki_storage::machine::{self, Machine, MachineReader};
+use kontiki_types::reshape::{Reshape, Seal};
 use kontiki_types::txn::{Decision, Step, TxnId, TxnStep};
 use kontiki_types::{Command, Descriptor, Fault, NodeId, PartitionId, ReplicaId, StoreId, Version, encoding};
 use openraft::EntryPayload;
@@ -94,17 +99,21 @@ impl Offline {
 
     /// The replicas that are held, by partition; a fault where one cannot be read.
     pub fn replicas(&self) -> Result<Looked<Fault>, Fault> {
-        let held = Machine::list(self.engine.as_ref())?;
-        Ok(held.into_iter().map(|partition| (partition, self.found(partition))).collect())
+        Ok(self.partitions()?.into_iter().map(|partition| (partition, self.found(partition))).collect())
     }
 
-    fn found(&self, partition: PartitionId) -> Result<FoundReplica, Fault> {
+    /// The partitions that are held now.
+    pub fn partitions(&self) -> Result<Vec<PartitionId>, Fault> {
+        Machine::list(self.engine.as_ref())
+    }
+
+    /// The replica of a partition that is held.
+    pub fn found(&self, partition: PartitionId) -> Result<FoundReplica, Fault> {
         let machine = self.machine(partition)?;
         let applied = machine.position().map(|bytes| codec::decode_log_id(bytes, "the applied position")).transpose()?;
         let applied = applied.map(LogEnd::at).unwrap_or_default();
         let log = self.recovered.groups.get(&partition);
-        let committed = log.and_then(|log| log.committed.as_deref());
-        let committed = committed.map(|bytes| codec::decode_log_id(bytes, "the stored commit point")).transpose()?;
+        let committed = self.committed(partition)?;
         let last = log.map(|log| self.last(partition, log)).transpose()?.flatten().map(LogEnd::at).unwrap_or_default();
         Ok(FoundReplica {
             descriptor: machine.descriptor().as_ref().clone(),
@@ -116,6 +125,11 @@ impl Offline {
             voters: self.voters(&machine)?,
             clock: machine.reader().clock(),
         })
+    }
+
+    fn committed(&self, partition: PartitionId) -> Result<Option<LogId>, Fault> {
+        let stored = self.recovered.groups.get(&partition).and_then(|log| log.committed.as_deref());
+        stored.map(|bytes| codec::decode_log_id(bytes, "the stored commit point")).transpose()
     }
 
     fn last(&self, partition: PartitionId, log: &RecoveredGroup) -> Result<Option<LogId>, Fault> {
@@ -132,7 +146,7 @@ impl Offline {
     fn voters(&self, machine: &Machine) -> Result<VoterSets, Fault> {
         let applied = machine.membership().map(codec::decode_stored_membership).transpose()?;
         let mut voters = applied.map(|stored| voter_sets(stored.membership())).unwrap_or_default();
-        self.entries(machine.descriptor().id, not_applied(machine), |entries| {
+        self.entries(machine.descriptor().id, not_applied(machine)..=u64::MAX, |entries| {
             for entry in entries {
                 if let EntryPayload::Membership(membership) = &entry.payload {
                     voters = voter_sets(membership);
@@ -151,48 +165,76 @@ impl Offline {
     /// Applies the entries behind the applied position. The reader then sees everything that this disk knows of the
     /// partition.
     pub fn replay(&self, partition: PartitionId) -> Result<MachineReader, Fault> {
+        self.replay_unless(partition, |_, _| false)
+    }
+
+    /// As [`Offline::replay`], but leaves out each `Absorb` for whose right partition and seal `is_void` says so. An
+    /// `Absorb` that was never committed would take the keys of a partition that has gone on without it.
+    pub fn replay_unless(
+        &self,
+        partition: PartitionId,
+        is_void: impl Fn(PartitionId, Seal) -> bool,
+    ) -> Result<MachineReader, Fault> {
+        self.apply_log(partition, u64::MAX, is_void)
+    }
+
+    /// Applies the entries that are known here to be committed, as a start does.
+    pub fn replay_committed(&self, partition: PartitionId) -> Result<MachineReader, Fault> {
+        match self.committed(partition)? {
+            Some(committed) => self.apply_log(partition, committed.index, |_, _| false),
+            None => Ok(self.machine(partition)?.reader()),
+        }
+    }
+
+    fn apply_log(
+        &self,
+        partition: PartitionId,
+        last: u64,
+        is_void: impl Fn(PartitionId, Seal) -> bool,
+    ) -> Result<MachineReader, Fault> {
         let mut machine = self.machine(partition)?;
-        self.entries(partition, not_applied(&machine), |entries| {
+        let counts = |command: &&[u8]| match encoding::decode::<Command<&[u8]>>(command) {
+            Ok(Command::Reshape(reshape)) => !matches!(*reshape, Reshape::Absorb { right, seal } if is_void(right, seal)),
+            _ => true,
+        };
+        self.entries(partition, not_applied(&machine)..=last, |entries| {
             let prepared: Vec<Prepared> = entries.iter().map(Prepared::new).collect();
-            let borrowed: Vec<machine::Entry<'_>> = prepared.iter().map(Prepared::as_entry).collect();
+            let borrowed = prepared.iter().map(Prepared::as_entry);
+            let borrowed: Vec<_> =
+                borrowed.map(|entry| machine::Entry { command: entry.command.filter(counts), ..entry }).collect();
             machine.apply(&borrowed).map(drop)
         })?;
         Ok(machine.reader())
     }
 
-    /// As [`Offline::replay`], and releases all locks: transactions without a decision leave no rows. The replica is of no
-    /// use to its cluster afterwards.
+    /// As [`Offline::replay`], then lifts the seal and releases all locks: transactions without a decision leave no
+    /// rows. The replica is of no use to its cluster afterwards, and its left neighbour cannot absorb it any more.
     pub fn resolve(&self, partition: PartitionId, decisions: &BTreeMap<TxnId, Decision>) -> Result<MachineReader, Fault> {
         let reader = self.replay(partition)?;
         let resolve = |(txn, _)| {
             Step::Txn(reader.descriptor().epoch, Box::new(TxnStep::Resolve { txn, decision: decisions.get(&txn).copied() }))
         };
-        let locks = reader.locks();
-        let steps: Vec<Step<&[u8]>> = locks.iter().map(resolve).collect();
-        if steps.is_empty() {
-            return Ok(reader);
-        }
+        let steps: Vec<Step<&[u8]>> = reader.locks().iter().map(resolve).collect();
+        let unseal = reader.seal().map(|seal| Command::Reshape(Box::new(Reshape::Unseal { seal })));
+        let release = (!steps.is_empty()).then_some(Command::Steps { stamp_ms: 0, after: Version::ZERO, steps });
         let mut machine = self.machine(partition)?;
-        let command = encoding::encode(&Command::Steps { stamp_ms: 0, after: Version::ZERO, steps });
-        let position = machine.position().unwrap_or_default().to_vec();
-        machine.apply(&[machine::Entry {
-            index: not_applied(&machine),
-            position: &position,
-            membership: None,
-            command: Some(&command),
-        }])?;
+        for command in unseal.into_iter().chain(release) {
+            let (command, position) = (encoding::encode(&command), machine.position().unwrap_or_default().to_vec());
+            let index = not_applied(&machine);
+            machine.apply(&[machine::Entry { index, position: &position, membership: None, command: Some(&command) }])?;
+        }
         Ok(machine.reader())
     }
 
-    /// Hands over the log from an entry to its end, piece by piece.
+    /// Hands over what the log has of some entries, piece by piece.
     fn entries(
         &self,
         partition: PartitionId,
-        from: u64,
+        wanted: RangeInclusive<u64>,
         mut take: impl FnMut(&[Entry]) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
         let Some(last) = self.recovered.groups.get(&partition).and_then(|log| log.last_index) else { return Ok(()) };
-        let mut next = from;
+        let (mut next, last) = (*wanted.start(), last.min(*wanted.end()));
         while next <= last {
             let stored = self.reader.read(partition, next..last + 1, REPLAY_BYTES)?;
             if stored.first().is_none_or(|(index, _)| *index != next) {

@@ -163,7 +163,8 @@ impl Session {
         if new.epoch.conf < own.epoch.conf || new.epoch.bounds < own.epoch.bounds {
             return Some(format!("its epoch is {}, and {} is in force here", new.epoch, own.epoch));
         }
-        let others = self.groups.all().into_iter().filter(|group| group.partition() != own.id);
+        let is_swallowed = |other: &Group| other.reader().seal().is_some_and(|seal| seal.into.partition == own.id);
+        let others = self.groups.all().into_iter().filter(|group| group.partition() != own.id && !is_swallowed(group));
         if let Some(other) = others.map(|group| group.descriptor()).find(|other| other.range.overlaps(&new.range)) {
             return Some(format!("its range overlaps that of {}, which has a replica here; it is tried again", other.id));
         }

@@ -2,11 +2,12 @@
 //! linearizable reads in the read index. Other reads go to the state machine without touching Raft.
 
 mod read;
+mod reshape;
 mod write;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use bytes::Bytes;
 use kontiki_storage::machine::MachineReader;
@@ -80,6 +81,8 @@ struct Inner {
     /// Waits for locks that the node has not counted yet.
     lock_waits: AtomicU64,
     claims: Claims,
+    /// Splits that this leader has proposed and not applied.
+    splits_under_way: AtomicUsize,
 }
 
 /// What a group handle is made of.
@@ -147,6 +150,7 @@ impl Group {
             lease: Lease::default(),
             lock_waits: AtomicU64::new(0),
             claims: Claims::default(),
+            splits_under_way: AtomicUsize::new(0),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -279,9 +283,12 @@ impl Group {
     }
 
     /// Makes the group's first membership entry. To be called on exactly one replica of a new group; does nothing if
-    /// the group has a log already.
+    /// the group has a log already, or stems from a split: empty replicas would found a second history, without the data.
     pub async fn initialize(&self) -> Result<(), CallError> {
         let descriptor = self.descriptor();
+        if descriptor.epoch.bounds > 1 {
+            return Ok(());
+        }
         let voters = descriptor.replicas.iter().filter(|replica| replica.votes());
         let members: BTreeMap<u64, ReplicaNode> = voters.map(|voter| (voter.id.0, ReplicaNode { node: voter.node.0 })).collect();
         match self.call_raft(move |raft| async move { raft.initialize(members).await }).await {

@@ -83,8 +83,13 @@ async fn tick(groups: &Groups, ages: &mut Ages) {
         let tail = || log.tail_start(partition, retention.bytes_per_group / KEEP_FRACTION).unwrap_or(kept.first);
         let wanted = wanted(retention, pressure, &kept, old, tail);
         // A replica that joins begins with a snapshot. The leader that added it trimmed its own log for that; this one
-        // may lead since.
-        let least = u64::from(kept.first == 0 && group.is_leader() && !group.membership().learners().is_empty());
+        // may lead since. So does a founder that is opened only after a split.
+        let has_latecomer = || {
+            let now = group.membership();
+            let is_unheard = |replica: &ReplicaId| *replica != group.replica() && !now.next.contains_key(replica);
+            !now.learners().is_empty() || (group.descriptor().epoch.bounds > 1 && now.nodes.keys().any(is_unheard))
+        };
+        let least = u64::from(kept.first == 0 && group.is_leader() && has_latecomer());
         if wanted.max(least) <= kept.first {
             continue;
         }

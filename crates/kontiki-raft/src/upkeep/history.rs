@@ -112,7 +112,7 @@ impl Keeper {
             ClockKind::Hybrid => Version::from_ms(groups.wall_ms().saturating_sub(retention_ms)),
             ClockKind::Counter => counted,
         };
-        (group.is_leader() && target.min(clock) > reader.horizon()).then_some(target)
+        (group.is_leader() && reader.seal().is_none() && target.min(clock) > reader.horizon()).then_some(target)
     }
 
     /// Rewrites what is mostly dead.

@@ -21,6 +21,7 @@ impl Groups {
     pub async fn open(config: GroupsConfig) -> Result<Arc<Self>, Fault> {
         let groups = Self::recover(config).await?;
         let (weak, stopping) = (|| Arc::downgrade(&groups), || groups.stopping().clone());
+        tokio::spawn(Self::follow_reshapes(weak(), stopping()));
         tokio::spawn(compaction::run(weak(), stopping()));
         tokio::spawn(history::run(weak(), stopping()));
         tokio::spawn(disk_probe::run(weak(), stopping()));

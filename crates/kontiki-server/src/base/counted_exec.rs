@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use kontiki_raft::{Exec, LogWriter};
+use kontiki_types::PartitionId;
 use tokio_util::task::TaskTracker;
 
 /// Runs what blocks on another executor.
@@ -37,5 +38,9 @@ impl Exec for CountedExec {
             work();
             drop(running);
         }))
+    }
+
+    fn before_apply(&self, partition: PartitionId) -> Option<BoxFuture<'static, ()>> {
+        self.exec.before_apply(partition)
     }
 }

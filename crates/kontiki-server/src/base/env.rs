@@ -27,6 +27,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use kontiki_client::{Dial, Io, TcpDial};
+pub use kontiki_placement::load::Periods;
 use kontiki_raft::{Exec, LogWriter};
 pub use kontiki_storage::disk::create_dir;
 use kontiki_storage::disk::{Disk, FileDisk};
@@ -118,6 +119,11 @@ pub enum PeerIdentity {
 pub trait DataDirs: Send + Sync + 'static {
     /// Creates the directory if it is missing, and locks it: no other node can open it while the result lives.
     fn open(&self, path: &Path) -> Result<Arc<dyn DataDir>, Error>;
+
+    /// How fast the sizes and loads of the partitions in them are measured: a simulation has no ten minutes.
+    fn measuring(&self) -> Periods {
+        Periods::default()
+    }
 }
 
 /// A data directory that this process has locked. Blocking: call it through [`Exec`].

@@ -15,7 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::{ClientOptions, Dial, Endpoint};
+use kontiki_client::{Client, ClientOptions, Dial, Endpoint};
 use kontiki_types::{CallError, ClusterId, Level, NodeId, PartitionId, PartitionMap};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -53,6 +53,16 @@ pub(crate) async fn run(this: ThisNode) {
             () = sleep(ASK_AGAIN_AFTER) => {}
             () = this.stopping().cancelled() => return,
         }
+    }
+}
+
+/// Tells the node's own clients of splits and merges, which saves each a refusal. Runs until the node stops.
+pub(crate) async fn inform(this: ThisNode, clients: [Client; 2]) {
+    let mut map = this.map_copy().subscribe();
+    while let Some(Ok(())) = this.stopping().run_until_cancelled(map.changed()).await {
+        let known = map.borrow_and_update().clone();
+        let reshaped: Vec<_> = known.partitions.iter().filter(|descriptor| descriptor.epoch.bounds > 1).cloned().collect();
+        clients.iter().for_each(|client| client.learn(&reshaped));
     }
 }
 

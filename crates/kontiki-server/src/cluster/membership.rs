@@ -107,7 +107,11 @@ async fn carry_out(
             group.add_learner(*replica, *node, now.seen).await
         }
         MemberStep::TransferLeader { to } => group.transfer_leader(*to).await,
-        MemberStep::ChangeVoters { add, remove } => group.change_voters(add, remove, now.seen).await,
+        MemberStep::ChangeVoters { add, remove } => {
+            let leaving = remove.intersection(&now.answers).filter_map(|id| now.nodes.get(id).copied()).collect();
+            check_have_borne(this, group, leaving).await?;
+            group.change_voters(add, remove, now.seen).await
+        }
         MemberStep::RemoveNodes(gone) => group.remove_nodes(gone, now.seen).await,
         MemberStep::SetDescriptor(descriptor) => {
             group.set_descriptor(descriptor.clone()).await?;
@@ -116,6 +120,23 @@ async fn carry_out(
             Ok(())
         }
     }
+}
+
+/// Checks that voters which leave have applied the partition's last split. The child's data would else go with their
+/// replicas.
+async fn check_have_borne(this: &ThisNode, group: &Group, leaving: Vec<NodeId>) -> Result<(), CallError> {
+    let own = group.descriptor();
+    if own.epoch.bounds == 1 {
+        return Ok(());
+    }
+    for node in leaving {
+        let reports = this.client(OPEN_WITHIN)?.reports_of(node, None).await?;
+        let mut held = reports.iter().filter(|report| report.descriptor.id == own.id && report.has_state);
+        if held.any(|report| report.descriptor.epoch.bounds < own.epoch.bounds) {
+            return Err(CallError::unavailable(format!("{node} has not applied the last split of {} yet", own.id)));
+        }
+    }
+    Ok(())
 }
 
 /// Has a node open its replica, empty. The descriptor goes with it, because the node's map may be older.

@@ -1,5 +1,5 @@
 //! The loops that a node runs together with the others: create the cluster, follow the map, change members, place
-//! replicas.
+//! replicas, split and merge partitions.
 
 pub(crate) mod access_change;
 pub(crate) mod address_discovery;
@@ -12,11 +12,13 @@ pub(crate) mod failure_detector;
 pub(crate) mod founding;
 pub(crate) mod level;
 pub(crate) mod map_sync;
+pub(crate) mod measure;
 pub(crate) mod membership;
 pub(crate) mod ping;
 pub(crate) mod placement;
 pub(crate) mod reconcile;
 pub(crate) mod replica;
+pub(crate) mod reshape;
 pub(crate) mod rules;
 pub(crate) mod slowness;
 pub(crate) mod survey;

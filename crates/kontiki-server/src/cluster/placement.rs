@@ -2,7 +2,8 @@
 //! of the nodes up to date, and executes one step of the plan at a time. `kontiki-placement` decides on the steps.
 //!
 //! ```text
-//!   statuses of all nodes ── register nodes ── copy newer descriptors into the map ── raise the level ── View ── plan ── step
+//!   statuses and reports of all nodes ── register nodes ── copy newer descriptors into the map ── raise the level
+//!        ── lift seals that were left behind ── View ── plan ── step
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,15 +11,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_client::{Client, ClusterChange, Endpoint, PartitionStatus};
-use kontiki_placement::{Step, View, plan};
+use kontiki_placement::{Classifier, Step, View, plan};
 use kontiki_raft::Group;
-use kontiki_types::{Error, NodeId, NodeInfo, PartitionId, PartitionMap};
+use kontiki_types::command::Route;
+use kontiki_types::partitioning::ReplicaReport;
+use kontiki_types::{CallError, Error, Level, NodeId, NodeInfo, PartitionId, PartitionMap};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::level::Raising;
+use crate::cluster::reshape::{Reshaper, map_update, reports};
 use crate::cluster::slowness::Slowness;
 use crate::cluster::survey::{Statuses, led, newest_descriptors, of_the_right_nodes, stopped, who_has};
-use crate::cluster::system_write::{descriptor_is, node_is, put_descriptor, put_node, write_if};
+use crate::cluster::system_write::{node_is, put_node, write_if};
 use crate::cluster::{access_change, changes};
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
@@ -46,6 +50,7 @@ struct Driver {
     /// When each node answered last; those that have not since this node leads, at that moment.
     heard: BTreeMap<NodeId, Instant>,
     slowness: Slowness,
+    classifier: Classifier,
     level: Raising,
     /// How the nodes did in the last look.
     nodes: Option<Nodes>,
@@ -67,6 +72,7 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
         dead_after,
         heard: BTreeMap::new(),
         slowness: Slowness::default(),
+        classifier: Classifier::default(),
         level: Raising::default(),
         nodes: None,
         wanted: None,
@@ -88,6 +94,7 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
             }
             None => {
                 driver.this.note_view(None);
+                driver.classifier = Classifier::default();
                 (driver.heard, driver.nodes, driver.wanted) = (BTreeMap::new(), None, None);
                 LOOK_SOON
             }
@@ -103,53 +110,76 @@ impl Driver {
             return LOOK_SOON;
         }
         let Ok(statuses) = self.client.status().await else { return LOOK_EVERY };
-        let Ok(Held { map, .. }) = self.this.held(system).await else { return LOOK_EVERY };
+        let Ok(Held { map, partitioning, .. }) = self.this.held(system).await else { return LOOK_EVERY };
         let statuses = of_the_right_nodes(&map, statuses);
         let all_known = record(&self.this, system, &map, &statuses).await;
         access_change::register_keys(&self.this, system, &statuses).await;
-        let map_is_true = self.copy_descriptors(system, &statuses).await;
+        let answering = statuses.iter().filter(|(_, status)| status.is_ok() && map.level >= Level::SPLITS);
+        let answering: Vec<_> = answering.map(|(info, _)| info.id).collect();
+        let reports = reports::gather(&self.this, answering.into_iter(), Some(partitioning.settings.unwrap_or_default())).await;
+        let map_is_true = self.copy_descriptors(system, &statuses, &reports).await;
         if all_known {
             self.level.look(&self.this, system, &statuses).await;
         }
         let Ok(held) = self.this.held(system).await else { return LOOK_EVERY };
-        let view = self.view(&held, &statuses);
+        let mut view = self.view(&held, &statuses);
+        self.add_bounds(&mut view, &held, &reports);
         self.this.note_view(Some(view.clone()));
+        self.lift_seals(system, &view, &reports).await;
         if !moves || !all_known || !map_is_true {
             return LOOK_SOON;
         }
         self.nodes = Some([view.alive.clone(), view.dead.clone(), view.slow.clone()]);
         let Some(step) = plan(&view) else { return LOOK_EVERY };
-        // Some steps need two consecutive looks: a hand-over costs the group an election, and a removed node does not
-        // return.
-        let asks_twice = !matches!(step, Step::ChangeReplicas { .. });
-        if asks_twice && wanted_before.as_ref() != Some(&step) {
+        let asks_twice = match step {
+            Step::ChangeReplicas { partition, .. }
+                if self.this.reshaping().is_merge_wanted(partition) && view.dead.is_empty() =>
+            {
+                return LOOK_EVERY;
+            }
+            Step::ChangeReplicas { .. } => false,
+            // A hand-over or a split costs an election, and a removed node does not return.
+            _ => true,
+        };
+        if asks_twice && !wanted_before.is_some_and(|before| before.is_same_decision(&step)) {
             self.wanted = Some(step);
             return LOOK_EVERY;
         }
         if self.nodes == nodes_before {
-            self.carry_out(system, step).await;
+            self.carry_out(system, &view.map, step).await;
         }
         LOOK_SOON
     }
 
     /// Writes the descriptors that partitions have by now into the map. Returns whether the map has them all now.
-    async fn copy_descriptors(&self, system: &Group, statuses: &Statuses) -> bool {
-        let Ok(Held { map, .. }) = self.this.held(system).await else { return false };
-        let mut all_true = true;
-        let answers = statuses.iter().filter_map(|(_, status)| status.as_ref().ok());
-        for newest in newest_descriptors(answers).into_values() {
-            let Some(known) = map.get(newest.id).filter(|known| known.epoch < newest.epoch) else { continue };
-            match write_if(system, vec![descriptor_is(known)], vec![put_descriptor(&newest)]).await {
-                Ok(true) => {}
-                // Another write came first.
-                Ok(false) => all_true = false,
-                Err(error) => {
-                    all_true = false;
-                    tracing::info!(partition = %newest.id, %error, "the map could not be brought up to date yet");
-                }
+    async fn copy_descriptors(&self, system: &Group, statuses: &Statuses, reports: &[ReplicaReport]) -> bool {
+        let of_leaders = newest_descriptors(statuses.iter().filter_map(|(_, status)| status.as_ref().ok()));
+        let all: Vec<_> = of_leaders.values().chain(reports.iter().map(|report| &report.descriptor)).collect();
+        let copied = map_update::copy(&self.this, system, &all).await;
+        copied.inspect_err(|error| tracing::info!(%error, "the map could not be brought up to date yet")).unwrap_or(false)
+    }
+
+    /// Adds what splits and merges go by.
+    fn add_bounds(&mut self, view: &mut View, held: &Held, reports: &[ReplicaReport]) {
+        view.settings = held.partitioning.settings.unwrap_or_default();
+        view.cuts = held.partitioning.cuts.clone();
+        view.unsettled = reports::unsettled(&view.map, reports);
+        view.may_reshape = view.map.level >= Level::SPLITS;
+        let figures = reports.iter().filter(|report| is_of_leader(view, report));
+        let figures = figures.filter_map(|report| Some((report.descriptor.id, report.figures.clone()?))).collect();
+        view.classes = self.classifier.judge(view, &figures);
+    }
+
+    /// Gives up the merges that another driver, or a failed step, has left half done.
+    async fn lift_seals(&self, system: &Group, view: &View, reports: &[ReplicaReport]) {
+        for report in reports.iter().filter(|report| is_of_leader(view, report)) {
+            let Some(seal) = report.seal else { continue };
+            // Once the lock is free, a merge that was under way here has ended, and nothing is left to do for it.
+            let lifted = async { Reshaper::lock(&self.this, system).await?.give_up(&report.descriptor, seal).await };
+            if let Err(error) = lifted.await {
+                tracing::info!(partition = %report.descriptor.id, %error, "a merge that was left half done is not ended yet");
             }
         }
-        all_true
     }
 
     fn view(&mut self, held: &Held, statuses: &Statuses) -> View {
@@ -195,7 +225,11 @@ impl Driver {
         dead
     }
 
-    async fn carry_out(&self, system: &Group, step: Step) {
+    async fn carry_out(&self, system: &Group, map: &PartitionMap, step: Step) {
+        let planned = |Route { partition, epoch }| {
+            let known = map.get(partition).filter(|known| known.epoch == epoch);
+            known.ok_or_else(|| CallError::unavailable(format!("the map has {partition} at another epoch than {epoch}")))
+        };
         let done = match step.clone() {
             Step::TransferLeader { partition, from, to } if from == self.this.node() => {
                 self.own.transfer_leader(partition, to, CALL_WITHIN).await.map_err(Error::from)
@@ -210,6 +244,23 @@ impl Driver {
                     self.client.change_replicas(partition, conf, add, remove).await
                 }
             }
+            Step::Split { partition, epoch, at, child_is_left, first, reason } => {
+                let split = async {
+                    let parent = planned(Route { partition, epoch })?;
+                    Reshaper::lock(&self.this, system).await?.split(parent, (at, child_is_left, first), reason.name()).await
+                };
+                split.await.map(drop).map_err(Error::from)
+            }
+            Step::Merge { left, right } => {
+                let merge = async {
+                    let (left, right, reshaper) = (planned(left)?, planned(right)?, Reshaper::lock(&self.this, system).await?);
+                    if self.this.held(system).await?.partitioning.cuts.contains(&right.range.start) {
+                        return Err(CallError::unavailable("a user has asked for this bound meanwhile"));
+                    }
+                    reshaper.merge(left, right).await
+                };
+                merge.await.map(drop).map_err(Error::from)
+            }
             Step::MarkGone { node } => changes::mark_gone(&self.this, system, node).await.map_err(Error::from),
         };
         match done {
@@ -217,6 +268,13 @@ impl Driver {
             Err(error) => tracing::info!(?step, %error, "a step of placement failed; the next look decides again"),
         }
     }
+}
+
+/// Whether a report is from the leader of a partition, with the bounds that the map has.
+fn is_of_leader(view: &View, ReplicaReport { node, descriptor, .. }: &ReplicaReport) -> bool {
+    let known = view.map.lookup(&descriptor.range.start);
+    view.leaders.get(&descriptor.id) == Some(node)
+        && known.is_some_and(|known| (known.id, known.epoch.bounds) == (descriptor.id, descriptor.epoch.bounds))
 }
 
 /// Registers the store, address, zone and incarnation that each node reports, and returns whether the map has all that

@@ -1,10 +1,11 @@
 //! Makes the replicas on this node match the map: reads the map from the node's own replica of the system partition
 //! whenever it changes (or takes the one of other members), publishes it, opens the replicas assigned to this node,
-//! starts new groups, and deletes replicas that were moved away.
+//! starts new groups, and deletes replicas that were moved or merged away.
 
 use std::time::Duration;
 
 use kontiki_raft::Group;
+use kontiki_types::reshape::Seal;
 use kontiki_types::{Descriptor, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap, ReplicaId};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -58,6 +59,12 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
         return;
     }
     let map = this.map_copy().current();
+    for group in this.replicas().iter().filter(|group| is_merged_away(this, group, &map)) {
+        remove(this, group).await;
+    }
+    this.forget_broken_unless(|partition| {
+        map.get(partition).is_some() || this.groups().is_some_and(|all| all.broken().contains_key(&partition))
+    });
     for descriptor in &map.partitions {
         match (this.replica(descriptor.id), descriptor.replica_on(this.node())) {
             (Some(group), _) if is_removed(group.replica(), &group.descriptor(), descriptor, this.node()) => {
@@ -82,13 +89,30 @@ fn is_removed(held: ReplicaId, known: &Descriptor, map: &Descriptor, own: NodeId
     !listed && map.next_replica > held && map.epoch.conf >= known.epoch.conf
 }
 
+/// Whether a replica is left over from a partition that was absorbed. A child that the map lacks yet is newer than what
+/// the map has for its keys. A sealed replica stays as long as its left neighbour here may come to absorb it.
+fn is_merged_away(this: &ThisNode, group: &Group, map: &PartitionMap) -> bool {
+    let own = group.descriptor();
+    let is_superseded =
+        map.lookup(&own.range.start).is_some_and(|heir| heir.id != own.id && heir.epoch.bounds > own.epoch.bounds);
+    if !is_superseded || map.get(own.id).is_some() {
+        return false;
+    }
+    let Some(Seal { into, .. }) = group.reader().seal() else { return true };
+    match this.replica(into.partition).map(|left| left.descriptor()) {
+        // One that has absorbed it ends it itself.
+        Some(left) => left.epoch.bounds > into.epoch.bounds && !left.range.overlaps(&own.range),
+        None => !this.is_broken(into.partition),
+    }
+}
+
 async fn remove(this: &ThisNode, group: &Group) {
     let Some(groups) = this.groups() else { return };
     let (partition, replica) = (group.partition(), group.replica());
     match groups.destroy(partition, replica).await {
-        Ok(()) => tracing::info!(%partition, %replica, "the replica was moved to another node, and is deleted here"),
+        Ok(()) => tracing::info!(%partition, %replica, "the replica was moved or merged away, and is deleted here"),
         Err(fault) => {
-            tracing::error!(%partition, %replica, %fault, "the replica was moved to another node, but could not be deleted here")
+            tracing::error!(%partition, %replica, %fault, "the replica was moved or merged away, but could not be deleted here")
         }
     }
 }

@@ -27,6 +27,10 @@ pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), 
         let why = std::io::Error::other("the cluster has not registered this disk yet");
         return Err(Fault::io(format!("opening the replica of {partition}"), why));
     }
+    if this.is_overlapped(&descriptor) {
+        let why = std::io::Error::other("another replica here holds its keys, and has not applied a split or a merge yet");
+        return Err(Fault::io(format!("opening the replica of {partition}"), why));
+    }
     match groups.create(descriptor).await {
         Ok(group) => {
             this.note_broken(partition, None);

@@ -12,10 +12,12 @@ use kontiki_storage::engine::RocksOptions;
 use kontiki_storage::log::LogOptions;
 use kontiki_storage::machine::MachineReader;
 use kontiki_storage::system;
+pub use kontiki_storage::system::partitioning::Partitioning;
 use kontiki_types::access::Rules;
 use kontiki_types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX};
 use kontiki_types::read::{ReadData, Scan};
-use kontiki_types::txn::{Decision, TxnId};
+use kontiki_types::reshape::Seal;
+pub use kontiki_types::txn::{Decision, TxnId};
 use kontiki_types::{
     Bytes, CallError, Descriptor, Error, ErrorKind, Fault, KeyRange, NamespaceId, PartitionId, PartitionMap, Read, Row, Version,
     key,
@@ -59,13 +61,33 @@ impl Survivor {
         Ok(found.into_iter().map(|(partition, found)| (partition, found.map_err(Error::from))).collect())
     }
 
+    /// The partitions that it holds now. A replay adds the children of splits, and removes what a merge absorbs.
+    pub fn partitions(&self) -> Result<Vec<PartitionId>, Error> {
+        Ok(self.offline.partitions()?)
+    }
+
+    /// Its replica of a partition that it holds. Blocking.
+    pub fn replica(&self, partition: PartitionId) -> Result<FoundReplica, Error> {
+        Ok(self.offline.found(partition)?)
+    }
+
+    /// What this directory knows of a partition to be committed. Blocking.
+    pub fn replay_committed(&self, partition: PartitionId) -> Result<Replayed, Error> {
+        Ok(Replayed { reader: self.offline.replay_committed(partition)? })
+    }
+
+    /// As [`Survivor::replay`], without the merges for whose right partition and seal `is_void` says so. Blocking.
+    pub fn replay_unless(&self, partition: PartitionId, is_void: impl Fn(PartitionId, Seal) -> bool) -> Result<Replayed, Error> {
+        Ok(Replayed { reader: self.offline.replay_unless(partition, is_void)? })
+    }
+
     /// Everything that this directory knows of a partition, its log's end applied. Blocking.
     pub fn replay(&self, partition: PartitionId) -> Result<Replayed, Error> {
         Ok(Replayed { reader: self.offline.replay(partition)? })
     }
 
-    /// As [`Survivor::replay`], and finishes the transactions that hold locks, by the decisions of all partitions. Only for
-    /// a copy of a directory: its node cannot use it afterwards. Blocking.
+    /// As [`Survivor::replay`], then lifts a seal and finishes the transactions that hold locks, by the decisions of all
+    /// partitions. Only for a copy of a directory: its node cannot use it afterwards. Blocking.
     pub fn resolve(&self, partition: PartitionId, decisions: &BTreeMap<TxnId, Decision>) -> Result<Replayed, Error> {
         Ok(Replayed { reader: self.offline.resolve(partition, decisions)? })
     }
@@ -89,7 +111,28 @@ impl Replayed {
 
     /// The commits that other partitions may not know yet.
     pub fn decisions(&self) -> BTreeMap<TxnId, Decision> {
-        self.reader.decisions().all().into_iter().map(|(txn, decided)| (txn, decided.decision)).collect()
+        self.decisions_in(&KeyRange::all())
+    }
+
+    /// Those of them whose anchor is one of these internal keys.
+    pub fn decisions_in(&self, keys: &KeyRange) -> BTreeMap<TxnId, Decision> {
+        let inside = self.reader.decisions().all().into_iter().filter(|(_, decided)| keys.contains(&decided.anchor));
+        inside.map(|(txn, decided)| (txn, decided.decision)).collect()
+    }
+
+    /// The index of the last entry applied; `None` if it has no state, and waits for one.
+    pub fn applied_index(&self) -> Option<u64> {
+        self.reader.has_state().then(|| self.reader.applied_index())
+    }
+
+    /// The seal, if it waits to be absorbed. It then gives no rows before [`Survivor::resolve`].
+    pub fn seal(&self) -> Option<Seal> {
+        self.reader.seal()
+    }
+
+    /// The settings of splits and merges and the users' cuts, as the system partition's replica knows them.
+    pub fn partitioning(&self) -> Result<Partitioning, Error> {
+        Ok(Partitioning::read(&self.reader)?)
     }
 
     /// The map, as the system partition's replica knows it.
@@ -99,7 +142,12 @@ impl Replayed {
 
     /// Its rows with user keys, in key order, at its newest version.
     pub fn rows(self) -> Rows {
-        let range = self.reader.descriptor().range.intersect(&KeyRange::namespace(NamespaceId::DEFAULT));
+        self.rows_in(&KeyRange::all())
+    }
+
+    /// Those of its rows that have one of these internal keys.
+    pub fn rows_in(self, keys: &KeyRange) -> Rows {
+        let range = self.reader.descriptor().range.intersect(keys).intersect(&KeyRange::namespace(NamespaceId::DEFAULT));
         let (at, left) = (self.reader.clock(), (!range.is_empty()).then_some(range));
         Rows { reader: self.reader, at, left, page: VecDeque::new() }
     }

@@ -6,9 +6,9 @@ use kontiki_raft::Group;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStep};
-use kontiki_types::{CallError, Level, Read, Reject, Version, Write, WriteReply, limits};
+use kontiki_types::{CallError, Level, PartitionId, Read, Reject, Version, Write, WriteReply, limits};
 
-use super::{Local, stale};
+use super::Local;
 use crate::txn::coordinator;
 
 /// How long a `Prepare` waits for locks: many commits long, and short enough that waiting steps do not fill a stream.
@@ -19,6 +19,7 @@ impl Local {
         &self,
         route: Route,
         mut txn: Txn,
+        others: Vec<PartitionId>,
         within: Duration,
     ) -> Result<(Branch, WriteReply), CallError> {
         limits::check_txn(&txn)?;
@@ -26,7 +27,7 @@ impl Local {
         if let Some(ops) = &txn.otherwise {
             self.judge("write", Need::Write(&Write { conditions: vec![], ops: ops.clone(), ..txn.write }))?;
         }
-        let group = self.group(route)?;
+        let group = self.group(route).await?;
         if !self.this.is_exempt(&self.origin) && txn.after > group.reader().clock() {
             // Also if a silent node might have reached the version: this error lets the client go on without it.
             let unreached = |_| Reject::VersionInFuture { version: txn.after, newest: group.reader().clock() };
@@ -34,11 +35,14 @@ impl Local {
         }
         txn.write.epoch = route.epoch;
         let committed = if txn.otherwise.is_none() && txn.lies_in(&group.descriptor().range) {
-            let _admitted = self.this.admission().write(txn.size_bytes())?;
+            let bytes = txn.size_bytes();
+            let _admitted = self.this.admission().write(bytes)?;
+            self.this.meters().write(route.partition, &txn.write.ops, bytes);
             // A write that gives up on a lock in time is certainly not applied.
-            group.write_after(txn.write, txn.after, within / 2).await.map(|reply| (Branch::Then, reply))
+            let written = group.write_after(txn.write, txn.after, within / 2).await;
+            self.with_heirs(&group, route, written).map(|reply| (Branch::Then, reply))
         } else {
-            Box::pin(self.coordinate(&group, txn, within)).await
+            Box::pin(self.coordinate(&group, route, txn, others, within)).await
         };
         if let Err(CallError::Reject(Reject::ConditionFailed { .. })) = &committed {
             self.this.metrics().txn().conflicts.inc();
@@ -46,16 +50,24 @@ impl Local {
         committed
     }
 
-    async fn coordinate(&self, group: &Group, txn: Txn, within: Duration) -> Result<(Branch, WriteReply), CallError> {
-        if !group.descriptor().range.contains(txn.anchor()) {
-            return Err(stale(group));
+    async fn coordinate(
+        &self,
+        group: &Group,
+        route: Route,
+        txn: Txn,
+        others: Vec<PartitionId>,
+        within: Duration,
+    ) -> Result<(Branch, WriteReply), CallError> {
+        let own = group.descriptor();
+        if own.epoch.bounds != route.epoch.bounds || !own.range.contains(txn.anchor()) {
+            return Err(self.stale(group, route));
         }
         self.this.level().check(Level::TRANSACTIONS)?;
         group.leads().await?;
         let request = txn.write.request.ok_or_else(|| {
             Reject::invalid("a write with a route needs a request_id if it has keys of other partitions or an else branch; give one, or leave the route out")
         })?;
-        coordinator::commit(&self.this, group.partition(), txn, request, within).await
+        coordinator::commit(&self.this, &own, (txn, request), others, within).await
     }
 
     pub(super) async fn validate_now(
@@ -68,12 +80,12 @@ impl Local {
         self.judge("read", Need::Partition(route.partition))?;
         reads.iter().try_for_each(|read| self.judge("read", Need::Read(route.partition, &read.first_change())))?;
         let _admitted = self.this.admission().read(&Read::Clock)?;
-        let group = self.group(route)?;
+        let group = self.group(route).await?;
         let own = group.descriptor();
         if !reads.iter().all(|read| own.range.contains_range(&read.range)) {
-            return Err(stale(&group));
+            return Err(self.stale(&group, route));
         }
-        let unchanged = group.validate(reads, wait).await?;
+        let unchanged = self.of_whole(&group, route, group.validate(reads, wait).await)?;
         self.this.metrics().txn().conflicts.inc_by(unchanged.is_none().into());
         Ok(unchanged)
     }
@@ -87,7 +99,9 @@ impl Local {
         within: Duration,
     ) -> Result<StepReply, CallError> {
         self.judge("Kv/Step", Need::Node)?;
+        self.this.meters().step(route.partition, &step);
         let wait = if waits { PREPARE_WAITS.min(within / 2) } else { Duration::ZERO };
-        self.group(route)?.step(route.epoch, step, wait).await
+        let group = self.group(route).await?;
+        self.with_heirs(&group, route, group.step(route.epoch, step, wait).await)
     }
 }

@@ -9,6 +9,7 @@ use kontiki_proto::FILE_DESCRIPTOR_SET;
 use kontiki_proto::v1::access_server::AccessServer;
 use kontiki_proto::v1::cluster_server::ClusterServer;
 use kontiki_proto::v1::kv_server::KvServer;
+use kontiki_proto::v1::partitioning_server::PartitioningServer;
 use kontiki_proto::v1::peer_server::PeerServer;
 use kontiki_types::limits::{ANSWER_BYTES_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 use kontiki_types::{Error, ErrorKind};
@@ -21,7 +22,9 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::local::Local;
-use crate::services::{AccessService, ClusterService, Gate, KvService, PeerService, Relay, only_this_cluster};
+use crate::services::{
+    AccessService, ClusterService, Gate, KvService, PartitioningService, PeerService, Relay, only_this_cluster,
+};
 use crate::state::metrics::Metrics;
 use crate::state::this_node::ThisNode;
 use crate::transport::incoming::Incoming;
@@ -63,6 +66,8 @@ impl Services {
             .max_encoding_message_size(ANSWER_BYTES_MAX);
         let access = AccessServer::new(AccessService::new(local.clone(), client.clone()));
         let access = Relay::new(access, this.clone(), peers.clone());
+        let partitioning = PartitioningServer::new(PartitioningService::new(local.clone(), client.clone()));
+        let partitioning = Relay::new(partitioning, this.clone(), peers.clone());
         let cluster = ClusterServer::new(ClusterService::new(local, client, metrics))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -74,6 +79,7 @@ impl Services {
             .add_service(reflection_v1alpha.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))
             .add_service(InterceptedService::new(kv, only_this_cluster.clone()))
             .add_service(InterceptedService::new(access, only_this_cluster.clone()))
+            .add_service(InterceptedService::new(partitioning, only_this_cluster.clone()))
             .add_service(InterceptedService::new(cluster, only_this_cluster))
             .add_service(
                 peer.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX).max_encoding_message_size(PEER_MESSAGE_BYTES_MAX),

@@ -7,6 +7,7 @@ mod gate;
 pub(crate) mod grpc;
 pub(crate) mod http;
 mod kv;
+mod partitioning;
 mod peer;
 mod relay;
 
@@ -21,6 +22,7 @@ pub(crate) use access::AccessService;
 pub(crate) use cluster::ClusterService;
 pub(crate) use gate::Gate;
 pub(crate) use kv::KvService;
+pub(crate) use partitioning::PartitioningService;
 pub(crate) use peer::PeerService;
 pub(crate) use relay::Relay;
 

@@ -25,8 +25,8 @@ use tokio_util::sync::CancellationToken;
 use crate::base::env::{DataDir, Env};
 use crate::base::options::NodeOptions;
 use crate::cluster::{
-    address_discovery, announce, audit, bootstrap, disk_recovery, failure_detector, level, map_sync, membership, ping, placement,
-    reconcile, replica, rules,
+    address_discovery, announce, audit, bootstrap, disk_recovery, failure_detector, level, map_sync, measure, membership, ping,
+    placement, reconcile, replica, rules,
 };
 use crate::directory::identity::{self, Identity};
 use crate::directory::{self, incarnation};
@@ -181,8 +181,8 @@ impl Node {
             let options = ClientOptions { seed: Some(env.seed.wrapping_add(number)), ..ClientOptions::default() };
             Client::embedded(this.node(), Arc::new(Local::new(this.clone())), env.dial.clone(), options)
         };
-        let client = embedded(1);
-        this.transactions().client.store(Some(Arc::new(embedded(2))));
+        let (client, for_steps) = (embedded(1), embedded(2));
+        this.transactions().client.store(Some(Arc::new(for_steps.clone())));
         let mut running = Running::new(this.clone(), cut, ground);
         until_it_runs.into_iter().for_each(|guard| drop(guard.disarm()));
         probes.hand_over(this.clone());
@@ -195,8 +195,10 @@ impl Node {
         running.tasks.push(tokio::spawn(audit::run(this.clone(), peers.clone(), audit_rows)));
         running.tasks.push(tokio::spawn(level::follow(this.clone(), env.clone(), dir.clone())));
         running.tasks.push(tokio::spawn(map_sync::keep_members(this.clone(), dir.clone(), last_members)));
+        running.tasks.push(tokio::spawn(measure::run(this.clone(), env.data_dirs.measuring())));
         running.tasks.push(tokio::spawn(watchdog::run(this.clone(), env, dir)));
         running.tasks.push(tokio::spawn(map_sync::run(this.clone())));
+        running.tasks.push(tokio::spawn(map_sync::inform(this.clone(), [client.clone(), for_steps])));
         running.tasks.push(tokio::spawn(ping::run(this.clone(), peers.clone())));
         running.tasks.push(tokio::spawn(membership::run(this.clone(), peers.clone(), changes.clone())));
         // From here on things run: whatever fails must end them.

@@ -108,6 +108,8 @@ impl Ground {
             effects: Arc::new(move |_, effect| match effect {
                 // Both mean the same to the node: look again at what it should hold.
                 Effect::MapChanged | Effect::DescriptorChanged(_) => changed.send_modify(|count| *count += 1),
+                // The groups see to these themselves.
+                Effect::Born(_) | Effect::Absorbed(..) => {}
             }),
             options: options.raft.clone(),
             // A log that is trimmed is flushed before.

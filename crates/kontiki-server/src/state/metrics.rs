@@ -18,11 +18,13 @@ use prometheus_client::registry::{Registry, Unit};
 use tokio::time::Instant;
 
 use self::access::AccessMetrics;
+use self::partitions::PartitionMetrics;
 use self::raft::RaftMetrics;
 pub(crate) use self::text::Form;
 use self::txn::TxnMetrics;
 
 mod access;
+mod partitions;
 mod raft;
 mod text;
 mod txn;
@@ -69,6 +71,7 @@ struct Inner {
     raft: RaftMetrics,
     access: AccessMetrics,
     txn: TxnMetrics,
+    partitions: PartitionMetrics,
 }
 
 #[derive(Default)]
@@ -111,7 +114,9 @@ impl Default for Metrics {
         access.register(&mut registry);
         let txn = TxnMetrics::default();
         txn.register(&mut registry);
-        Self { inner: Arc::new(Inner { registry, operations, durations, grpc, node, partition, raft, access, txn }) }
+        let partitions = PartitionMetrics::default();
+        partitions.register(&mut registry);
+        Self { inner: Arc::new(Inner { registry, operations, durations, grpc, node, partition, raft, access, txn, partitions }) }
     }
 }
 
@@ -179,6 +184,11 @@ impl Metrics {
     /// The metrics of transactions.
     pub(crate) fn txn(&self) -> &TxnMetrics {
         &self.inner.txn
+    }
+
+    /// The metrics of splits and merges.
+    pub(crate) fn partitions(&self) -> &PartitionMetrics {
+        &self.inner.partitions
     }
 
     /// Counts one refused call.

@@ -3,9 +3,11 @@
 pub(crate) mod access;
 pub(crate) mod admission;
 pub(crate) mod map;
+pub(crate) mod meters;
 pub(crate) mod metrics;
 pub(crate) mod origin;
 pub(crate) mod refusals;
+pub(crate) mod reshaping;
 pub(crate) mod round_trips;
 pub(crate) mod system_partition;
 pub(crate) mod this_node;

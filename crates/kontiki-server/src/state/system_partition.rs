@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kontiki_storage::machine::MachineReader;
 use kontiki_storage::system;
+use kontiki_storage::system::partitioning::Partitioning;
 use kontiki_types::read::ReadData;
 use kontiki_types::{ClusterId, Fault, PartitionMap, Read, encoding};
 use serde::{Deserialize, Serialize};
@@ -26,13 +27,16 @@ pub(crate) struct Held {
     pub map: Arc<PartitionMap>,
     /// How many replicas each partition is to have; 0: there is no cluster yet.
     pub replicas: u32,
+    /// What splits and merges go by.
+    pub partitioning: Arc<Partitioning>,
 }
 
 impl Held {
     /// Reads it. Blocking.
     pub(crate) fn read(system: &MachineReader) -> Result<Self, Fault> {
         let map = Arc::new(system::read_map(system)?);
-        Ok(Self { map, replicas: cluster_record(system).map_or(0, |record| record.replicas) })
+        let partitioning = Arc::new(Partitioning::read(system)?);
+        Ok(Self { map, partitioning, replicas: cluster_record(system).map_or(0, |record| record.replicas) })
     }
 }
 

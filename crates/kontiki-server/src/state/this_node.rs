@@ -10,14 +10,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use kontiki_client::{ClientOptions, Dial, Remote};
+use kontiki_client::{Client, ClientOptions, Dial, Remote};
 use kontiki_placement::View;
 use kontiki_raft::{Exec, Group, Groups};
 use kontiki_storage::engine::Engine;
 use kontiki_storage::machine::Machine;
 use kontiki_storage::system::access::read_rules;
 use kontiki_types::partition::Incarnation;
-use kontiki_types::{CallError, ClusterId, ClusterLevel, Fault, Level, Lineage, NodeId, NodeInfo, PartitionId, Reject, Version};
+use kontiki_types::partitioning::{Figures, PartitionSettings};
+use kontiki_types::{
+    CallError, ClusterId, ClusterLevel, Descriptor, Fault, Level, Lineage, NodeId, NodeInfo, PartitionId, Reject, Version,
+};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -29,7 +32,9 @@ use crate::directory::identity::Identity;
 use crate::state::access::Access;
 use crate::state::admission::Admission;
 use crate::state::map::MapCopy;
+use crate::state::meters::Meters;
 use crate::state::metrics::Metrics;
+use crate::state::reshaping::Reshaping;
 use crate::state::round_trips::RoundTrips;
 use crate::state::system_partition::Held;
 use crate::state::transactions::Transactions;
@@ -63,6 +68,8 @@ struct Inner {
     view: Mutex<Option<View>>,
     round_trips: RoundTrips,
     transactions: Transactions,
+    reshaping: Reshaping,
+    meters: Meters,
 }
 
 /// The replicas and their engine, which is asked for its figures.
@@ -129,6 +136,8 @@ impl ThisNode {
             view: Mutex::default(),
             round_trips: RoundTrips::default(),
             transactions: Transactions::default(),
+            reshaping: Reshaping::default(),
+            meters: Meters::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -158,6 +167,37 @@ impl ThisNode {
     /// The transactions that it works on.
     pub(crate) fn transactions(&self) -> &Transactions {
         &self.inner.transactions
+    }
+
+    /// The client by which this node sends steps to others, with a timeout.
+    pub(crate) fn client(&self, within: Duration) -> Result<Client, CallError> {
+        let client = self.transactions().client.load().as_ref().map(|client| client.with_timeout(within));
+        client.ok_or_else(|| CallError::unavailable(format!("{} has stopped", self.node())))
+    }
+
+    /// The splits and merges that it drives.
+    pub(crate) fn reshaping(&self) -> &Reshaping {
+        &self.inner.reshaping
+    }
+
+    /// When partitions split and merge, as the driver of placement has last told this node.
+    pub(crate) fn partition_settings(&self) -> PartitionSettings {
+        *self.inner.reshaping.told.lock()
+    }
+
+    /// What is counted of the partitions that it leads.
+    pub(crate) fn meters(&self) -> &Meters {
+        &self.inner.meters
+    }
+
+    /// The size and the load of a partition, if this node leads it and has measured them under its present bounds.
+    pub(crate) fn figures(&self, group: &Group) -> Option<Figures> {
+        self.inner.meters.figures(group.partition(), group.descriptor().epoch.bounds).filter(|_| group.is_leader())
+    }
+
+    /// The engine, until the node has stopped.
+    pub(crate) fn engine(&self) -> Option<Arc<dyn Engine>> {
+        self.inner.serving.load().as_ref().map(|serving| serving.engine.clone())
     }
 
     /// How far the other nodes are.
@@ -332,6 +372,18 @@ impl ThisNode {
             tracing::error!(node = %self.node(), %partition, why, "the replica cannot be opened; the others go on");
             broken.insert(partition, why);
         }
+    }
+
+    /// Forgets the faults of replicas whose partitions have been merged away.
+    pub(crate) fn forget_broken_unless(&self, exists: impl Fn(PartitionId) -> bool) {
+        self.inner.broken.lock().retain(|partition, _| exists(*partition));
+    }
+
+    /// Whether another replica here holds some of a partition's keys: a split or a merge is on its way through this node.
+    pub(crate) fn is_overlapped(&self, descriptor: &Descriptor) -> bool {
+        self.replicas()
+            .iter()
+            .any(|other| other.partition() != descriptor.id && other.descriptor().range.overlaps(&descriptor.range))
     }
 
     /// Whether a replica could not be opened.

@@ -22,12 +22,30 @@ const WITHIN_MAX: Duration = Duration::from_secs(3600);
 type Answer = Result<(Branch, WriteReply), CallError>;
 
 /// Commits a transaction, in a task of its own: a caller that stops waiting must not leave locks behind.
-pub(crate) async fn commit(this: &ThisNode, home: PartitionId, txn: Txn, request: RequestId, within: Duration) -> Answer {
+/// `expected`: the participants by the caller's map, if it has named them.
+pub(crate) async fn commit(
+    this: &ThisNode,
+    home: &Descriptor,
+    (txn, request): (Txn, RequestId),
+    expected: Vec<PartitionId>,
+    within: Duration,
+) -> Answer {
+    this.client(within)?.learn(std::slice::from_ref(home));
     let within = within.min(WITHIN_MAX);
     let id = TxnId { session: request.session, sequence: request.sequence, fingerprint: fingerprint_txn(&txn), attempt: 0 };
     let anchor = Bytes::copy_from_slice(txn.anchor());
-    let coordinator =
-        Coordinator { this: this.clone(), home, contended: None, txn, request, id, anchor, within, started: Instant::now() };
+    let coordinator = Coordinator {
+        this: this.clone(),
+        home: home.id,
+        expected,
+        contended: None,
+        txn,
+        request,
+        id,
+        anchor,
+        within,
+        started: Instant::now(),
+    };
     let (caller, answer) = oneshot::channel();
     tokio::spawn(this.cut().clone().run_until_cancelled_owned(Box::pin(coordinator.run(caller))));
     answer.await.unwrap_or_else(|_| Err(CallError::ambiguous(format!("{} was stopped meanwhile", this.node()))))
@@ -37,6 +55,8 @@ struct Coordinator {
     this: ThisNode,
     /// The anchor's partition.
     home: PartitionId,
+    /// The participants that the caller's token will name; empty if it has not said.
+    expected: Vec<PartitionId>,
     /// The participant in which an attempt has last met a lock.
     contended: Option<PartitionId>,
     txn: Txn,
@@ -155,9 +175,12 @@ impl Coordinator {
         limits::at_most("partitions of one transaction", parts.len(), limits::TXN_PARTITIONS_MAX)?;
         let part = parts.remove(&home).unwrap_or_default();
         let others: Vec<_> = parts.keys().map(|at| map.partitions[*at].range.clone()).collect();
-        let parts = parts.into_iter().map(|(at, part)| (&map.partitions[at], part)).collect();
+        let parts: Vec<_> = parts.into_iter().map(|(at, part)| (&map.partitions[at], part)).collect();
+        let unexpected = self.unexpected(parts.iter().map(|(participant, _)| *participant));
         let votes = self.prepare(parts).await;
-        let is_incomplete = votes.is_incomplete();
+        // Only their votes show that this node's map is right about the participants, and the caller's is not.
+        let unexpected = unexpected.filter(|_| !votes.is_incomplete());
+        let is_incomplete = votes.is_incomplete() || unexpected.is_some();
         let Votes { merged: mut vote, holders, locked, mut error } = votes;
         self.contended = locked.or(self.contended);
         let mut verdict = None;
@@ -185,8 +208,17 @@ impl Coordinator {
             },
         };
         // The next attempt is cut by the map that the router has learned.
-        let error = error.filter(|error| !matches!(error, CallError::Reject(Reject::StaleEpoch { .. })));
+        let error = error.filter(|error| !matches!(error, CallError::Reject(Reject::StaleEpoch { .. }))).or(unexpected);
         Ok(Ended { decision, outcome, ranges: if decision.is_some() { others } else { holders }, error, is_in_doubt })
+    }
+
+    /// The refusal for a caller that expects other participants. Its token would lack a partition that has the write,
+    /// or name a version that another one never reaches.
+    fn unexpected<'a>(&self, participants: impl ExactSizeIterator<Item = &'a Descriptor> + Clone) -> Option<CallError> {
+        let is_expected =
+            participants.len() == self.expected.len() && participants.clone().all(|other| self.expected.contains(&other.id));
+        (!is_expected && !self.expected.is_empty())
+            .then(|| Reject::StaleEpoch { partition: self.home, descriptors: participants.cloned().collect() }.into())
     }
 
     /// Only a transaction without locks waits for others, so there is no deadlock. After a conflict the contended part goes

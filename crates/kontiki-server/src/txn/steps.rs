@@ -8,13 +8,16 @@ use kontiki_client::Client;
 use kontiki_types::command::Route;
 use kontiki_types::limits::LOCK_PATIENCE_MS;
 use kontiki_types::txn::{Decision, Outcome, StepReply, TxnId, TxnStep};
-use kontiki_types::{CallError, Fault, KeyRange, PartitionMap};
+use kontiki_types::{CallError, Fault, KeyRange, PartitionMap, Reject};
 use tokio::time::Instant;
 
 use crate::state::this_node::ThisNode;
 
 /// After this time a lock counts as abandoned.
 pub(super) const PATIENCE: Duration = Duration::from_millis(LOCK_PATIENCE_MS);
+
+/// Changes of bounds that one step follows; after more, the keepers take over.
+const RESHAPES_MAX: usize = 3;
 
 /// What the anchor says of an attempt, as in `StepReply::Decided`.
 pub(super) type Verdict = (Option<Decision>, Outcome);
@@ -28,10 +31,7 @@ pub(super) struct Steps<'n> {
 
 impl<'n> Steps<'n> {
     pub(super) fn of(this: &'n ThisNode, within: Duration) -> Result<Self, CallError> {
-        let client = this.transactions().client.load().as_ref().map(|client| client.with_timeout(within));
-        client
-            .map(|client| Self { this, client, until: Instant::now() + within })
-            .ok_or_else(|| CallError::unavailable(format!("{} has stopped", this.node())))
+        Ok(Self { this, client: this.client(within)?, until: Instant::now() + within })
     }
 
     /// Looks something up on the map, which is refreshed if it has a gap there.
@@ -75,12 +75,19 @@ impl<'n> Steps<'n> {
 
     /// Aborts an attempt, unless it has committed.
     pub(super) async fn abort(&self, txn: TxnId, anchor: &[u8]) -> Result<Verdict, CallError> {
-        let (_, route) = self.locate(|map| Some(map.lookup(anchor)?.route())).await?;
-        self.decide(route, &TxnStep::Abort { txn }).await
+        let abort = || async {
+            let (_, route) = self.locate(|map| Some(map.lookup(anchor)?.route())).await?;
+            self.decide(route, &TxnStep::Abort { txn }).await
+        };
+        across_reshapes(abort).await
     }
 
     /// Resolves an attempt in all partitions that the ranges touch. One that does not answer holds up no other.
     pub(super) async fn resolve(&self, txn: TxnId, decision: Option<Decision>, ranges: &[KeyRange]) -> Result<(), CallError> {
+        across_reshapes(|| self.resolve_by_map(txn, decision, ranges)).await
+    }
+
+    async fn resolve_by_map(&self, txn: TxnId, decision: Option<Decision>, ranges: &[KeyRange]) -> Result<(), CallError> {
         let (map, cut) = self.locate(|map| ranges.iter().map(|range| map.cut(range)).collect::<Option<Vec<_>>>()).await?;
         let routes: Vec<_> = cut.iter().flatten().map(|(at, _)| map.partitions[*at].route()).collect();
         let step = TxnStep::Resolve { txn, decision };
@@ -89,4 +96,15 @@ impl<'n> Steps<'n> {
             .into_iter()
             .try_for_each(|reply| reply.map(drop))
     }
+}
+
+/// Sends steps again if the bounds have changed under them: the client's map has learned the new ones by then.
+async fn across_reshapes<T, F: Future<Output = Result<T, CallError>>>(send: impl Fn() -> F) -> Result<T, CallError> {
+    for _ in 0..RESHAPES_MAX {
+        match send().await {
+            Err(CallError::Reject(Reject::StaleEpoch { .. })) => {}
+            answer => return answer,
+        }
+    }
+    send().await
 }

@@ -11,6 +11,7 @@ mod disks;
 mod forgets;
 mod gate;
 mod hosts;
+mod measures;
 mod metrics;
 mod moved_map;
 mod removal;

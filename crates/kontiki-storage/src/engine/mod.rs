@@ -102,6 +102,17 @@ pub trait Engine: Send + Sync + 'static {
     /// begins now.
     fn sample(&self, from: &[u8], to: &[u8], records_max: usize) -> Result<Sample, Fault>;
 
+    /// The bytes that `[from, to)` takes in tables on disk, to within a block of each table; from their indexes alone.
+    /// `to` is a bound. 0 for an engine that has all in memory.
+    fn table_bytes(&self, _from: &[u8], _to: &[u8]) -> Result<u64, Fault> {
+        Ok(0)
+    }
+
+    /// As [`Engine::cursor`], over the records that [`Engine::table_bytes`] does not count.
+    fn memory_cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault> {
+        self.cursor(from, to)
+    }
+
     /// Rewrites what is stored of `[from, to)`, so that what was overwritten and deleted there gives its room back, as
     /// far as the horizons allow. Changes nothing that may be read. Flushes first. Blocks for as long as it takes to
     /// read and write the range; other calls go on beside it. An empty bound is none.

@@ -1,21 +1,25 @@
-//! Applies log entries: a slice of them becomes one engine batch. `write` and `txn` run single steps; this file does the rest:
-//! the order of entries, the other commands, the batch, and publishing.
+//! Applies log entries: a slice of them becomes one engine batch. `write`, `txn` and `reshape` run single steps; this
+//! file does the rest: the order of entries, the other commands, the batch, and publishing.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_types::txn::{Outcome, Step, StepReply, TxnId};
-use kontiki_types::{ClockKind, Command, Descriptor, Effect, Fault, Reject, Reply, RequestId, Version, Write, encoding};
+use kontiki_types::{
+    ClockKind, Command, Descriptor, Effect, Fault, Reject, ReplicaId, Reply, RequestId, Version, Write, encoding,
+};
 
 use super::overlay::Overlay;
 use super::{Applied, Entry, Machine, State};
 use crate::engine::{Batch, Engine};
+use crate::schema::Key;
 
 /// One apply on its way: the state that it changes, and the batch that it fills. `'e` is the life of the entries, into
 /// which the commands and the overlay point.
 pub(super) struct ApplyContext<'m, 'e> {
     pub(super) engine: &'m dyn Engine,
+    pub(super) replica: ReplicaId,
     pub(super) state: &'m mut State,
     pub(super) batch: Batch,
     pub(super) overlay: Overlay<'e>,
@@ -52,12 +56,14 @@ impl Stop {
 }
 
 /// Changes of the state that the node must hear of.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct Changed {
     /// Whether a system key was written.
     pub(super) system: bool,
     descriptor: bool,
     horizon: bool,
+    /// Other replicas of this engine that were born or absorbed.
+    pub(super) replicas: Vec<Effect>,
 }
 
 /// A batch that [`Machine::apply_now`] could not write without waiting. The machine applies nothing else before it is
@@ -66,12 +72,28 @@ pub(super) struct Changed {
 #[derive(Debug)]
 pub struct Held(Done);
 
+impl Held {
+    /// Whether [`Machine::finish`] must not run beside an install, create, destroy or other such finish of the same
+    /// engine: the batch removes a sealed replica, or belongs to one.
+    pub fn is_exclusive(&self) -> bool {
+        self.0.is_exclusive()
+    }
+}
+
 /// Entries that were run, and are not written yet.
 #[derive(Debug, Default)]
 struct Done {
     batch: Batch,
     replies: Vec<Reply>,
     changed: Changed,
+    /// Whether the replica was sealed before: then its left neighbour may remove it at any moment.
+    was_sealed: bool,
+}
+
+impl Done {
+    fn is_exclusive(&self) -> bool {
+        self.was_sealed || self.changed.replicas.iter().any(|effect| matches!(effect, Effect::Absorbed(..)))
+    }
 }
 
 impl Machine {
@@ -86,11 +108,11 @@ impl Machine {
         }
     }
 
-    /// As [`Machine::apply`], for a thread that must not block: where the engine holds writers back, the rest is left
-    /// for [`Machine::finish`].
+    /// As [`Machine::apply`], for a thread that must not block: where the engine holds writers back, or the batch
+    /// [is exclusive](Held::is_exclusive), the rest is left for [`Machine::finish`].
     pub fn apply_now(&mut self, entries: &[Entry<'_>]) -> Result<Result<Applied, Held>, Fault> {
         let done = self.run_next(entries)?;
-        let written = if done.batch.is_empty() { Ok(true) } else { self.engine.write_now(&done.batch) };
+        let written = if done.batch.is_empty() || done.is_exclusive() { Ok(true) } else { self.engine.write_now(&done.batch) };
         self.settle(done, written)
     }
 
@@ -105,7 +127,7 @@ impl Machine {
         debug_assert!(work.iter().all(|(machine, _)| Arc::ptr_eq(&machine.engine, &engine)), "the machines share an engine");
         let done: Vec<_> = work.iter_mut().map(|(machine, entries)| machine.run_next(entries)).collect();
         let mut batch = Batch::new();
-        done.iter().flatten().for_each(|done| batch.extend(&done.batch));
+        done.iter().flatten().filter(|done| !done.is_exclusive()).for_each(|done| batch.extend(&done.batch));
         let written = engine.write_now(&batch);
         work.iter_mut().zip(done).map(|((machine, _), done)| machine.settle(done?, written.clone())).collect()
     }
@@ -125,7 +147,7 @@ impl Machine {
 
     /// Publishes entries if the engine has taken their batch.
     fn settle(&mut self, done: Done, written: Result<bool, Fault>) -> Result<Result<Applied, Held>, Fault> {
-        if written.inspect_err(|fault| self.fault = Some(fault.clone()))? {
+        if !done.is_exclusive() && written.inspect_err(|fault| self.fault = Some(fault.clone()))? {
             return Ok(Ok(self.publish(done)));
         }
         // The machine's state is ahead of the disk until that is written.
@@ -136,7 +158,10 @@ impl Machine {
 
     /// Writes what was held back. Blocks for as long as the engine does.
     pub fn finish(&mut self, held: Held) -> Result<Applied, Fault> {
-        let written = self.engine.write(&held.0.batch);
+        // A replica that was absorbed runs until its node ends it, and must leave no record.
+        let own = Key::<&[u8]>::Replica { partition: self.partition() };
+        let is_here = if held.0.was_sealed { self.engine.get(&own.encode()).map(|record| record.is_some()) } else { Ok(true) };
+        let written = is_here.and_then(|is_here| if is_here { self.engine.write(&held.0.batch) } else { Ok(()) });
         self.fault = written.as_ref().err().cloned();
         written.map(|()| self.publish(held.0))
     }
@@ -147,16 +172,18 @@ impl Machine {
         let commands = entries.iter().map(|entry| self.decode(entry)).collect::<Result<Vec<_>, _>>()?;
         // Blind writes read nothing, so they need no overlay.
         let overlay = Overlay::new(commands.iter().flatten().any(reads));
+        let was_sealed = self.state.seal.is_some();
         let mut context = ApplyContext {
             engine: &*self.engine,
+            replica: self.replica,
             state: &mut self.state,
             batch: Batch::new(),
             overlay,
             changed: Changed::default(),
         };
         let mut replies = Vec::with_capacity(commands.len());
-        for command in &commands {
-            replies.push(command.as_ref().map_or(Ok(Reply::None), |command| context.command(command))?);
+        for (entry, command) in entries.iter().zip(&commands) {
+            replies.push(command.as_ref().map_or(Ok(Reply::None), |command| context.command(entry.index, command))?);
         }
         let ApplyContext { mut batch, changed, .. } = context;
         self.state.applied_index = last.index;
@@ -169,12 +196,12 @@ impl Machine {
             self.state.put_replica(self.replica, &mut batch);
         }
         self.state.put_applied(&mut batch);
-        Ok(Done { batch, replies, changed })
+        Ok(Done { batch, replies, changed, was_sealed })
     }
 
     /// Publishes to readers what the engine has taken.
     fn publish(&self, done: Done) -> Applied {
-        let Done { batch, replies, changed } = done;
+        let Done { batch, replies, changed, .. } = done;
         self.published.publish(&self.state, &batch);
         // After publishing: what is dropped must be refused to every reader that begins, and noticed by every reader
         // that has begun.
@@ -188,6 +215,7 @@ impl Machine {
         if changed.descriptor {
             effects.push(Effect::DescriptorChanged(Descriptor::clone(&self.state.descriptor)));
         }
+        effects.extend(changed.replicas);
         Applied { replies, effects }
     }
 
@@ -241,8 +269,13 @@ fn of_writes(replies: Vec<StepReply>) -> Reply {
 }
 
 impl<'e> ApplyContext<'_, 'e> {
-    fn command(&mut self, command: &Command<&'e [u8]>) -> Result<Reply, Fault> {
+    fn command(&mut self, index: u64, command: &Command<&'e [u8]>) -> Result<Reply, Fault> {
         match command {
+            Command::Reshape(reshape) => self.reshape(index, reshape).or_else(|stop| match stop.into_reply()? {
+                StepReply::Rejected(reject) => Ok(Reply::Rejected(reject)),
+                other => Err(Fault::Invariant(format!("a change of bounds has ended with {other:?}"))),
+            }),
+            _ if self.state.seal.is_some() => Ok(Reply::Rejected(self.stale_epoch())),
             Command::Writes { stamp_ms, writes } => {
                 let replies = writes.iter().map(|write| self.write(*stamp_ms, write).or_else(Stop::into_reply));
                 replies.collect::<Result<_, _>>().map(of_writes)
@@ -328,9 +361,13 @@ impl<'e> ApplyContext<'_, 'e> {
         if new.clock != own.clock {
             return Reply::Rejected(Reject::invalid("a partition keeps the kind of clock that it was made with"));
         }
-        self.state.descriptor = Arc::new(new.clone());
-        self.changed.descriptor = true;
+        self.replace_descriptor(new.clone());
         Reply::Descriptor(new.clone())
+    }
+
+    pub(super) fn replace_descriptor(&mut self, new: Descriptor) {
+        self.state.descriptor = Arc::new(new);
+        self.changed.descriptor = true;
     }
 
     /// The answer to a request that was routed by another shape of this partition.

@@ -6,13 +6,12 @@
 //! Everything goes in one step, by the same road as an installation: ranges that are replaced by nothing. So there is
 //! no half-removed replica to be repaired, whenever the power fails.
 
-use bytes::Bytes;
 use kontiki_types::{Descriptor, Fault, PartitionId, ReplicaId, encoding};
 
 use super::Machine;
 use super::header;
 use super::import::replace_one;
-use crate::engine::Engine;
+use crate::engine::{Engine, Stage};
 use crate::schema::{self, Key};
 
 impl Machine {
@@ -24,16 +23,11 @@ impl Machine {
         let Some((descriptor, replica)) = header::load_replica(&|key| engine.get(key), partition)? else { return Ok(None) };
         let newest = Self::tombstone(engine, partition)?.map_or(replica, |known| known.max(replica));
         let mut stage = engine.stage()?;
-        for (from, to) in [schema::data(&descriptor.range), schema::sessions(partition)] {
-            if from < to {
-                stage.replace(&from, &to)?;
-            }
-        }
-        for key in [Key::Replica { partition }, Key::Applied { partition }, Key::Floor { partition }] {
-            replace_one(&mut *stage, &key, None)?;
-        }
-        replace_one(&mut *stage, &Key::Tombstone { partition }, Some(&encoding::encode(&newest.0)))?;
+        stage_removal(&mut *stage, partition, newest)?;
         let (from, to) = schema::data(&descriptor.range);
+        if from < to {
+            stage.replace(&from, &to)?;
+        }
         engine.horizons().forget(&from, &to);
         stage.install()?;
         Ok(Some(descriptor))
@@ -41,18 +35,38 @@ impl Machine {
 
     /// The newest replica of a partition that was removed from this node.
     pub fn tombstone(engine: &dyn Engine, partition: PartitionId) -> Result<Option<ReplicaId>, Fault> {
-        Ok(header::load_number(&|key| engine.get(key), &Key::Tombstone { partition })?.map(ReplicaId))
+        Ok(header::load_value(&|key| engine.get(key), &Key::Tombstone { partition })?.map(ReplicaId))
     }
 
     /// Another partition with a replica here whose range overlaps that of a descriptor.
     pub fn overlapping(engine: &dyn Engine, descriptor: &Descriptor) -> Result<Option<PartitionId>, Fault> {
-        let get = |key: &[u8]| -> Result<Option<Bytes>, Fault> { engine.get(key) };
-        for partition in Self::list(engine)? {
-            let other = header::load_replica(&get, partition)?;
-            if other.is_some_and(|(other, _)| other.id != descriptor.id && other.range.overlaps(&descriptor.range)) {
-                return Ok(Some(partition));
-            }
-        }
-        Ok(None)
+        let others = Self::replicas(engine)?.into_iter().map(|(other, _)| other);
+        Ok(others
+            .filter(|other| other.id != descriptor.id)
+            .find(|other| other.range.overlaps(&descriptor.range))
+            .map(|other| other.id))
     }
+
+    /// All replicas of this engine, of one moment: a split or a merge beside the call is seen whole or not at all.
+    pub(super) fn replicas(engine: &dyn Engine) -> Result<Vec<(Descriptor, ReplicaId)>, Fault> {
+        let (from, to) = schema::replicas();
+        let mut cursor = engine.cursor(&from, &to)?;
+        cursor.seek(&from)?;
+        let mut found = Vec::new();
+        while cursor.valid() {
+            found.push(header::decode_replica(cursor.key(), cursor.value())?);
+            cursor.next()?;
+        }
+        Ok(found)
+    }
+}
+
+/// Stages that a tombstone takes the place of all records of a replica but its data.
+pub(super) fn stage_removal(stage: &mut dyn Stage, partition: PartitionId, replica: ReplicaId) -> Result<(), Fault> {
+    let (from, to) = schema::sessions(partition);
+    stage.replace(&from, &to)?;
+    for key in [Key::Replica { partition }, Key::Applied { partition }, Key::Floor { partition }] {
+        replace_one(stage, &key, None)?;
+    }
+    replace_one(stage, &Key::Tombstone { partition }, Some(&encoding::encode(&replica.0)))
 }

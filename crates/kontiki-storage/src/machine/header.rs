@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use kontiki_types::{Descriptor, Fault, PartitionId, ReplicaId, Version, encoding};
+use serde::de::DeserializeOwned;
 
 use crate::schema::{self, Key};
 
@@ -39,12 +40,19 @@ pub(super) fn replica_record(descriptor: &Descriptor, replica: ReplicaId, out: &
 pub(super) fn load_replica(get: Get<'_>, partition: PartitionId) -> Result<Option<(Descriptor, ReplicaId)>, Fault> {
     let key = Key::<&[u8]>::Replica { partition }.encode();
     let Some(stored) = get(&key)? else { return Ok(None) };
-    let corrupt = |detail: String| Fault::corrupt(schema::place(&key), detail);
-    let (descriptor, replica): (Descriptor, ReplicaId) = encoding::decode(&stored).map_err(|error| corrupt(error.to_string()))?;
-    if descriptor.id != partition {
-        return Err(corrupt(format!("it describes {}, not {partition}", descriptor.id)));
+    decode_replica(&key, &stored).map(Some)
+}
+
+/// Reads the value of a replica record.
+pub(super) fn decode_replica(key: &[u8], stored: &[u8]) -> Result<(Descriptor, ReplicaId), Fault> {
+    let corrupt = |detail: String| Fault::corrupt(schema::place(key), detail);
+    let (descriptor, replica): (Descriptor, ReplicaId) = encoding::decode(stored).map_err(|error| corrupt(error.to_string()))?;
+    match Key::decode(key)? {
+        Key::Replica { partition } if partition != descriptor.id => {
+            Err(corrupt(format!("it describes {}, not {partition}", descriptor.id)))
+        }
+        _ => Ok((descriptor, replica)),
     }
-    Ok(Some((descriptor, replica)))
 }
 
 /// Reads both records of a replica; `None` if there is no replica.
@@ -58,8 +66,8 @@ pub(super) fn load(get: Get<'_>, partition: PartitionId) -> Result<Option<(Heade
     Ok(Some((Header { descriptor, applied_index, clock, horizon, position, membership }, replica)))
 }
 
-/// Reads a record that holds one number; `None` if it is not there.
-pub(super) fn load_number(get: Get<'_>, key: &Key<&[u8]>) -> Result<Option<u64>, Fault> {
+/// Reads a record that holds one value; `None` if it is not there.
+pub(super) fn load_value<T: DeserializeOwned>(get: Get<'_>, key: &Key<&[u8]>) -> Result<Option<T>, Fault> {
     let key = key.encode();
     let decode =
         |stored: Bytes| encoding::decode(&stored).map_err(|error| Fault::corrupt(schema::place(&key), error.to_string()));

@@ -7,14 +7,17 @@
 //!                            of the replica is touched                 replaced in one step, durably
 //! ```
 //!
-//! The replica keeps its own id. What it held beyond the new range goes. The *floor* says where the snapshot ended: the
-//! log may lack what comes before it, and if the power fails before the log was cut, it is still known that nothing is
+//! The replica keeps its own id. What it held beyond the new range goes, and so does a neighbour that it has
+//! absorbed in the entries that the snapshot skips. The *floor* says where the snapshot ended: the log
+//! may lack what comes before it, and if the power fails before the log was cut, it is still known that nothing is
 //! missing.
 
 use std::sync::Arc;
 
-use kontiki_types::{Effect, Fault, KeyRange, NamespaceId, encoding};
+use kontiki_types::reshape::Seal;
+use kontiki_types::{Descriptor, Effect, Fault, KeyRange, NamespaceId, ReplicaId, encoding};
 
+use super::destroy::stage_removal;
 use super::export::{Chunk, ranges};
 use super::header::{self, Header};
 use super::{Machine, Opened};
@@ -125,18 +128,20 @@ impl Machine {
     /// new one; while it is being replaced they are asked to come again.
     ///
     /// `Fault::Invariant` without any change if the import is not complete, of another partition, older than what was
-    /// applied here, or overlaps another replica of this engine. Must not run beside another install, create or destroy
+    /// applied here, or overlaps a replica of this engine that is not sealed into this one. Must not run beside another install, create or destroy
     /// of the same engine.
     pub fn install(&mut self, import: Import) -> Result<Vec<Effect>, Fault> {
         if let Some(fault) = &self.fault {
             return Err(fault.clone());
         }
-        self.check_import(&import)?;
+        let absorbed = self.check_import(&import)?;
         let Import { mut stage, header, .. } = import;
         let old = self.descriptor();
-        for (from, to) in beyond(&old.range, &header.descriptor.range) {
+        let before = || absorbed.iter().map(|(other, _)| &other.range).chain([&old.range]);
+        for (from, to) in before().flat_map(|range| beyond(range, &header.descriptor.range)) {
             stage.replace(&from, &to)?;
         }
+        absorbed.iter().try_for_each(|(other, replica)| stage_removal(&mut *stage, other.id, *replica))?;
         self.stage_records(&mut *stage, &header)?;
         let Header { descriptor, .. } = header;
         let published = Arc::clone(&self.published);
@@ -144,7 +149,7 @@ impl Machine {
             // Readers are kept out while the data under them is replaced.
             let _closed = published.gate.write();
             // What is known of the old data does not hold for the new: the snapshot's horizon may be another.
-            for range in [&old.range, &descriptor.range] {
+            for range in before().chain([&descriptor.range]) {
                 let (from, to) = schema::data(range);
                 self.engine.horizons().forget(&from, &to);
             }
@@ -162,10 +167,12 @@ impl Machine {
         let system = descriptor.range.overlaps(&KeyRange::namespace(NamespaceId::SYSTEM));
         let mut effects = vec![Effect::DescriptorChanged(descriptor)];
         effects.extend(system.then_some(Effect::MapChanged));
+        effects.extend(absorbed.iter().map(|(other, replica)| Effect::Absorbed(other.id, *replica)));
         Ok(effects)
     }
 
-    fn check_import(&self, import: &Import) -> Result<(), Fault> {
+    /// Returns the replicas that the import swallows.
+    fn check_import(&self, import: &Import) -> Result<Vec<(Descriptor, ReplicaId)>, Fault> {
         let (partition, header) = (self.partition(), &import.header);
         let refused = |why: String| {
             Err(Fault::Invariant(format!("a snapshot of {} was given to {partition}: {why}", header.descriptor.id)))
@@ -179,10 +186,18 @@ impl Machine {
         if header.applied_index < self.applied_index() {
             return refused(format!("it ends at entry {}, and {} was applied here", header.applied_index, self.applied_index()));
         }
-        if let Some(other) = Self::overlapping(&*self.engine, &header.descriptor)? {
-            return refused(format!("its range overlaps that of {other}, which has a replica here"));
+        let mut others = Self::replicas(&*self.engine)?;
+        if others.iter().all(|(held, _)| held.id != partition) {
+            return refused("it was absorbed".to_owned());
         }
-        Ok(())
+        others.retain(|(other, _)| other.id != partition && other.range.overlaps(&header.descriptor.range));
+        for (other, _) in &others {
+            let seal: Option<Seal> = header::load_value(&|key| self.engine.get(key), &Key::Seal { partition: other.id })?;
+            if seal.is_none_or(|seal| seal.into.partition != partition) {
+                return refused(format!("its range overlaps that of {}, which has a replica here", other.id));
+            }
+        }
+        Ok(others)
     }
 
     fn stage_records(&self, stage: &mut dyn Stage, header: &Header) -> Result<(), Fault> {

@@ -10,7 +10,8 @@
 //!   reads ◄── MachineReader, any thread, beside apply
 //! ```
 //!
-//! - `apply` decodes and runs entries (with `write`, `txn`, `conditions`), seeing its own earlier writes through `overlay`.
+//! - `apply` decodes and runs entries (with `write`, `txn`, `conditions`, `reshape`), seeing its own earlier writes
+//!   through `overlay`.
 //! - `export` and `import` carry a whole replica to another node, `destroy` removes one.
 //! - `read` answers at a version. Records above the published clock exist for a moment before they are published; no
 //!   reader can see them, because it reads at the published clock. So reads need no engine snapshot and no lock.
@@ -28,6 +29,7 @@ mod header;
 mod import;
 mod overlay;
 mod read;
+mod reshape;
 mod row_cache;
 mod txn;
 mod write;
@@ -35,6 +37,7 @@ mod write;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kontiki_types::reshape::Seal;
 use kontiki_types::{Descriptor, Effect, Fault, PartitionId, ReplicaId, Reply, Version, encoding};
 
 use crate::engine::{Batch, Engine};
@@ -86,6 +89,10 @@ struct State {
     sessions: Sessions,
     locks: Locks,
     decisions: Decisions,
+    /// Set while the partition waits to be absorbed.
+    seal: Option<Seal>,
+    /// The child of the last split since this replica was opened: a hint for callers, and not stored.
+    child: Option<Arc<Descriptor>>,
 }
 
 /// What was read of a replica.
@@ -117,7 +124,9 @@ impl Machine {
     /// partition of which the range overlaps.
     pub fn create(engine: Arc<dyn Engine>, descriptor: Descriptor, replica: ReplicaId) -> Result<Self, Fault> {
         let partition = descriptor.id;
-        if let Some(Opened { replica: known, .. }) = Self::load(&*engine, partition)? {
+        // One look answers both questions: a parent may bear this partition meanwhile.
+        let held = Self::replicas(&*engine)?;
+        if let Some((_, known)) = held.iter().find(|(other, _)| other.id == partition) {
             return Err(Fault::Invariant(format!(
                 "{partition} has replica {known} here and {replica} was to be created beside it"
             )));
@@ -127,7 +136,7 @@ impl Machine {
                 "{partition} had replica {gone} here, which was removed, and {replica} was to be created, which is not newer"
             )));
         }
-        if let Some(other) = Self::overlapping(&*engine, &descriptor)? {
+        if let Some(other) = held.iter().find(|(other, _)| other.range.overlaps(&descriptor.range)).map(|(other, _)| other.id) {
             return Err(Fault::Invariant(format!(
                 "{replica} of {partition} was to be created with the range {}, which overlaps that of {other} here",
                 descriptor.range
@@ -144,6 +153,8 @@ impl Machine {
             sessions: Sessions::new(partition),
             locks: Locks::default(),
             decisions: Decisions::default(),
+            seal: None,
+            child: None,
         };
         let (from, to) = schema::data(&state.descriptor.range);
         engine.horizons().forget(&from, &to);
@@ -164,7 +175,8 @@ impl Machine {
         let get = |key: &[u8]| engine.get(key);
         let Some((header, replica)) = header::load(&get, partition)? else { return Ok(None) };
         let Header { descriptor, applied_index, clock, horizon, position, membership } = header;
-        let floor = header::load_number(&get, &Key::Floor { partition })?;
+        let floor = header::load_value(&get, &Key::Floor { partition })?;
+        let seal = header::load_value(&get, &Key::Seal { partition })?;
         let sessions = Sessions::load(engine, partition)?;
         let (locks, decisions) = locks::load(engine, partition)?;
         let state = State {
@@ -178,6 +190,8 @@ impl Machine {
             sessions,
             locks,
             decisions,
+            seal,
+            child: None,
         };
         Ok(Some(Opened { replica, state }))
     }
@@ -235,10 +249,15 @@ impl Machine {
         self.state.applied_index
     }
 
-    /// The index of the last entry of the snapshot that was installed last; `None` if there was none. The log may lack
+    /// The index of the last entry of the snapshot that was installed last, or 0 after a birth; else `None`. The log may lack
     /// the entries up to it, and need not reach it as long as nothing beyond it was applied.
     pub fn floor(&self) -> Option<u64> {
         self.state.floor
+    }
+
+    /// The seal, while the partition waits to be absorbed.
+    pub fn seal(&self) -> Option<Seal> {
+        self.state.seal
     }
 
     /// The sessions known; for tests and status.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_types::read::{Changes, ReadData, Scan};
+use kontiki_types::reshape::Seal;
 use kontiki_types::txn::Spans;
 use kontiki_types::{CallError, Descriptor, Fault, KeyRange, Read, ReadReply, Reject, Retry, Row, Version, limits};
 use parking_lot::RwLock;
@@ -41,6 +42,9 @@ struct View {
     applied_index: u64,
     locks: Locks,
     decisions: Decisions,
+    has_state: bool,
+    seal: Option<Seal>,
+    child: Option<Arc<Descriptor>>,
 }
 
 impl View {
@@ -53,7 +57,18 @@ impl View {
             applied_index: *applied_index,
             locks: state.locks.clone(),
             decisions: state.decisions.clone(),
+            has_state: state.position.is_some(),
+            seal: state.seal,
+            child: state.child.clone(),
         }
+    }
+
+    /// Checks that this replica answers for the keys of a read. A sealed one may be absorbed by now.
+    fn check_holds(&self, read: &Read) -> Result<(), Reject> {
+        if self.seal.is_none() && holds(&self.descriptor.range, read) {
+            return Ok(());
+        }
+        Err(Reject::StaleEpoch { partition: self.descriptor.id, descriptors: vec![Descriptor::clone(&self.descriptor)] })
     }
 }
 
@@ -127,6 +142,27 @@ impl MachineReader {
         self.published.view.read().applied_index
     }
 
+    /// Whether it has applied an entry, or has begun with a snapshot or with its parent's state.
+    pub fn has_state(&self) -> bool {
+        self.published.view.read().has_state
+    }
+
+    /// The seal, while the partition waits to be absorbed.
+    pub fn seal(&self) -> Option<Seal> {
+        self.published.view.read().seal
+    }
+
+    /// The bounds number under which it serves; `None` while it is sealed.
+    pub fn serving_bounds(&self) -> Option<u64> {
+        let view = self.published.view.read();
+        view.seal.is_none().then_some(view.descriptor.epoch.bounds)
+    }
+
+    /// The child of the last split since the replica was opened, as it was born.
+    pub fn last_child(&self) -> Option<Arc<Descriptor>> {
+        self.published.view.read().child.clone()
+    }
+
     /// The locks of transactions.
     pub fn locks(&self) -> Locks {
         self.published.view.read().locks.clone()
@@ -153,7 +189,7 @@ impl MachineReader {
     /// for the caller to set.
     ///
     /// Rejects: `TooLarge` or `Invalid` (see `limits::check_read`; `TooLarge` also for what a batch get would answer),
-    /// `StaleEpoch` if a key lies elsewhere, `VersionInFuture` if the clock has not reached the version,
+    /// `StaleEpoch` if a key lies elsewhere or the replica is sealed, `VersionInFuture` if the clock has not reached the version,
     /// `VersionTooOld` if its history (or that since `Changes::after`) may be gone. `Unavailable` for the moment in
     /// which a snapshot is installed or the engine is opened again, `UnknownPartition` when the replica was removed.
     /// `Unavailable` too if an intent is in the way.
@@ -176,9 +212,10 @@ impl MachineReader {
             Gate::Removed => return Err(Retry::UnknownPartition { partition: self.descriptor().id }.into()),
         };
         let view = self.published.view();
-        if !holds(&view.descriptor.range, read) {
-            let descriptors = vec![Descriptor::clone(&view.descriptor)];
-            return Err(Reject::StaleEpoch { partition: view.descriptor.id, descriptors }.into());
+        view.check_holds(read)?;
+        // Tokens name the partition that held a key when it was written, so they cannot tell this replica what it lacks.
+        if !view.has_state && view.descriptor.epoch.bounds > 1 {
+            return Err(later("caught up").into());
         }
         let (is_newest, at) = (at.is_none(), version_to_read(&view, at)?);
         if !view.locks.is_empty() {
@@ -204,8 +241,13 @@ impl MachineReader {
                 ReadData::Changes { changes, resume }
             }
         };
-        // If the horizon passed the version meanwhile, the last of the reads may have met what a compaction left.
-        check_horizon(if let Read::Changes(asked) = read { asked.after.min(at) } else { at }, self.horizon())?;
+        // If the horizon passed the version meanwhile, or another partition took the keys, the last of the reads may
+        // have met what a compaction left.
+        let now = self.published.view.read();
+        if now.seal.is_some() || !Arc::ptr_eq(&now.descriptor, &view.descriptor) {
+            now.check_holds(read)?;
+        }
+        check_horizon(if let Read::Changes(asked) = read { asked.after.min(at) } else { at }, now.horizon)?;
         Ok(Ok(ReadReply { clock: view.clock, age_ms: 0, data }))
     }
 

@@ -50,7 +50,9 @@ impl ApplyContext<'_, '_> {
     fn prepare(&mut self, stamp_ms: u64, txn: TxnId, anchor: &Bytes, part: &Part) -> Result<Vote, Stop> {
         self.check_shape(part.conditions(), part.ops())?;
         if let Some(known) = self.state.locks.get(&txn) {
-            return Ok(known.vote.clone());
+            // Locks from before a change of bounds are for another part than a coordinator cuts by the present ones.
+            let is_same_part = known.vote.version > self.state.sessions.reshaped_at();
+            return if is_same_part { Ok(known.vote.clone()) } else { Err(Stop::Locked(txn)) };
         }
         self.check_free(part.conditions(), part.ops())?;
         let mut vote = Vote { unmet: self.unmet_in(part)?, ..Vote::default() };

@@ -53,7 +53,7 @@ impl Groups {
     }
 
     async fn reopen(&self) -> Result<Vec<Group>, Fault> {
-        let _one_at_a_time = self.creating.lock().await;
+        let _one_at_a_time = self.creating.lock_all().await;
         let engine = self.engine().clone();
         let health = run_blocking(self.exec(), move || engine.health()).await;
         let stuck = match health.ok_or_else(|| executor_gone("asking for the health of the engine"))? {
@@ -120,12 +120,14 @@ impl Groups {
         Ok(())
     }
 
-    /// Opens a replica as a start does. `None`: it was removed, or the node stops.
+    /// Opens a replica as a start does. `None`: it was removed, the engine has lost its birth, or the node stops.
     async fn open_again(&self, partition: PartitionId) -> Result<Option<Group>, Fault> {
-        let Some(machine) = self.open_machine(partition).await?.filter(|_| !self.stopping.is_cancelled()) else {
+        let machine = self.open_machine(partition).await?;
+        self.recovered.lock().extend(self.reader.recovered(partition).map(|found| (partition, found)));
+        let Some(machine) = machine.filter(|_| !self.stopping.is_cancelled()) else {
+            self.open.write().remove(&partition);
             return Ok(None);
         };
-        self.recovered.lock().extend(self.reader.recovered(partition).map(|found| (partition, found)));
         self.start(machine).await.map(Some)
     }
 }

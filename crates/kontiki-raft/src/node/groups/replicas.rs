@@ -14,6 +14,7 @@ use crate::adapter::raft::Raft;
 use crate::adapter::snapshot_sender::SnapshotSending;
 use crate::adapter::state_machine::{self, StateMachine};
 use crate::base::identity::ReplicaIdentity;
+use crate::base::type_config::birth_position;
 use crate::log::exec::{executor_gone, run_blocking, try_blocking};
 use crate::log::flush::ReplicaProgress;
 use crate::replica::freshness::Freshness;
@@ -39,8 +40,8 @@ impl Groups {
     /// a leader. Does nothing if it is open. A fault if another replica of the partition is here, if this one or a
     /// newer one was removed from here ([`Groups::destroy`]), or if its range overlaps that of another partition here.
     pub async fn create_empty(&self, descriptor: Descriptor, replica: ReplicaId) -> Result<Group, Fault> {
-        let _one_at_a_time = self.creating.lock().await;
         let partition = descriptor.id;
+        let _one_at_a_time = self.creating.lock(partition).await;
         if let Some(group) = self.get(partition) {
             return self.same_replica(group.replica(), replica, partition).map(|()| group);
         }
@@ -96,7 +97,16 @@ impl Groups {
     /// Removes a replica from this node for ever: its data, its votes, its entries. Only a tombstone remains. Durable
     /// when it returns; a repetition does nothing. A fault if another replica of the partition is here.
     pub async fn destroy(&self, partition: PartitionId, replica: ReplicaId) -> Result<(), Fault> {
-        let _one_at_a_time = self.creating.lock().await;
+        self.remove(partition, replica, true).await
+    }
+
+    /// `with_data`: else only what is left of a replica that the engine has no more. If the engine has lost the merge
+    /// meanwhile, the replica stays for the merge's replay.
+    pub(super) async fn remove(&self, partition: PartitionId, replica: ReplicaId, with_data: bool) -> Result<(), Fault> {
+        let _one_at_a_time = self.creating.lock(partition).await;
+        if !with_data && self.open_machine(partition).await?.is_some() {
+            return Ok(());
+        }
         let (engine, open) = (self.engine().clone(), self.get(partition));
         let reader = open.as_ref().map(|group| group.reader().clone());
         if let Some(group) = &open {
@@ -114,7 +124,12 @@ impl Groups {
             }
             Machine::destroy(engine.as_ref(), partition)
         });
-        if let Err(fault) = gone.await.ok_or_else(|| executor_gone("removing a replica"))? {
+        let gone = match gone.await.ok_or_else(|| executor_gone("removing a replica"))? {
+            // A merge has removed it, in a batch that may not be durable yet.
+            Ok(None) => self.flush().await,
+            gone => gone.map(drop),
+        };
+        if let Err(fault) = gone {
             // The replica is still here: the next attempt must find it.
             self.open.write().extend(open.map(|group| (partition, group)));
             return Err(fault);
@@ -158,7 +173,11 @@ impl Groups {
         let reader = machine.reader();
         let (partition, replica) = (machine.partition(), machine.replica());
         check_log_reaches(&machine, &log)?;
-        let progress = ReplicaProgress::new(state_machine::applied_state(&machine)?);
+        let applied_state = state_machine::applied_state(&machine)?;
+        if applied_state.0 == Some(birth_position()) {
+            log.assume_vote(birth_position());
+        }
+        let progress = ReplicaProgress::new(applied_state);
         let outgoing = Arc::new(Outgoing::default());
         let (state_machine, applied) = StateMachine::new(state_machine::Parts {
             machine,
@@ -173,6 +192,7 @@ impl Groups {
             replicas: self.replicas.clone(),
             start: self.identity.incarnation.nonce.wrapping_add(self.identity.incarnation.starts),
             effects: self.config.effects.clone(),
+            reshaped: self.births.tell.clone(),
         });
         let from = ReplicaIdentity { identity: self.identity.clone(), partition, replica };
         let snapshots =
@@ -207,6 +227,8 @@ impl Groups {
             let mut open = self.open.write();
             if !self.stopping.is_cancelled() {
                 open.insert(partition, group.clone());
+                drop(open);
+                self.births.opened.send_replace(());
                 return Ok(group);
             }
         }
@@ -218,7 +240,7 @@ impl Groups {
 
 /// Checks that the log reaches the applied position. Nothing is applied before it is durable in this log. So a log that
 /// ends earlier has lost its end, perhaps with entries that this replica has acknowledged: it must not vote or
-/// acknowledge any more. The exception is a snapshot, which does not come through the log. Its end is stored, and as
+/// acknowledge any more. The exception is a snapshot or a birth, which does not come through the log. Its end is stored, and as
 /// long as nothing was applied beyond it the log may end before it.
 ///
 /// A log that begins after the next entry to apply has lost its beginning, or the engine has lost what it had flushed.

@@ -1,5 +1,7 @@
 //! Reads of one replica, at each level; and how old the state is that they see.
 
+use std::sync::atomic::Ordering;
+
 use kontiki_storage::machine::Hidden;
 use kontiki_types::read::ReadData;
 use kontiki_types::txn::{ReadRange, Spans};
@@ -173,7 +175,7 @@ impl Group {
 
     /// The age of this replica's knowledge, rounded up for a comparison with a bound. `None` if it is not known.
     fn age_ms(&self) -> Option<u64> {
-        let age = match self.confirmed_ago() {
+        let age = match self.complete_ago() {
             Some(confirmed) => confirmed,
             None => self.inner.freshness.age()?,
         };
@@ -206,6 +208,12 @@ impl Group {
         freshness::of_leader(applied, metrics.current_term, led_ago)
     }
 
+    /// As [`Group::confirmed_ago`], for all keys of this replica: followers may apply a split before this leader does,
+    /// and the child then acknowledges writes of which it knows nothing.
+    fn complete_ago(&self) -> Option<Duration> {
+        self.confirmed_ago().filter(|_| self.inner.splits_under_way.load(Ordering::Acquire) == 0)
+    }
+
     /// On a leader: how long ago a majority last confirmed it.
     pub(crate) fn led_ago(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<Duration> {
         let now = Instant::now();
@@ -217,7 +225,7 @@ impl Group {
     /// The answer to a follower's probe; `None` if this replica does not lead, or has not applied everything yet.
     pub(crate) fn probe_reply(&self) -> Option<ProbeReply> {
         // In this order: everything that was acknowledged when a majority confirmed this leader is applied by now.
-        let confirmed = self.confirmed_ago()?;
+        let confirmed = self.complete_ago()?;
         let next = *self.inner.applied.borrow();
         Some(ProbeReply { next, confirmed_us: u64::try_from(confirmed.as_nanos().div_ceil(1000)).ok()? })
     }

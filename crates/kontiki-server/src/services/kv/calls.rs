@@ -111,11 +111,12 @@ impl KvService {
         .await
     }
 
-    pub(super) async fn answer_write(&self, request: v1::WriteRequest, time: Duration) -> Result<v1::WriteResponse, Status> {
+    pub(super) async fn answer_write(&self, mut request: v1::WriteRequest, time: Duration) -> Result<v1::WriteResponse, Status> {
         self.count("Kv/Write", async {
+            let others = std::mem::take(&mut request.participant_ids).into_iter().map(Into::into).collect();
             let asked = convert::txn_of(request).map_err(refused)?;
             if let Some(route) = asked.route {
-                let (branch, reply) = self.local.commit(route, asked.body, time).await.map_err(failed)?;
+                let (branch, reply) = self.local.commit_among(route, asked.body, others, time).await.map_err(failed)?;
                 let response = convert::write_response(self.answerer(route), &reply).map_err(refused)?;
                 return Ok(v1::WriteResponse { took_else: branch == Branch::Else, ..response });
             }

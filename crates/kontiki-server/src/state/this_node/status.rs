@@ -43,9 +43,13 @@ impl ThisNode {
         }
         // A replica that joins is opened when the partition's leader asks for it.
         let votes = |descriptor: &&Descriptor| descriptor.replica_on(self.node()).is_some_and(Replica::votes);
-        let own = map.partitions.iter().filter(votes);
-        own.map(|descriptor| descriptor.id).find_map(|partition| {
+        map.partitions.iter().filter(votes).find_map(|descriptor| {
+            let partition = descriptor.id;
             let Some(group) = self.replica(partition) else {
+                // A node that lags behind a split is as ready as one that lags behind any other entry.
+                if self.is_overlapped(descriptor) {
+                    return None;
+                }
                 let why = self.inner.broken.lock().get(&partition).cloned();
                 return Some(format!(
                     "the replica of {partition} is not open: {}",

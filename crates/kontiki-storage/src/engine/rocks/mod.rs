@@ -342,6 +342,14 @@ impl Engine for RocksEngine {
         })
     }
 
+    fn table_bytes(&self, from: &[u8], to: &[u8]) -> Result<u64, Fault> {
+        self.with(|store| Ok(store.db.get_approximate_sizes(&[rocksdb::Range::new(from, to)]).into_iter().sum()))
+    }
+
+    fn memory_cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault> {
+        self.with(|store| Ok(Box::new(StoreCursor::in_memtables(store, from, to)) as Box<dyn Cursor>))
+    }
+
     fn compact(&self, from: &[u8], to: &[u8]) -> Result<(), Fault> {
         let mut options = CompactOptions::default();
         // The last level too: most of what was overwritten lies there. And never in the way of the compactions that

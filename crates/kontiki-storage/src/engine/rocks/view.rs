@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_types::Fault;
-use rocksdb::{DBRawIterator, ReadOptions, Snapshot};
+use rocksdb::{DBRawIterator, ReadOptions, ReadTier, Snapshot};
 use self_cell::self_cell;
 
 use super::Store;
@@ -82,6 +82,13 @@ impl StoreCursor {
     /// On the state of now.
     pub(super) fn between(store: &Arc<Store>, from: &[u8], to: &[u8]) -> Self {
         Self::new(Arc::clone(store), |store| RocksCursor::new(&store.path, store.db.raw_iterator_opt(between(from, to))))
+    }
+
+    /// On what was not flushed yet.
+    pub(super) fn in_memtables(store: &Arc<Store>, from: &[u8], to: &[u8]) -> Self {
+        let mut options = between(from, to);
+        options.set_read_tier(ReadTier::Memtable);
+        Self::new(Arc::clone(store), |store| RocksCursor::new(&store.path, store.db.raw_iterator_opt(options)))
     }
 }
 

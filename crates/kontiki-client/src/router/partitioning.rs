@@ -1,0 +1,97 @@
+//! The calls about the bounds of partitions. The leader of the system partition decides on them.
+
+use bytes::Bytes;
+use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
+use kontiki_types::{CallError, Level, NodeId, PartitionId, PartitionMap, Reject, Reply};
+
+use super::txn::LEVEL_RISES_WITHIN;
+use super::write::{final_refusal, place_of_partition};
+use super::{Aim, Call, Failure, Router, Target};
+
+impl Router {
+    /// Waits a moment for a new cluster to reach the level: an older node does not know these calls.
+    async fn await_splits(&self, call: &mut Call) -> Result<(), CallError> {
+        loop {
+            let view = self.map.view();
+            if view.map.level >= Level::SPLITS {
+                return Ok(());
+            }
+            let why = format!(
+                "splits and merges need cluster level {}, and the cluster is at {}: a node runs an older program, or is down; `kontiki status` shows which",
+                Level::SPLITS,
+                view.map.level
+            );
+            if call.elapsed() >= LEVEL_RISES_WITHIN {
+                return Err(CallError::unavailable(why));
+            }
+            self.refresh_and_pause(call, view.generation, &why).await?;
+        }
+    }
+
+    /// Adds or removes a bound.
+    pub(crate) async fn reshape(&self, bound: Bound, at: Bytes, mut call: Call) -> Result<Reshaped, CallError> {
+        self.await_splits(&mut call).await?;
+        let send = |target: &Target, (), time| target.endpoint.reshape(bound, at.clone(), time);
+        let (_, reshaped) = self.perform(&mut call, Aim::Leader, system, send).await.map_err(Failure::into_call)?;
+        self.map.learn(&reshaped.partitions);
+        Ok(reshaped)
+    }
+
+    /// Reads or changes the settings.
+    pub(crate) async fn partition_settings(
+        &self,
+        change: SettingsChange,
+        mut call: Call,
+    ) -> Result<PartitionSettings, CallError> {
+        self.await_splits(&mut call).await?;
+        let send = |target: &Target, (), time| target.endpoint.partition_settings(change, time);
+        Ok(self.perform(&mut call, Aim::Leader, system, send).await.map_err(Failure::into_call)?.1)
+    }
+
+    /// The replicas of one node.
+    pub(crate) async fn reports(
+        &self,
+        node: NodeId,
+        settings: Option<PartitionSettings>,
+        call: Call,
+    ) -> Result<Vec<ReplicaReport>, CallError> {
+        let map = self.map_with(node, &call).await;
+        let mut reports = self.ask_node(&map, node, &call, |endpoint, time| endpoint.reports(settings, time), |_| node).await?;
+        // Another member may have taken over the address.
+        reports.retain(|report| report.node == node);
+        Ok(reports)
+    }
+
+    /// Sends one step to the replica on a node, else to the leader.
+    pub(crate) async fn reshape_step(
+        &self,
+        partition: PartitionId,
+        on: Option<NodeId>,
+        step: ReshapeStep,
+        mut call: Call,
+    ) -> Result<Reply, CallError> {
+        if let Some(node) = on {
+            let map = self.map_with(node, &call).await;
+            return self.ask_node(&map, node, &call, |to, time| to.reshape_step(partition, step.clone(), time), |_| node).await;
+        }
+        let send = |target: &Target, (), time| final_refusal(target.endpoint.reshape_step(partition, step.clone(), time));
+        let answer = self.perform(&mut call, Aim::Leader, |map| place_of_partition(map, partition), send).await;
+        let reply: Result<Reply, Reject> = answer.map_err(Failure::into_call)?.1;
+        Ok(reply?)
+    }
+
+    /// The map, refreshed once if it lacks a node.
+    async fn map_with(&self, node: NodeId, call: &Call) -> std::sync::Arc<PartitionMap> {
+        let view = self.map.view();
+        if view.map.node(node).is_none() {
+            // If this fails, so does the call to the node, and says why.
+            let _ = self.refresh(call, view.generation).await;
+        }
+        self.map.view().map.clone()
+    }
+}
+
+fn system(map: &PartitionMap) -> super::Place<()> {
+    place_of_partition(map, PartitionId::SYSTEM)
+}

@@ -1,0 +1,142 @@
+//! Finds the key at which a partition's load divides best, from samples of its requests.
+//!
+//! A cut is good if a quarter or more of the load lies on each side and less than half goes across. It is told only if
+//! the best cut of one window is still good in the next: a hot spot that wanders, such as the end of a queue, has a
+//! fine cut in every window, and is on one side of it a moment later.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+/// Samples kept of a window: shares are then right to about 2 %.
+const SAMPLES_MAX: usize = 512;
+/// Fewer samples in a window say nothing.
+const SAMPLES_MIN: usize = 16;
+/// Bytes kept of a sample's keys. Keys that differ only later count as one.
+const KEY_BYTES_MAX: usize = 1024;
+
+/// The keys of one request. Requests are sampled by their price, so each sample stands for the same load.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sample {
+    first: Bytes,
+    last: Bytes,
+}
+
+impl Sample {
+    /// The sample of a request with these internal keys; `None` if it has none. Copies them: a slice would keep the
+    /// whole request.
+    pub fn of<'a>(keys: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
+        let (first, last) = keys.map(|key| (key, key)).reduce(|(first, last), (key, _)| (first.min(key), last.max(key)))?;
+        let copy = |key: &[u8]| Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)]);
+        Some(Self { first: copy(first), last: copy(last) })
+    }
+}
+
+/// What two windows in a row have shown.
+#[derive(Clone, Debug)]
+pub(super) enum Finding {
+    Cut {
+        at: Bytes,
+        left_percent: u64,
+    },
+    /// No cut; this key is in the middle of the load.
+    Key(Bytes),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct CutFinder {
+    window: Duration,
+    age: Duration,
+    /// An even choice among the samples of this window (Vitter's algorithm R).
+    samples: Vec<Sample>,
+    seen: u64,
+    /// The best cut of the last window, or its middle key.
+    before: Option<Finding>,
+    finding: Option<Finding>,
+}
+
+impl CutFinder {
+    pub(super) fn new(window: Duration) -> Self {
+        Self { window, age: Duration::ZERO, samples: Vec::new(), seen: 0, before: None, finding: None }
+    }
+
+    pub(super) fn finding(&self) -> Option<&Finding> {
+        self.finding.as_ref()
+    }
+
+    pub(super) fn tick(&mut self, elapsed: Duration, samples: Vec<Sample>) {
+        for sample in samples {
+            self.seen += 1;
+            if self.samples.len() < SAMPLES_MAX {
+                self.samples.push(sample);
+            } else if let Some(kept) = self.samples.get_mut((scramble(self.seen) % self.seen) as usize) {
+                *kept = sample;
+            }
+        }
+        self.age += elapsed;
+        if self.age >= self.window {
+            self.close_window();
+        }
+    }
+
+    fn close_window(&mut self) {
+        let window = Window::of(std::mem::take(&mut self.samples));
+        (self.age, self.seen) = (Duration::ZERO, 0);
+        let best = window.best();
+        self.finding = match (self.before.take(), &best) {
+            (Some(Finding::Cut { at, .. }), Some(_)) if window.smaller_side(&at).is_some() => best.clone(),
+            // A first good cut, which the next window confirms or not.
+            (Some(Finding::Key(_)), Some(Finding::Cut { .. })) | (None, _) | (_, None) => None,
+            (Some(_), Some(_)) => window.middle(),
+        };
+        self.before = best;
+    }
+}
+
+/// The first keys and the last keys of a window's samples, each sorted.
+struct Window {
+    firsts: Vec<Bytes>,
+    lasts: Vec<Bytes>,
+}
+
+impl Window {
+    fn of(samples: Vec<Sample>) -> Self {
+        let (mut firsts, mut lasts): (Vec<_>, Vec<_>) = samples.into_iter().map(|sample| (sample.first, sample.last)).unzip();
+        firsts.sort_unstable();
+        lasts.sort_unstable();
+        Self { firsts, lasts }
+    }
+
+    /// How many samples lie wholly to the left of a cut, and wholly to the right.
+    fn sides(&self, at: &Bytes) -> (usize, usize) {
+        (self.lasts.partition_point(|last| last < at), self.firsts.len() - self.firsts.partition_point(|first| first < at))
+    }
+
+    /// The samples on the smaller side of a cut, if it is good.
+    fn smaller_side(&self, at: &Bytes) -> Option<usize> {
+        let ((left, right), all) = (self.sides(at), self.firsts.len());
+        (left.min(right) * 4 >= all && (left + right) * 2 > all).then_some(left.min(right))
+    }
+
+    fn best(&self) -> Option<Finding> {
+        if self.firsts.len() < SAMPLES_MIN {
+            return None;
+        }
+        let good = self.firsts.iter().filter_map(|at| Some((self.smaller_side(at)?, at)));
+        let Some((_, at)) = good.max() else { return self.middle() };
+        let (left, right) = self.sides(at);
+        Some(Finding::Cut { at: at.clone(), left_percent: (left * 100 / (left + right)) as u64 })
+    }
+
+    fn middle(&self) -> Option<Finding> {
+        self.firsts.get(self.firsts.len() / 2).cloned().map(Finding::Key)
+    }
+}
+
+/// Stands in for a random number: the finaliser of SplitMix64.
+fn scramble(number: u64) -> u64 {
+    let mixed = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
+}

@@ -1,0 +1,128 @@
+//! Decides on splits: of a partition that is too large, of one that is hot, and of one whose node leads far more load
+//! than the others when no hand-over evens that out.
+//!
+//! A split by load hands over a part of a leadership, so it needs a node on another machine to take it: two groups on
+//! one processor only cost more than one.
+
+use std::cmp::Reverse;
+
+use bytes::Bytes;
+use kontiki_types::key::NAMESPACE_PREFIX_BYTES;
+use kontiki_types::partitioning::SplitLimit;
+use kontiki_types::{Descriptor, NodeId};
+
+use crate::limits::{self, AUTOMATIC_PARTITIONS_MAX};
+use crate::{SplitReason, Step, View};
+
+/// The share of the mean load, in percent, above which a node's partitions are cut finer.
+const UNEVEN_PERCENT: u128 = 125;
+
+/// Splits the partition with the lowest id of those above the size limit. The largest one would be another from look to
+/// look while data is imported.
+pub(crate) fn by_size(view: &View) -> Option<Step> {
+    splittable(view).into_iter().find_map(|descriptor| {
+        let class = view.classes.get(&descriptor.id)?;
+        let at = class.size_cut.as_ref().filter(|at| is_inside(descriptor, at))?;
+        let load_is_right = class.load_cut.as_ref().is_some_and(|(middle, _)| middle > at);
+        let first = first_leader(view, descriptor);
+        Some(step(descriptor, at, class.writes_at_end || load_is_right, first, SplitReason::Size))
+    })
+}
+
+/// Splits the hottest partition whose colder part another machine can take, and still lead no more than the giver keeps.
+pub(crate) fn by_load(view: &View) -> Option<Step> {
+    let hot = limits::hot_load_us(&view.settings);
+    let helps = |offer: &Offer<'_>| offer.taker_us.saturating_add(offer.part_us) <= offer.giver_us - offer.part_us;
+    offers(view).into_iter().find(|offer| offer.load_us >= hot && helps(offer)).map(|offer| offer.step())
+}
+
+/// Splits the hottest partition of a node that leads far more than the mean, in a cluster that is as busy as one hot
+/// partition. It comes after the balance, so all of that node's partitions are too heavy to be handed over whole. Halves
+/// alone leave three nodes at 2 : 1 : 1.
+pub(crate) fn to_even_out(view: &View) -> Option<Step> {
+    let loads = view.led_loads_us();
+    let total: u128 = loads.values().map(|load| u128::from(*load)).sum();
+    let fit = loads.keys().filter(|node| view.is_fit_to_lead(**node)).count() as u128;
+    if total < u128::from(limits::hot_load_us(&view.settings)) {
+        return None;
+    }
+    let is_uneven = |offer: &Offer<'_>| {
+        u128::from(offer.giver_us) * fit * 100 > total * UNEVEN_PERCENT && u128::from(offer.taker_us) * fit < total
+    };
+    offers(view).into_iter().find(is_uneven).map(|offer| offer.step())
+}
+
+/// The node that should lead the child of a partition, so that no hand-over follows the split: of the voters that may
+/// lead, the one that leads least. The parent's leader if there is none.
+pub fn first_leader(view: &View, descriptor: &Descriptor) -> NodeId {
+    let (heads, loads) = (view.leads(), view.led_loads_us());
+    let is_warm = view.classes.get(&descriptor.id).is_some_and(|class| class.load_us > 0 && !class.writes_at_end);
+    let burden = |node: &NodeId| {
+        let load = loads.get(node).copied().unwrap_or(0);
+        (if is_warm { load } else { 0 }, heads.get(node).copied().unwrap_or(0), load)
+    };
+    let leader = || view.leaders.get(&descriptor.id).copied();
+    let listed_first = || descriptor.replicas.first().map(|replica| replica.node);
+    view.takers(descriptor).min_by_key(burden).or_else(leader).or_else(listed_first).unwrap_or_default()
+}
+
+/// A split by load that could be made. Loads are in us per second.
+struct Offer<'a> {
+    descriptor: &'a Descriptor,
+    at: &'a Bytes,
+    child_is_left: bool,
+    load_us: u64,
+    /// The load of the child, which is the colder part.
+    part_us: u64,
+    /// All that the partition's leader leads.
+    giver_us: u64,
+    taker: NodeId,
+    /// All that the taker leads.
+    taker_us: u64,
+}
+
+impl Offer<'_> {
+    fn step(&self) -> Step {
+        step(self.descriptor, self.at, self.child_is_left, self.taker, SplitReason::Load)
+    }
+}
+
+/// The partitions that have a cut and a taker on another machine, the hottest first.
+fn offers<'a>(view: &'a View) -> Vec<Offer<'a>> {
+    if view.settings.split_load == SplitLimit::Off || view.awaits_figures() {
+        return Vec::new();
+    }
+    let (heads, loads) = (view.leads(), view.led_loads_us());
+    let offer = |descriptor: &'a Descriptor| {
+        let (class, leader) = (view.classes.get(&descriptor.id)?, view.leaders.get(&descriptor.id)?);
+        let (at, left_percent) = class.load_cut.as_ref().filter(|(at, _)| is_inside(descriptor, at))?;
+        let part_us = class.load_us.saturating_mul(*left_percent.min(&100u64.saturating_sub(*left_percent))) / 100;
+        let elsewhere = view.takers(descriptor).filter(|node| view.host(*node) != view.host(*leader));
+        let taker = elsewhere.min_by_key(|node| (loads.get(node), heads.get(node)))?;
+        let (giver_us, taker_us) = (*loads.get(leader)?, *loads.get(&taker)?);
+        let (load_us, child_is_left) = (class.load_us, *left_percent < 50);
+        Some(Offer { descriptor, at, child_is_left, load_us, part_us, giver_us, taker, taker_us })
+    };
+    let is_worth_a_group = |offer: &Offer<'_>| {
+        offer.load_us >= limits::watched_load_us(&view.settings) && offer.part_us >= limits::warm_load_us(&view.settings)
+    };
+    let mut offers: Vec<_> = splittable(view).into_iter().filter_map(offer).filter(is_worth_a_group).collect();
+    offers.sort_by_key(|offer| Reverse(offer.load_us));
+    offers
+}
+
+/// The partitions that may be split now, by id.
+fn splittable(view: &View) -> Vec<&Descriptor> {
+    if view.map.partitions.len() >= AUTOMATIC_PARTITIONS_MAX || !view.is_time_to_reshape() {
+        return Vec::new();
+    }
+    view.by_id().into_iter().filter(|descriptor| view.is_ready_to_reshape(descriptor)).collect()
+}
+
+fn is_inside(descriptor: &Descriptor, at: &Bytes) -> bool {
+    at.len() > NAMESPACE_PREFIX_BYTES && *at != descriptor.range.start && descriptor.range.contains(at)
+}
+
+fn step(descriptor: &Descriptor, at: &Bytes, child_is_left: bool, first: NodeId, reason: SplitReason) -> Step {
+    Step::Split { partition: descriptor.id, epoch: descriptor.epoch, at: at.clone(), child_is_left, first, reason }
+}

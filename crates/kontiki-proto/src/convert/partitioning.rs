@@ -1,0 +1,124 @@
+//! Splits, merges, their settings and the reports of replicas on the wire.
+
+use kontiki_types::command::Route;
+use kontiki_types::partitioning::{Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit};
+use kontiki_types::reshape::{Reshaped, Seal};
+use kontiki_types::{Epoch, NodeId, PartitionId, Reject};
+
+use super::{descriptor, descriptor_to};
+use crate::v1::{self, figures, split_limit::Limit};
+
+impl From<Reshaped> for v1::ReshapeResponse {
+    fn from(Reshaped { changed, partitions, gone, .. }: Reshaped) -> Self {
+        Self { changed, partitions: partitions.iter().map(descriptor_to).collect(), gone_partition_id: gone.map(|id| id.0) }
+    }
+}
+
+impl From<v1::ReshapeResponse> for Reshaped {
+    fn from(wire: v1::ReshapeResponse) -> Self {
+        let mut reshaped = Self::new(wire.changed, wire.partitions.into_iter().map(descriptor).collect());
+        reshaped.gone = wire.gone_partition_id.map(PartitionId);
+        reshaped
+    }
+}
+
+impl From<SplitLimit> for v1::SplitLimit {
+    fn from(limit: SplitLimit) -> Self {
+        let limit = match limit {
+            SplitLimit::Auto => None,
+            SplitLimit::Off => Some(Limit::Off(true)),
+            SplitLimit::At(figure) => Some(Limit::At(figure)),
+        };
+        Self { limit }
+    }
+}
+
+impl From<v1::SplitLimit> for SplitLimit {
+    fn from(wire: v1::SplitLimit) -> Self {
+        match wire.limit {
+            None => Self::Auto,
+            Some(Limit::Off(_)) => Self::Off,
+            Some(Limit::At(figure)) => Self::At(figure),
+        }
+    }
+}
+
+impl From<SettingsChange> for v1::PartitionSettings {
+    fn from(SettingsChange { split_size, split_load, merge, .. }: SettingsChange) -> Self {
+        Self { split_size: split_size.map(Into::into), split_load: split_load.map(Into::into), merge }
+    }
+}
+
+impl From<v1::PartitionSettings> for SettingsChange {
+    fn from(wire: v1::PartitionSettings) -> Self {
+        let mut change = Self::default();
+        (change.split_size, change.split_load) = (wire.split_size.map(Into::into), wire.split_load.map(Into::into));
+        change.merge = wire.merge;
+        change
+    }
+}
+
+impl From<PartitionSettings> for v1::PartitionSettings {
+    fn from(PartitionSettings { split_size, split_load, merge, .. }: PartitionSettings) -> Self {
+        SettingsChange::default().split_size(split_size).split_load(split_load).merge(merge).into()
+    }
+}
+
+impl TryFrom<v1::PartitionSettings> for PartitionSettings {
+    type Error = Reject;
+
+    fn try_from(wire: v1::PartitionSettings) -> Result<Self, Reject> {
+        SettingsChange::from(wire).applied_to(Self::default())
+    }
+}
+
+impl From<ReplicaReport> for v1::ReplicaReport {
+    fn from(ReplicaReport { node, descriptor, has_state, seal, figures, .. }: ReplicaReport) -> Self {
+        let seal = seal.map(|Seal { into, index }| v1::Seal {
+            into_partition_id: into.partition.0,
+            into_conf: into.epoch.conf,
+            into_bounds: into.epoch.bounds,
+            index,
+        });
+        Self { node_id: node.0, descriptor: Some(descriptor_to(&descriptor)), has_state, seal, figures: figures.map(Into::into) }
+    }
+}
+
+impl TryFrom<v1::ReplicaReport> for ReplicaReport {
+    type Error = Reject;
+
+    fn try_from(wire: v1::ReplicaReport) -> Result<Self, Reject> {
+        let of = wire.descriptor.ok_or_else(|| Reject::invalid("the report of a replica names no partition"))?;
+        let mut report = Self::new(NodeId(wire.node_id), descriptor(of));
+        report.seal = wire.seal.map(|seal| {
+            let epoch = Epoch { conf: seal.into_conf, bounds: seal.into_bounds };
+            Seal { into: Route { partition: PartitionId(seal.into_partition_id), epoch }, index: seal.index }
+        });
+        (report.has_state, report.figures) = (wire.has_state, wire.figures.map(Into::into));
+        Ok(report)
+    }
+}
+
+impl From<Figures> for v1::Figures {
+    fn from(Figures { size_bytes, size_cut, load_us, peak_load_us, hot, writes_at_end, .. }: Figures) -> Self {
+        let (hot, left_load_us) = match hot {
+            None => (None, 0),
+            Some(Hot::Cut { at, left_load_us }) => (Some(figures::Hot::HotCut(at)), left_load_us),
+            Some(Hot::Key(key)) => (Some(figures::Hot::HotKey(key)), 0),
+        };
+        Self { size_bytes, size_cut, load_us, peak_load_us, hot, left_load_us, writes_at_end }
+    }
+}
+
+impl From<v1::Figures> for Figures {
+    fn from(wire: v1::Figures) -> Self {
+        let mut all = Self::default();
+        (all.size_bytes, all.size_cut, all.writes_at_end) = (wire.size_bytes, wire.size_cut, wire.writes_at_end);
+        (all.load_us, all.peak_load_us) = (wire.load_us, wire.peak_load_us);
+        all.hot = wire.hot.map(|hot| match hot {
+            figures::Hot::HotCut(at) => Hot::Cut { at, left_load_us: wire.left_load_us },
+            figures::Hot::HotKey(key) => Hot::Key(key),
+        });
+        all
+    }
+}

@@ -1,0 +1,71 @@
+//! Proposes splits and the steps of merges. The leader of the system partition decides on them.
+
+use std::sync::atomic::Ordering;
+
+use kontiki_types::reshape::{Reshape, Split};
+use kontiki_types::{CallError, Command, Descriptor, Epoch, Reply};
+
+use super::{Group, unexpected};
+use crate::base::codec;
+use crate::base::type_config::{Membership, ReplicaNode, StoredMembership, birth_position};
+
+/// How many entries a voter may lack and still bear the child soon.
+const LAG_ENTRIES_MAX: u64 = 256;
+
+impl Group {
+    /// Splits the partition, and returns `Reply::Split`. Refuses while a majority is far behind: the child's keys would
+    /// stand still until it has caught up.
+    pub async fn split(&self, mut split: Split) -> Result<Reply, CallError> {
+        self.leads().await?;
+        let (parent, now) = (self.descriptor(), self.membership());
+        split.halves(&parent)?;
+        let is_close = |id| id == self.replica() || now.next.get(&id).is_some_and(|next| next + LAG_ENTRIES_MAX >= now.last_next);
+        let close: Vec<_> = parent.replicas.iter().filter(|replica| is_close(replica.id)).map(|replica| replica.node).collect();
+        if close.len() * 2 <= parent.replicas.len() {
+            return Err(CallError::unavailable(format!("most replicas of {} are catching up; ask again in a moment", parent.id)));
+        }
+        if !close.contains(&split.first) {
+            split.first = self.node();
+        }
+        let nodes = parent.replicas.iter().map(|replica| (replica.id.0, ReplicaNode { node: replica.node.0 }));
+        let founders = Membership::from(nodes.collect::<std::collections::BTreeMap<_, _>>());
+        let membership = codec::encode_stored_membership(&StoredMembership::new(Some(birth_position()), founders));
+        let command = Reshape::Split { split, position: codec::encode_log_id(&birth_position()), membership };
+        // A task of its own keeps the count right if the caller gives up.
+        let this = self.clone();
+        let proposed = tokio::spawn(async move {
+            this.inner.splits_under_way.fetch_add(1, Ordering::AcqRel);
+            let reply = this.propose_reshape(command).await;
+            this.inner.splits_under_way.fetch_sub(1, Ordering::AcqRel);
+            reply
+        });
+        proposed.await.map_err(|error| CallError::ambiguous(error.to_string()))?
+    }
+
+    /// Proposes a step of a merge. Its caller vouches for what [`Reshape`] demands of it.
+    pub async fn propose_reshape(&self, command: Reshape) -> Result<Reply, CallError> {
+        self.leads().await?;
+        match self.propose(Command::Reshape(Box::new(command))).await {
+            Ok(rejected @ Reply::Rejected(_)) => Err(unexpected(rejected)),
+            Ok(reply) => Ok(reply),
+            Err(error) => Err(self.named(error).await),
+        }
+    }
+
+    /// Leaves an epoch by raising the bounds number, unless the partition has left it already. Returns the descriptor
+    /// that is in force then.
+    pub async fn fence(&self, epoch: Epoch) -> Result<Descriptor, CallError> {
+        self.leads().await?;
+        let known = self.descriptor();
+        if known.epoch == epoch {
+            let epoch = Epoch { bounds: epoch.bounds + 1, ..epoch };
+            // A refusal means that another entry has come first; the look below tells.
+            let _ = self.set_descriptor(Descriptor { epoch, ..Descriptor::clone(&known) }).await;
+        }
+        let now = self.descriptor();
+        if now.epoch <= epoch {
+            return Err(CallError::unavailable(format!("{} has not left epoch {epoch} yet", now.id)));
+        }
+        Ok(Descriptor::clone(&now))
+    }
+}

@@ -1,0 +1,176 @@
+//! Carries out splits and merges, on the leader of the system partition (`docs/design/partitions.md`).
+//!
+//! ```text
+//!   split    take an id ── Split on the parent's leader ── both halves into the map
+//!   merge    flush all nodes ── Seal the right ── all nodes have it, durably ── Absorb on the left ── the map
+//!   give up  raise the left's bounds ── the right is still on the map ── Unseal
+//! ```
+//!
+//! **Invariant:** each command names an epoch that was read from the map. So a partition is at most one change of bounds
+//! ahead of the map, and a partition that leaves the map has been absorbed.
+
+mod by_hand;
+pub(crate) mod map_update;
+pub(crate) mod reports;
+
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use kontiki_client::Client;
+use kontiki_raft::Group;
+use kontiki_types::limits::PARTITIONS_MAX;
+use kontiki_types::reshape::{Reshape, ReshapeStep, Seal, Split, check_may_reshape};
+use kontiki_types::{Bytes, CallError, Descriptor, Fault, NodeId, PartitionId, Reject, Reply};
+
+pub(crate) use self::by_hand::{change_settings, reshape};
+use crate::cluster::{access_change, system_write};
+use crate::state::this_node::ThisNode;
+
+/// One step. The right partition of a merge stands still for at most two of them before the merge is given up.
+const STEP_WITHIN: Duration = Duration::from_secs(2);
+
+/// The leader of the system partition, while it holds the node's lock of splits and merges.
+pub(crate) struct Reshaper<'a> {
+    this: &'a ThisNode,
+    system: &'a Group,
+    client: Client,
+    _one_at_a_time: tokio::sync::MutexGuard<'a, ()>,
+}
+
+impl<'a> Reshaper<'a> {
+    /// Waits for the split or merge that is under way on this node.
+    pub(crate) async fn lock(this: &'a ThisNode, system: &'a Group) -> Result<Self, CallError> {
+        let _one_at_a_time = this.reshaping().one_at_a_time.lock().await;
+        Ok(Self { this, system, client: this.client(STEP_WITHIN)?, _one_at_a_time })
+    }
+
+    /// Splits a partition of the map, and returns both halves in key order. `reason` labels the metric.
+    pub(crate) async fn split(
+        &self,
+        parent: &Descriptor,
+        (at, child_is_left, first): (Bytes, bool, NodeId),
+        reason: &'static str,
+    ) -> Result<Vec<Descriptor>, CallError> {
+        let held = self.this.held(self.system).await?;
+        let count = held.map.partitions.len();
+        if count >= PARTITIONS_MAX as usize {
+            let why = format!("the cluster has {count} partitions, the limit is {PARTITIONS_MAX}; merge two first");
+            return Err(Reject::invalid(why).into());
+        }
+        let above_all = held.map.partitions.iter().map(|known| PartitionId(known.id.0 + 1)).max();
+        let child = held.partitioning.next.max(above_all).unwrap_or_default();
+        let split = Split { epoch: parent.epoch, at, child_is_left, child, first };
+        split.halves(parent)?;
+        self.take_id(child).await?;
+        let Reply::Split(halves) = self.step(parent, ReshapeStep::Split(split)).await? else { return Err(mixed_up()) };
+        self.this.metrics().partitions().split(reason);
+        tracing::info!(parent = %halves[0].id, child = %child, keys = %halves[1].range, reason, "a partition was split");
+        let mut halves = Vec::from(*halves);
+        self.record(&halves).await?;
+        halves.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+        Ok(halves)
+    }
+
+    /// Makes sure that no id up to this one is given again.
+    async fn take_id(&self, id: PartitionId) -> Result<(), CallError> {
+        let partitioning = self.this.held(self.system).await?.partitioning;
+        if partitioning.next > Some(id) {
+            return Err(CallError::unavailable("another split has come first; ask again"));
+        }
+        let (is_known, next) = partitioning.put_next(PartitionId(id.0 + 1));
+        system_write::write(self.system, vec![is_known], vec![next]).await
+    }
+
+    /// Merges two neighbours of the map that are on the same nodes, and returns the joint partition.
+    pub(crate) async fn merge(&self, left: &Descriptor, right: &Descriptor) -> Result<Descriptor, CallError> {
+        [left, right].into_iter().try_for_each(|half| check_may_reshape(half, half.epoch))?;
+        let is_beside =
+            |of: &Descriptor, other: &Descriptor| of.replicas.iter().all(|replica| other.replica_on(replica.node).is_some());
+        if left.range.end != right.range.start || !is_beside(left, right) || !is_beside(right, left) {
+            return Err(CallError::unavailable(format!("{} and {} are no neighbours on the same nodes", left.id, right.id)));
+        }
+        // Before the first split, the highest id of the map is all that keeps ids from being given twice.
+        let held = self.this.held(self.system).await?;
+        if let Some(highest) = held.map.partitions.iter().map(|known| known.id).max().filter(|_| held.partitioning.next.is_none())
+        {
+            self.take_id(highest).await?;
+        }
+        // This flush also leaves little for the one during which the right partition stands still.
+        self.flush_all(left, None).await?;
+        let sealing = ReshapeStep::Propose(Reshape::Seal { epoch: right.epoch, into: left.route() });
+        let Reply::Sealed(seal) = self.step(right, sealing).await? else { return Err(mixed_up()) };
+        let joint = match self.absorb(left, right, seal).await {
+            Ok(joint) => joint,
+            Err(error) => self.give_up(right, seal).await?.ok_or(error)?,
+        };
+        self.this.metrics().partitions().merge("merged");
+        tracing::info!(left = %left.id, right = %right.id, keys = %joint.range, "two partitions were merged");
+        self.record(std::slice::from_ref(&joint)).await?;
+        Ok(joint)
+    }
+
+    async fn absorb(&self, left: &Descriptor, right: &Descriptor, seal: Seal) -> Result<Descriptor, CallError> {
+        self.flush_all(right, Some(seal)).await?;
+        match self.step(left, ReshapeStep::Propose(Reshape::Absorb { right: right.id, seal })).await? {
+            Reply::Descriptor(joint) => Ok(joint),
+            _ => Err(mixed_up()),
+        }
+    }
+
+    /// Has every node of a partition make its replica durable, with these bounds and this seal.
+    async fn flush_all(&self, of: &Descriptor, seal: Option<Seal>) -> Result<(), CallError> {
+        let flush = async |node| {
+            let step = ReshapeStep::Flush { node, bounds: of.epoch.bounds, seal };
+            let flushed = self.client.reshape_step(of.id, Some(node), step).await;
+            flushed
+                .map_err(|error| CallError::unavailable(format!("a merge needs all replicas, and {node} is not ready: {error}")))
+        };
+        try_join_all(of.replicas.iter().map(|replica| flush(replica.node))).await.map(drop)
+    }
+
+    /// Ends a merge wherever it has stopped. Returns the joint partition if the left one has absorbed the right one
+    /// after all; else the seal is lifted.
+    pub(crate) async fn give_up(&self, right: &Descriptor, seal: Seal) -> Result<Option<Descriptor>, CallError> {
+        let newest = async || self.this.held(&access_change::newest(self.this).await?).await.map_err(CallError::from);
+        if let Some(left) = newest().await?.map.get(seal.into.partition) {
+            let Reply::Descriptor(left) = self.step(left, ReshapeStep::Fence(seal.into.epoch)).await? else {
+                return Err(mixed_up());
+            };
+            self.record(std::slice::from_ref(&left)).await?;
+            if left.range.contains(&right.range.start) {
+                return Ok(Some(left));
+            }
+        }
+        // After absorbing, the left partition would have kept the keys until the map had dropped the right one.
+        if newest().await?.map.get(right.id).is_some() {
+            self.step(right, ReshapeStep::Propose(Reshape::Unseal { seal })).await?;
+            self.this.metrics().partitions().merge("given_up");
+            tracing::info!(left = %seal.into.partition, right = %right.id, "a merge was given up");
+        }
+        Ok(None)
+    }
+
+    /// Sends a step to the leader of a partition. A refusal says that the partition is not as the map has it, which passes.
+    async fn step(&self, to: &Descriptor, step: ReshapeStep) -> Result<Reply, CallError> {
+        self.client.learn(std::slice::from_ref(to));
+        if let Some(leader) = self.this.replica(to.id).and_then(|group| group.leader()) {
+            self.client.suggest_leader(to.id, leader);
+        }
+        self.client.reshape_step(to.id, None, step).await.map_err(|error| match error {
+            CallError::Reject(Reject::StaleEpoch { .. }) => {
+                CallError::unavailable(format!("{} has changed meanwhile; ask again", to.id))
+            }
+            CallError::Reject(Reject::Invalid { reason }) => CallError::unavailable(reason),
+            error => error,
+        })
+    }
+
+    /// Writes new descriptors into the map at once. The driver's next look makes up for a failure.
+    async fn record(&self, descriptors: &[Descriptor]) -> Result<(), CallError> {
+        map_update::copy(self.this, self.system, &Vec::from_iter(descriptors)).await.map(drop)
+    }
+}
+
+fn mixed_up() -> CallError {
+    Fault::Invariant("a step of a split or a merge was answered with the reply of another".to_owned()).into()
+}

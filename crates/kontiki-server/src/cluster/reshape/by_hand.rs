@@ -1,0 +1,180 @@
+//! Splits, merges and settings that a user asks for. All are idempotent. What stands in the way for a moment is
+//! `Unavailable`, so the user's client asks again.
+
+use std::time::Duration;
+
+use kontiki_placement::first_leader;
+use kontiki_storage::system::partitioning::{delete_cut, put_cut};
+use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::reshape::{Bound, Reshaped};
+use kontiki_types::{Bytes, CallError, Descriptor, Level, NodeId, PartitionMap, key, limits};
+use tokio::time::{Instant, sleep};
+
+use super::{Reshaper, map_update, reports};
+use crate::cluster::{access_change, audit};
+use crate::state::this_node::ThisNode;
+
+/// How long a call waits for the replicas to apply the change of bounds before it.
+const SETTLES_WITHIN: Duration = Duration::from_millis(500);
+/// Between two looks at them.
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+
+/// Adds or removes a bound, in a task of its own: a caller that stops waiting must not leave a partition sealed.
+pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Bytes) -> Result<Reshaped, CallError> {
+    if bound == Bound::Add { limits::check_split_key(&at) } else { limits::check_key(&at) }?;
+    this.level().check(Level::SPLITS)?;
+    let (node, stopping) = (this.clone(), this.stopping().clone());
+    let (caller, answer) = tokio::sync::oneshot::channel();
+    tokio::spawn(stopping.run_until_cancelled_owned(async move {
+        let reshaped = async {
+            let system = access_change::newest(&node).await?;
+            let reshaper = Reshaper::lock(&node, &system).await?;
+            match bound {
+                // The retries of callers that have given up would else queue without end.
+                _ if caller.is_closed() => Err(CallError::unavailable("the caller has gone")),
+                Bound::Add => reshaper.split_at(&user, at).await,
+                Bound::Remove => reshaper.merge_at(&user, at).await,
+            }
+        };
+        let reshaped = reshaped.await;
+        let _ = caller.send(reshaped);
+    }));
+    answer.await.unwrap_or_else(|_| Err(CallError::unavailable(format!("{} was stopped meanwhile", this.node()))))
+}
+
+/// Changes the settings, and returns all of them.
+pub(crate) async fn change_settings(this: &ThisNode, user: &str, change: SettingsChange) -> Result<PartitionSettings, CallError> {
+    let system = access_change::newest(this).await?;
+    let held = this.held(&system).await?.partitioning;
+    let now = held.settings.unwrap_or_default();
+    let settings = change.applied_to(now)?;
+    if settings != now {
+        this.level().check(Level::SPLITS)?;
+        let (is_known, put) = held.put_settings(&settings);
+        audit::write(this, &system, (user, &format!("set the partitioning to {settings}")), vec![is_known], vec![put]).await?;
+    }
+    Ok(settings)
+}
+
+/// The partitions around a key.
+struct Around {
+    /// The one that holds the key.
+    own: Descriptor,
+    /// The one before, if `own` begins at the key.
+    before: Option<Descriptor>,
+}
+
+impl Around {
+    fn key(map: &PartitionMap, key: &[u8]) -> Result<Self, CallError> {
+        let at = map.index_of(key).ok_or_else(|| CallError::unavailable("the cluster is still being created; ask again"))?;
+        let own = map.partitions[at].clone();
+        let before = at.checked_sub(1).filter(|_| own.range.start == key).map(|before| map.partitions[before].clone());
+        Ok(Self { own, before })
+    }
+
+    fn both(&self) -> impl Iterator<Item = &Descriptor> {
+        self.before.iter().chain([&self.own])
+    }
+}
+
+impl Reshaper<'_> {
+    async fn split_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
+        let (around, reports) = self.settled(&at, Bound::Add).await?;
+        let reshaped = if around.before.is_some() {
+            Reshaped::new(false, around.both().cloned().collect())
+        } else {
+            let parent = &around.own;
+            let of_parent = reports.iter().filter(|report| report.descriptor.id == parent.id);
+            let writes_at_end = of_parent.filter_map(|report| report.figures.as_ref()).any(|figures| figures.writes_at_end);
+            let first = self.first_leader(parent, &reports).await?;
+            Reshaped::new(true, self.split(parent, (at.clone(), writes_at_end, first), "manual").await?)
+        };
+        if !self.this.held(self.system).await?.partitioning.cuts.contains(&at) {
+            let change = format!("split at `{}`", key::display_internal(&at));
+            audit::write(self.this, self.system, (user, &change), Vec::new(), vec![put_cut(&at)]).await?;
+        }
+        Ok(reshaped)
+    }
+
+    async fn merge_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
+        let (Around { own, before }, _) = self.settled(&at, Bound::Remove).await?;
+        let mut reshaped = Reshaped::new(false, vec![own.clone()]);
+        if let Some(left) = before {
+            self.bring_together(&left, &own).await?;
+            reshaped = Reshaped::new(true, vec![self.merge(&left, &own).await?]);
+            reshaped.gone = Some(own.id);
+        }
+        if reshaped.changed || self.this.held(self.system).await?.partitioning.cuts.contains(&at) {
+            let change = format!("merge at `{}`", key::display_internal(&at));
+            audit::write(self.this, self.system, (user, &change), Vec::new(), vec![delete_cut(&at)]).await?;
+        }
+        Ok(reshaped)
+    }
+
+    /// The partitions around a key, once the map is true for them, and they are ready for the change if one is needed.
+    async fn settled(&self, at: &[u8], bound: Bound) -> Result<(Around, Vec<ReplicaReport>), CallError> {
+        let until = Instant::now() + SETTLES_WITHIN;
+        loop {
+            let mut nodes: Vec<_> = Around::key(&self.this.held(self.system).await?.map, at)?.both().flat_map(nodes_of).collect();
+            nodes.sort_unstable();
+            nodes.dedup();
+            let reports = reports::gather(self.this, nodes.into_iter(), None).await;
+            map_update::copy(self.this, self.system, &Vec::from_iter(reports.iter().map(|report| &report.descriptor))).await?;
+            let map = self.this.held(self.system).await?.map;
+            let (around, unsettled) = (Around::key(&map, at)?, reports::unsettled(&map, &reports));
+            let is_sealed = reports.iter().any(|report| report.descriptor.id == around.own.id && report.seal.is_some());
+            if around.before.is_some() == (bound == Bound::Add) && !is_sealed {
+                return Ok((around, reports));
+            }
+            if bound == Bound::Remove {
+                self.this.reshaping().note_merge_wanted(around.both().map(|half| half.id).collect());
+            }
+            if let Some(moving) = around.both().find(|half| half.is_changing()) {
+                return Err(CallError::unavailable(format!("{} is moving a replica; ask again in a moment", moving.id)));
+            }
+            let Some(busy) = around.both().map(|half| half.id).find(|id| unsettled.contains(id)) else {
+                return Ok((around, reports));
+            };
+            if Instant::now() >= until {
+                let why = format!("a replica of {busy} has not applied its last split or merge yet; ask again in a moment");
+                return Err(CallError::unavailable(why));
+            }
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// The node that shall lead a child. Children that the driver has not seen yet count for their first voters.
+    async fn first_leader(&self, parent: &Descriptor, reports: &[ReplicaReport]) -> Result<NodeId, CallError> {
+        let mut view = self.this.view().unwrap_or_default();
+        view.map = PartitionMap::clone(&*self.this.held(self.system).await?.map);
+        let ready = reports.iter().filter(|report| report.descriptor.id == parent.id).map(|report| report.node);
+        view.caught_up.insert(parent.id, ready.clone().collect());
+        view.alive.extend(ready);
+        for descriptor in &view.map.partitions {
+            if let Some(home) = nodes_of(descriptor).next() {
+                view.leaders.entry(descriptor.id).or_insert(home);
+            }
+        }
+        Ok(first_leader(&view, parent))
+    }
+
+    /// Begins to move the right partition to the nodes of the left one, unless it is there.
+    async fn bring_together(&self, left: &Descriptor, right: &Descriptor) -> Result<(), CallError> {
+        let add: Vec<_> = nodes_of(left).filter(|node| right.replica_on(*node).is_none()).collect();
+        let away = right.replicas.iter().filter(|replica| left.replica_on(replica.node).is_none());
+        let remove: Vec<_> = away.map(|replica| replica.id).collect();
+        if add.is_empty() && remove.is_empty() {
+            return Ok(());
+        }
+        self.client.learn(std::slice::from_ref(right));
+        let why = match self.client.change_replicas(right.id, right.epoch.conf, add, remove).await {
+            Ok(()) => format!("{} is moving to the nodes of {}; ask again in a moment", right.id, left.id),
+            Err(error) => format!("{} cannot move to the nodes of {}: {}", right.id, left.id, error.message()),
+        };
+        Err(CallError::unavailable(why))
+    }
+}
+
+fn nodes_of(descriptor: &Descriptor) -> impl Iterator<Item = NodeId> {
+    descriptor.replicas.iter().map(|replica| replica.node)
+}

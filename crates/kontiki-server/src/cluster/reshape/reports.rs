@@ -1,0 +1,66 @@
+//! What replicas report about their bounds, and what follows from the reports of all nodes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kontiki_raft::Group;
+use kontiki_types::key::NAMESPACE_PREFIX_BYTES;
+use kontiki_types::limits::SPLIT_KEY_BYTES_MAX;
+use kontiki_types::partitioning::{Figures, Hot, PartitionSettings, ReplicaReport};
+use kontiki_types::{Bytes, Descriptor, KeyRange, NodeId, PartitionId, PartitionMap};
+
+use crate::state::this_node::ThisNode;
+
+/// A node that takes longer counts as silent.
+const REPORT_WITHIN: Duration = Duration::from_millis(700);
+
+/// The replicas of this node that run.
+pub(crate) fn own(this: &ThisNode) -> Vec<ReplicaReport> {
+    let report = |group: &Group| {
+        let mut report = ReplicaReport::new(this.node(), Descriptor::clone(&group.descriptor()));
+        (report.has_state, report.seal) = (group.reader().has_state(), group.reader().seal());
+        report.figures = this.figures(group).map(|figures| with_usable_cuts(figures, &report.descriptor.range));
+        report
+    };
+    this.replicas().iter().filter(|group| group.fault().is_none()).map(report).collect()
+}
+
+/// Shortens keys to what a split takes, and drops cuts that lie outside of the range then.
+fn with_usable_cuts(mut figures: Figures, range: &KeyRange) -> Figures {
+    let short = |key: Bytes| key.slice(..key.len().min(NAMESPACE_PREFIX_BYTES + SPLIT_KEY_BYTES_MAX));
+    let is_inside = |at: &Bytes| *at != range.start && range.contains(at);
+    figures.size_cut = figures.size_cut.map(short).filter(is_inside);
+    figures.hot = figures.hot.map(|hot| match hot {
+        Hot::Cut { at, left_load_us } if is_inside(&short(at.clone())) => Hot::Cut { at: short(at), left_load_us },
+        Hot::Cut { at: key, .. } | Hot::Key(key) => Hot::Key(short(key)),
+    });
+    figures
+}
+
+/// The reports of those of the nodes that answer.
+pub(crate) async fn gather(
+    this: &ThisNode,
+    nodes: impl Iterator<Item = NodeId>,
+    settings: Option<PartitionSettings>,
+) -> Vec<ReplicaReport> {
+    let Ok(client) = this.client(REPORT_WITHIN) else { return Vec::new() };
+    join_all(nodes.map(|node| client.reports_of(node, settings))).await.into_iter().flatten().flatten().collect()
+}
+
+/// The partitions whose bounds must not change now: on one of their nodes the keys lie with a replica that has other
+/// bounds, no state, or a seal. Splits must not follow each other faster than replicas apply them: snapshots would pile up.
+pub(crate) fn unsettled(map: &PartitionMap, reports: &[ReplicaReport]) -> BTreeSet<PartitionId> {
+    let mut unsettled = BTreeSet::new();
+    for ReplicaReport { node, descriptor, has_state, seal, .. } in reports {
+        for (at, _) in map.cut(&descriptor.range).unwrap_or_default() {
+            let known = &map.partitions[at];
+            let is_settled =
+                (known.id, known.epoch.bounds) == (descriptor.id, descriptor.epoch.bounds) && *has_state && seal.is_none();
+            if !is_settled && known.replica_on(*node).is_some_and(|replica| replica.votes()) {
+                unsettled.insert(known.id);
+            }
+        }
+    }
+    unsettled
+}

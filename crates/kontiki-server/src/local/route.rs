@@ -1,0 +1,89 @@
+//! Finds the replica that a route names. Around a split or a merge a call waits a moment, which is quicker for its
+//! caller than a refusal and a pause.
+
+use std::time::Duration;
+
+use kontiki_raft::Group;
+use kontiki_types::command::Route;
+use kontiki_types::{CallError, Descriptor, Reject, Retry};
+use tokio::time::timeout;
+
+use super::Local;
+
+/// How long a call waits for a birth, for a replica that is behind its caller, or for the end of a merge.
+const WAITS: Duration = Duration::from_millis(400);
+/// Neighbours on each side that a refusal names, so that it stays small. A caller that needs more fetches the map.
+const HEIRS_MAX: usize = 4;
+
+impl Local {
+    /// The replica that a route names, if it is here and serves with the bounds by which the caller routed.
+    pub(super) async fn group(&self, route: Route) -> Result<Group, CallError> {
+        match self.this.replica(route.partition) {
+            Some(group) if serves(&group, route) => Ok(group),
+            found => Box::pin(self.await_group(route, found)).await,
+        }
+    }
+
+    async fn await_group(&self, route: Route, mut found: Option<Group>) -> Result<Group, CallError> {
+        let partition = route.partition;
+        if let Some(groups) = self.this.groups().filter(|_| found.is_none() && route.epoch.bounds > 1) {
+            let is_for_here =
+                self.this.map_copy().current().get(partition).is_none_or(|known| known.replica_on(groups.node()).is_some());
+            if is_for_here && !self.this.is_broken(partition) && matches!(groups.was_removed(partition), Ok(false)) {
+                found = groups.await_open(partition, WAITS).await;
+            }
+        }
+        let group = found.ok_or(Retry::UnknownPartition { partition })?;
+        let is_there = |group: &Group| group.reader().serving_bounds() >= Some(route.epoch.bounds);
+        let _ = timeout(WAITS, group.applied().wait_for(|_| is_there(&group))).await;
+        if serves(&group, route) {
+            return Ok(group);
+        }
+        if group.descriptor().epoch.bounds < route.epoch.bounds && !group.is_leader() {
+            // `StaleEpoch` without news would make every caller fetch the map.
+            let why = format!("this replica of {partition} has not applied its last split or merge yet; ask another one");
+            return Err(CallError::unavailable(why));
+        }
+        Err(self.stale(&group, route))
+    }
+
+    /// Passes on what a replica has answered, with all heirs in a refusal of the route.
+    pub(super) fn with_heirs<T>(&self, group: &Group, route: Route, answer: Result<T, CallError>) -> Result<T, CallError> {
+        match answer {
+            Err(CallError::Reject(Reject::StaleEpoch { .. })) => Err(self.stale(group, route)),
+            answer => answer,
+        }
+    }
+
+    /// As [`Local::with_heirs`], for an answer about the whole partition. It names no keys by which the replica could
+    /// notice a split while it waited, and says nothing of the child.
+    pub(super) fn of_whole<T>(&self, group: &Group, route: Route, answer: Result<T, CallError>) -> Result<T, CallError> {
+        if answer.is_ok() && !serves(group, route) {
+            return Err(self.stale(group, route));
+        }
+        self.with_heirs(group, route, answer)
+    }
+
+    /// The answer to a request that was routed by other bounds: the replica's descriptor, and those of the partitions
+    /// that may have taken over keys from it since.
+    pub(super) fn stale(&self, group: &Group, route: Route) -> CallError {
+        let (own, map) = (group.descriptor(), self.this.map_copy().current());
+        let is_heir = |other: &&Descriptor| other.epoch.bounds > route.epoch.bounds.max(1);
+        let (before, after) = map.partitions.split_at(map.index_of(&own.range.start).unwrap_or_default());
+        let near =
+            before.iter().rev().take_while(is_heir).take(HEIRS_MAX).chain(after.iter().take_while(is_heir).take(HEIRS_MAX + 1));
+        let child = group.reader().last_child();
+        let heirs = child.as_deref().into_iter().filter(is_heir).chain(near).filter(|other| other.id != own.id);
+        let mut descriptors = vec![Descriptor::clone(&own)];
+        for heir in heirs {
+            if !descriptors.contains(heir) {
+                descriptors.push(heir.clone());
+            }
+        }
+        Reject::StaleEpoch { partition: own.id, descriptors }.into()
+    }
+}
+
+fn serves(group: &Group, route: Route) -> bool {
+    group.reader().serving_bounds() == Some(route.epoch.bounds)
+}

@@ -1,0 +1,104 @@
+//! `kontiki.v1.Partitioning`: splits, merges, their settings, and the reports of replicas.
+
+use std::time::Duration;
+
+use kontiki_client::{Client, Endpoint as _};
+use kontiki_proto::v1::partitioning_server::Partitioning;
+use kontiki_proto::{error, v1};
+use kontiki_types::reshape::Bound;
+use kontiki_types::{CallError, NamespaceId, PartitionId, Reject, encoding, key};
+use tonic::{Request, Response, Status};
+
+use super::{administering, origin, time_for};
+use crate::local::Local;
+
+/// `kontiki.v1.Partitioning`.
+pub(crate) struct PartitioningService {
+    local: Local,
+    client: Client,
+}
+
+fn failed(error: impl Into<CallError>) -> Status {
+    error::to_status(&error.into())
+}
+
+impl PartitioningService {
+    /// Answers for `local`; what others must do goes through `client`.
+    pub(crate) fn new(local: Local, client: Client) -> Self {
+        Self { local, client }
+    }
+
+    /// Answers a request for its caller, within its time, and counts it.
+    async fn answer<M, T>(
+        &self,
+        method: &'static str,
+        request: Request<M>,
+        work: impl AsyncFnOnce(Local, M, Duration) -> Result<T, Status>,
+    ) -> Result<Response<T>, Status> {
+        let (local, time) = (self.local.called_from(origin(request.extensions())), time_for(&request));
+        let result = work(local, request.into_inner(), time).await.map(Response::new);
+        self.local.this().metrics().grpc(method, &result);
+        result
+    }
+
+    async fn reshape(
+        &self,
+        local: Local,
+        bound: Bound,
+        asked: v1::ReshapeRequest,
+        time: Duration,
+    ) -> Result<v1::ReshapeResponse, Status> {
+        if asked.local_only {
+            let reshaped = local.reshape(bound, key::internal(NamespaceId::DEFAULT, &asked.key), time).await;
+            return reshaped.map(Into::into).map_err(failed);
+        }
+        let client = administering(&self.client, &local, time);
+        let reshaped = match bound {
+            Bound::Add => client.split_at(asked.key).await,
+            Bound::Remove => client.merge_at(asked.key).await,
+        };
+        reshaped.map(Into::into).map_err(|error| error::error_to_status(&error))
+    }
+}
+
+#[tonic::async_trait]
+impl Partitioning for PartitioningService {
+    async fn split(&self, request: Request<v1::ReshapeRequest>) -> Result<Response<v1::ReshapeResponse>, Status> {
+        self.answer("Partitioning/Split", request, |local, asked, time| self.reshape(local, Bound::Add, asked, time)).await
+    }
+
+    async fn merge(&self, request: Request<v1::ReshapeRequest>) -> Result<Response<v1::ReshapeResponse>, Status> {
+        self.answer("Partitioning/Merge", request, |local, asked, time| self.reshape(local, Bound::Remove, asked, time)).await
+    }
+
+    async fn settings(&self, request: Request<v1::PartitionSettingsRequest>) -> Result<Response<v1::PartitionSettings>, Status> {
+        let work = |local: Local, asked: v1::PartitionSettingsRequest, time| async move {
+            let change = asked.change.map(Into::into).unwrap_or_default();
+            if asked.local_only {
+                return local.partition_settings(change, time).await.map(Into::into).map_err(failed);
+            }
+            let settings = administering(&self.client, &local, time).change_partition_settings(change).await;
+            settings.map(Into::into).map_err(|error| error::error_to_status(&error))
+        };
+        self.answer("Partitioning/Settings", request, work).await
+    }
+
+    async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::ReportResponse>, Status> {
+        let work = |local: Local, asked: v1::ReportRequest, time| async move {
+            let settings = asked.settings.map(TryInto::try_into).transpose().map_err(failed)?;
+            let reports = local.reports(settings, time).await.map_err(failed)?;
+            Ok(v1::ReportResponse { replicas: reports.into_iter().map(Into::into).collect() })
+        };
+        self.answer("Partitioning/Report", request, work).await
+    }
+
+    async fn step(&self, request: Request<v1::ReshapeStepRequest>) -> Result<Response<v1::ReshapeStepResponse>, Status> {
+        let work = |local: Local, asked: v1::ReshapeStepRequest, time| async move {
+            let step = encoding::decode(&asked.step)
+                .map_err(|error| failed(Reject::invalid(format!("the step does not parse: {error}"))))?;
+            let reply = local.reshape_step(PartitionId(asked.partition_id), step, time).await.map_err(failed)?;
+            Ok(v1::ReshapeStepResponse { reply: encoding::encode(&reply).into() })
+        };
+        self.answer("Partitioning/Step", request, work).await
+    }
+}

@@ -1,0 +1,160 @@
+//! Counts the load of the partitions that this node leads, and keeps their figures. `cluster/measure.rs` makes and
+//! reads the meters.
+//!
+//! **Invariant:** counting a request takes no lock and allocates nothing, but for some hundred samples a second of a
+//! partition with much load.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, AtomicU64};
+
+use arc_swap::ArcSwap;
+use kontiki_placement::load::{Sample, price};
+use kontiki_types::partitioning::Figures;
+use kontiki_types::read::{Changes, ReadData, Scan};
+use kontiki_types::txn::{Commit, TxnStep};
+use kontiki_types::{Bytes, Op, PartitionId, Read};
+use parking_lot::Mutex;
+
+/// Samples that are wanted of one tick; up to twice as many come.
+const SAMPLES_PER_TICK: u64 = 64;
+/// Samples kept of one tick, if the load jumps.
+const SAMPLES_MAX: usize = 512;
+/// The shift at which no sum of prices gives a sample.
+const NO_SAMPLES: u32 = 63;
+
+/// The meters of the partitions that are led here.
+#[derive(Default)]
+pub(crate) struct Meters {
+    led: ArcSwap<BTreeMap<PartitionId, Arc<Meter>>>,
+}
+
+/// What is counted of one partition, under one leadership and one pair of bounds.
+pub(crate) struct Meter {
+    /// The bounds number.
+    pub(crate) bounds: u64,
+    /// The prices of all requests so far.
+    price_ns: AtomicU64,
+    written_bytes: AtomicU64,
+    /// A request is sampled each time that it takes `price_ns` past a multiple of 2 to this power.
+    sample_shift: AtomicU32,
+    samples: Mutex<Vec<Sample>>,
+    /// The figures of size, once it was estimated.
+    pub(crate) size: Mutex<Option<SizeFigures>>,
+    /// All figures, once size and load are known.
+    pub(crate) figures: Mutex<Option<Figures>>,
+}
+
+/// The part of [`Figures`] that comes from the engine.
+#[derive(Clone)]
+pub(crate) struct SizeFigures {
+    pub(crate) bytes: u64,
+    pub(crate) cut: Option<Bytes>,
+    pub(crate) writes_at_end: bool,
+}
+
+impl Meters {
+    /// All meters.
+    pub(crate) fn all(&self) -> Arc<BTreeMap<PartitionId, Arc<Meter>>> {
+        self.led.load_full()
+    }
+
+    /// Replaces all meters.
+    pub(crate) fn set(&self, led: BTreeMap<PartitionId, Arc<Meter>>) {
+        self.led.store(Arc::new(led));
+    }
+
+    /// The figures of a partition, if they were measured under these bounds.
+    pub(crate) fn figures(&self, partition: PartitionId, bounds: u64) -> Option<Figures> {
+        self.led.load().get(&partition).filter(|meter| meter.bounds == bounds)?.figures.lock().clone()
+    }
+
+    /// Counts a write of `bytes`.
+    pub(crate) fn write(&self, partition: PartitionId, ops: &[Op<Bytes>], bytes: usize) {
+        if let Some(meter) = self.led.load().get(&partition) {
+            meter.write(ops.len(), bytes, ops.iter());
+        }
+    }
+
+    /// Counts a step of a transaction.
+    pub(crate) fn step(&self, partition: PartitionId, step: &TxnStep) {
+        if let TxnStep::Prepare { part, .. } | TxnStep::Commit(Commit { part, .. }) = step
+            && let Some(meter) = self.led.load().get(&partition)
+        {
+            meter.write(part.ops().count(), step.size_bytes(), part.ops());
+        }
+    }
+
+    /// Counts a read that was answered with `data`.
+    pub(crate) fn read(&self, partition: PartitionId, read: &Read, data: &ReadData) {
+        let led = self.led.load();
+        let Some(meter) = led.get(&partition) else { return };
+        match (read, data) {
+            (Read::Get { keys }, _) => meter.count(price::read_ns(keys.len()), keys.iter().map(AsRef::as_ref)),
+            (Read::Scan(Scan { range, .. }), ReadData::Page { rows, .. }) => {
+                let ends = rows.first().into_iter().chain(rows.last()).map(|row| row.key.as_ref());
+                meter.count(price::scan_ns(rows.len()), ends.chain(rows.is_empty().then_some(range.start.as_ref())));
+            }
+            // A feed reads all of its range, however little has changed.
+            (Read::Changes(Changes { range, .. }), ReadData::Changes { changes, .. }) => {
+                let end = if range.end.is_empty() { &[0xff][..] } else { range.end.as_ref() };
+                meter.count(price::scan_ns(changes.len()), [range.start.as_ref(), end].into_iter());
+            }
+            _ => meter.count(price::read_ns(0), std::iter::empty()),
+        }
+    }
+}
+
+impl Meter {
+    /// A meter that has counted nothing.
+    pub(crate) fn new(bounds: u64) -> Self {
+        Self {
+            bounds,
+            price_ns: AtomicU64::new(0),
+            written_bytes: AtomicU64::new(0),
+            sample_shift: AtomicU32::new(NO_SAMPLES),
+            samples: Mutex::default(),
+            size: Mutex::default(),
+            figures: Mutex::default(),
+        }
+    }
+
+    /// The prices of all requests so far.
+    pub(crate) fn price_ns(&self) -> u64 {
+        self.price_ns.load(Relaxed)
+    }
+
+    /// The bytes of all writes so far.
+    pub(crate) fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Relaxed)
+    }
+
+    /// The samples since the last call.
+    pub(crate) fn take_samples(&self) -> Vec<Sample> {
+        std::mem::take(&mut self.samples.lock())
+    }
+
+    /// Samples from now on at the rate that suits ticks of this price; `None`: not at all.
+    pub(crate) fn sample_for(&self, tick_price_ns: Option<u64>) {
+        let shift = tick_price_ns.map_or(NO_SAMPLES, |price_ns| (price_ns / SAMPLES_PER_TICK).max(price::read_ns(1)).ilog2());
+        self.sample_shift.store(shift, Relaxed);
+    }
+
+    fn write<'a>(&self, count: usize, bytes: usize, ops: impl Iterator<Item = &'a Op<Bytes>>) {
+        self.written_bytes.fetch_add(bytes as u64, Relaxed);
+        self.count(price::write_ns(count, bytes), ops.map(Op::key));
+    }
+
+    fn count<'a>(&self, price_ns: u64, keys: impl Iterator<Item = &'a [u8]>) {
+        let (before, shift) = (self.price_ns.fetch_add(price_ns, Relaxed), self.sample_shift.load(Relaxed));
+        let times = (before.wrapping_add(price_ns) >> shift).saturating_sub(before >> shift);
+        if times > 0
+            && let Some(sample) = Sample::of(keys)
+        {
+            let mut samples = self.samples.lock();
+            let room = SAMPLES_MAX - samples.len();
+            samples.extend(std::iter::repeat_n(sample, room.min(times as usize)));
+        }
+    }
+}

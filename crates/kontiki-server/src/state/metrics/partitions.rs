@@ -1,0 +1,100 @@
+//! The metrics of splits and merges, and of the figures that they go by.
+
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use kontiki_types::PartitionId;
+use kontiki_types::partitioning::{Figures, Hot};
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::{Registry, Unit};
+
+use super::{NodeGauge, PartitionGauge, PartitionLabels};
+
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+struct SplitLabels {
+    reason: &'static str,
+}
+
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+struct MergeLabels {
+    end: &'static str,
+}
+
+pub(crate) struct PartitionMetrics {
+    size_bytes: PartitionGauge,
+    load_ratio: Family<PartitionLabels, Gauge<f64, AtomicU64>>,
+    hot_without_cut: PartitionGauge,
+    splits: Family<SplitLabels, Counter>,
+    merges: Family<MergeLabels, Counter>,
+    births: Histogram,
+    births_waiting: NodeGauge,
+}
+
+impl Default for PartitionMetrics {
+    fn default() -> Self {
+        Self {
+            size_bytes: Family::default(),
+            load_ratio: Family::default(),
+            hot_without_cut: Family::default(),
+            splits: Family::default(),
+            merges: Family::default(),
+            // 0.5 ms to 16 s.
+            births: Histogram::new(exponential_buckets(0.000_5, 2.0, 16)),
+            births_waiting: Gauge::default(),
+        }
+    }
+}
+
+impl PartitionMetrics {
+    pub(super) fn register(&self, registry: &mut Registry) {
+        let help = "Bytes of the newest versions of a partition that is led here, estimated";
+        registry.register_with_unit("partition_size", help, Unit::Bytes, self.size_bytes.clone());
+        let help = "Processor time per second, by a price list, of a partition that is led here";
+        registry.register("partition_load_ratio", help, self.load_ratio.clone());
+        let help = "1 if a partition that is led here is hot, and no cut divides its load";
+        registry.register("partition_hot_without_cut", help, self.hot_without_cut.clone());
+        registry.register("partition_splits", "Splits that this node has ordered, by reason", self.splits.clone());
+        registry.register("partition_merges", "Merges that this node has driven, by their end", self.merges.clone());
+        let help = "Time from applying a split until the new partition has a leader";
+        registry.register_with_unit("partition_birth", help, Unit::Seconds, self.births.clone());
+        registry.register(
+            "births_waiting",
+            "Replicas that a split has made and that are not open yet",
+            self.births_waiting.clone(),
+        );
+    }
+
+    /// Counts one split.
+    pub(crate) fn split(&self, reason: &'static str) {
+        self.splits.get_or_create(&SplitLabels { reason }).inc();
+    }
+
+    /// Counts one merge that has ended, well or not.
+    pub(crate) fn merge(&self, end: &'static str) {
+        self.merges.get_or_create(&MergeLabels { end }).inc();
+    }
+
+    /// Notes the births since the last call, and how many wait now.
+    pub(crate) fn births(&self, took: &[Duration], waiting: usize) {
+        took.iter().for_each(|took| self.births.observe(took.as_secs_f64()));
+        self.births_waiting.set(waiting as u64);
+    }
+
+    /// Notes the figures of a partition; `None`: it has none here any more.
+    pub(crate) fn figures(&self, partition: PartitionId, figures: Option<&Figures>) {
+        let labels = PartitionLabels { partition: partition.0 };
+        let Some(figures) = figures else {
+            self.size_bytes.remove(&labels);
+            self.load_ratio.remove(&labels);
+            self.hot_without_cut.remove(&labels);
+            return;
+        };
+        self.size_bytes.get_or_create(&labels).set(figures.size_bytes);
+        self.load_ratio.get_or_create(&labels).set(Duration::from_micros(figures.load_us).as_secs_f64());
+        self.hot_without_cut.get_or_create(&labels).set(matches!(figures.hot, Some(Hot::Key(_))).into());
+    }
+}

@@ -1,0 +1,72 @@
+//! Leaders measure their partitions, and a cluster without cuts finds its own.
+
+use std::collections::BTreeSet;
+
+use futures::future::try_join_all;
+use kontiki_client::{Client, WriteBatch};
+use kontiki_server::{Node, NodeOptions};
+use kontiki_types::PartitionId;
+use kontiki_types::partitioning::{Figures, ReplicaReport, SPLIT_BYTES_MIN, SettingsChange, SplitLimit};
+
+use crate::{PATIENCE, eventually, free_addrs, http_get, stop, three_options};
+
+const ROWS: u64 = 3000;
+const VALUE_BYTES: u64 = 1000;
+
+fn key(number: u64) -> String {
+    format!("users/{number:04}")
+}
+
+/// The reports of the leaders of user partitions that have figures.
+async fn measured(client: &Client) -> Vec<(ReplicaReport, Figures)> {
+    let reports = client.replica_reports().await.expect("reported").into_iter();
+    let of_users = reports.filter(|report| report.descriptor.id != PartitionId::SYSTEM);
+    of_users.filter_map(|report| Some((report.clone(), report.figures?))).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_without_cuts_splits_by_size_and_spreads_the_leaders() {
+    let root = tempfile::tempdir().expect("a folder");
+    let https = free_addrs(3);
+    let uncut =
+        |(options, http): (NodeOptions, &String)| NodeOptions { partitions: 1, http_listen: Some(http.clone()), ..options };
+    let nodes =
+        try_join_all(three_options(root.path()).into_iter().zip(&https).map(uncut).map(Node::start)).await.expect("all start");
+    try_join_all(nodes.iter().map(|node| node.ready(PATIENCE))).await.expect("ready");
+    let client = nodes[0].client();
+    // Twice: old versions do not count.
+    for first in (0..ROWS).step_by(100).chain((0..ROWS).step_by(100)) {
+        let put = |batch: WriteBatch, number| batch.put(key(number), vec![1; VALUE_BYTES as usize]);
+        client.write((first..first + 100).fold(WriteBatch::new(), put)).await.expect("written");
+    }
+    let limit = SettingsChange::default().split_size(SplitLimit::At(SPLIT_BYTES_MIN));
+    client.change_partition_settings(limit).await.expect("changed");
+
+    eventually("four partitions hold a quarter each, and every node leads one", async || {
+        let measured = measured(&client).await;
+        let is_a_quarter = |(_, figures): &(_, Figures)| (24..=28).contains(&(figures.size_bytes * 100 / (ROWS * VALUE_BYTES)));
+        let leaders: BTreeSet<_> = measured.iter().map(|(report, _)| report.node).collect();
+        measured.len() == 4 && measured.iter().all(is_a_quarter) && leaders.len() == 3
+    })
+    .await;
+    eventually("reads count as the load of their partition alone", async || {
+        try_join_all((0..200).map(|_| client.get(key(0)))).await.expect("read");
+        let mut measured = measured(&client).await;
+        measured.sort_by_key(|(report, _)| report.descriptor.range.start.clone());
+        matches!(&measured[..], [(_, first), .., (_, last)] if first.load_us > 5000 && last.load_us < 1000)
+    })
+    .await;
+
+    let mut metrics = String::new();
+    for http in &https {
+        metrics += &http_get(http, "/metrics").await.1;
+    }
+    let sum = |name: &str| -> f64 {
+        let rows = metrics.lines().filter(|row| row.starts_with(name));
+        rows.filter_map(|row| row.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+    };
+    assert_eq!(sum("kontiki_partition_splits_total{reason=\"size\"}"), 3.0, "{metrics}");
+    assert!(sum("kontiki_partition_size_bytes") > (ROWS * VALUE_BYTES / 2) as f64, "{metrics}");
+    assert!(sum("kontiki_partition_load_ratio") > 0.0 && sum("kontiki_partition_birth_seconds_count") >= 3.0, "{metrics}");
+    stop(nodes).await;
+}

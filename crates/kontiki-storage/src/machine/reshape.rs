@@ -1,0 +1,128 @@
+//! Applies splits and merges. Both change records only: data is keyed by key, and stays where it is.
+//!
+//! **Invariant:** the batch that takes keys from one replica gives them to another. So the keys that a node's replicas
+//! cover never change by a split or a merge, and no two of them overlap.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kontiki_types::command::Route;
+use kontiki_types::reshape::{Reshape, Seal, Split, check_may_reshape, merged};
+use kontiki_types::{Descriptor, Effect, Epoch, Fault, PartitionId, Reject, Reply, encoding};
+
+use super::apply::{ApplyContext, Stop};
+use super::{Machine, Opened, State};
+use crate::schema::{self, Key};
+
+impl ApplyContext<'_, '_> {
+    /// Runs the command of the entry `index`.
+    pub(super) fn reshape(&mut self, index: u64, command: &Reshape) -> Result<Reply, Stop> {
+        match (command, self.state.seal) {
+            (Reshape::Unseal { seal }, _) => Ok(self.unseal(*seal)),
+            (Reshape::Seal { into, .. }, Some(seal)) if seal.into == *into => Ok(Reply::Sealed(seal)),
+            (_, Some(_)) => Err(self.stale_epoch().into()),
+            (Reshape::Split { split, position, membership }, None) => self.split(split, position, membership),
+            (Reshape::Seal { epoch, into }, None) => self.seal(*epoch, *into, index),
+            (Reshape::Absorb { right, seal }, None) => self.absorb(*right, *seal),
+        }
+    }
+
+    /// Gives the child the state as of this entry: replicas cut their chunks differently, so that of the chunk's end
+    /// would differ between them.
+    fn split(&mut self, split: &Split, position: &Bytes, membership: &Bytes) -> Result<Reply, Stop> {
+        let (parent, child) = split.halves(&self.state.descriptor)?;
+        for key in [Key::<&[u8]>::Replica { partition: child.id }, Key::Tombstone { partition: child.id }] {
+            if self.engine.get(&key.encode())?.is_some() {
+                return Err(
+                    Fault::Invariant(format!("{} was to bear {}, which this node knows already", parent.id, child.id)).into()
+                );
+            }
+        }
+        let (state, batch) = (&mut *self.state, &mut self.batch);
+        let mut born = State {
+            descriptor: Arc::new(child.clone()),
+            clock: state.clock,
+            horizon: state.horizon,
+            applied_index: 0,
+            position: Some(position.clone()),
+            membership: Some(membership.clone()),
+            floor: Some(0),
+            sessions: state.sessions.split(child.id, state.clock),
+            locks: state.locks.split(&parent, &child, batch),
+            decisions: state.decisions.split(parent.id, &child, batch),
+            seal: None,
+            child: None,
+        };
+        born.sessions.write_changes(batch);
+        born.put_replica(self.replica, batch);
+        born.put_applied(batch);
+        batch.put(&Key::<&[u8]>::Floor { partition: child.id }.encode(), &encoding::encode(&0_u64));
+        state.child = Some(born.descriptor);
+        self.replace_descriptor(parent.clone());
+        self.changed.replicas.push(Effect::Born(child.clone()));
+        Ok(Reply::Split(Box::new([parent, child])))
+    }
+
+    /// Refuses a partition with locks: the merged one could else hold two sets of one transaction, of different ages.
+    fn seal(&mut self, epoch: Epoch, into: Route, index: u64) -> Result<Reply, Stop> {
+        let partition = self.state.descriptor.id;
+        check_may_reshape(&self.state.descriptor, epoch)?;
+        if !self.state.locks.is_empty() {
+            return Err(Reject::invalid(format!("transactions hold keys of {partition}; ask again in a moment")).into());
+        }
+        let seal = *self.state.seal.insert(Seal { into, index });
+        self.batch.put(&Key::<&[u8]>::Seal { partition }.encode(), &encoding::encode(&seal));
+        Ok(Reply::Sealed(seal))
+    }
+
+    fn unseal(&mut self, seal: Seal) -> Reply {
+        if self.state.seal.take_if(|own| *own == seal).is_some() {
+            self.batch.delete(&Key::<&[u8]>::Seal { partition: self.state.descriptor.id }.encode());
+        }
+        Reply::Descriptor(Descriptor::clone(&self.state.descriptor))
+    }
+
+    /// Reads the right replica from this node's engine. Being sealed, it is the same on all nodes.
+    fn absorb(&mut self, right: PartitionId, seal: Seal) -> Result<Reply, Stop> {
+        let left = Arc::clone(&self.state.descriptor);
+        check_may_reshape(&left, seal.into.epoch)?;
+        let is_meant = |Opened { state, .. }: &Opened| {
+            state.seal == Some(seal) && seal.into.partition == left.id && state.descriptor.range.start == left.range.end
+        };
+        let Some(Opened { replica, state: gone }) = Machine::load(self.engine, right)?.filter(is_meant) else {
+            let why =
+                format!("{} was to absorb {right}, which is not here as its neighbour, sealed at entry {}", left.id, seal.index);
+            return Err(Fault::Invariant(why).into());
+        };
+        if self.state.locks.oldest().is_some_and(|oldest| oldest < gone.horizon) {
+            let why = format!("a transaction in {} is older than the horizon of {right}; ask again in a moment", left.id);
+            return Err(Reject::invalid(why).into());
+        }
+        let state = &mut *self.state;
+        state.clock = state.clock.max(gone.clock);
+        state.horizon = state.horizon.max(gone.horizon);
+        state.sessions.unite(gone.sessions, state.clock);
+        state.decisions.unite(left.id, &gone.decisions, &mut self.batch);
+        state.child = None;
+        self.remove_records(right)?;
+        self.batch.put(&Key::<&[u8]>::Tombstone { partition: right }.encode(), &encoding::encode(&replica.0));
+        let joint = merged(&left, &gone.descriptor);
+        self.replace_descriptor(joint.clone());
+        self.changed.replicas.push(Effect::Absorbed(right, replica));
+        Ok(Reply::Descriptor(joint))
+    }
+
+    fn remove_records(&mut self, partition: PartitionId) -> Result<(), Fault> {
+        let (from, to) = schema::sessions(partition);
+        let mut cursor = self.engine.cursor(&from, &to)?;
+        cursor.seek(&from)?;
+        while cursor.valid() {
+            self.batch.delete(cursor.key());
+            cursor.next()?;
+        }
+        for key in [Key::<&[u8]>::Replica { partition }, Key::Applied { partition }, Key::Floor { partition }] {
+            self.batch.delete(&key.encode());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,318 @@
+//! Estimates how many live bytes a key range holds, and finds a key in their middle. Live bytes are the records of the
+//! newest versions, uncompressed and without deletions: what a snapshot carries when no history is kept.
+//!
+//! ```text
+//!   little in tables   read all of it                                                   exact
+//!   else               in memory:  read all of it                                       exact
+//!                      in tables:  halve the range into slices of known bytes on disk,
+//!                                  read a run of each 16th: live bytes per byte on disk  about 2 MiB are read
+//! ```
+//!
+//! The runs account for compression, old versions and deletions at once. The bytes on disk come from the indexes of the
+//! tables, so a table that reaches beyond the range counts only with its part.
+
+use bytes::Bytes;
+use kontiki_types::{Fault, KeyRange, Version};
+
+use crate::engine::{Cursor, Engine};
+use crate::mvcc::{self, Kind};
+use crate::schema;
+
+/// A range with no more in tables is read whole, unless that takes more than [`WHOLE_READ_BYTES_MAX`].
+const WHOLE_TABLE_BYTES_MAX: u64 = 2 * 1024 * 1024;
+const WHOLE_READ_BYTES_MAX: u64 = 8 * 1024 * 1024;
+/// A slice holds at most one part in this many of the bytes on disk, which is how far the middle may be off.
+const SLICES: u64 = 48;
+/// Halvings at most: keys that branch off one by one would take one each.
+const HALVINGS_MAX: usize = 512;
+/// Runs that are read, at most.
+const RUNS: u64 = 16;
+/// The length of a run: 16 blocks, because bytes on disk are known by whole blocks.
+const RUN_BYTES: u64 = 128 * 1024;
+/// A run that has met only records in memory goes on up to this length.
+const RUN_BYTES_MAX: u64 = 8 * RUN_BYTES;
+/// Older versions that are stepped over before a seek skips the rest.
+const STEPS_BEFORE_SEEK: usize = 8;
+/// Stretches that a tally keeps at most.
+const STRETCHES_MAX: usize = 128;
+/// Estimates at most, if flushes and compactions change the tables under them.
+const ATTEMPTS: usize = 3;
+/// A longer middle key is shortened as far as it still divides the same keys: it goes into every copy of the map.
+const MIDDLE_BYTES: usize = 64;
+/// The last keys of a range that must be new for it to grow at its end.
+const END_KEYS: usize = 8;
+/// Reading a record takes about as long as reading this many bytes more.
+const RECORD_EFFORT_BYTES: u64 = 256;
+
+/// The size of a key range.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Size {
+    /// Bytes of keys and values of the newest versions, with some 18 bytes of framing each.
+    pub live_bytes: u64,
+    /// An internal key with about half of them before it; `None` if there are not two keys.
+    pub middle: Option<Bytes>,
+    /// The oldest of the newest versions of the last keys, if that is newer than the first key: when the range last
+    /// grew at its end.
+    pub end_written: Option<Version>,
+    /// What the estimate has cost, in bytes read; a nanosecond each, roughly.
+    pub effort_bytes: u64,
+}
+
+/// Estimates the size of the data in `range`. Blocks: it reads what the engine has in memory of it, and up to some MiB
+/// of tables, past the block cache.
+pub fn estimate(engine: &dyn Engine, range: &KeyRange) -> Result<Size, Fault> {
+    let (from, to) = schema::data(range);
+    let mut size = Size::default();
+    for _ in 0..ATTEMPTS {
+        let table_bytes = engine.table_bytes(&from, &to)?;
+        let view = engine.view();
+        let (all, memory) = (view.cursor(&from, &to)?, engine.memory_cursor(&from, &to)?);
+        let mut survey = Survey { engine, all, memory, effort_bytes: size.effort_bytes };
+        let stretches = survey.stretches(&from, &to, table_bytes)?;
+        let live_bytes = stretches.iter().map(|stretch| stretch.bytes).sum();
+        let middle = middle_of(&stretches, live_bytes).map(|middle| survey.shortened(middle)).transpose()?;
+        size = Size { live_bytes, middle, end_written: survey.end_written(&from, &to)?, effort_bytes: survey.effort_bytes };
+        if engine.table_bytes(&from, &to)?.abs_diff(table_bytes) <= table_bytes / 32 {
+            break;
+        }
+    }
+    Ok(size)
+}
+
+/// Some bytes of the records from a key part on.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Stretch {
+    from: Vec<u8>,
+    bytes: u64,
+}
+
+/// A part of the range, `[from, to)`, and its bytes in tables.
+struct Slice {
+    from: Vec<u8>,
+    to: Vec<u8>,
+    table_bytes: u64,
+    is_one_key: bool,
+}
+
+/// What a walk over records has found.
+#[derive(Default)]
+struct Tally {
+    live_bytes: u64,
+    read_bytes: u64,
+    records: u64,
+    stretches: Vec<Stretch>,
+    /// A stretch is closed when it holds so much.
+    stretch_bytes: u64,
+}
+
+impl Tally {
+    /// Goes on, key by key, up to `to` or until `read_bytes_max` are read. Returns whether it has reached `to`.
+    fn walk(&mut self, cursor: &mut dyn Cursor, to: &[u8], read_bytes_max: u64) -> Result<bool, Fault> {
+        let mut part = Vec::new();
+        while cursor.valid() && cursor.key() < to {
+            if self.read_bytes >= read_bytes_max {
+                return Ok(false);
+            }
+            part.clear();
+            part.extend_from_slice(key_part(cursor)?);
+            if mvcc::kind(cursor.key(), cursor.value())? == Kind::Put {
+                self.add(&part, record_bytes(cursor));
+            }
+            self.pass_versions(cursor, &mut part)?;
+        }
+        Ok(true)
+    }
+
+    fn pass_versions(&mut self, cursor: &mut dyn Cursor, part: &mut Vec<u8>) -> Result<(), Fault> {
+        for _ in 0..STEPS_BEFORE_SEEK {
+            self.read_bytes += record_bytes(cursor);
+            self.records += 1;
+            cursor.next()?;
+            if !cursor.key().starts_with(part) {
+                return Ok(());
+            }
+        }
+        part.extend([0xff; schema::VERSION_BYTES + 1]);
+        cursor.seek(part)
+    }
+
+    fn add(&mut self, part: &[u8], bytes: u64) {
+        self.live_bytes += bytes;
+        if let Some(open) = self.stretches.last_mut().filter(|open| open.bytes < self.stretch_bytes) {
+            open.bytes += bytes;
+            return;
+        }
+        if self.stretches.len() == STRETCHES_MAX {
+            let join = |pair: &[Stretch]| Stretch { from: pair[0].from.clone(), bytes: pair[0].bytes + pair[1].bytes };
+            self.stretches = self.stretches.chunks_exact(2).map(join).collect();
+            self.stretch_bytes = self.live_bytes / self.stretches.len() as u64;
+        }
+        self.stretches.push(Stretch { from: part.to_vec(), bytes });
+    }
+
+    fn effort_bytes(&self) -> u64 {
+        self.read_bytes + self.records * RECORD_EFFORT_BYTES
+    }
+}
+
+/// The cursors of one estimate.
+struct Survey<'a> {
+    engine: &'a dyn Engine,
+    all: Box<dyn Cursor + 'a>,
+    memory: Box<dyn Cursor + 'a>,
+    effort_bytes: u64,
+}
+
+impl Survey<'_> {
+    /// Where the live bytes lie, in order.
+    fn stretches(&mut self, from: &[u8], to: &[u8], table_bytes: u64) -> Result<Vec<Stretch>, Fault> {
+        if table_bytes <= WHOLE_TABLE_BYTES_MAX {
+            let mut whole = Tally::default();
+            self.all.seek(from)?;
+            let is_complete = whole.walk(self.all.as_mut(), to, WHOLE_READ_BYTES_MAX)?;
+            self.effort_bytes += whole.effort_bytes();
+            if is_complete {
+                return Ok(whole.stretches);
+            }
+        }
+        let mut stretches = self.in_memory(from, to)?.stretches;
+        let slices = self.slices(from, to, table_bytes)?;
+        let (mut begin, mut bytes) = (0, 0);
+        for (at, slice) in slices.iter().enumerate() {
+            bytes += slice.table_bytes;
+            // The versions of one key that fill a slice say nothing of its neighbours.
+            let is_apart = slice.is_one_key || slices.get(at + 1).is_none_or(|next| next.is_one_key);
+            if is_apart || bytes > table_bytes / RUNS {
+                stretches.extend(self.in_tables(&slices[begin..=at])?);
+                (begin, bytes) = (at + 1, 0);
+            }
+        }
+        stretches.retain(|stretch| stretch.bytes > 0);
+        stretches.sort_unstable();
+        Ok(stretches)
+    }
+
+    fn in_memory(&mut self, from: &[u8], to: &[u8]) -> Result<Tally, Fault> {
+        let mut tally = Tally::default();
+        self.memory.seek(from)?;
+        tally.walk(self.memory.as_mut(), to, u64::MAX)?;
+        self.effort_bytes += tally.effort_bytes();
+        Ok(tally)
+    }
+
+    /// The live bytes of keys that are only in tables, for slices that follow each other: by a run at their start.
+    fn in_tables(&mut self, slices: &[Slice]) -> Result<Vec<Stretch>, Fault> {
+        let table_bytes: u64 = slices.iter().map(|slice| slice.table_bytes).sum();
+        let (Some(first), Some(last), 1..) = (slices.first(), slices.last(), table_bytes) else { return Ok(Vec::new()) };
+        let mut run = Tally::default();
+        self.all.seek(&first.from)?;
+        let (end, run_table_bytes) = loop {
+            if run.walk(self.all.as_mut(), &last.to, run.read_bytes + RUN_BYTES)? {
+                break (last.to.clone(), table_bytes);
+            }
+            let end = key_part(self.all.as_ref())?.to_vec();
+            let run_table_bytes = self.engine.table_bytes(&first.from, &end)?;
+            if run_table_bytes > 0 || run.read_bytes >= RUN_BYTES_MAX {
+                break (end, run_table_bytes);
+            }
+        };
+        self.effort_bytes += run.effort_bytes();
+        let run_live_bytes = run.live_bytes.saturating_sub(self.in_memory(&first.from, &end)?.live_bytes);
+        let live_bytes = |slice: &Slice| {
+            let scaled = (u128::from(slice.table_bytes) * u128::from(run_live_bytes)).checked_div(run_table_bytes.into());
+            scaled.and_then(|scaled| u64::try_from(scaled).ok()).unwrap_or(slice.table_bytes)
+        };
+        Ok(slices.iter().map(|slice| Stretch { from: slice.from.clone(), bytes: live_bytes(slice) }).collect())
+    }
+
+    /// Halves the largest slice until all are small. They tile the range, and begin at keys that exist.
+    fn slices(&mut self, from: &[u8], to: &[u8], table_bytes: u64) -> Result<Vec<Slice>, Fault> {
+        self.all.seek(from)?;
+        if !self.all.valid() {
+            return Ok(Vec::new());
+        }
+        let from = key_part(self.all.as_ref())?.to_vec();
+        let mut slices =
+            vec![Slice { table_bytes: self.engine.table_bytes(&from, to)?, from, to: to.to_vec(), is_one_key: false }];
+        for _ in 0..HALVINGS_MAX {
+            let large = slices.iter_mut().filter(|slice| !slice.is_one_key && slice.table_bytes > table_bytes / SLICES);
+            let Some(slice) = large.max_by_key(|slice| slice.table_bytes) else { break };
+            let Some(between) = self.between(slice)? else {
+                slice.is_one_key = true;
+                continue;
+            };
+            let left_bytes = self.engine.table_bytes(&slice.from, &between)?.min(slice.table_bytes);
+            let to = std::mem::replace(&mut slice.to, between.clone());
+            let right_bytes = std::mem::replace(&mut slice.table_bytes, left_bytes) - left_bytes;
+            slices.push(Slice { from: between, to, table_bytes: right_bytes, is_one_key: false });
+        }
+        self.effort_bytes += slices.len() as u64 * RUN_BYTES / 4;
+        slices.sort_unstable_by(|a, b| a.from.cmp(&b.from));
+        Ok(slices)
+    }
+
+    /// The key part that follows the middle between a slice's first and last key, by the first byte in which they
+    /// differ; `None` if they are one.
+    fn between(&mut self, slice: &Slice) -> Result<Option<Vec<u8>>, Fault> {
+        self.all.seek_for_prev(&slice.to)?;
+        let last = key_part(self.all.as_ref())?;
+        let Some(at) = slice.from.iter().zip(last).position(|(first, last)| first != last) else { return Ok(None) };
+        let mut middle = last[..=at].to_vec();
+        middle[at] -= last[at].saturating_sub(slice.from[at]) / 2;
+        self.all.seek(&middle)?;
+        Ok(Some(key_part(self.all.as_ref())?.to_vec()))
+    }
+
+    /// The internal key of a key part, without a long tail that no key before it shares.
+    fn shortened(&mut self, part: &[u8]) -> Result<Bytes, Fault> {
+        let internal = |part: &[u8]| schema::data_key(part).ok_or_else(|| no_data(part));
+        let key = internal(part)?;
+        self.all.seek_for_prev(part)?;
+        if key.len() <= MIDDLE_BYTES || !self.all.valid() {
+            return Ok(key);
+        }
+        let before = internal(key_part(self.all.as_ref())?)?;
+        let shared = key.iter().zip(&before).take_while(|(own, other)| own == other).count();
+        Ok(key.slice(..(shared + 1).clamp(MIDDLE_BYTES, key.len())))
+    }
+
+    fn end_written(&mut self, from: &[u8], to: &[u8]) -> Result<Option<Version>, Fault> {
+        let version = |cursor: &dyn Cursor| schema::split_data(cursor.key()).map(|(_, version)| version);
+        let (mut before, mut oldest) = (to.to_vec(), Some(Version(u64::MAX)));
+        for _ in 0..END_KEYS {
+            self.all.seek_for_prev(&before)?;
+            if !self.all.valid() {
+                return Ok(None);
+            }
+            before = key_part(self.all.as_ref())?.to_vec();
+            self.all.seek(&before)?;
+            oldest = oldest.min(version(self.all.as_ref()));
+        }
+        self.all.seek(from)?;
+        Ok(oldest.filter(|_| oldest > version(self.all.as_ref())))
+    }
+}
+
+/// The start of the stretch that has nearest to half of the bytes before it.
+fn middle_of(stretches: &[Stretch], live_bytes: u64) -> Option<&[u8]> {
+    let first = &stretches.first()?.from;
+    let before = stretches.iter().scan(0, |sum, stretch| Some((std::mem::replace(sum, *sum + stretch.bytes), &stretch.from)));
+    let inner = before.filter(|(_, from)| *from != first);
+    inner.min_by_key(|(before, _)| before.abs_diff(live_bytes / 2)).map(|(_, from)| from.as_slice())
+}
+
+fn record_bytes(cursor: &dyn Cursor) -> u64 {
+    (cursor.key().len() + cursor.value().len()) as u64
+}
+
+fn key_part(cursor: &dyn Cursor) -> Result<&[u8], Fault> {
+    schema::split_data(cursor.key()).map(|(part, _)| part).ok_or_else(|| no_data(cursor.key()))
+}
+
+fn no_data(key: &[u8]) -> Fault {
+    Fault::corrupt(schema::place(key), "it is no data record, though it lies among them")
+}
+
+#[cfg(test)]
+mod tests;

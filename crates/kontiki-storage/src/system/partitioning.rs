@@ -1,0 +1,67 @@
+//! The system keys of splits and merges.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use kontiki_types::key::{self, NAMESPACE_PREFIX_BYTES};
+use kontiki_types::partitioning::PartitionSettings;
+use kontiki_types::{Condition, Fault, NamespaceId, Op, PartitionId, encoding};
+
+use super::{prefixed, rows, value};
+use crate::machine::MachineReader;
+
+const NEXT: &[u8] = b"next-partition";
+const SETTINGS: &[u8] = b"partitioning";
+const CUT: &[u8] = b"cut/";
+
+/// What the system partition holds about splits and merges.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Partitioning {
+    /// The id of the next child; `None` before the first split.
+    pub next: Option<PartitionId>,
+    /// `None` until they are changed.
+    pub settings: Option<PartitionSettings>,
+    /// The bounds that users have asked for, as internal keys. The planner does not merge across them.
+    pub cuts: BTreeSet<Bytes>,
+}
+
+impl Partitioning {
+    /// Reads it, as of one moment.
+    pub fn read(reader: &MachineReader) -> Result<Self, Fault> {
+        let at = reader.clock();
+        let cuts = rows(reader, prefixed(CUT), at)?.into_iter().map(|row| row.key.slice(NAMESPACE_PREFIX_BYTES + CUT.len()..));
+        Ok(Self { next: value(reader, named(NEXT), at)?, settings: value(reader, named(SETTINGS), at)?, cuts: cuts.collect() })
+    }
+
+    /// Sets the id of the next child, if it is still what was read.
+    pub fn put_next(&self, next: PartitionId) -> (Condition<Bytes>, Op<Bytes>) {
+        replace(named(NEXT), self.next.map(|known| encoding::encode(&known)), encoding::encode(&next))
+    }
+
+    /// Sets the settings, if they are still what was read.
+    pub fn put_settings(&self, settings: &PartitionSettings) -> (Condition<Bytes>, Op<Bytes>) {
+        replace(named(SETTINGS), self.settings.map(|known| encoding::encode(&known)), encoding::encode(settings))
+    }
+}
+
+/// Writes a user's cut down.
+pub fn put_cut(at: &[u8]) -> Op<Bytes> {
+    Op::Put { key: named(&[CUT, at].concat()), value: Bytes::new() }
+}
+
+/// Removes a user's cut.
+pub fn delete_cut(at: &[u8]) -> Op<Bytes> {
+    Op::Delete { key: named(&[CUT, at].concat()) }
+}
+
+fn named(name: &[u8]) -> Bytes {
+    key::internal(NamespaceId::SYSTEM, name)
+}
+
+fn replace(key: Bytes, known: Option<Vec<u8>>, value: Vec<u8>) -> (Condition<Bytes>, Op<Bytes>) {
+    let is_known = match known {
+        Some(known) => Condition::ValueIs { key: key.clone(), value: known.into() },
+        None => Condition::Absent { key: key.clone() },
+    };
+    (is_known, Op::Put { key, value: value.into() })
+}
