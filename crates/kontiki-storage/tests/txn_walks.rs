@@ -1,24 +1,30 @@
-//! Random walks of the two-phase commit through real state machines: messages come late, twice or never, coordinators double
-//! and die, keepers interfere, sessions forget, clocks are in any order, replicas restart and are replaced by snapshots.
+//! Random walks of the two-phase commit through real state machines: messages come late, twice or never, coordinators
+//! double, die and go by old maps, keepers interfere, sessions forget and are evicted, clocks are in any order, replicas
+//! restart and are replaced by snapshots, partitions split and merge, and merges are given up.
 //!
 //! The judge is a store without partitions, in which a transaction happens whole at the instant of its `Commit`. After each
 //! event, every read that does not wait must agree with it. `PROPTEST_CASES=100000` walks for longer.
 #![allow(clippy::unwrap_used, reason = "a test: proptest reports the panic with its walk")]
 
+mod common;
+
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use kontiki_storage::engine::{Engine, MemoryEngine};
-use kontiki_storage::machine::{Entry, Import, Machine};
+use common::node::Node;
+use kontiki_storage::sessions::fingerprint_txn;
+use kontiki_types::command::Route;
+use kontiki_types::limits::SESSION_AGE_MS_MAX;
 use kontiki_types::read::ReadData;
-use kontiki_types::txn::{Branch, Commit, Outcome, Step, StepReply, Txn, TxnId, TxnStep, Vote};
+use kontiki_types::reshape::{Reshape, Seal};
+use kontiki_types::txn::{Branch, Commit, Decision, Outcome, Step, StepReply, Txn, TxnId, TxnStep, Vote};
 use kontiki_types::{
     Command, Condition, Descriptor, Epoch, KeyRange, NamespaceId, NodeId, Op, OpResult, PartitionId, PartitionMap, Read, Reject,
-    ReplicaId, Reply, RequestId, SessionId, Version, Write, WriteReply, encoding, key,
+    Reply, RequestId, SessionId, Version, Write, WriteReply, encoding, key,
 };
 use proptest::prelude::*;
 
+/// At first.
 const PARTITIONS: usize = 3;
 const KEYS: usize = 2 * PARTITIONS;
 
@@ -82,80 +88,65 @@ impl Judge {
     }
 }
 
-struct Replica {
-    engine: Arc<dyn Engine>,
-    machine: Machine,
-    log: Vec<(Vec<u8>, Reply)>,
+/// A step on its way.
+#[derive(Clone)]
+struct Message {
+    to: Route,
+    step: TxnStep,
+    /// The coordinator that waits for the answer, if any does.
+    from: Option<usize>,
 }
 
-fn entry(index: usize, command: &[u8]) -> Entry<'_> {
-    Entry { index: index as u64, position: b"p", membership: None, command: Some(command) }
+/// Leads one attempt, by the map that it had at the start.
+struct Coordinator {
+    txn: TxnId,
+    map: PartitionMap,
+    votes: BTreeMap<PartitionId, Vote>,
 }
 
-impl Replica {
-    fn new(descriptor: &Descriptor) -> Self {
-        let engine: Arc<dyn Engine> = MemoryEngine::new();
-        Self { machine: Machine::create(engine.clone(), descriptor.clone(), ReplicaId(1)).unwrap(), engine, log: vec![] }
-    }
-
-    fn apply(&mut self, command: &Command<Bytes>) -> Reply {
-        let command = encoding::encode(command);
-        let reply = self.machine.apply(&[entry(self.log.len(), &command)]).unwrap().replies.remove(0);
-        self.log.push((command, reply.clone()));
-        reply
-    }
-
-    fn export(&self) -> kontiki_storage::machine::Export {
-        Machine::export(self.engine.view(), self.machine.partition()).unwrap().unwrap()
-    }
-
-    fn move_by_snapshot(&mut self) {
-        let (export, mut new) = (self.export(), Self::new(&self.machine.descriptor()));
-        let mut import = Import::begin(&*new.engine, export.header().clone()).unwrap();
-        while let Some(from) = import.next() {
-            import.add(&export.chunk(from, 200).unwrap().unwrap()).unwrap();
-        }
-        new.machine.install(import).unwrap();
-        (self.engine, self.machine) = (new.engine, new.machine);
-    }
-
-    /// A follower that applies the whole log at once has the same replies and the same state.
-    fn check_follower(&self) {
-        let mut follower = Self::new(&self.machine.descriptor());
-        let entries: Vec<_> = self.log.iter().enumerate().map(|(index, (command, _))| entry(index, command)).collect();
-        assert!(follower.machine.apply(&entries).unwrap().replies.iter().eq(self.log.iter().map(|(_, reply)| reply)));
-        assert_eq!(follower.export().content_hash().unwrap(), self.export().content_hash().unwrap());
-    }
+struct Request {
+    txn: Txn,
+    session: SessionId,
+    first_answer: Option<Outcome>,
 }
 
 struct Walk {
     dice: std::vec::IntoIter<u8>,
-    map: PartitionMap,
-    replicas: Vec<Replica>,
-    sessions: Vec<SessionId>,
+    node: Node,
+    /// Every map that there has been.
+    maps: Vec<PartitionMap>,
+    /// The client's session with each partition.
+    sessions: BTreeMap<PartitionId, SessionId>,
     judge: Judge,
-    /// By sequence number less one, each with its first answer.
-    requests: Vec<(Txn, Option<Outcome>)>,
-    /// The votes that the coordinators of each attempt have.
-    votes: BTreeMap<TxnId, BTreeMap<usize, Vote>>,
-    flying: Vec<(usize, TxnStep)>,
+    /// By sequence number less one.
+    requests: Vec<Request>,
+    /// `None`: it is dead, or has its answer.
+    coordinators: Vec<Option<Coordinator>>,
+    flying: Vec<Message>,
     /// Any of these may come again.
-    sent: Vec<(usize, TxnStep)>,
+    sent: Vec<Message>,
+    /// Any of these may be absorbed at any time, also after the merge was given up.
+    seals: Vec<(PartitionId, Seal)>,
 }
 
 impl Walk {
     fn new(dice: Vec<u8>) -> Self {
         let descriptor =
             |at| Descriptor::new(PartitionId(2 + at as u64), KeyRange::new(key_at(2 * at), key_at(2 * at + 2)), &[NodeId(1)]);
-        let map = PartitionMap::new((0..PARTITIONS).map(descriptor).collect(), vec![]);
-        let mut replicas: Vec<_> = map.partitions.iter().map(Replica::new).collect();
-        let open = |replica: &mut Replica| match replica.apply(&Command::OpenSession { stamp_ms: 0 }) {
-            Reply::SessionOpened(session) => session,
-            other => panic!("{other:?}"),
-        };
-        let sessions = replicas.iter_mut().map(open).collect();
-        let (judge, requests, votes, flying, sent) = Default::default();
-        Self { dice: dice.into_iter(), map, replicas, sessions, judge, requests, votes, flying, sent }
+        let node = Node::new(&(0..PARTITIONS).map(descriptor).collect::<Vec<_>>());
+        let (sessions, judge, requests, coordinators, flying, sent, seals) = Default::default();
+        Self {
+            dice: dice.into_iter(),
+            maps: vec![node.map()],
+            node,
+            sessions,
+            judge,
+            requests,
+            coordinators,
+            flying,
+            sent,
+            seals,
+        }
     }
 
     fn below(&mut self, bound: usize) -> usize {
@@ -182,116 +173,219 @@ impl Walk {
             (0, key, (start, end)) => Condition::Unchanged { start, end, since: self.judge.fixed[key] },
             (_, key, _) => Condition::VersionIs { key: key_at(key), version: self.judge.version(key) },
         });
-        let write = Write { conditions: conditions.collect(), epoch: self.epoch(), request: None, ops: self.ops() };
+        let write = Write { conditions: conditions.collect(), epoch: Epoch::default(), request: None, ops: self.ops() };
         Txn { otherwise: (self.below(3) == 0).then(|| self.ops()), ..write.into() }
     }
 
-    fn epoch(&self) -> Epoch {
-        self.map.partitions[0].epoch
+    fn map(&self) -> &PartitionMap {
+        self.maps.last().unwrap()
     }
 
-    fn apply(&mut self, at: usize, step: Step<Bytes>) -> StepReply {
+    /// Mostly the present map, else one of the two before it.
+    fn some_map(&mut self) -> PartitionMap {
+        let back = self.below(8).saturating_sub(5);
+        self.maps[self.maps.len().saturating_sub(1 + back)].clone()
+    }
+
+    /// `None`: the partition has other bounds, is sealed or is gone.
+    fn apply(&mut self, partition: PartitionId, step: Step<Bytes>) -> Option<StepReply> {
         let stamp_ms = if self.below(3) == 0 { self.judge.fixed.iter().max().unwrap().ms() + 1 } else { 0 };
-        match self.replicas[at].apply(&Command::Steps { stamp_ms, after: Version::ZERO, steps: vec![step] }) {
-            Reply::Steps(mut replies) => replies.remove(0),
+        self.node.machines.get(&partition)?;
+        match self.node.apply(partition, Command::Steps { stamp_ms, after: Version::ZERO, steps: vec![step] }) {
+            Reply::Steps(mut replies) => {
+                replies.pop().filter(|reply| !matches!(reply, StepReply::Rejected(Reject::StaleEpoch { .. })))
+            }
+            Reply::Rejected(Reject::StaleEpoch { .. }) => None,
             other => panic!("{other:?}"),
         }
     }
 
-    fn request(&self, txn: TxnId) -> (Txn, usize) {
-        let request = self.requests[txn.sequence as usize - 1].0.clone();
-        let home = self.map.index_of(request.anchor()).unwrap();
-        (request, home)
+    fn request(&self, txn: TxnId) -> &Txn {
+        &self.requests[txn.sequence as usize - 1].txn
     }
 
-    /// Sends the next steps of an attempt's coordinator: all prepares at its start, and the commit with the last vote.
-    fn coordinate(&mut self, txn: TxnId, starts: bool) {
-        let (request, home) = self.request(txn);
-        let (anchor, mut parts) = (Bytes::copy_from_slice(request.anchor()), request.cut(&self.map).unwrap());
-        let (part, votes) = (parts.remove(&home).unwrap(), self.votes.entry(txn).or_default());
+    /// Starts a coordinator, which sends all prepares.
+    fn coordinate(&mut self, txn: TxnId) {
+        let (map, from) = (self.some_map(), self.coordinators.len());
+        let anchor = Bytes::copy_from_slice(self.request(txn).anchor());
+        for (at, part) in self.request(txn).cut(&map).unwrap().into_iter().filter(|(at, _)| map.index_of(&anchor) != Some(*at)) {
+            let step = TxnStep::Prepare { txn, anchor: anchor.clone(), part };
+            self.flying.push(Message { to: map.partitions[at].route(), step, from: Some(from) });
+        }
+        self.coordinators.push(Some(Coordinator { txn, map, votes: BTreeMap::new() }));
+        self.commit_if_voted(from);
+    }
+
+    fn commit_if_voted(&mut self, from: usize) {
+        let Some(Coordinator { txn, map, votes }) = &self.coordinators[from] else { return };
+        let (anchor, mut parts) = (Bytes::copy_from_slice(self.request(*txn).anchor()), self.request(*txn).cut(map).unwrap());
+        let home = map.index_of(&anchor).unwrap();
+        let part = parts.remove(&home).unwrap();
         if votes.len() == parts.len() {
             let mut vote = Vote::default();
             votes.values().for_each(|one| vote.merge(one.clone()));
-            let others = parts.keys().map(|at| self.map.partitions[*at].range.clone()).collect();
-            self.flying.push((home, TxnStep::Commit(Commit { txn, acknowledged_below: 0, anchor, part, others, vote })));
-        } else if starts {
-            self.flying.extend(parts.into_iter().map(|(at, part)| (at, TxnStep::Prepare { txn, anchor: anchor.clone(), part })));
+            let others = parts.keys().map(|at| map.partitions[*at].range.clone()).collect();
+            let step = TxnStep::Commit(Commit { txn: *txn, acknowledged_below: 0, anchor, part, others, vote });
+            self.flying.push(Message { to: map.partitions[home].route(), step, from: Some(from) });
         }
     }
 
-    fn deliver(&mut self, (at, step): (usize, TxnStep)) {
-        self.sent.push((at, step.clone()));
-        match (self.apply(at, Step::Txn(self.epoch(), Box::new(step.clone()))), step) {
-            (StepReply::Voted(vote), TxnStep::Prepare { txn, .. }) => {
-                self.votes.entry(txn).or_default().insert(at, vote);
-                self.coordinate(txn, false);
-            }
-            (StepReply::Locked(_), TxnStep::Prepare { txn, .. }) => {
-                self.flying.push((self.request(txn).1, TxnStep::Abort { txn }))
-            }
-            (StepReply::Decided { decision, outcome }, TxnStep::Abort { txn } | TxnStep::Commit(Commit { txn, .. })) => {
-                let others = self.request(txn).0.cut(&self.map).unwrap().into_keys().filter(|other| *other != at);
-                self.flying.extend(others.map(|other| (other, TxnStep::Resolve { txn, decision })));
-                self.answer(txn, outcome);
-            }
-            (reply, _) => assert_eq!(reply, StepReply::Done),
-        }
+    fn abort(&mut self, txn: TxnId, from: Option<usize>) {
+        let to = self.map().lookup(self.request(txn).anchor()).unwrap().route();
+        self.flying.push(Message { to, step: TxnStep::Abort { txn }, from });
     }
 
-    fn answer(&mut self, txn: TxnId, outcome: Outcome) {
-        let (request, first) = &mut self.requests[txn.sequence as usize - 1];
-        match (&outcome, &first) {
-            (Outcome::Rejected(Reject::SessionExpired { .. }), _) => return,
+    fn resolves(&self, txn: TxnId, decision: Option<Decision>, range: &KeyRange) -> Vec<Message> {
+        let message = |holder: &Descriptor| Message { to: holder.route(), step: TxnStep::Resolve { txn, decision }, from: None };
+        self.map().overlapping(range).map(message).collect()
+    }
+
+    /// Returns whether the partition has taken the step.
+    fn deliver(&mut self, message: Message) -> bool {
+        self.sent.push(message.clone());
+        let Message { to, step, from } = message;
+        let reply = self.apply(to.partition, Step::Txn(to.epoch, Box::new(step.clone())));
+        let (is_taken, from) = (reply.is_some(), from.filter(|from| self.coordinators[*from].is_some()));
+        match (reply, step, from) {
+            (Some(StepReply::Voted(vote)), _, Some(from)) => {
+                if self.coordinators[from].as_mut().unwrap().votes.insert(to.partition, vote).is_none() {
+                    self.commit_if_voted(from);
+                }
+            }
+            (None | Some(StepReply::Locked(_)), TxnStep::Prepare { txn, .. } | TxnStep::Commit(Commit { txn, .. }), Some(_)) => {
+                self.abort(txn, from);
+            }
+            (Some(StepReply::Decided { decision, outcome }), TxnStep::Abort { txn } | TxnStep::Commit(Commit { txn, .. }), _) => {
+                // The coordinator tells the participants, and each keeper that has asked tells its own partition.
+                let parts = self.request(txn).cut(self.map()).unwrap();
+                let is_told = |(at, it): &(usize, &Descriptor)| {
+                    parts.contains_key(at) || self.node.machines[&it.id].reader().locks().iter().any(|(held, _)| held == txn)
+                };
+                let told = self.map().partitions.iter().enumerate().filter(is_told);
+                let resolves: Vec<_> = told.flat_map(|(_, it)| self.resolves(txn, decision, &it.range)).collect();
+                self.flying.extend(resolves);
+                let is_led = from.and_then(|from| self.coordinators[from].take()).is_some();
+                match outcome {
+                    Outcome::Aborted(attempt) if is_led && attempt < 2 => self.coordinate(TxnId { attempt: attempt + 1, ..txn }),
+                    _ => {}
+                }
+                self.answer(txn.sequence, outcome);
+            }
+            (None | Some(StepReply::Done | StepReply::Voted(_) | StepReply::Locked(_)), ..) => {}
+            (other, ..) => panic!("{other:?}"),
+        }
+        is_taken
+    }
+
+    fn answer(&mut self, sequence: u64, outcome: Outcome) {
+        let Request { txn, session, first_answer } = &mut self.requests[sequence as usize - 1];
+        match (&outcome, &first_answer) {
+            (Outcome::Rejected(Reject::SessionExpired { .. }), _) => return self.sessions.retain(|_, known| known != session),
             (_, Some(first)) => assert_eq!(outcome, *first, "a repeat gets the first answer"),
-            (Outcome::Aborted(attempt), None) if *attempt < 2 => {
-                return self.coordinate(TxnId { attempt: attempt + 1, ..txn }, true);
-            }
             (Outcome::Aborted(_), None) => return,
-            (Outcome::Applied(reply), None) => self.judge.apply(request, Branch::Then, reply),
-            (Outcome::Otherwise(reply), None) => self.judge.apply(request, Branch::Else, reply),
+            (Outcome::Applied(reply), None) => self.judge.apply(txn, Branch::Then, reply),
+            (Outcome::Otherwise(reply), None) => self.judge.apply(txn, Branch::Else, reply),
             (Outcome::Rejected(reject), None) => assert!(matches!(reject, Reject::ConditionFailed { .. }), "{reject}"),
         }
-        *first = Some(outcome);
+        *first_answer = Some(outcome);
+    }
+
+    fn open_session(&mut self, partition: PartitionId, stamp_ms: u64) {
+        if let Reply::SessionOpened(session) = self.node.apply(partition, Command::OpenSession { stamp_ms }) {
+            self.sessions.insert(partition, session);
+        }
     }
 
     fn hand_in(&mut self) {
-        let mut request = self.draw();
-        let home = self.map.index_of(request.anchor()).unwrap();
-        self.requests.push((request.clone(), None));
-        let (session, sequence) = (self.sessions[home], self.requests.len() as u64);
-        if request.otherwise.is_some() || !request.lies_in(&self.map.partitions[home].range) {
-            return self.coordinate(TxnId { session, sequence, fingerprint: 0, attempt: 0 }, true);
+        let txn = self.draw();
+        // By an old map the client takes a session that the anchor's partition has inherited, or does not know.
+        let known = self.some_map().lookup(txn.anchor()).and_then(|home| self.sessions.get(&home.id).copied());
+        let home = self.node.holder(txn.anchor()).partition();
+        if known.is_none() {
+            self.open_session(home, 0);
         }
-        request.write.request = (self.below(3) == 0).then_some(RequestId { session, sequence, acknowledged_below: sequence });
-        match self.apply(home, Step::Write(request.write.clone())) {
-            StepReply::Written(reply) => self.judge.apply(&request, Branch::Then, &reply),
-            StepReply::Locked(_) => {}
-            refused => assert!(!request.write.conditions.iter().all(|condition| self.judge.holds(condition)), "{refused:?}"),
+        let Some(session) = known.or(self.sessions.get(&home).copied()) else { return };
+        self.requests.push(Request { txn, session, first_answer: None });
+        self.send(self.requests.len() as u64);
+    }
+
+    /// Sends a request, for the first time or again: as a plain write if it lies in one partition by now.
+    fn send(&mut self, sequence: u64) {
+        let Request { txn, session, first_answer } = &self.requests[sequence as usize - 1];
+        let (txn, session, is_new) = (txn.clone(), *session, first_answer.is_none());
+        let home = self.map().lookup(txn.anchor()).unwrap().clone();
+        if txn.otherwise.is_some() || !txn.lies_in(&home.range) {
+            return self.coordinate(TxnId { session, sequence, fingerprint: fingerprint_txn(&txn), attempt: 0 });
+        }
+        let acknowledged_below = if self.below(3) == 0 { sequence } else { 0 };
+        let write =
+            Write { epoch: home.epoch, request: Some(RequestId { session, sequence, acknowledged_below }), ..txn.write.clone() };
+        match self.apply(home.id, Step::Write(write)) {
+            Some(StepReply::Written(reply)) => self.answer(sequence, Outcome::Applied(reply)),
+            Some(StepReply::Rejected(reject)) => {
+                if is_new && matches!(reject, Reject::ConditionFailed { .. }) {
+                    assert!(!txn.write.conditions.iter().all(|condition| self.judge.holds(condition)), "{reject}");
+                }
+                self.answer(sequence, Outcome::Rejected(reject));
+            }
+            None | Some(StepReply::Locked(_)) => {}
+            Some(other) => panic!("{other:?}"),
         }
     }
 
-    fn keep(&mut self, at: usize) {
-        let reader = self.replicas[at].machine.reader();
-        for (txn, held) in reader.locks().iter() {
-            self.flying.push((self.map.index_of(&held.anchor).unwrap(), TxnStep::Abort { txn }));
-        }
+    fn keep(&mut self, home: &Descriptor) {
+        let reader = self.node.machines[&home.id].reader();
+        reader.locks().iter().for_each(|(txn, _)| self.abort(txn, None));
         for (txn, decided) in reader.decisions().all() {
-            for range in &decided.others {
-                self.deliver((
-                    self.map.index_of(&range.start).unwrap(),
-                    TxnStep::Resolve { txn, decision: Some(decided.decision) },
-                ));
+            let resolves: Vec<_> =
+                decided.others.iter().flat_map(|range| self.resolves(txn, Some(decided.decision), range)).collect();
+            if resolves.into_iter().all(|resolve| self.deliver(resolve)) {
+                self.flying.push(Message { to: home.route(), step: TxnStep::Forget { txns: vec![txn] }, from: None });
             }
-            self.flying.push((at, TxnStep::Forget { txns: vec![txn] }));
+        }
+    }
+
+    /// One of the newest coordinators dies. What it has sent arrives, or not.
+    fn kill(&mut self, back: usize) {
+        let Some(dead) = self.coordinators.len().checked_sub(1 + back % 3) else { return };
+        self.coordinators[dead] = None;
+        if self.below(2) == 0 {
+            self.flying.retain(|message| message.from != Some(dead));
+        }
+    }
+
+    fn reshape(&mut self, pick: usize) {
+        let partitions = self.map().partitions.clone();
+        let (at, sealed) = (pick % partitions.len(), self.seals.len().checked_sub(1 + pick % 2).map(|at| self.seals[at]));
+        match (self.below(8), sealed) {
+            (0..3, _) => drop(self.node.split(key_at(pick % KEYS), pick >= 128)),
+            (3..6, _) if at > 0 => {
+                let seal = self.node.seal(&partitions[at - 1], &partitions[at]);
+                self.seals.extend(seal.map(|seal| (partitions[at].id, seal)));
+                if let Some(seal) = seal.filter(|_| pick >= 64) {
+                    self.absorb(partitions[at].id, seal);
+                }
+            }
+            (6, Some((right, seal))) => self.absorb(right, seal),
+            _ => partitions.iter().for_each(|right| self.node.give_up(right.id)),
+        }
+        if self.node.map() != *self.map() {
+            self.maps.push(self.node.map());
+        }
+    }
+
+    fn absorb(&mut self, right: PartitionId, seal: Seal) {
+        if self.node.machines.contains_key(&seal.into.partition) {
+            self.node.reshape(seal.into.partition, Reshape::Absorb { right, seal });
         }
     }
 
     /// Reads each key at the newest, and at each version that it has had.
     fn read_all(&mut self) {
         for key in 0..KEYS {
-            let (reader, get) = (self.replicas[key / 2].machine.reader(), Read::Get { keys: vec![key_at(key)] });
+            let (reader, get) = (self.node.holder(&key_at(key)).reader(), Read::Get { keys: vec![key_at(key)] });
             let older: Vec<_> = self.judge.rows[key].range(..=reader.clock()).map(|(version, _)| Some(*version)).collect();
-            for at in older.into_iter().chain([None]) {
+            for at in older.into_iter().chain([None]).filter(|_| reader.seal().is_none()) {
                 let Ok(reply) = reader.try_read(&get, at).unwrap() else { continue };
                 let ReadData::Values(mut rows) = reply.data else { panic!("rows") };
                 assert_eq!(
@@ -304,35 +398,52 @@ impl Walk {
         }
     }
 
+    fn event(&mut self) {
+        let (key, pick) = (self.below(KEYS), self.below(256));
+        let home = self.node.holder(&key_at(key)).descriptor();
+        let recent = |count: usize, among: usize| count - 1 - pick % count.min(among);
+        match self.below(64) {
+            0 if pick < 64 => self.node.move_by_snapshots(),
+            0 => self.node.reopen(home.id),
+            // The partition evicts all sessions that it has.
+            1 if pick < 128 => {
+                self.open_session(home.id, self.node.machines[&home.id].reader().clock().ms() + SESSION_AGE_MS_MAX + 1)
+            }
+            2..5 => self.keep(&home),
+            5..10 if !self.sent.is_empty() => drop(self.deliver(self.sent[recent(self.sent.len(), 30)].clone())),
+            10 => drop(self.flying.pop()),
+            11 => self.kill(pick),
+            12..16 if !self.requests.is_empty() => self.send(recent(self.requests.len(), 6) as u64 + 1),
+            16..20 => self.reshape(pick),
+            25.. if !self.flying.is_empty() => {
+                let message = self.flying.swap_remove(pick % self.flying.len());
+                self.deliver(message);
+            }
+            _ => self.hand_in(),
+        }
+    }
+
     fn run(mut self) {
         while self.dice.len() > 0 {
-            let (at, pick) = (self.below(PARTITIONS), self.below(256));
-            match self.below(32) {
-                0 => self.replicas[at].move_by_snapshot(),
-                1 | 2 => self.keep(at),
-                3..6 if !self.sent.is_empty() => {
-                    self.deliver(self.sent[self.sent.len() - 1 - pick % self.sent.len().min(30)].clone())
-                }
-                6 => drop(self.flying.pop()),
-                10.. if !self.flying.is_empty() => {
-                    let message = self.flying.swap_remove(pick % self.flying.len());
-                    self.deliver(message);
-                }
-                _ => self.hand_in(),
-            }
+            self.event();
             self.read_all();
         }
-        for round in 0..4 * PARTITIONS {
-            self.keep(round % PARTITIONS);
-            while let Some(message) = self.flying.pop() {
-                self.deliver(message);
+        // From the left: a sealed partition cannot be fenced.
+        self.node.map().partitions.iter().for_each(|right| self.node.give_up(right.id));
+        self.maps.push(self.node.map());
+        for _ in 0..4 {
+            for home in self.map().partitions.clone() {
+                self.keep(&home);
+                while let Some(message) = self.flying.pop() {
+                    self.deliver(message);
+                }
             }
         }
         self.read_all();
-        for replica in &self.replicas {
-            assert!(replica.machine.reader().locks().is_empty() && replica.machine.reader().decisions().all().is_empty());
-            replica.check_follower();
+        for reader in self.node.machines.values().map(|machine| machine.reader()) {
+            assert!(reader.locks().is_empty() && reader.decisions().all().is_empty() && reader.seal().is_none());
         }
+        self.node.check_follower();
     }
 }
 
@@ -346,20 +457,21 @@ proptest! {
     fn a_damaged_step_is_refused_or_applied_without_a_fault(dice in proptest::collection::vec(any::<u8>(), 400)) {
         let mut walk = Walk::new(dice);
         while walk.dice.len() > 0 {
-            let Some((at, step)) = walk.flying.pop() else {
+            let Some(message) = walk.flying.pop() else {
                 walk.hand_in();
                 continue;
             };
-            let mut bytes = encoding::encode(&step);
+            let mut bytes = encoding::encode(&message.step);
             let place = walk.below(bytes.len());
             bytes[place] ^= 1 << walk.below(8);
             if let Ok(damaged) = encoding::decode(&bytes) {
-                let (mut replica, steps) = (Replica::new(&walk.map.partitions[at]), vec![Step::Txn(walk.epoch(), damaged)]);
-                replica.apply(&Command::OpenSession { stamp_ms: 0 });
-                replica.apply(&Command::Steps { stamp_ms: 0, after: Version::ZERO, steps });
-                replica.move_by_snapshot();
+                let (mut node, Route { partition, epoch }) = (Node::new(&walk.map().partitions), message.to);
+                node.apply(partition, Command::OpenSession { stamp_ms: 0 });
+                node.apply(partition, Command::Steps { stamp_ms: 0, after: Version::ZERO, steps: vec![Step::Txn(epoch, damaged)] });
+                node.split(key_at(2 * (partition.0 as usize - 2) + 1), false);
+                node.move_by_snapshots();
             }
-            walk.deliver((at, step));
+            walk.deliver(message);
         }
     }
 }

@@ -8,6 +8,7 @@
 //!         put=k/v delete=k range=a/z exists=k absent=k version=k/V value=k/v system=name/value raw=KEY/v
 //!         above=k/V below=k/V unchanged=a/z/V
 //!   prepare, commit, abort, resolve, forget, locks       transactions: see `txn`
+//!   split, seal, unseal, absorb, in, snapshot            splits and merges: see `reshape`
 //!   begin ... apply                                      what lies between is applied in one call
 //!   pack                                                 inside begin: what follows is one entry of several writes
 //!   session alice                                        opens a session of that name
@@ -18,6 +19,7 @@
 //!   flush, crash, reopen, list
 //! ```
 
+mod reshape;
 mod txn;
 
 use std::collections::BTreeMap;
@@ -29,9 +31,10 @@ use goldenscript::{Argument, Block, Command as Line, Context, Runner};
 use kontiki_storage::machine::{Applied, Entry, Machine};
 use kontiki_storage::{mvcc, schema, system};
 use kontiki_types::read::{Change, Changes, ReadData, Scan};
+use kontiki_types::reshape::Seal;
 use kontiki_types::{
-    CallError, ClockKind, Command, Condition, Descriptor, Epoch, KeyRange, NamespaceId, NodeId, Op, OpResult, PartitionId, Read,
-    Reject, ReplicaId, Reply, RequestId, SessionId, Version, Write, WriteReply, encoding, key,
+    CallError, ClockKind, Command, Condition, Descriptor, Effect, Epoch, KeyRange, NamespaceId, NodeId, Op, OpResult,
+    PartitionId, Read, Reject, ReplicaId, Reply, RequestId, SessionId, Version, Write, WriteReply, encoding, key,
 };
 
 use super::engine_runner::show_page;
@@ -43,6 +46,10 @@ pub(crate) struct MachineRunner {
     place: Place,
     machine: Option<Machine>,
     partition: PartitionId,
+    /// The other replicas of the engine that were in use, each with its next index.
+    parked: BTreeMap<PartitionId, (Machine, u64)>,
+    /// The last seal that was made.
+    seal: Option<(PartitionId, Seal)>,
     wall_ms: u64,
     sessions: BTreeMap<String, SessionId>,
     next_index: u64,
@@ -64,6 +71,8 @@ impl MachineRunner {
             place: Place::new(on),
             machine: None,
             partition: PartitionId(2),
+            parked: BTreeMap::new(),
+            seal: None,
             wall_ms: 0,
             sessions: BTreeMap::new(),
             next_index: 1,
@@ -140,17 +149,12 @@ impl MachineRunner {
         self.next_index += queued.len() as u64;
         let mut out = String::new();
         for reply in replies {
+            if let Reply::Sealed(seal) = reply {
+                self.seal = Some((self.partition, seal));
+            }
             writeln!(out, "{}", show_reply(&reply))?;
         }
-        for effect in effects {
-            match effect {
-                kontiki_types::Effect::MapChanged => writeln!(out, "effect: map changed")?,
-                kontiki_types::Effect::DescriptorChanged(now) => {
-                    writeln!(out, "effect: descriptor is {}", show_descriptor(&now))?
-                }
-            }
-        }
-        Ok(out)
+        Ok(out + &show_effects(&effects))
     }
 
     fn write<'a>(&self, args: impl IntoIterator<Item = &'a Argument>) -> Result<Write<Bytes>, Box<dyn Error>> {
@@ -309,6 +313,8 @@ impl MachineRunner {
                 schema::Key::Applied { partition } => writeln!(out, "applied {partition}")?,
                 schema::Key::Floor { partition } => writeln!(out, "floor {partition}")?,
                 schema::Key::Tombstone { partition } => writeln!(out, "tombstone {partition}")?,
+                schema::Key::Seal { partition } => writeln!(out, "seal {partition}")?,
+                schema::Key::Inheritance { partition } => writeln!(out, "inheritance {partition}")?,
                 schema::Key::Prepared { .. } | schema::Key::Decided { .. } => {
                     writeln!(out, "{} {}", hex::encode(cursor.key()), hex::encode(cursor.value()))?
                 }
@@ -334,6 +340,7 @@ impl MachineRunner {
     /// sessions it left.
     fn reopen(&mut self, crash: bool) -> Output {
         let before = self.machine.take().map(|machine| machine.sessions().clone());
+        self.parked.clear();
         if crash {
             self.place.crash();
         }
@@ -373,6 +380,16 @@ fn show_range(range: &KeyRange) -> String {
     format!("[{}, {end})", user(&range.start))
 }
 
+fn show_effects(effects: &[Effect]) -> String {
+    let show = |effect: &Effect| match effect {
+        Effect::MapChanged => "effect: map changed\n".to_owned(),
+        Effect::DescriptorChanged(now) => format!("effect: descriptor is {}\n", show_descriptor(now)),
+        Effect::Born(child) => format!("effect: born {}\n", child.id),
+        Effect::Absorbed(partition, replica) => format!("effect: absorbed {replica} of {partition}\n"),
+    };
+    effects.iter().map(show).collect()
+}
+
 fn show_reply(reply: &Reply) -> String {
     match reply {
         Reply::Writes(outcomes) => outcomes.iter().map(show_outcome).collect::<Vec<_>>().join("\n"),
@@ -381,6 +398,8 @@ fn show_reply(reply: &Reply) -> String {
         Reply::Descriptor(descriptor) => format!("now {}", show_descriptor(descriptor)),
         Reply::Rejected(reject) => show_reject(reject),
         Reply::Steps(replies) => replies.iter().map(txn::show_step).collect::<Vec<_>>().join("\n"),
+        Reply::Split(halves) => format!("now {}, {}", show_descriptor(&halves[0]), show_descriptor(&halves[1])),
+        Reply::Sealed(seal) => format!("sealed at entry {} into {} epoch {}", seal.index, seal.into.partition, seal.into.epoch),
         Reply::None => "none".to_owned(),
         Reply::Horizon(version) => format!("horizon {}", show(*version)),
     }
@@ -449,6 +468,9 @@ impl Runner for MachineRunner {
             }
             "prepare" | "commit" | "abort" | "resolve" | "forget" => self.step(line),
             "locks" => self.locks(),
+            "split" | "seal" | "unseal" | "absorb" => self.reshape(line),
+            "in" => self.turn_to(PartitionId(first().ok_or("in ID")?.parse()?)),
+            "snapshot" => self.snapshot(line),
             "begin" => {
                 self.batch = Some(Vec::new());
                 self.packing = false;

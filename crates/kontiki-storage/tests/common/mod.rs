@@ -4,6 +4,7 @@
 pub(crate) mod engine_runner;
 pub(crate) mod machine_runner;
 pub(crate) mod model;
+pub(crate) mod node;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -129,7 +129,7 @@ impl Model {
                 self.horizon = self.horizon.max(self.clock.min(*to));
                 Reply::Horizon(self.horizon)
             }
-            Some(Command::SetDescriptor { .. } | Command::Steps { .. }) => unreachable!("never planned"),
+            Some(Command::SetDescriptor { .. } | Command::Steps { .. } | Command::Reshape(_)) => unreachable!("never planned"),
         }
     }
 

@@ -1,4 +1,5 @@
-//! The steps of transactions in scripts. Each names its attempt by `by=SESSION seq=N [attempt=N]`.
+//! The steps of transactions in scripts. Each names its attempt by `by=SESSION seq=N [attempt=N]`, and its anchor by
+//! `[anchor=a]`.
 //!
 //! ```text
 //!   prepare ARGS [else ARGS]                        ARGS as for `write`
@@ -20,7 +21,7 @@ impl MachineRunner {
         let (mut own, mut branches, mut has_else) = (BTreeMap::new(), [vec![], vec![]], false);
         for argument in &line.args {
             match argument {
-                Argument::KeyValue(name, value) if ["attempt", "after", "unmet", "at"].contains(&name.as_str()) => {
+                Argument::KeyValue(name, value) if ["attempt", "after", "unmet", "at", "anchor"].contains(&name.as_str()) => {
                     own.extend([(name.as_str(), value.as_str())])
                 }
                 _ if argument.to_string() == "else" => has_else = true,
@@ -41,7 +42,7 @@ impl MachineRunner {
             ops: [write.ops, otherwise.ops].map(|ops| (0..).zip(ops).collect()),
             has_else,
         };
-        let (anchor, version) = (internal("a"), |name| own.get(name).copied().map(parse));
+        let (anchor, version) = (internal(own.get("anchor").unwrap_or(&"a")), |name| own.get(name).copied().map(parse));
         let step = match line.name.as_str() {
             "prepare" => TxnStep::Prepare { txn, anchor, part },
             "commit" => {
