@@ -10,14 +10,15 @@ use futures::future::BoxFuture;
 use kontiki_client::{Dial, Io};
 use kontiki_raft::{Exec, LogWriter};
 use kontiki_server::RocksOptions;
-use kontiki_server::env::{Accepted, ConnectedPeer, DataDir, DataDirs, Env, Listen, Listener, PeerIdentity};
+use kontiki_server::env::{Accepted, ConnectedPeer, DataDir, DataDirs, Env, Listen, Listener, PeerIdentity, Periods};
 use kontiki_storage::disk::Disk;
 use kontiki_storage::engine::Engine;
 use kontiki_tls::{Credentials, Guard};
-use kontiki_types::{Error, ErrorKind, Fault};
+use kontiki_types::{Error, ErrorKind, Fault, PartitionId};
 use turmoil::net::{TcpListener, TcpStream};
 
 use crate::host::Host;
+use crate::machines::STEP;
 use crate::tags::Tags;
 
 /// The environment of a process that starts on this host.
@@ -97,6 +98,17 @@ impl Exec for Inline {
         }
         .boxed()
     }
+
+    fn before_apply(&self, partition: PartitionId) -> Option<BoxFuture<'static, ()>> {
+        self.0.applies.note_first(&self.0.engine(), partition);
+        let host = Arc::clone(&self.0);
+        let stall = async move {
+            while host.applies.is_stalled(partition) {
+                tokio::time::sleep(STEP).await;
+            }
+        };
+        self.0.applies.is_stalled(partition).then(|| stall.boxed())
+    }
 }
 
 struct Dirs(Arc<Host>);
@@ -107,6 +119,10 @@ impl DataDirs for Dirs {
             return Err(Error::new(ErrorKind::Storage, format!("data directory {} is in use", path.display())));
         }
         Ok(Arc::new(Dir { host: Arc::clone(&self.0), path: path.to_owned(), start: self.0.start() }))
+    }
+
+    fn measuring(&self) -> Periods {
+        *self.0.periods.lock()
     }
 }
 

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use kontiki_server::env::Periods;
 use kontiki_server::{Node, NodeOptions};
 use kontiki_storage::disk::SimulatedDisk;
 use kontiki_storage::engine::MemoryEngine;
@@ -22,6 +23,7 @@ use kontiki_types::{Level, NodeId, NodeInfo, StoreId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use crate::applies::Applies;
 use crate::clock::{self, Wall};
 use crate::dice::Dice;
 use crate::env;
@@ -62,7 +64,10 @@ pub struct Host {
     pub log: SimulatedDisk,
     /// Its wall clock.
     pub wall: Wall,
+    /// The applies of its replicas.
+    pub applies: Applies,
     pub(crate) story: Arc<Story>,
+    pub(crate) periods: Mutex<Periods>,
     options: NodeOptions,
     engine: Mutex<Arc<MemoryEngine>>,
     locked: AtomicBool,
@@ -120,7 +125,9 @@ impl Host {
             root: SimulatedDisk::new(dice.any()),
             log: SimulatedDisk::new(dice.any()),
             wall: Wall::default(),
+            applies: Applies::default(),
             story,
+            periods: Mutex::default(),
             options,
             engine: Mutex::new(MemoryEngine::new()),
             locked: AtomicBool::new(false),
@@ -196,6 +203,11 @@ impl Host {
         self.varies.store(varies, Ordering::Relaxed);
     }
 
+    /// Lets the node measure sizes and loads over these periods, from its next start on.
+    pub fn measure_over(&self, periods: Periods) {
+        *self.periods.lock() = periods;
+    }
+
     /// The newest level that the program of a start knows.
     fn level_of(&self, start: u64) -> Level {
         if !self.varies.load(Ordering::Relaxed) {
@@ -247,6 +259,7 @@ impl Host {
         *self.running.lock() = std::sync::Weak::new();
         *self.work.lock() = None;
         *self.refused.lock() = None;
+        self.applies.died();
         let mut engine = self.engine.lock();
         // Keeps nothing, everything or a part of the unflushed writes.
         let mut dice = self.dice.lock();

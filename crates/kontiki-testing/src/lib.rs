@@ -52,6 +52,7 @@
 //!     links     faults of the network between them
 //!     host      what a machine keeps when its process dies: disks, engine, clock
 //!       env     the seams of the production node, over all that
+//!       applies replicas that stand still; the first state of children
 //!       clock   the true time, and wall clocks that may be wrong
 //!   look        the state of all nodes
 //!   dice, story random numbers from the seed; the events of a run as text
@@ -62,6 +63,7 @@
 //!
 //! **Invariant:** no other crate names turmoil.
 
+pub mod applies;
 mod builder;
 pub mod clock;
 mod cluster;

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::FutureExt as _;
 use kontiki_raft::GroupStatus;
 use kontiki_storage::disk::SimulatedDisk;
 use kontiki_storage::engine::{Engine as _, MemoryEngine};
 use kontiki_storage::log::{LogOptions, LogReader};
 use kontiki_storage::machine::Machine;
-use kontiki_types::{ClusterLevel, NodeId, PartitionId, StoreId};
+use kontiki_types::{ClusterLevel, NodeId, PartitionId, PartitionMap, StoreId};
 
 use crate::machines::Machines;
 
@@ -24,6 +26,10 @@ pub struct NodeSeen {
     pub level: Option<ClusterLevel>,
     /// Its replicas; none if it does not run.
     pub groups: Vec<GroupStatus>,
+    /// The content hash of replicas at their entry 0: see `Applies::first_contents`.
+    pub first_contents: Vec<(PartitionId, u64)>,
+    /// Its copy of the map, if it runs.
+    pub map: Option<PartitionMap>,
     /// Its log, if it runs.
     pub log: Option<LogReader>,
     /// Its engine.
@@ -55,6 +61,8 @@ impl Seen {
                 level: groups.as_ref().map(|groups| groups.level().clone()),
                 log: groups.as_ref().map(|groups| groups.log_reader().clone()),
                 groups: groups.map(|groups| groups.all().iter().map(|group| group.status()).collect()).unwrap_or_default(),
+                first_contents: host.applies.first_contents(),
+                map: running.as_ref().and_then(|node| node.endpoint().map(Duration::ZERO).now_or_never()?.ok()),
                 engine: host.engine(),
                 disk: host.log.clone(),
                 replicas_max: host.options().replicas as usize,

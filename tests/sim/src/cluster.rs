@@ -6,6 +6,7 @@
 //!            ── operator             workload::operator    administrative calls, and the reads at the end
 //! ```
 
+use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,9 +17,9 @@ use kontiki_testing::links::Trouble;
 use kontiki_testing::machines::{Machines, PORT};
 use kontiki_types::{Bytes, NodeId};
 
-use crate::faults::{Fault, Lost, Set, What, has};
+use crate::faults::{Fault, Kind, Lost, Set, What, has};
 use crate::host::{Death, Host};
-use crate::plan::Plan;
+use crate::plan::{PERIODS, Plan};
 use crate::story::Story;
 use crate::workload::{self, Order, Shared};
 
@@ -79,6 +80,11 @@ impl Cluster {
         self.shared.note_trouble(!troubles.is_empty());
     }
 
+    /// Whether links between machines are cut or slow.
+    pub fn has_link_trouble(&self) -> bool {
+        self.shared.has_trouble()
+    }
+
     /// A machine with clients vanishes in the middle of what it does.
     pub fn stop_clients(&mut self, host: usize) {
         self.machines.stop(&self.plan.client_names()[host]);
@@ -90,11 +96,21 @@ impl Cluster {
     }
 
     /// Asks for something about this node, if there is one by now.
-    pub fn order(&mut self, node: usize, order: fn(NodeId) -> Order) {
+    pub fn order(&mut self, node: usize, order: impl FnOnce(NodeId) -> Order) {
         let id = self.hosts()[node].who().node;
         if id != NodeId::default() {
             self.shared.order(order(id));
         }
+    }
+
+    /// Gives the operator an order.
+    pub fn ask(&self, order: Order) {
+        self.shared.order(order);
+    }
+
+    /// The internal keys at which the operator has asked for a merge.
+    pub fn merges_asked(&self) -> BTreeSet<Bytes> {
+        self.shared.merged_at.lock().clone()
     }
 
     /// Something has happened that must not.
@@ -155,6 +171,18 @@ impl Cluster {
             What::Leave { node } => format!("{} is decommissioned", name(*node)),
             What::Dead { node } => format!("{} is dead for {for_ms} ms", name(*node)),
             What::Remove { node } => format!("{} is dead for {for_ms} ms, and is removed meanwhile", name(*node)),
+            What::Apart { nodes } => format!("{} are cut off from the other nodes for {for_ms} ms", of(*nodes)),
+            What::Stall { nodes, partition } => {
+                let which = partition.map_or_else(|| "any partition".to_owned(), |partition| partition.to_string());
+                format!("{} apply nothing of {which} for {for_ms} ms", of(*nodes))
+            }
+            What::Evict { node, partition } => {
+                format!("{} applies nothing of {partition} for {for_ms} ms, and is to lose its replica", name(*node))
+            }
+            What::Reshape(order) => format!("the operator is to {order}"),
+            What::Ambush(ambush) => {
+                format!("the operator is to {}; a fault waits for the entry {:?}", ambush.order, ambush.entry)
+            }
         }
     }
 }
@@ -188,6 +216,9 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
         ..NodeOptions::default()
     };
     let host = Host::new(plan.seed, name, options, plan.pace, Arc::clone(&shared.story));
+    if plan.kinds.contains(&Kind::Automatic) {
+        host.measure_over(PERIODS);
+    }
     let reading = Arc::clone(shared);
     host.serve(Arc::new(move |node: Arc<Node>| workload::stale::run(Arc::clone(&reading), node.client()).boxed()));
     host

@@ -1,12 +1,13 @@
-//! Decides when a run has converged: every group has whole voters with equal contents, and no other node holds a
-//! replica.
+//! Decides when a run has converged: every group has whole voters with equal contents, no other node holds a
+//! replica, and no split or merge is under way.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kontiki_storage::engine::Engine as _;
 use kontiki_storage::machine::Machine;
 use kontiki_storage::schema;
-use kontiki_types::PartitionId;
+use kontiki_types::{Descriptor, PartitionId, PartitionMap};
 
 use crate::cluster::Cluster;
 use crate::host::Host;
@@ -27,10 +28,22 @@ pub(crate) fn converged(cluster: &Cluster, seen: &Seen) -> bool {
     let machines = 0..cluster.hosts().len();
     let works = |node: usize| cluster.hosts()[node].running().is_some() && cluster.broken(node).is_none();
     let in_need = machines.filter(|node| cluster.is_alive(*node) && !works(*node)).count();
-    let partitions = seen.partitions();
-    in_need == 0
-        && partitions.len() > cluster.plan().partitions
-        && partitions.into_iter().all(|partition| at_rest(seen, partition))
+    in_need == 0 && has_one_shape(seen) && seen.partitions().into_iter().all(|partition| at_rest(seen, partition))
+}
+
+/// Whether no split or merge is under way: the replicas tile the keys, all of them run, none is sealed, and the map says
+/// the same.
+fn has_one_shape(seen: &Seen) -> bool {
+    let mut descriptors = BTreeMap::new();
+    for (node, shapes) in seen.shapes().filter(|(node, _)| node.log.is_some()) {
+        if shapes.len() != node.groups.len() || shapes.iter().any(|shape| shape.is_sealed) {
+            return false;
+        }
+        descriptors.extend(shapes.iter().map(|shape| (shape.descriptor.id, shape.descriptor.clone())));
+    }
+    let real = PartitionMap::new(descriptors.into_values().collect(), Vec::new());
+    let holders = seen.nodes.iter().filter(|node| node.groups.iter().any(|group| group.partition == PartitionId::SYSTEM));
+    real.tiles() && holders.into_iter().all(|node| node.map.as_ref().is_some_and(|map| map.partitions == real.partitions))
 }
 
 fn at_rest(seen: &Seen, partition: PartitionId) -> bool {
@@ -60,7 +73,17 @@ fn is_resolved(node: &NodeSeen, partition: PartitionId) -> bool {
 pub(crate) fn situation(cluster: &Cluster, seen: &Seen) -> String {
     let broken = |(at, host): (usize, &Arc<Host>)| Some(format!("  {}: {}\n", host.name, cluster.broken(at)?));
     let broken: String = cluster.hosts().iter().enumerate().filter_map(broken).collect();
-    broken + &seen.situation()
+    let mut shapes = String::new();
+    for (node, shape) in seen.shapes().flat_map(|(node, shapes)| shapes.iter().map(move |shape| (node.node, shape))) {
+        let Descriptor { id, range, epoch, .. } = &shape.descriptor;
+        let remark =
+            [(shape.is_sealed, ", sealed"), (shape.applied.is_none(), ", empty"), (shape.descriptor.is_changing(), ", moves")];
+        let remark: String = remark.iter().filter(|(is_so, _)| *is_so).map(|(_, words)| *words).collect();
+        if epoch.bounds > 1 || !remark.is_empty() {
+            shapes += &format!("\n  {node} holds {id} {range} {epoch}{remark}");
+        }
+    }
+    broken + &seen.situation() + &shapes
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! ```text
 //!   kind         the kinds, which a seed may switch off
 //!   draw         the seed ── Vec<Fault>
+//!   ambush       faults that wait for a step of a split or a merge
 //!   troubles     effects of faults on the network
 //!   redundancy   whether one more disk may be lost
 //!   rot          which bit flips
@@ -10,6 +11,7 @@
 //!   operator     restarts stopped nodes, empties directories of nodes that may not go on
 //! ```
 
+pub mod ambush;
 pub mod draw;
 mod kind;
 mod operator;
@@ -18,6 +20,8 @@ mod rot;
 mod troubles;
 
 use std::collections::BTreeMap;
+
+use kontiki_types::PartitionId;
 
 use crate::clock;
 use crate::cluster::Cluster;
@@ -29,6 +33,7 @@ use crate::workload::Order;
 // Bits are machines, the nodes first.
 pub use kontiki_testing::links::{Set, has};
 
+use ambush::{Ambush, Waiting};
 pub use kind::Kind;
 use operator::Operator;
 pub use redundancy::Lost;
@@ -86,6 +91,16 @@ pub enum What {
     Dead { node: usize },
     /// The process ends, and the node is given up.
     Remove { node: usize },
+    /// These nodes reach each other and the clients, and no other node.
+    Apart { nodes: Set },
+    /// The replicas of a partition on these nodes apply nothing; `None`: all their replicas.
+    Stall { nodes: Set, partition: Option<PartitionId> },
+    /// The node's replica applies nothing, and is moved to another node.
+    Evict { node: usize, partition: PartitionId },
+    /// The operator asks for a split or a merge, or changes their settings.
+    Reshape(Order),
+    /// As `Reshape`, and another fault waits for it.
+    Ambush(Ambush),
 }
 
 /// One fault.
@@ -105,6 +120,8 @@ pub struct Faults {
     next: Option<(usize, Fault)>,
     /// When each ends, in true us.
     going_on: Vec<(u64, usize, Fault)>,
+    /// Ambushes, each with its number and its length.
+    ambushes: Vec<(usize, u64, Waiting)>,
     begun_us: u64,
     /// Which machines are switched on for good.
     on: Vec<bool>,
@@ -128,6 +145,7 @@ impl Faults {
             waiting,
             next,
             going_on: Vec::new(),
+            ambushes: Vec::new(),
             begun_us: clock::now_us(),
             on: (0..plan.machines()).map(|machine| machine < plan.nodes || spares_on).collect(),
             copies: BTreeMap::new(),
@@ -153,17 +171,16 @@ impl Faults {
         }
         while let Some((number, fault)) = self.next.take_if(|(_, fault)| self.begun_us + fault.at_ms * 1000 <= now) {
             self.next = self.waiting.next();
-            if self.healed {
-                continue;
+            changed |= !self.healed && self.launch(cluster, number, fault);
+        }
+        for (number, for_ms, mut waiting) in std::mem::take(&mut self.ambushes) {
+            match waiting.look(cluster) {
+                Some(what) => {
+                    changed |= self.launch(cluster, number, Fault { at_ms: (now - self.begun_us) / 1000, for_ms, what })
+                }
+                None if waiting.has_given_up() => cluster.story().tell(format!("fault {number}: its entry has not come")),
+                None => self.ambushes.push((number, for_ms, waiting)),
             }
-            cluster.story().tell(format!("fault {number}: {}", cluster.describe(&fault)));
-            if let Err(why) = self.start(cluster, &fault.what, now + fault.for_ms * 1000) {
-                cluster.story().tell(format!("fault {number} is passed over: {why}"));
-                continue;
-            }
-            self.count += 1;
-            self.going_on.push((now + fault.for_ms * 1000, number, fault));
-            changed = true;
         }
         if changed {
             self.settle_links(cluster);
@@ -171,10 +188,28 @@ impl Faults {
         self.operator.look(cluster);
     }
 
+    /// Begins a fault, and returns whether it goes on.
+    fn launch(&mut self, cluster: &mut Cluster, number: usize, fault: Fault) -> bool {
+        cluster.story().tell(format!("fault {number}: {}", cluster.describe(&fault)));
+        let until_us = clock::now_us() + fault.for_ms * 1000;
+        if let Err(why) = self.start(cluster, &fault.what, until_us) {
+            cluster.story().tell(format!("fault {number} is passed over: {why}"));
+            return false;
+        }
+        self.count += 1;
+        match fault.what {
+            What::Reshape(_) => return false,
+            What::Ambush(ambush) => self.ambushes.push((number, fault.for_ms, Waiting::new(ambush))),
+            _ => self.going_on.push((until_us, number, fault)),
+        }
+        true
+    }
+
     /// Everything is repaired, and nothing new begins.
     pub fn heal(&mut self, cluster: &mut Cluster) {
         self.healed = true;
         self.copies.clear();
+        self.ambushes.clear();
         for (_, number, fault) in std::mem::take(&mut self.going_on) {
             self.end(cluster, number, &fault);
         }
@@ -183,6 +218,7 @@ impl Faults {
             host.log.fail_no_more();
             host.engine().fail_no_more();
             host.stall_until_us(0);
+            host.applies.stall_no_more();
             host.wall.drift(0);
         }
     }
@@ -226,7 +262,16 @@ impl Faults {
             What::Dead { node } => cluster.kill(node, Death::PowerCut, true),
             What::Wipe { .. } | What::OldCopy { .. } | What::Rot { .. } => return self.take_disk(cluster, what),
             What::Join { .. } | What::Leave { .. } | What::Remove { .. } => return self.change_members(cluster, what),
-            What::Cut { .. } | What::OneWay { .. } | What::Bridge { .. } => {}
+            What::Stall { nodes, partition } => {
+                let stalled = cluster.hosts().iter().enumerate().filter(|(node, _)| has(nodes, *node));
+                stalled.for_each(|(_, host)| host.applies.stall_until_us(partition, until_us));
+            }
+            What::Evict { node, partition } => {
+                cluster.hosts()[node].applies.stall_until_us(Some(partition), until_us);
+                cluster.order(node, |node| Order::Evict(node, partition));
+            }
+            What::Reshape(ref order) | What::Ambush(Ambush { ref order, .. }) => cluster.ask(order.clone()),
+            What::Cut { .. } | What::OneWay { .. } | What::Bridge { .. } | What::Apart { .. } => {}
             What::Hold { .. } | What::Delay { .. } | What::Loss { .. } => {}
         }
         Ok(())

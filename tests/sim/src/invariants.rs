@@ -4,14 +4,19 @@ mod bounds;
 mod committed;
 mod content;
 mod durable;
-mod entries;
+pub(crate) mod entries;
+pub(crate) mod flapping;
 mod identities;
 mod leaders;
+mod leaving;
 mod levels;
 mod matching;
 mod progress;
+mod ranges;
+mod sound;
 #[cfg(test)]
 mod tests;
+mod tiles;
 
 use crate::watch::Seen;
 
@@ -37,6 +42,10 @@ pub(crate) fn cheap() -> Vec<Box<dyn Invariant>> {
         Box::<committed::Committed>::default(),
         Box::<identities::Identities>::default(),
         Box::<levels::Levels>::default(),
+        Box::<ranges::Ranges>::default(),
+        Box::<tiles::Tiles>::default(),
+        Box::<leaving::Leaving>::default(),
+        Box::new(sound::Sound),
     ]
 }
 

@@ -12,7 +12,7 @@
 //!            │                 dies, the production node's seams over all that                kontiki-testing
 //!            ├── Faults     begun and ended on time; links, machines, disks, clocks          faults
 //!            ├── Workload   clients (the production client) and their record                 workload
-//!            ├── Watch      the invariants, every few steps, from inside the nodes           watch, invariants
+//!            ├── Watch      the invariants, every few steps, from inside the nodes           watch, shapes, invariants
 //!            └── judges     kontiki-checker on the history                                   judge
 //!   Report   story, figures, failures                                                        run
 //! ```
@@ -50,6 +50,7 @@ pub mod invariants;
 pub mod judge;
 pub mod plan;
 pub mod run;
+pub mod shapes;
 pub mod watch;
 pub mod workload;
 

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::time::Duration;
 
+use kontiki_server::env::Periods;
 use kontiki_server::{HistoryOptions, LogOptions, LogRetention, RaftOptions, SnapshotOptions};
 use kontiki_types::limits;
 
@@ -22,6 +24,9 @@ pub const SETTLE_WITHIN_MS: u64 = 120_000;
 pub const START_WITHIN_MS: u64 = 15_000;
 /// Clients go on for this long after every partition serves again.
 pub const AFTER_HEAL_MS: u64 = 1_000;
+/// How leaders measure where partitions split and merge by themselves: a run has seconds, not minutes.
+pub const PERIODS: Periods =
+    Periods { tick: Duration::from_millis(200), window: Duration::from_secs(1), peak: Duration::from_secs(3) };
 
 /// See the module.
 #[derive(Clone, Debug)]
@@ -36,7 +41,7 @@ pub struct Plan {
     pub is_closed: bool,
     /// A node that is silent for longer is replaced.
     pub dead_after_ms: u64,
-    /// Partitions that hold users' keys; the system's own comes on top.
+    /// Partitions that hold users' keys at first; the system's own comes on top.
     pub partitions: usize,
     /// Callers that run transactions, beside the other clients.
     pub transactors: usize,
@@ -125,7 +130,21 @@ impl Plan {
         // Swarm testing (Groce et al., "Swarm testing", ISSTA 2012): a run that has every kind of fault seldom has two of the same in a row.
         let mut dice = Dice::of(seed, "kinds");
         let few = dice.chance(1, 3);
-        let own = Kind::all().filter(|_| if few { dice.chance(1, 5) } else { dice.chance(1, 2) }).collect();
+        let mut own: BTreeSet<_> = Kind::all().filter(|_| if few { dice.chance(1, 5) } else { dice.chance(1, 2) }).collect();
+        own.retain(|kind| !kind.reshapes());
+        let mut dice = Dice::of(seed, "bounds");
+        if dice.chance(4, 5) {
+            let chances = [(Kind::Split, 4), (Kind::Merge, 3), (Kind::Ambush, 3), (Kind::Automatic, 1)];
+            own.extend(chances.into_iter().filter(|(_, of_four)| dice.chance(*of_four, 4)).map(|(kind, _)| kind));
+            if dice.chance(1, 2) {
+                // A replica that misses a split for a moment gets a snapshot.
+                (plan.retention.entries_per_group, plan.retention.every_ms) = (16, 100);
+            }
+            if dice.chance(1, 2) {
+                // A merge needs all replicas, and a split the system partition: among many faults few get through.
+                own.retain(|kind| kind.reshapes() || *kind == Kind::Stall || dice.chance(1, 4));
+            }
+        }
         plan.kinds = cuts.only.clone().unwrap_or(own);
         plan.kinds.retain(|kind| !cuts.without.contains(kind));
         let mut dice = Dice::of(seed, "members");
@@ -199,7 +218,27 @@ impl Plan {
 
     /// After the clients have stopped, everything must have come to rest within this time.
     pub fn converge_within_ms(&self) -> u64 {
-        if self.kinds.iter().any(|kind| kind.changes_members()) { SETTLE_WITHIN_MS } else { CONVERGE_WITHIN_MS }
+        let replicas_move = self.reshapes() || self.kinds.iter().any(|kind| kind.changes_members());
+        if replicas_move { SETTLE_WITHIN_MS } else { CONVERGE_WITHIN_MS }
+    }
+
+    /// Whether partitions split or merge.
+    pub fn reshapes(&self) -> bool {
+        self.kinds.iter().any(|kind| kind.reshapes())
+    }
+
+    /// No bound is merged away by itself sooner than this after it came. A pause
+    /// moves the time of a process forward.
+    pub fn bounds_stay_ms(&self) -> u64 {
+        if self.kinds.contains(&Kind::Pause) { 0 } else { (PERIODS.peak - PERIODS.tick).as_millis() as u64 }
+    }
+
+    /// The keys of a letter at which the operator splits: between the objects of clients, and inside their sets and
+    /// ranges. Registers come twice, because most judges look at them.
+    pub fn cuts_of(&self, letter: char) -> Vec<String> {
+        let numbered = (0..self.keys).flat_map(|number| ['c', 'l', 'r', 'r'].map(|kind| format!("{kind}/{number}")));
+        let others = ["a/1", "d/2", "e/", "s/", "s/0/4"].map(str::to_owned);
+        numbered.chain(others).map(|key| format!("{letter}/{key}")).collect()
     }
 
     /// Machines for nodes: those of the first members, and the spare ones.
@@ -217,7 +256,7 @@ impl Plan {
         (1..=self.client_hosts).map(|number| format!("clients-{number}")).collect()
     }
 
-    /// The first letter of the keys of each partition.
+    /// The first letter of the keys of each partition that the cluster is created with.
     pub fn letters(&self) -> Vec<char> {
         ('a'..='z').take(self.partitions).collect()
     }

@@ -37,6 +37,8 @@ pub struct Report {
     pub served_after_ms: Option<u64>,
     /// How often all nodes were looked at.
     pub looks: u64,
+    /// The splits and the merges that were applied.
+    pub reshapes: (usize, usize),
     /// What the judges looked at, in words.
     pub judged: Vec<String>,
 }
@@ -50,6 +52,9 @@ impl fmt::Display for Report {
         let Self { simulated_ms, faults, looks, .. } = self;
         writeln!(f, "{simulated_ms} ms simulated, {faults} faults, {looks} looks at the invariants")?;
         writeln!(f, "{} calls: {ok} answered, {failed} certainly without effect, {unknown} unknown", self.history.len())?;
+        if let (splits @ 1.., merges) | (splits, merges @ 1..) = self.reshapes {
+            writeln!(f, "{splits} splits, {merges} merges")?;
+        }
         if let Some(after) = self.served_after_ms {
             writeln!(f, "after the heal every partition served within {after} ms")?;
         }
@@ -162,6 +167,7 @@ impl Run {
             faults: self.faults.count,
             served_after_ms,
             looks: self.watch.looks,
+            reshapes: self.watch.bounds.counts(),
             judged: judgement.judged,
         }
     }

@@ -12,7 +12,9 @@ use std::ops::Deref;
 
 use crate::cluster::Cluster;
 use crate::faults::Lost;
+use crate::invariants::flapping::Flapping;
 use crate::invariants::{self, Invariant};
+use crate::shapes::{self, Shape};
 
 use kontiki_testing::look;
 pub use kontiki_testing::look::NodeSeen;
@@ -29,16 +31,27 @@ pub struct Seen {
     all: look::Seen,
     /// The nodes whose disks are not what they were.
     pub lost: Lost,
+    /// Whether links between machines are cut or slow.
+    pub has_link_trouble: bool,
+    /// The replicas in the engine of each node, in the order of the nodes.
+    shapes: Vec<Vec<Shape>>,
 }
 
 impl Seen {
     /// Looks.
     pub fn look(cluster: &Cluster) -> Self {
-        Self::of(look::Seen::look(cluster), cluster.lost.clone())
+        Self { has_link_trouble: cluster.has_link_trouble(), ..Self::of(look::Seen::look(cluster), cluster.lost.clone()) }
     }
 
     pub(crate) fn of(all: look::Seen, lost: Lost) -> Self {
-        Self { all, lost }
+        let shapes =
+            all.nodes.iter().map(|node| shapes::of(&node.engine).expect("invariant: an engine in memory can be read")).collect();
+        Self { all, lost, has_link_trouble: false, shapes }
+    }
+
+    /// Each node with the replicas in its engine.
+    pub fn shapes(&self) -> impl Iterator<Item = (&NodeSeen, &[Shape])> {
+        self.all.nodes.iter().zip(self.shapes.iter().map(Vec::as_slice))
     }
 }
 
@@ -55,6 +68,7 @@ pub struct Watch {
     cheap: Vec<Box<dyn Invariant>>,
     contents: Vec<Box<dyn Invariant>>,
     platters: Vec<Box<dyn Invariant>>,
+    pub(crate) bounds: Flapping,
     /// What was found to be broken.
     pub violations: Vec<String>,
     /// Looks made so far.
@@ -67,6 +81,7 @@ impl Default for Watch {
             cheap: invariants::cheap(),
             contents: invariants::contents(),
             platters: invariants::platters(),
+            bounds: Flapping::default(),
             violations: Vec::new(),
             looks: 0,
         }
@@ -91,9 +106,11 @@ impl Watch {
         }
         // Failures that were asked for are meant for the nodes.
         cluster.hosts().iter().for_each(|host| host.log.observed(true));
-        for invariant in due {
-            if let Err(why) = invariant.check(&seen) {
-                let why = format!("{}: {why}", invariant.name());
+        let held = seen.shapes().flat_map(|(_, shapes)| shapes).map(|shape| &shape.descriptor);
+        let flapping = ("no flapping", self.bounds.check(held, &cluster.merges_asked(), cluster.plan().bounds_stay_ms()));
+        for (name, checked) in due.into_iter().map(|invariant| (invariant.name(), invariant.check(&seen))).chain([flapping]) {
+            if let Err(why) = checked {
+                let why = format!("{name}: {why}");
                 cluster.story().tell(format!("VIOLATION {why}"));
                 self.violations.push(why);
             }

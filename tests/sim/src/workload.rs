@@ -4,9 +4,11 @@
 //! ```text
 //!   machine ── one Client ── caller   register, counter, set, scan, txn
 //!           ── a Client   ── caller   session: calls of other callers must not help it
+//!           ── Clients    ── caller   tokens: one session, passed on to clients with old maps
 //!                               └── Shared: the history, the phase
 //!   node    ── its own Client ── caller   stale
 //!   operator ── hands leaderships over; at the heal writes to every partition; at the end reads every key
+//!            ── reshape  splits and merges
 //!            ── access   in a closed cluster: grants and revokes, and tries what is forbidden
 //! ```
 //!
@@ -16,9 +18,12 @@
 mod access;
 mod loops;
 pub mod operator;
+mod reshape;
 pub(crate) mod stale;
+mod tokens;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
@@ -26,7 +31,7 @@ use std::time::Duration;
 use kontiki_checker::history::{Operation, Outcome, Recorder, Ticket, Transaction};
 use kontiki_client::{Client, ClientOptions, UserToken};
 use kontiki_testing::machines::{Ended, PORT};
-use kontiki_types::NodeId;
+use kontiki_types::{Bytes, NodeId, PartitionId};
 pub use kontiki_workload::STALE_MS_MAX;
 use kontiki_workload::{counter, register, session, txn};
 use parking_lot::Mutex;
@@ -62,7 +67,7 @@ pub enum Phase {
 }
 
 /// An administrative call for the operator's machine to make.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Order {
     /// That the node leads every partition.
     Transfer(NodeId),
@@ -70,6 +75,31 @@ pub enum Order {
     Leave(NodeId),
     /// That the node, which is dead, is given up.
     Remove(NodeId),
+    /// That the node's replica of the partition moves to a node that has none, as soon as the partition has other bounds.
+    Evict(NodeId, PartitionId),
+    /// That a partition begins at this key.
+    Split(String),
+    /// That a bound goes, which this number chooses.
+    Merge(usize),
+    /// That partitions split above this load, and merge when they are cold.
+    Automate {
+        /// In ms per second.
+        split_load_ms: u64,
+    },
+}
+
+impl fmt::Display for Order {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Transfer(node) => write!(f, "let {node} lead"),
+            Self::Leave(node) => write!(f, "decommission {node}"),
+            Self::Remove(node) => write!(f, "remove {node}"),
+            Self::Evict(node, partition) => write!(f, "move {partition} off {node}"),
+            Self::Split(key) => write!(f, "split at {key}"),
+            Self::Merge(number) => write!(f, "merge at bound {number}"),
+            Self::Automate { split_load_ms } => write!(f, "let partitions merge, and split above {split_load_ms} ms/s"),
+        }
+    }
 }
 
 /// What the machines of clients and the run share.
@@ -91,6 +121,8 @@ pub struct Shared {
     served: Mutex<BTreeMap<char, u64>>,
     /// How many keys the last reader has left; nothing before it began.
     unread: Mutex<Option<usize>>,
+    /// The keys at which the operator has asked for a merge.
+    pub(crate) merged_at: Mutex<BTreeSet<Bytes>>,
     violations: Mutex<Vec<String>>,
 }
 
@@ -110,6 +142,7 @@ impl Shared {
             trouble: watch::Sender::new(false),
             served: Mutex::default(),
             unread: Mutex::default(),
+            merged_at: Mutex::default(),
             violations: Mutex::default(),
         })
     }
@@ -173,6 +206,10 @@ impl Shared {
     /// Links between machines are in trouble from now on, or in none.
     pub(crate) fn note_trouble(&self, trouble: bool) {
         self.trouble.send_replace(trouble);
+    }
+
+    pub(crate) fn has_trouble(&self) -> bool {
+        *self.trouble.borrow()
     }
 
     /// The register that was written last, as far as its writer knows by now.
@@ -241,6 +278,9 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
     }
     for _ in (0..shared.plan.transactors).filter(own) {
         running.spawn(txn::run(Caller::new(&shared, client.clone())));
+    }
+    if at == 0 && shared.plan.reshapes() {
+        running.spawn(tokens::run(Arc::clone(&shared)));
     }
     while let Some(ended) = running.join_next().await {
         ended?;

@@ -1,10 +1,14 @@
 //! Draws the faults of a plan. Each kind has a random stream of its own, so that switching one kind off does not change
 //! the others.
 
+use kontiki_types::PartitionId;
+
+use super::ambush::{Ambush, Entry, Harm, Victims};
 use super::{Fault, Kind, Set, What};
 use crate::dice::Dice;
 use crate::host::{Death, Pace};
 use crate::plan::Plan;
+use crate::workload::Order;
 
 /// All faults, in the order of their times.
 pub fn faults(plan: &Plan) -> Vec<Fault> {
@@ -12,7 +16,16 @@ pub fn faults(plan: &Plan) -> Vec<Fault> {
     for kind in &plan.kinds {
         let mut dice = Dice::of(plan.seed, kind.name());
         // Some seeds have much of a kind, some have one of it.
-        let mean_gap_ms = *dice.pick(&[1_500, 4_000, 12_000]);
+        let gaps_ms = match kind {
+            Kind::Split | Kind::Merge => [600, 1_500, 4_000],
+            Kind::Ambush => [1_000, 2_000, 4_000],
+            _ => [1_500, 4_000, 12_000],
+        };
+        let mean_gap_ms = *dice.pick(&gaps_ms);
+        if *kind == Kind::Automatic {
+            faults.push(Fault { at_ms: 0, for_ms: 0, what: draw(*kind, plan, &mut dice).1 });
+            continue;
+        }
         let mut at_ms = dice.below(mean_gap_ms.min(plan.safety_ms));
         while at_ms < plan.safety_ms {
             let (for_ms, what) = draw(*kind, plan, &mut dice);
@@ -73,8 +86,48 @@ fn draw(kind: Kind, plan: &Plan, dice: &mut Dice) -> (u64, What) {
         // Before anybody looks after a node that could not start.
         Kind::InterruptedStart => return (dice.between(50, 900), What::InterruptedStart { node, calls: dice.below(8) }),
         Kind::Remove => return (dice.between(2_000, 8_000), What::Remove { node }),
+        Kind::Stall => {
+            // The first partitions, and the first children.
+            let partition = PartitionId(dice.between(1, plan.partitions as u64 + 3));
+            return (stall_ms(dice), What::Stall { nodes: 1 << node, partition: dice.chance(1, 2).then_some(partition) });
+        }
+        Kind::Split => return (0, What::Reshape(split(plan, dice))),
+        Kind::Merge => return (0, What::Reshape(merge(dice))),
+        Kind::Ambush => return (stall_ms(dice), What::Ambush(ambush(plan, dice))),
+        Kind::Automatic => What::Reshape(Order::Automate { split_load_ms: *dice.pick(&[2, 10, 40]) }),
     };
     (for_ms, what)
+}
+
+fn split(plan: &Plan, dice: &mut Dice) -> Order {
+    let letter = *dice.pick(&plan.letters());
+    Order::Split(dice.pick(&plan.cuts_of(letter)).clone())
+}
+
+fn merge(dice: &mut Dice) -> Order {
+    Order::Merge(dice.below(1_000) as usize)
+}
+
+fn ambush(plan: &Plan, dice: &mut Dice) -> Ambush {
+    let entry = *dice.pick(&[Entry::Split, Entry::Split, Entry::Split, Entry::Seal, Entry::Absorb]);
+    let order = if entry == Entry::Split { split(plan, dice) } else { merge(dice) };
+    let harms = [Harm::Crash(Death::PowerCut), Harm::Crash(Death::PowerCut), Harm::Crash(Death::Killed), Harm::Cut];
+    let harm = if dice.chance(1, 2) { *dice.pick(&harms) } else { *dice.pick(&[Harm::Stall, Harm::Stall, Harm::Evict]) };
+    let follower = Victims::Follower(dice.below(4) as usize);
+    let victims = match harm {
+        Harm::Evict => follower,
+        _ => *dice.pick(&[Victims::Leader, Victims::Leader, follower, follower, Victims::Followers, Victims::All]),
+    };
+    // A stall must begin before its victims apply the entry. The others fall anywhere up to the child's first write.
+    let is_early = matches!(harm, Harm::Stall | Harm::Evict) || dice.chance(1, 4);
+    let round_ms = 2 * plan.latency_ms_max + plan.pace.sync_ms_max + 2;
+    let after_ms = if is_early { 0 } else { dice.below(4 * round_ms) };
+    Ambush { order, entry, once_applied: !is_early && dice.chance(2, 3), after_ms, victims, harm }
+}
+
+fn stall_ms(dice: &mut Dice) -> u64 {
+    let most = *dice.pick(&[300, 3_000, 3_000]);
+    dice.between(50, most)
 }
 
 /// One side of the network: some nodes, and of the machines with clients any.

@@ -36,6 +36,11 @@ pub enum Kind {
     Dead,
     Remove,
     InterruptedStart,
+    Stall,
+    Split,
+    Merge,
+    Ambush,
+    Automatic,
 }
 
 impl Kind {
@@ -71,6 +76,11 @@ impl Kind {
         (Self::Dead, "dead", "a node is dead for so long that it is replaced"),
         (Self::Remove, "remove", "a dead node is removed"),
         (Self::InterruptedStart, "interrupted-start", "a process is killed, and the power fails while it starts again"),
+        (Self::Stall, "stall", "replicas apply nothing, while their logs and votes go on"),
+        (Self::Split, "split", "a partition is split between keys that clients use"),
+        (Self::Merge, "merge", "two partitions are merged"),
+        (Self::Ambush, "ambush", "a split or a merge, and a fault that waits for one of its log entries"),
+        (Self::Automatic, "automatic", "partitions split and merge by themselves, at low limits"),
     ];
 
     /// All kinds.
@@ -81,6 +91,11 @@ impl Kind {
     /// Whether nodes come and go by it.
     pub(crate) fn changes_members(self) -> bool {
         self.needs_spares() || matches!(self, Self::Wipe | Self::OldCopy | Self::Rot)
+    }
+
+    /// Whether bounds change by it.
+    pub(crate) fn reshapes(self) -> bool {
+        matches!(self, Self::Split | Self::Merge | Self::Ambush | Self::Automatic)
     }
 
     /// Whether it comes to something only where there are more machines than members.

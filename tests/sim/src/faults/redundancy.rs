@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use kontiki_raft::Group;
 use kontiki_storage::machine::Machine;
 use kontiki_storage::system;
-use kontiki_types::{NodeId, PartitionId, PartitionMap};
+use kontiki_types::{Descriptor, NodeId, PartitionId, PartitionMap};
 
 use crate::cluster::Cluster;
 use crate::host::Host;
+use crate::shapes;
 
 /// Fewer voters than this have no minority that may go.
 const VOTERS_MIN: usize = 3;
@@ -89,13 +90,16 @@ pub(super) fn lose(cluster: &mut Cluster, node: usize, ends: BTreeMap<PartitionI
 pub(super) fn may_lose(cluster: &Cluster, node: usize, by_all: bool) -> Result<(), String> {
     let running = running(cluster);
     let partitions: BTreeSet<_> = running.iter().map(|(_, group)| group.partition()).collect();
-    if partitions.len() <= cluster.plan().partitions {
-        return Err("not every partition is there".to_owned());
-    }
+    let mut descriptors = Vec::new();
     for partition in partitions {
         let of_it = running.iter().filter(|(_, group)| group.partition() == partition);
         let leader = of_it.filter(|(_, group)| group.status().leads).max_by_key(|(_, group)| group.status().term);
         let Some((_, leader)) = leader else { return Err(format!("{partition} has no leader")) };
+        // Until a child has committed an entry, its first state may be on the leader alone.
+        if leader.reader().applied_index() == 0 {
+            return Err(format!("{partition} has committed nothing yet"));
+        }
+        descriptors.push(Descriptor::clone(&leader.descriptor()));
         let membership = leader.membership();
         let [voters] = membership.voters.as_slice() else { return Err(format!("the members of {partition} change")) };
         if !membership.committed || voters.len() < VOTERS_MIN {
@@ -105,6 +109,9 @@ pub(super) fn may_lose(cluster: &Cluster, node: usize, by_all: bool) -> Result<(
         if let Some(lost) = nodes.into_iter().find(|node| cluster.lost.has(**node)) {
             return Err(format!("{partition} has not replaced {lost} yet"));
         }
+    }
+    if !shapes::tile(descriptors) {
+        return Err("not every partition is there".to_owned());
     }
     known(cluster, node, by_all, &running)
 }

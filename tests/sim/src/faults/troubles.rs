@@ -13,6 +13,7 @@ pub(super) fn of(what: &What, nodes: usize) -> Option<Trouble> {
             let others = ((1 << nodes) - 1) & !(1 << node);
             (half & others, !half & others, How::Cut)
         }
+        What::Apart { nodes: side } => (side, ((1 << nodes) - 1) & !side, How::Cut),
         What::Hold { a, b } => (1 << a, 1 << b, How::Held),
         What::Freeze { node } | What::Pause { node } => (1 << node, !(1 << node), How::Held),
         What::Delay { side, ms_max } => (side, !side, How::Delayed { ms_max }),

@@ -1,5 +1,5 @@
 //! Replicas that have applied the same entries have equal contents: data, sessions, clock, descriptor. Applying depends
-//! on nothing but the entries.
+//! on nothing but the entries, and the child of a split begins with the same contents on all nodes.
 //!
 //! Source: state machine replication (Schneider, "Implementing fault-tolerant services using the state machine
 //! approach", 1990).
@@ -25,16 +25,26 @@ impl Invariant for SameContent {
     }
 
     fn check(&mut self, seen: &Seen) -> Result<(), String> {
+        for node in &seen.nodes {
+            node.first_contents.iter().try_for_each(|(partition, hash)| self.compare(*partition, 0, *hash, node.node))?;
+        }
         for (node, group) in seen.replicas() {
             let partition = group.partition;
             let export = Machine::export(node.engine.view(), partition).map_err(|fault| fault.to_string())?;
             // What has applied nothing yet was created by whatever descriptor its node knew.
             let Some(export) = export.filter(|export| export.header().position.is_some()) else { continue };
             let (index, hash) = (export.header().applied_index, export.content_hash().map_err(|fault| fault.to_string())?);
-            let (known, first) = *self.known.entry((partition, index)).or_insert((hash, node.node));
-            if known != hash {
-                return Err(format!("{first} and {} have both applied {partition} up to entry {index}, and differ", node.node));
-            }
+            self.compare(partition, index, hash, node.node)?;
+        }
+        Ok(())
+    }
+}
+
+impl SameContent {
+    fn compare(&mut self, partition: PartitionId, index: u64, hash: u64, node: NodeId) -> Result<(), String> {
+        let (known, first) = *self.known.entry((partition, index)).or_insert((hash, node));
+        if known != hash {
+            return Err(format!("{first} and {node} have both applied {partition} up to entry {index}, and differ"));
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use kontiki_raft::GroupStatus;
 use kontiki_storage::log::{Log, LogReader};
-use kontiki_types::{NodeId, PartitionId, StoreId};
+use kontiki_types::{NodeId, PartitionId, PartitionMap, StoreId};
 
 use super::Invariant;
 use super::entries::{self, Mark};
@@ -24,6 +24,8 @@ pub(crate) struct Durable {
     /// The voters of each partition, and the last entry that was in the log when they were first seen. Once that is applied they hold all before it; until then
     /// the voters before them may have committed it.
     voters: BTreeMap<PartitionId, (Vec<NodeId>, u64)>,
+    /// The newest descriptors. A partition that was absorbed is not among them, and its log may go.
+    map: PartitionMap,
 }
 
 struct Applied {
@@ -71,6 +73,10 @@ impl Invariant for Durable {
         for partition in seen.partitions() {
             self.note(seen, partition);
         }
+        for shape in seen.shapes().flat_map(|(_, shapes)| shapes) {
+            self.map.learn(std::slice::from_ref(&shape.descriptor));
+        }
+        self.applied.retain(|partition, _| self.map.partitions.is_empty() || self.map.get(*partition).is_some());
         let mut platters = BTreeMap::new();
         for node in &seen.nodes {
             let Some(store) = node.store else { continue };

@@ -1,4 +1,4 @@
-//! Shows each invariant a violation that it must find. Contents, identities and durability have planted bugs instead.
+//! Shows each invariant a violation that it must find. Identities have planted bugs instead.
 
 use std::sync::Arc;
 
@@ -6,20 +6,27 @@ use kontiki_raft::GroupStatus;
 use kontiki_storage::disk::SimulatedDisk;
 use kontiki_storage::engine::MemoryEngine;
 use kontiki_storage::log::{Log, LogOptions, Record};
+use kontiki_storage::machine::{self, Machine};
 use kontiki_storage::system;
 use kontiki_testing::look;
 use kontiki_types::{
-    Bytes, ClusterLevel, Command, Epoch, Level, NodeId, Op, PartitionId, ReplicaId, StoreId, Version, Write, encoding,
+    Bytes, ClusterLevel, Command, Descriptor, Epoch, Fault, KeyRange, Level, NamespaceId, NodeId, Op, PartitionId, PartitionMap,
+    ReplicaId, StoreId, Version, Write, encoding, key,
 };
 
 use super::Invariant;
 use super::bounds::Bounds;
 use super::committed::Committed;
+use super::content::SameContent;
 use super::durable::Durable;
+use super::flapping::Flapping;
 use super::leaders::OneLeader;
 use super::levels::Levels;
 use super::matching::LogMatching;
 use super::progress::Progress;
+use super::ranges::Ranges;
+use super::sound::Sound;
+use super::tiles::Tiles;
 use crate::faults::Lost;
 use crate::watch::{NodeSeen, Seen};
 
@@ -68,6 +75,8 @@ fn node_with<'a>(number: u64, entries: impl ExactSizeIterator<Item = (u64, &'a [
         store: Some(store),
         level: None,
         groups: vec![group],
+        first_contents: vec![],
+        map: None,
         log: Some(log.reader()),
         engine: MemoryEngine::new(),
         disk,
@@ -174,6 +183,78 @@ fn a_command_is_in_a_log_before_its_level_was_reached() {
     finds(levels(), [holds(&[&new, &rise])], "entry 0 came with level 3, and the cluster has reached 1");
     let too_new = ClusterLevel::new(Level(3), Level(2));
     finds(Levels::default(), [changed(|node| node.level = Some(too_new))], "n1 uses level 3, and knows only 2");
+}
+
+/// A user partition from `start` to `end`, on three nodes.
+fn partition(id: u64, start: &str, end: &str, bounds: u64) -> Descriptor {
+    let bound = |key: &str| if key.is_empty() { Bytes::new() } else { key::internal(NamespaceId::DEFAULT, key.as_bytes()) };
+    let new = Descriptor::new(PartitionId(id), KeyRange::new(bound(start), bound(end)), &[NodeId(1), NodeId(2), NodeId(3)]);
+    Descriptor { epoch: Epoch { conf: 1, bounds }, ..new }
+}
+
+/// A node with replicas in its engine, each with so many entries applied.
+fn holding(number: u64, replicas: &[(Descriptor, u64)]) -> NodeSeen {
+    let node = node(number, &[]);
+    for (descriptor, applied) in replicas {
+        let mut machine = Machine::create(node.engine.clone(), descriptor.clone(), ReplicaId(number)).expect("created");
+        let blank = |index| machine::Entry { index, position: b"p", membership: None, command: None };
+        machine.apply(&(1..=*applied).map(blank).collect::<Vec<_>>()).expect("applied");
+    }
+    node
+}
+
+#[test]
+fn two_partitions_hold_one_key() {
+    let (whole, left, right) = (partition(2, "", "", 1), partition(2, "", "m", 2), partition(3, "m", "", 2));
+    let behind = seen([holding(1, &[(whole.clone(), 1)]), holding(2, &[(left, 2), (right.clone(), 1)])]);
+    Ranges::default().check(&behind).expect("n1 has not applied the split yet");
+    finds(Ranges::default(), [seen([holding(1, &[(whole, 2)]), holding(2, &[(right, 1)])])], "on n1 overlaps p3");
+}
+
+#[test]
+fn a_child_is_empty_on_all_nodes() {
+    let (whole, left, right) = (partition(2, "", "", 1), partition(2, "", "m", 2), partition(3, "m", "", 2));
+    let jumped = || holding(1, &[(left.clone(), 5), (right.clone(), 0)]);
+    Ranges::default().check(&seen([jumped(), holding(2, &[(whole, 1)])])).expect("n2 will bear it");
+    finds(Ranges::default(), [seen([jumped()])], "no node holds the data of p3");
+}
+
+#[test]
+fn a_map_has_a_hole_or_goes_back() {
+    let knows = |partitions: &[Descriptor]| changed(|node| node.map = Some(PartitionMap::new(partitions.to_vec(), vec![])));
+    let (whole, halves) = ([partition(2, "", "", 1)], [partition(2, "", "m", 2), partition(3, "m", "", 2)]);
+    let mut tiles = Tiles::default();
+    tiles.check(&knows(&whole)).and_then(|()| tiles.check(&knows(&halves))).expect("a split");
+    finds(tiles, [knows(&whole)], "a bounds number falls");
+    finds(Tiles::default(), [knows(&halves[..1])], "n1 has the map p2");
+}
+
+#[test]
+fn a_bound_goes_right_after_it_came() {
+    let halves = vec![partition(2, "", "m", 2), partition(3, "m", "", 2)];
+    let history = |asked: &[Bytes]| {
+        let (mut flapping, asked) = (Flapping::default(), asked.iter().cloned().collect());
+        for partitions in [vec![partition(2, "", "", 1)], halves.clone(), vec![partition(2, "", "", 3)]] {
+            flapping.check(partitions.iter(), &asked, 1000)?;
+        }
+        Ok::<_, String>(flapping.counts())
+    };
+    assert_eq!(history(&[halves[1].range.start.clone()]), Ok((1, 1)));
+    assert!(history(&[]).is_err_and(|why| why.contains("is merged away 0 ms after")));
+}
+
+#[test]
+fn children_begin_with_different_contents() {
+    let begins = |number, hash| NodeSeen { first_contents: vec![(PartitionId(3), hash)], ..node(number, &[]) };
+    SameContent::default().check(&seen([begins(1, 7), begins(2, 7)])).expect("the same");
+    finds(SameContent::default(), [seen([begins(1, 7), begins(2, 8)])], "p3 up to entry 0, and differ");
+}
+
+#[test]
+fn a_replica_stops_over_a_defect() {
+    let stopped = |fault: Fault| changed(|node| node.groups[0].fault = Some(fault.to_string()));
+    Sound.check(&stopped(Fault::io("writing", std::io::ErrorKind::Other.into()))).expect("disks may fail");
+    finds(Sound, [stopped(Fault::Invariant("x".to_owned()))], "p2 of n1");
 }
 
 fn deletes(command: &Command<&[u8]>) -> bool {

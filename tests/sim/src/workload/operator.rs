@@ -1,6 +1,7 @@
-//! The operator's machine. It hands leaderships over when a fault says so, finds out when every partition serves again
+//! The operator's machine. It carries out the orders of faults, finds out when every partition serves again
 //! after the heal, and reads every key at the end.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,15 +9,19 @@ use kontiki_client::Client;
 use kontiki_testing::machines::Ended;
 use kontiki_types::NodeId;
 use kontiki_workload::{Caller as _, object};
+use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::{Caller, Order, Phase, Shared, access};
+use super::{Caller, Order, Phase, Shared, access, reshape};
 use crate::clock;
 
 /// One attempt of the operator's.
 const ATTEMPT: Duration = Duration::from_millis(1_000);
-/// Attempts at a change of members, and the time between them.
+/// Attempts at a change of members or bounds.
 const INSIST_TIMES: usize = 10;
+/// Splits and merges that the operator waits for at once.
+const RESHAPES_MAX: usize = 2;
+/// Between two attempts.
 const INSIST_AFTER: Duration = Duration::from_millis(400);
 
 pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
@@ -24,16 +29,26 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
     let client = shared.connect_as(None, shared.plan.seed ^ 0x6f70).await;
     tokio::spawn(access::run(Arc::clone(&shared), client.clone()));
     let client = client.with_timeout(ATTEMPT);
+    let mut reshaping = VecDeque::new();
     while !shared.is(Phase::Healed) {
         let wanted = shared.orders.lock().pop_front();
         match wanted {
             None => sleep(Duration::from_millis(10)).await,
             Some(Order::Transfer(to)) => transfer_all(&client, to).await,
+            Some(order @ (Order::Split(_) | Order::Merge(_))) => {
+                // The cluster does one at a time, so an order would wait behind all that cannot be granted.
+                if reshaping.len() == RESHAPES_MAX {
+                    reshaping.pop_front().inspect(JoinHandle::abort);
+                }
+                reshaping.push_back(tokio::spawn(insist(Arc::clone(&shared), client.clone(), order)));
+            }
             // Those take long, and are repeated until they are granted.
             Some(order) => drop(tokio::spawn(insist(Arc::clone(&shared), client.clone(), order))),
         }
     }
     ask_every_partition(&shared, &client).await;
+    shared.phase(Phase::Stopping).await;
+    reshaping.iter().for_each(JoinHandle::abort);
     shared.phase(Phase::Reading).await;
     read_every_key(&shared, client).await;
     std::future::pending().await
@@ -50,20 +65,26 @@ async fn transfer_all(client: &Client, to: NodeId) {
 }
 
 async fn insist(shared: Arc<Shared>, client: Client, order: Order) {
-    for _ in 0..INSIST_TIMES {
-        let granted = match order {
-            Order::Transfer(_) => return,
-            Order::Leave(node) => client.decommission(node).await,
-            Order::Remove(node) => client.remove_node(node, false).await,
+    let merge_at = if let Order::Merge(number) = order { reshape::bound(&client, number).await } else { None };
+    let mut why = "the clients have stopped".to_owned();
+    for _ in (0..INSIST_TIMES).take_while(|_| !shared.is(Phase::Stopping)) {
+        let granted = match (&order, &merge_at) {
+            (Order::Transfer(_), _) | (Order::Merge(_), None) => return,
+            (Order::Leave(node), _) => client.decommission(*node).await.map(|()| "granted".to_owned()),
+            (Order::Remove(node), _) => client.remove_node(*node, false).await.map(|()| "granted".to_owned()),
+            (Order::Evict(node, partition), _) => reshape::evict(&client, *node, *partition).await,
+            (Order::Split(at), _) => reshape::split(&shared, &client, at).await,
+            (Order::Merge(_), Some(at)) => reshape::merge(&shared, &client, at).await,
+            (Order::Automate { split_load_ms }, _) => reshape::automate(&client, *split_load_ms).await,
         };
-        let Err(error) = granted else {
-            shared.story.tell(format!("{order:?} is granted"));
-            return;
-        };
-        tracing::debug!(%error, ?order, "not granted");
+        match granted {
+            Ok(outcome) => return shared.story.tell(format!("{order}: {outcome}")),
+            Err(error) => why = error.to_string(),
+        }
+        tracing::debug!(why, %order, "not granted");
         sleep(INSIST_AFTER).await;
     }
-    shared.story.tell(format!("{order:?} is not granted"));
+    shared.story.tell(format!("{order}: not granted: {why}"));
 }
 
 async fn ask_every_partition(shared: &Arc<Shared>, client: &Client) {
@@ -72,6 +93,14 @@ async fn ask_every_partition(shared: &Arc<Shared>, client: &Client) {
         while client.put(format!("{letter}/probe"), "served").await.is_err() {
             sleep(Duration::from_millis(50)).await;
         }
+        // A linearizable read needs a leader with a majority, also in each child.
+        let children = shared.plan.cuts_of(letter).into_iter().filter(|_| shared.plan.reshapes());
+        futures::future::join_all(children.collect::<BTreeSet<_>>().into_iter().map(async |key| {
+            while client.get(key.clone()).await.is_err() {
+                sleep(Duration::from_millis(50)).await;
+            }
+        }))
+        .await;
         shared.served.lock().insert(letter, clock::now_us());
     };
     futures::future::join_all(shared.plan.letters().into_iter().map(ask)).await;

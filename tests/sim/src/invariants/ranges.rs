@@ -1,0 +1,70 @@
+//! Every key has one holder. The replicas in one engine never overlap; no two partitions that take commands hold one
+//! key; and the data of each partition is in some engine.
+//!
+//! A follower that a snapshot has taken across a split holds an empty child for a while, so the data of a child may be
+//! on fewer nodes than a majority.
+//!
+//! Source: `docs/design/partitions.md`.
+
+use std::collections::BTreeMap;
+
+use kontiki_types::{Descriptor, NodeId, PartitionId};
+
+use super::Invariant;
+use crate::shapes::Shape;
+use crate::watch::Seen;
+
+/// The last entry of each partition that was seen applied.
+#[derive(Default)]
+pub(crate) struct Ranges {
+    newest: BTreeMap<PartitionId, u64>,
+}
+
+impl Invariant for Ranges {
+    fn name(&self) -> &'static str {
+        "every key has one holder"
+    }
+
+    fn check(&mut self, seen: &Seen) -> Result<(), String> {
+        for (node, shapes) in seen.shapes() {
+            if let Some(overlap) = overlap(shapes.iter().map(|shape| (&shape.descriptor, node.node)).collect()) {
+                return Err(overlap);
+            }
+            for shape in shapes {
+                let Some(applied) = shape.applied.filter(|_| !seen.lost.has(node.node)) else { continue };
+                let newest = self.newest.entry(shape.descriptor.id).or_default();
+                *newest = applied.max(*newest);
+            }
+        }
+        // A replica that is behind, or sealed, says nothing of the present.
+        let is_live = |shape: &Shape| {
+            !shape.is_sealed && shape.applied.is_some_and(|at| Some(&at) == self.newest.get(&shape.descriptor.id))
+        };
+        let mut live = BTreeMap::new();
+        for (node, shapes) in seen.shapes().filter(|(node, _)| !seen.lost.has(node.node)) {
+            let members = shapes.iter().filter(|shape| is_live(shape) && shape.descriptor.replica_on(node.node).is_some());
+            live.extend(members.map(|shape| (shape.descriptor.id, (&shape.descriptor, node.node))));
+        }
+        overlap(live.into_values().collect()).map_or(Ok(()), Err)?;
+        check_data_is_held(seen)
+    }
+}
+
+fn overlap(mut replicas: Vec<(&Descriptor, NodeId)>) -> Option<String> {
+    replicas.sort_by_key(|(descriptor, _)| &descriptor.range.start);
+    let pair = replicas.windows(2).find(|pair| pair[0].0.range.overlaps(&pair[1].0.range))?;
+    let [one, other] = [pair[0], pair[1]].map(|(it, node)| format!("{} {} {} on {node}", it.id, it.range, it.epoch));
+    Some(format!("{one} overlaps {other}"))
+}
+
+/// An empty replica of a partition that came of a split or a merge must have a state to wait for: its own partition's,
+/// or that of a predecessor, which will come to it by its log.
+fn check_data_is_held(seen: &Seen) -> Result<(), String> {
+    let all = || seen.shapes().flat_map(|(_, shapes)| shapes);
+    for Shape { descriptor: empty, .. } in all().filter(|shape| shape.applied.is_none() && shape.descriptor.epoch.bounds > 1) {
+        if !all().any(|held| held.applied.is_some() && held.descriptor.range.contains(&empty.range.start)) {
+            return Err(format!("no node holds the data of {} {}", empty.id, empty.range));
+        }
+    }
+    Ok(())
+}

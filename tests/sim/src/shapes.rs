@@ -1,0 +1,37 @@
+//! The replicas in a node's engine, whether they run or not: their ranges, and how far they have applied.
+
+use kontiki_storage::engine::{Engine as _, MemoryEngine};
+use kontiki_storage::machine::Machine;
+use kontiki_storage::schema::Key;
+use kontiki_types::{Descriptor, Fault, PartitionMap};
+
+/// One replica in an engine.
+#[derive(Clone, Debug)]
+pub struct Shape {
+    /// The descriptor that it has applied, or was created with.
+    pub descriptor: Descriptor,
+    /// The last entry that it has applied; `None`: it has no state.
+    pub applied: Option<u64>,
+    /// Whether it waits to be absorbed.
+    pub is_sealed: bool,
+}
+
+/// All replicas of an engine, by id.
+pub(crate) fn of(engine: &MemoryEngine) -> Result<Vec<Shape>, Fault> {
+    let (view, mut shapes) = (engine.view(), Vec::new());
+    for partition in Machine::list(engine)? {
+        let Some(export) = Machine::export(view.clone(), partition)? else { continue };
+        let header = export.header();
+        shapes.push(Shape {
+            descriptor: header.descriptor.clone(),
+            applied: header.position.as_ref().map(|_| header.applied_index),
+            is_sealed: view.get(&Key::<&[u8]>::Seal { partition }.encode())?.is_some(),
+        });
+    }
+    Ok(shapes)
+}
+
+/// Whether these descriptors hold every key once.
+pub(crate) fn tile(descriptors: impl IntoIterator<Item = Descriptor>) -> bool {
+    PartitionMap::new(descriptors.into_iter().collect(), Vec::new()).tiles()
+}
