@@ -4,6 +4,7 @@
 pub mod access;
 pub mod high;
 pub mod low;
+pub mod partition;
 pub mod server;
 pub mod typed;
 

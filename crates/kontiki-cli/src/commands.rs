@@ -10,6 +10,7 @@ mod keys;
 mod lines;
 mod man_pages;
 mod node;
+mod partition;
 mod recover;
 mod restore;
 mod server;
@@ -64,7 +65,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::Restore(asked) => restore::run(output, asked, !credentials()?.is_empty()).await,
         Task::Recover(asked) => recover::run(output, asked, !credentials()?.is_empty()).await,
         Task::Status => cluster::status(&connect().await?, output).await,
-        Task::Partitions => cluster::partitions(&connect().await?, output).await,
+        Task::Partition(task) => partition::run(&connect().await?, output, task).await,
         Task::Transactions => txn::list(&connect().await?, output).await,
         Task::Nodes => node::list(&connect().await?, output).await,
         Task::Decommission { node, wait } => node::decommission(&connect().await?, output, node, wait).await,

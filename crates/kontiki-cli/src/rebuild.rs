@@ -18,7 +18,11 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki::access::{AccessChange, Mode, Rules};
 use kontiki::env::create_dir;
-use kontiki::{Error, ErrorKind, Node, NodeOptions, PartitionId, Secret, SecurityOptions, Version, WriteBatch, WriteReply, key};
+use kontiki::offline::Partitioning;
+use kontiki::{
+    Error, ErrorKind, Node, NodeOptions, PartitionId, Secret, SecurityOptions, SettingsChange, Version, WriteBatch, WriteReply,
+    key,
+};
 use kontiki_client::Client;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -85,6 +89,8 @@ pub struct Plan {
     pub above: Version,
     /// Its users, and whether it is closed.
     pub rules: Rules,
+    /// Its settings of splits and merges, and its users' cuts. Partitions are numbered anew, so the next id is not taken over.
+    pub partitioning: Partitioning,
 }
 
 /// A node that is being filled.
@@ -92,6 +98,8 @@ pub struct Rebuild {
     place: Place,
     node: Node,
     client: Client,
+    /// Whether merging is switched on at the end: until then, partitions are small only because they are not filled yet.
+    merges: bool,
 }
 
 /// A row: key and value.
@@ -117,10 +125,23 @@ impl Rebuild {
         };
         let node = Node::start(options).await?;
         let client = node.client().with_timeout(PATIENCE);
-        let rebuild = Self { place, node, client };
+        let merges = plan.partitioning.settings.is_some_and(|settings| settings.merge);
+        let rebuild = Self { place, node, client, merges };
         rebuild.unless_broken(rebuild.prepare(plan.above)).await?;
         rebuild.unless_broken(rebuild.add_users(plan.rules)).await?;
+        rebuild.unless_broken(rebuild.set_partitioning(plan.partitioning)).await?;
         Ok(rebuild)
+    }
+
+    async fn set_partitioning(&self, partitioning: Partitioning) -> Result<(), Failure> {
+        if let Some(settings) = partitioning.settings {
+            let limits = SettingsChange::default().split_size(settings.split_size).split_load(settings.split_load);
+            self.client.change_partition_settings(limits).await?;
+        }
+        for (_, user) in partitioning.cuts.iter().filter_map(|cut| key::split_internal(cut)) {
+            self.client.split_at(Bytes::copy_from_slice(user)).await?;
+        }
+        Ok(())
     }
 
     async fn add_users(&self, rules: Rules) -> Result<(), Failure> {
@@ -152,7 +173,14 @@ impl Rebuild {
 
     /// Takes rows in key order, until the sender is gone or one fails; `took` is told how many are durable.
     pub async fn fill(&self, rows: mpsc::Receiver<Result<Pair, Failure>>, took: impl FnMut(u64)) -> Result<u64, Failure> {
-        self.unless_broken(self.take(rows, took)).await
+        let filled = async {
+            let count = self.take(rows, took).await?;
+            if self.merges {
+                self.client.change_partition_settings(SettingsChange::default().merge(true)).await?;
+            }
+            Ok(count)
+        };
+        self.unless_broken(filled).await
     }
 
     /// A node whose disk fails takes no more writes, and its client would wait in vain. So the status of the node is
@@ -187,7 +215,7 @@ impl Rebuild {
     }
 
     async fn take(&self, mut rows: mpsc::Receiver<Result<Pair, Failure>>, mut took: impl FnMut(u64)) -> Result<u64, Failure> {
-        let map = self.client.map();
+        let mut map = self.client.map();
         let (mut batch, mut home) = (Batch::default(), PartitionId::SYSTEM);
         let mut under_way = FuturesUnordered::new();
         let mut count = 0;
@@ -196,7 +224,8 @@ impl Rebuild {
             let place = map.lookup(&key::internal(kontiki::NamespaceId::DEFAULT, &key)).map_or(home, |descriptor| descriptor.id);
             if place != home || batch.is_full(&key, &value) {
                 under_way.push(self.write(std::mem::take(&mut batch)));
-                home = place;
+                // The node splits what grows, and a batch over a cut is a slower transaction.
+                (home, map) = (place, self.client.map());
             }
             batch.put(key, value);
             while under_way.len() > WRITES_AT_ONCE {

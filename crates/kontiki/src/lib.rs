@@ -10,7 +10,7 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let scratch = tempfile::tempdir()?;
 //! # let dir = scratch.path();
-//! let node = Node::builder(dir).partitions(4).start().await?;
+//! let node = Node::builder(dir).start().await?;
 //! let client = node.client();
 //!
 //! let first = client.put("user/7", "Anna").await?;
@@ -53,6 +53,9 @@ pub use kontiki_server::{
     AdmissionOptions, HistoryOptions, LISTEN_ANYWHERE, LogOptions, LogRetention, Node, NodeBuilder, NodeOptions, RaftOptions,
     RocksOptions, SecurityOptions, SnapshotOptions, env, offline,
 };
+pub use kontiki_types::command::Route;
+pub use kontiki_types::partitioning::{Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit};
+pub use kontiki_types::reshape::{Reshaped, Seal};
 pub use kontiki_types::txn::{Branch, TxnStatus};
 pub use kontiki_types::{
     Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error, ErrorKind, KeyRange, Level, NamespaceId,

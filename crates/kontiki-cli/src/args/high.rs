@@ -12,6 +12,7 @@ use super::low::{
     BackupArgs, BackupCommand, Command, ConditionArgs, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, NodeCommand,
     OutputFormat, PutArgs, RangeArgs, RecoverArgs, TxnCommand, VerifyArgs,
 };
+use super::partition::PartitionTask;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::settings::{Cut, Lines, ServerSettings};
@@ -104,8 +105,8 @@ pub enum Task {
     Recover(Recover),
     /// How nodes do.
     Status,
-    /// The partitions.
-    Partitions,
+    /// Show or change the partitions.
+    Partition(PartitionTask),
     /// The transactions under way.
     Transactions,
     /// The nodes.
@@ -350,7 +351,8 @@ fn task(command: Command, encoding: Encoding) -> Result<Task, Failure> {
         }
         Command::Status => Task::Status,
         Command::Txn(TxnCommand::List) => Task::Transactions,
-        Command::Partitions => Task::Partitions,
+        Command::Partitions => Task::Partition(PartitionTask::List),
+        Command::Partition(command) => Task::Partition(command.checked(encoding)?),
         Command::Nodes | Command::Node(NodeCommand::List) => Task::Nodes,
         Command::Node(NodeCommand::Decommission(args)) => Task::Decommission { node: args.node, wait: args.wait },
         Command::Node(NodeCommand::Remove(low)) => Task::RemoveNode { node: low.node, force: low.force },

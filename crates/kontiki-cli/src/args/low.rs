@@ -7,6 +7,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use kontiki::{NodeId, PartitionId, ReadLevel, limits};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
+use super::partition::PartitionCommand;
 use super::server::ServerArgs;
 use crate::encoding::Encoding;
 use crate::paths;
@@ -150,8 +151,11 @@ pub enum Command {
     Recover(RecoverArgs),
     /// Show the health of each node
     Status,
-    /// Show the partitions: range, leader and replicas of each
+    /// Show the partitions: range, leader, size, load and replicas of each
     Partitions,
+    /// Split or merge partitions, or set when the cluster does so by itself
+    #[command(subcommand)]
+    Partition(PartitionCommand),
     /// Show the transactions that are under way
     #[command(subcommand)]
     Txn(TxnCommand),
@@ -465,7 +469,7 @@ pub struct RestoreArgs {
 /// Arguments of `recover`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-For a cluster that has permanently lost the majority of a partition's replicas. Of each partition, the replica with the newest log is used, \
+For a cluster that has permanently lost the majority of a partition's replicas. For each key, the replica with the newest bounds and log is used, \
 up to the end of its log. Writes that only the lost nodes held are lost; the command prints what may be missing. The directories are locked \
 while they are copied, and are not changed. The new cluster has an id of its own: clients, tokens and nodes of the old one are refused.")]
 pub struct RecoverArgs {

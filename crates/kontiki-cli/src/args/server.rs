@@ -32,7 +32,7 @@ pub struct ServerArgs {
     /// All initial members of a new cluster, this node included: 1=HOST:PORT,2=HOST:PORT,... The same on every node [default: this node alone]
     #[arg(long, env = "KONTIKI_MEMBERS", hide_env_values = true, value_name = "ID=ADDR")]
     pub members: Vec<String>,
-    /// Number of even partitions of a new cluster [default: 1]
+    /// Number of partitions that a new cluster begins with, cut evenly by the first two bytes; it splits them as data and load grow [default: 1]
     #[arg(long, env = "KONTIKI_PARTITIONS", hide_env_values = true, value_name = "N")]
     pub partitions: Option<String>,
     /// Partition boundaries of a new cluster, instead of even ones: KEY,KEY,... in the encoding of --encoding

@@ -10,12 +10,13 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use kontiki::env::create_dir;
-use kontiki::{Change, ChangesOptions, Error, ErrorKind, PartitionId, ReadLevel, key};
+use kontiki::{Change, ChangesOptions, Error, ErrorKind, Level, PartitionId, PartitionSettings, ReadLevel, key};
 use kontiki_client::{Client, ScanOptions};
 use serde_json::json;
 use tokio::sync::mpsc;
 
 use super::import::bar;
+use super::partition::set_with;
 use crate::args::BackupTo;
 use crate::backup::{Backup, Chain, Manifest, PART_BYTES, PARTS, PartWriter, Progress};
 use crate::failure::Failure;
@@ -115,6 +116,7 @@ async fn begun(client: &Client, base: Option<&Backup>, to: &Path) -> Result<Prog
             "the base {dir} is a backup of the cluster {other}, and this is {cluster}; make a full backup, without --base"
         )));
     }
+    mention_settings(client).await;
     let version = client.snapshot_version().await?;
     let map = client.map();
     let users = map.partitions.iter().filter(|descriptor| descriptor.id != PartitionId::SYSTEM);
@@ -127,6 +129,16 @@ async fn begun(client: &Client, base: Option<&Backup>, to: &Path) -> Result<Prog
     made.map_err(|error| Failure::file(format!("making {}", to.display()), &error))?;
     progress.save(to)?;
     Ok(progress)
+}
+
+/// Tells of settings that a restored cluster would lack. The backup does not depend on the answer.
+async fn mention_settings(client: &Client) {
+    if client.map().level >= Level::SPLITS
+        && let Ok(settings) = client.partition_settings().await
+        && settings != PartitionSettings::default()
+    {
+        say(&format!("kontiki: the backup holds no partition settings; after a restore, run: {}", set_with(settings)));
+    }
 }
 
 /// What the cluster is called, as any of its nodes says; empty: they are all too old to say it.

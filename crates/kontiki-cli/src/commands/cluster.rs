@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kontiki::{Descriptor, Error, NodeId, NodeInfo, PartitionId, Role, key};
+use kontiki::{Descriptor, Error, Figures, Hot, KeyRange, Level, NodeId, NodeInfo, PartitionId, ReplicaReport, Role, key};
 use kontiki_client::{Client, NodeStatus, PartitionStatus};
 use serde_json::{Map, Value, json};
 
@@ -13,7 +13,8 @@ use crate::log::say;
 use crate::output::{self, Output, Stop};
 use crate::values::{show_bytes, show_ms};
 
-type Statuses = Vec<(NodeInfo, Result<NodeStatus, Error>)>;
+/// What each node says, or why it does not.
+pub type Statuses = Vec<(NodeInfo, Result<NodeStatus, Error>)>;
 
 /// What one node says, or why it does not.
 fn state(status: &Result<NodeStatus, Error>) -> &'static str {
@@ -164,17 +165,37 @@ impl<'a> View<'a> {
         self.descriptor.replicas.iter().map(of).collect::<Vec<_>>().join(", ")
     }
 
-    fn json(&self, encoding: Encoding) -> Value {
-        let mut object = Map::new();
-        object.insert("partition".to_owned(), self.descriptor.id.0.into());
-        object.insert("system".to_owned(), (self.descriptor.id == PartitionId::SYSTEM).into());
-        if self.descriptor.id != PartitionId::SYSTEM {
-            encoding.add_field(&mut object, "start", user_bound(&self.descriptor.range.start));
-            encoding.add_field(&mut object, "end", user_bound(&self.descriptor.range.end));
-        }
-        let epoch = self.descriptor.epoch;
-        object.insert("epoch".to_owned(), json!({ "conf": epoch.conf, "bounds": epoch.bounds }));
+    /// What the leader has measured of these bounds.
+    fn figures<'r>(&self, reports: &'r [ReplicaReport]) -> Option<&'r Figures> {
+        let leader = self.leader()?;
+        let is_same = |other: &Descriptor| other.id == self.descriptor.id && other.range == self.descriptor.range;
+        reports.iter().find(|report| report.node == leader && is_same(&report.descriptor))?.figures.as_ref()
+    }
+
+    fn cells(&self, figures: Option<&Figures>, output: Output) -> Vec<String> {
+        let measured = |show: fn(&Figures) -> String| figures.map_or_else(|| "-".to_owned(), show);
+        let mut cells = vec![
+            self.descriptor.id.to_string(),
+            show_range(self.descriptor, output.encoding),
+            self.leader().map_or_else(|| "none".to_owned(), |node| node.to_string()),
+            self.replicas.values().map(|p| p.term).max().map_or_else(String::new, |term| term.to_string()),
+            measured(|figures| show_bytes(figures.size_bytes)),
+            measured(|figures| format!("{} ms/s", figures.load_us.saturating_add(500) / 1000)),
+            self.progress(),
+        ];
+        cells.extend(hot_key(figures).map(|key| format!("hot: one key {}", show_key(key, output.encoding))));
+        cells
+    }
+
+    fn json(&self, figures: Option<&Figures>, encoding: Encoding) -> Value {
+        let mut object = bounds_json(self.descriptor, encoding);
         object.insert("leader".to_owned(), self.leader().map(|node| node.0).into());
+        object.insert("size_bytes".to_owned(), figures.map(|figures| figures.size_bytes).into());
+        object.insert("load_us".to_owned(), figures.map(|figures| figures.load_us).into());
+        object.insert("hot".to_owned(), hot_key(figures).is_some().into());
+        if let Some(key) = hot_key(figures) {
+            encoding.add_field(&mut object, "hot_key", key);
+        }
         let replicas = self.descriptor.replicas.iter().map(|replica| {
             let status = self.replicas.get(&replica.node).map_or(Value::Null, |status| replica_json(status));
             json!({ "node": replica.node.0, "replica": replica.id.0, "role": role(replica.role), "voter": replica.votes(), "status": status })
@@ -182,6 +203,32 @@ impl<'a> View<'a> {
         object.insert("replicas".to_owned(), replicas.collect());
         Value::Object(object)
     }
+}
+
+/// The user key that takes most of a hot partition's load, so that no cut divides it.
+fn hot_key(figures: Option<&Figures>) -> Option<&[u8]> {
+    match figures?.hot.as_ref()? {
+        Hot::Key(key) => Some(user_bound(key)),
+        Hot::Cut { .. } => None,
+    }
+}
+
+/// The node that leads a partition, as far as the nodes tell.
+pub fn leader_of(descriptor: &Descriptor, statuses: &Statuses) -> Option<NodeId> {
+    View::new(descriptor, statuses).leader()
+}
+
+/// Id, range and epoch of a partition.
+pub fn bounds_json(descriptor: &Descriptor, encoding: Encoding) -> Map<String, Value> {
+    let mut object = Map::new();
+    object.insert("partition".to_owned(), descriptor.id.0.into());
+    object.insert("system".to_owned(), (descriptor.id == PartitionId::SYSTEM).into());
+    if descriptor.id != PartitionId::SYSTEM {
+        encoding.add_field(&mut object, "start", user_bound(&descriptor.range.start));
+        encoding.add_field(&mut object, "end", user_bound(&descriptor.range.end));
+    }
+    object.insert("epoch".to_owned(), json!({ "conf": descriptor.epoch.conf, "bounds": descriptor.epoch.bounds }));
+    object
 }
 
 /// What a replica is, or is on its way to be.
@@ -194,42 +241,44 @@ fn role(role: Role) -> &'static str {
 }
 
 /// The user's part of a bound; empty at the ends of the key space.
-fn user_bound(internal: &[u8]) -> &[u8] {
+pub fn user_bound(internal: &[u8]) -> &[u8] {
     key::split_internal(internal).map_or(&[], |(_, user)| user)
 }
 
-/// The range as its user sees it.
-pub fn show_range(descriptor: &Descriptor, encoding: Encoding) -> String {
-    if descriptor.id == PartitionId::SYSTEM {
-        return "(system)".to_owned();
-    }
-    let bound = |internal: &[u8], open: &str| match user_bound(internal) {
-        [] => open.to_owned(),
-        // Text in quotes: a bound may be a space.
-        user if encoding == Encoding::Text => format!("\"{}\"", encoding.show(user)),
-        user => encoding.show(user),
-    };
-    format!("{} .. {}", bound(&descriptor.range.start, "-inf"), bound(&descriptor.range.end, "+inf"))
+/// A user key among other words. Text is in quotes: a key may be a space.
+pub fn show_key(user: &[u8], encoding: Encoding) -> String {
+    if encoding == Encoding::Text { format!("\"{}\"", encoding.show(user)) } else { encoding.show(user) }
 }
 
-/// The partitions, with leader and progress.
+/// A range of users' keys as they see it.
+pub fn show_keys(range: &KeyRange, encoding: Encoding) -> String {
+    let bound = |internal: &[u8], open: &str| match user_bound(internal) {
+        [] => open.to_owned(),
+        user => show_key(user, encoding),
+    };
+    format!("{} .. {}", bound(&range.start, "-inf"), bound(&range.end, "+inf"))
+}
+
+/// The range of a partition as its user sees it.
+pub fn show_range(descriptor: &Descriptor, encoding: Encoding) -> String {
+    if descriptor.id == PartitionId::SYSTEM { "(system)".to_owned() } else { show_keys(&descriptor.range, encoding) }
+}
+
+/// The partitions, with leader, size, load and progress.
 pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
     let map = client.refresh_map().await?;
-    let statuses = access::unless_denied(client.status().await?)?;
-    let views: Vec<View<'_>> = map.partitions.iter().map(|descriptor| View::new(descriptor, &statuses)).collect();
-    let rows = views.iter().map(|view| {
-        vec![
-            view.descriptor.id.to_string(),
-            show_range(view.descriptor, output.encoding),
-            view.leader().map_or_else(|| "none".to_owned(), |node| node.to_string()),
-            view.replicas.values().map(|p| p.term).max().map_or_else(String::new, |term| term.to_string()),
-            view.progress(),
-        ]
-    });
-    let header = ["PARTITION", "KEYS", "LEADER", "TERM", "REPLICAS (APPLIED)"];
+    let reports = async { if map.level >= Level::SPLITS { client.replica_reports().await } else { Ok(Vec::new()) } };
+    let (statuses, reports) = tokio::join!(client.status(), reports);
+    let statuses = access::unless_denied(statuses?)?;
+    // All else is worth showing without size and load.
+    let reports = reports.inspect_err(|error| tracing::debug!(%error, "no sizes and loads")).unwrap_or_default();
+    let views = map.partitions.iter().map(|descriptor| View::new(descriptor, &statuses));
+    let views: Vec<_> = views.map(|view| (view.figures(&reports), view)).collect();
+    let mut header = vec!["PARTITION", "KEYS", "LEADER", "TERM", "SIZE", "LOAD", "REPLICAS (APPLIED)"];
+    header.extend(views.iter().any(|(figures, _)| hot_key(*figures).is_some()).then_some("REMARK"));
     output.print(
-        || output::table(Some(&header), rows),
-        || json!({ "partitions": views.iter().map(|view| view.json(output.encoding)).collect::<Vec<_>>() }),
+        || output::table(Some(&header), views.iter().map(|(figures, view)| view.cells(*figures, output))),
+        || json!({ "partitions": views.iter().map(|(figures, view)| view.json(*figures, output.encoding)).collect::<Vec<_>>() }),
     )
 }
 
@@ -237,4 +286,27 @@ pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
 pub async fn transfer_leader(client: &Client, output: Output, partition: PartitionId, node: NodeId) -> Result<(), Stop> {
     client.transfer_leader(partition, node).await?;
     output.confirm(|| format!("{node} leads {partition}"), || json!({ "partition": partition.0, "leader": node.0 }))
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki::NamespaceId;
+
+    use super::*;
+    use crate::args::OutputFormat;
+
+    #[test]
+    fn a_hot_key_is_named_and_what_was_not_measured_is_left_open() {
+        let internal = |user: &[u8]| key::internal(NamespaceId::DEFAULT, user);
+        let descriptor = Descriptor::new(PartitionId(2), KeyRange::new(internal(b"a"), internal(b"m")), &[NodeId(1)]);
+        let view = View { descriptor: &descriptor, replicas: BTreeMap::new() };
+        let output = Output { format: OutputFormat::Table, encoding: Encoding::Text };
+        let mut figures = Figures::default();
+        (figures.size_bytes, figures.load_us, figures.hot) = (3 << 20, 519_600, Some(Hot::Key(internal(b"counter"))));
+        assert_eq!(view.cells(Some(&figures), output)[4..], ["3.0 MiB", "520 ms/s", "n1 ?", "hot: one key \"counter\""]);
+        assert_eq!(view.cells(None, output)[4..], ["-", "-", "n1 ?"]);
+        let fields = |json: Value| json!(["size_bytes", "load_us", "hot", "hot_key"].map(|name| json[name].clone()));
+        assert_eq!(fields(view.json(Some(&figures), Encoding::Text)), json!([3 << 20, 519_600, true, "counter"]));
+        assert_eq!(fields(view.json(None, Encoding::Text)), json!([null, null, false, null]));
+    }
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use kontiki::access::{Mode, Rules};
+use kontiki::offline::Partitioning;
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -33,7 +34,14 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
     let cluster_name = asked.cluster_name.unwrap_or_else(|| newest.cluster_name().to_owned());
     let mode = if has_credentials { Mode::Closed } else { Mode::Open };
     let rules = Rules::empty(Rules::ASSUMED, mode);
-    let plan = Plan { cluster_name: cluster_name.clone(), cut, replicas: asked.replicas, above: newest.version, rules };
+    let plan = Plan {
+        cluster_name: cluster_name.clone(),
+        cut,
+        replicas: asked.replicas,
+        above: newest.version,
+        rules,
+        partitioning: Partitioning::default(),
+    };
     let incomplete = |failure: Failure| {
         let data = asked.data.display();
         failure.with_advice(format!("nothing is restored: {data} is not complete, and the same command begins anew"))

@@ -79,14 +79,15 @@ fn differing(given: &Given, map: &PartitionMap, replicas: u32) -> Vec<String> {
              `kontiki restore --replicas {given}` makes a new cluster of a backup that has {given}"
         ));
     }
+    // A cluster that has split since has more cuts than it was given: that is no mistake.
     let cuts = cuts(map);
-    if let Some(given) = given.cuts.as_ref().filter(|given| !given.iter().eq(cuts.iter())) {
+    let missing: Vec<&Bytes> = given.cuts.iter().flatten().filter(|cut| cuts.binary_search(cut).is_err()).collect();
+    if let Some(first) = missing.first() {
         differing.push(format!(
-            "the {} partitions that partitions or boundaries ask for have no effect: this cluster was created with {}, cut at {}, and keeps them; \
-             `kontiki restore` with --partitions or --boundaries makes a new cluster of a backup that is cut in another way",
-            given.len() + 1,
-            cuts.len() + 1,
-            if cuts.is_empty() { "no key".to_owned() } else { cuts.iter().map(|cut| key::display(cut)).collect::<Vec<_>>().join(", ") },
+            "partitions and boundaries have no effect once a cluster is created: this one lacks {} of their cuts, the first at {}; \
+             `kontiki partition split --at KEY` makes a cut",
+            missing.len(),
+            key::display(first),
         ));
     }
     differing
@@ -125,7 +126,7 @@ mod tests {
         assert_eq!(told(Some(3), at(&["g", "p"])), Vec::<String>::new());
         let both = told(Some(5), at(&["h"]));
         assert!(both[0].contains("replicas is 5, which has no effect: this cluster was created with 3"), "{both:?}");
-        assert!(both[1].contains("the 2 partitions") && both[1].contains("created with 3, cut at g, p"), "{both:?}");
-        assert_eq!(told(None, at(&[])).len(), 1, "one partition is asked for");
+        assert!(both[1].contains("lacks 1 of their cuts, the first at h"), "{both:?}");
+        assert_eq!(told(None, at(&["p"])), Vec::<String>::new(), "it has split since");
     }
 }

@@ -5,6 +5,7 @@
 mod imports;
 mod names;
 mod outputs;
+mod partitions;
 mod signals;
 mod variables;
 

@@ -1,0 +1,161 @@
+//! `partition`: splits and merges partitions, and shows or changes when the cluster does so by itself.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kontiki::{Descriptor, Error, ErrorKind, PartitionSettings, Reshaped, SettingsChange, SplitLimit};
+use kontiki_client::Client;
+use serde_json::{Map, Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::cluster::{self, Statuses, bounds_json, leader_of, show_key, show_range, user_bound};
+use crate::args::partition::PartitionTask;
+use crate::encoding::Encoding;
+use crate::failure::Failure;
+use crate::output::{self, Output, Stop};
+use crate::values::show_bytes;
+
+/// How long `split` waits to name the leaders.
+const LED_WITHIN: Duration = Duration::from_secs(1);
+/// Between two looks meanwhile.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+
+/// Does what was asked.
+pub async fn run(client: &Client, output: Output, task: PartitionTask) -> Result<(), Stop> {
+    match task {
+        PartitionTask::List => cluster::partitions(client, output).await,
+        PartitionTask::Split(keys) => split(client, output, keys).await,
+        PartitionTask::Merge(key) => merge(client, output, key).await,
+        PartitionTask::Settings(change) => settings(client, output, change).await,
+    }
+}
+
+async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), Stop> {
+    let encoding = output.encoding;
+    let mut done: Vec<(&Bytes, Reshaped)> = Vec::new();
+    for key in &keys {
+        let reshaped = client.split_at(key.clone()).await.map_err(|error| {
+            let failure = unfinished(error, "run the same command again");
+            let (key, count, all) = (show_key(key, encoding), done.len(), keys.len());
+            if all == 1 { failure } else { failure.with_advice(format!("stopped at {key}, after {count} of {all} cuts")) }
+        })?;
+        done.push((key, reshaped));
+    }
+    // A later cut may have narrowed what an earlier one has made: it then has the same start.
+    let touched = done.iter().flat_map(|(_, reshaped)| &reshaped.partitions);
+    let touched: BTreeMap<&Bytes, &Descriptor> = touched.map(|descriptor| (&descriptor.range.start, descriptor)).collect();
+    let statuses = once_led(client, touched.values().copied()).await;
+    let human = || {
+        let old = done.iter().filter(|(_, reshaped)| !reshaped.changed).map(|(key, _)| {
+            let right = touched.values().find(|descriptor| user_bound(&descriptor.range.start) == key.as_ref());
+            let right = right.map_or_else(|| "a partition".to_owned(), |descriptor| descriptor.id.to_string());
+            format!("{right} begins at {} already; nothing to do", show_key(key, encoding))
+        });
+        let rows = touched.values().map(|descriptor| {
+            let leader = leader_of(descriptor, &statuses).map_or_else(|| "-".to_owned(), |node| node.to_string());
+            vec![descriptor.id.to_string(), show_range(descriptor, encoding), leader]
+        });
+        let is_changed = done.iter().any(|(_, reshaped)| reshaped.changed);
+        let table = is_changed.then(|| output::table(Some(&["PARTITION", "KEYS", "LEADER"]), rows));
+        old.chain(table).collect::<Vec<_>>().join("\n")
+    };
+    output.confirm(human, || {
+        let cuts: Vec<_> = done.iter().map(|(key, reshaped)| cut_json(key, reshaped, encoding)).collect();
+        let partitions = touched.values().map(|descriptor| {
+            let mut object = bounds_json(descriptor, encoding);
+            object.insert("leader".to_owned(), leader_of(descriptor, &statuses).map(|node| node.0).into());
+            object
+        });
+        json!({ "cuts": cuts, "partitions": partitions.collect::<Vec<_>>() })
+    })
+}
+
+/// The statuses of the nodes, as soon as new partitions have elected their leaders. The cuts are made whatever they say.
+async fn once_led<'a>(client: &Client, partitions: impl Iterator<Item = &'a Descriptor> + Clone) -> Statuses {
+    let (client, until) = (client.with_timeout(LED_WITHIN), Instant::now() + LED_WITHIN);
+    loop {
+        let statuses = client.status().await.unwrap_or_default();
+        if Instant::now() >= until || partitions.clone().all(|descriptor| leader_of(descriptor, &statuses).is_some()) {
+            return statuses;
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+async fn merge(client: &Client, output: Output, key: Bytes) -> Result<(), Stop> {
+    let encoding = output.encoding;
+    let again = "run the same command again, with a longer --timeout if replicas have to move first";
+    let reshaped = client.merge_at(key.clone()).await.map_err(|error| unfinished(error, again))?;
+    output.confirm(
+        || match (reshaped.partitions.first(), reshaped.gone) {
+            (Some(left), Some(gone)) => format!("{} holds {} now; {gone} is gone", left.id, show_range(left, encoding)),
+            _ => format!("no partition begins at {}; nothing to do", show_key(&key, encoding)),
+        },
+        || {
+            let mut object = cut_json(&key, &reshaped, encoding);
+            object.insert("gone".to_owned(), reshaped.gone.map(|gone| gone.0).into());
+            let partitions = reshaped.partitions.iter().map(|descriptor| Value::Object(bounds_json(descriptor, encoding)));
+            object.insert("partitions".to_owned(), partitions.collect());
+            Value::Object(object)
+        },
+    )
+}
+
+/// Adds the advice where waiting may help: splits and merges are safe to repeat.
+fn unfinished(error: Error, again: &str) -> Failure {
+    let may_pass = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Ambiguous);
+    if may_pass { Failure::from(error).with_advice(again) } else { error.into() }
+}
+
+fn cut_json(key: &[u8], reshaped: &Reshaped, encoding: Encoding) -> Map<String, Value> {
+    let mut object = Map::new();
+    encoding.add_field(&mut object, "at", key);
+    object.insert("changed".to_owned(), reshaped.changed.into());
+    object
+}
+
+async fn settings(client: &Client, output: Output, change: SettingsChange) -> Result<(), Stop> {
+    if change == SettingsChange::default() {
+        let settings = client.partition_settings().await?;
+        return output.print(|| settings_table(settings), || settings_json(settings));
+    }
+    let settings = client.change_partition_settings(change).await?;
+    output.confirm(|| settings_table(settings), || settings_json(settings))
+}
+
+fn show_limit(limit: SplitLimit, figure: impl Fn(u64) -> String) -> String {
+    match limit {
+        SplitLimit::Auto => "auto".to_owned(),
+        SplitLimit::Off => "off".to_owned(),
+        SplitLimit::At(at) => figure(at),
+    }
+}
+
+fn show_switch(is_on: bool) -> &'static str {
+    if is_on { "on" } else { "off" }
+}
+
+fn settings_table(settings: PartitionSettings) -> String {
+    let rows = [
+        ("split-size", show_limit(settings.split_size, show_bytes)),
+        ("split-load", show_limit(settings.split_load, |ms| format!("{ms} ms/s"))),
+        ("merge", show_switch(settings.merge).to_owned()),
+    ];
+    output::table(Some(&["SETTING", "VALUE"]), rows.map(|(name, value)| vec![name.to_owned(), value]))
+}
+
+fn settings_json(settings: PartitionSettings) -> Value {
+    let limit = |limit| match limit {
+        SplitLimit::At(figure) => Value::from(figure),
+        word => show_limit(word, |_| String::new()).into(),
+    };
+    json!({ "split_size_bytes": limit(settings.split_size), "split_load_ms": limit(settings.split_load), "merge": settings.merge })
+}
+
+/// The command that gives another cluster these settings, as it is to be typed.
+pub fn set_with(settings: PartitionSettings) -> String {
+    let size = show_limit(settings.split_size, |bytes| bytes.to_string());
+    let load = show_limit(settings.split_load, |ms| format!("{ms}ms"));
+    format!("kontiki partition settings --split-size {size} --split-load {load} --merge {}", show_switch(settings.merge))
+}

@@ -1,0 +1,73 @@
+//! Copies the directories that are left, so that `recover` changes none of them.
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::path::Path;
+
+use crate::failure::Failure;
+
+/// The part of RocksDB's files that never changes once it is written: a second name for it is as good as a copy.
+const UNCHANGING: &str = "sst";
+/// Hard links to the same files, and tables that are no longer needed: a compacted table is truncated piece by piece
+/// under a second name.
+const LEAVING: &str = "leaving";
+
+/// The person knows the directory that was given, and not the copy of it.
+pub fn of_source(failure: Failure, source: &Path, copied: &Path) -> Failure {
+    let message = failure.message.replace(&*copied.to_string_lossy(), &source.to_string_lossy());
+    let advice =
+        format!("what is left of {} cannot be read: leave it out to go on without it, if others are left", source.display());
+    Failure { message, ..failure }.with_advice(advice)
+}
+
+/// Copies the directory of a node that does not run. It is locked meanwhile, and nothing in it is changed.
+pub fn copy(from: &Path, to: &Path) -> Result<(), Failure> {
+    if !from.join("IDENTITY").exists() {
+        return Err(Failure::bad_file(format!("{} is no Kontiki data directory: it has no IDENTITY", from.display())));
+    }
+    let lock = from.join("LOCK");
+    let _held = match File::open(&lock) {
+        Ok(file) => match file.try_lock_shared() {
+            Ok(()) => Some(file),
+            Err(TryLockError::WouldBlock) => {
+                return Err(Failure::bad_file(format!("{} is in use by a node: stop it first", from.display())));
+            }
+            Err(TryLockError::Error(error)) => return Err(Failure::file(format!("locking {}", lock.display()), &error)),
+        },
+        // A directory that no node has locked yet, or that was copied without its lock.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => return Err(Failure::file(format!("opening {}", lock.display()), &error)),
+    };
+    copy_folder(from, to)
+}
+
+fn copy_folder(from: &Path, to: &Path) -> Result<(), Failure> {
+    let failed = |what: &Path, error: &io::Error| {
+        let failure = Failure::file(format!("copying {}", what.display()), error);
+        match error.kind() {
+            io::ErrorKind::StorageFull => {
+                failure.with_advice("recovering needs room for a copy of the raft logs and for the new data: free space")
+            }
+            _ => failure,
+        }
+    };
+    fs::create_dir_all(to).map_err(|error| failed(to, &error))?;
+    let entries = fs::read_dir(from).and_then(Iterator::collect::<Result<Vec<_>, _>>).map_err(|error| failed(from, &error))?;
+    for entry in entries {
+        let (path, copied) = (entry.path(), to.join(entry.file_name()));
+        if path.is_dir() {
+            if entry.file_name() != LEAVING {
+                copy_folder(&path, &copied)?;
+            }
+            continue;
+        }
+        if entry.file_name() == "LOCK" {
+            continue;
+        }
+        let linked = path.extension().is_some_and(|extension| extension == UNCHANGING) && fs::hard_link(&path, &copied).is_ok();
+        if !linked {
+            fs::copy(&path, &copied).map_err(|error| failed(&path, &error))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,212 @@
+//! Opens the copies of what is left, and replays their logs until each key has its replica.
+//!
+//! ```text
+//!   every replica: what it knows to be committed ── children are born, and their logs follow
+//!   choose ──> the chosen ones, from right to left: the rest of the log ──> choose again, until nothing is new
+//! ```
+//!
+//! **Invariant:** only a chosen replica, or the newest of its partition, applies what may not be committed: a split that
+//! a later leader has overwritten must not outrank that leader's writes.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use kontiki::access::{Mode, Rules};
+use kontiki::offline::{Decision, Partitioning, Replayed, Survivor, TxnId};
+use kontiki::{ClusterId, Descriptor, Error, NodeId, PartitionId, Version, env};
+
+use super::choice::{self, Held, Piece};
+use super::copy::{copy, of_source};
+use crate::failure::Failure;
+use crate::log::say;
+use crate::rebuild::Pair;
+
+/// Everything that was found.
+pub struct Survey {
+    pub cluster: ClusterId,
+    pub cluster_name: String,
+    /// All keys, in their order, and where they are taken from.
+    pub pieces: Vec<Piece>,
+    /// Why replicas could not be read.
+    pub broken: BTreeMap<PartitionId, BTreeMap<NodeId, String>>,
+    /// The defaults if no replica of the system partition is left.
+    pub partitioning: Partitioning,
+    survivors: BTreeMap<NodeId, Survivor>,
+    held: Vec<Held>,
+    decisions: BTreeMap<TxnId, Decision>,
+}
+
+impl Survey {
+    /// Copies the directories into `sources`, and decides for each key.
+    pub fn new(from: &[PathBuf], sources: &Path) -> Result<Self, Failure> {
+        let survivors = open(from, sources)?;
+        let Some(first) = survivors.values().next() else { return Err(Failure::usage("give at least one --from DIR")) };
+        let mut survey = Self {
+            cluster: first.identity().cluster,
+            cluster_name: first.identity().cluster_name.clone(),
+            pieces: Vec::new(),
+            broken: BTreeMap::new(),
+            partitioning: Partitioning::default(),
+            survivors,
+            held: Vec::new(),
+            decisions: BTreeMap::new(),
+        };
+        for node in survey.survivors.keys().copied().collect::<Vec<_>>() {
+            survey.look(node, true).map_err(|error| of_node(error, node))?;
+        }
+        survey.replay_chosen()?;
+        let map = survey.read_system()?;
+        survey.pieces = choice::pieces(&survey.held, &map);
+        for piece in &survey.pieces {
+            // A parent that lags is no witness for anchors that another replica holds by now.
+            let Some(source) = &piece.source else { continue };
+            survey.decisions.extend(survey.survivors[&source.node].replay(source.now.id)?.decisions_in(&piece.keys));
+        }
+        Ok(survey)
+    }
+
+    /// Notes the replicas of a node that are new, with what they know to be committed, and forgets those that are gone.
+    /// `is_committed`: whether nothing else was applied on this node so far.
+    fn look(&mut self, node: NodeId, is_committed: bool) -> Result<(), Error> {
+        let survivor = &self.survivors[&node];
+        loop {
+            let there: BTreeSet<PartitionId> = survivor.partitions()?.into_iter().collect();
+            self.held.retain(|held| held.node != node || there.contains(&held.now.id));
+            let known: BTreeSet<PartitionId> =
+                self.held.iter().filter(|held| held.node == node).map(|held| held.now.id).collect();
+            let is_broken = |partition: &PartitionId| self.broken.get(partition).is_some_and(|nodes| nodes.contains_key(&node));
+            let Some(partition) = there.difference(&known).copied().find(|partition| !is_broken(partition)) else {
+                return Ok(());
+            };
+            match survivor.replica(partition) {
+                Ok(found) => {
+                    let replayed = survivor.replay_committed(partition)?;
+                    if is_committed {
+                        self.decisions.extend(replayed.decisions());
+                    }
+                    let mut held = Held::new(node, found);
+                    note(&mut held, &replayed);
+                    held.committed = is_committed.then(|| held.now.clone());
+                    self.held.push(held);
+                }
+                Err(error) => {
+                    let told = format!("the replica on {node} cannot be read: {error}");
+                    say(&format!("kontiki: {partition}: {told}"));
+                    self.broken.entry(partition).or_default().insert(node, told);
+                }
+            }
+        }
+    }
+
+    /// Goes from right to left: whether a merge counts depends on the end of the right partition's log.
+    fn replay_chosen(&mut self) -> Result<(), Failure> {
+        let mut done = BTreeSet::new();
+        loop {
+            let mut next: Vec<&Held> = choice::to_replay(&self.held).filter(|held| !done.contains(&held.name())).collect();
+            next.sort_by_key(|held| Reverse(&held.now.range.start));
+            let next: Vec<_> = next.into_iter().map(Held::name).collect();
+            if next.is_empty() {
+                return Ok(());
+            }
+            for (node, partition) in next {
+                done.insert((node, partition));
+                self.replay(node, partition).map_err(|error| of_node(error, node))?;
+            }
+        }
+    }
+
+    fn replay(&mut self, node: NodeId, partition: PartitionId) -> Result<(), Error> {
+        let Some(at) = self.held.iter().position(|held| held.name() == (node, partition)) else { return Ok(()) };
+        let is_void = |right, seal| choice::is_given_up(&self.held, node, right, seal);
+        let replayed = self.survivors[&node].replay_unless(partition, is_void)?;
+        note(&mut self.held[at], &replayed);
+        self.look(node, false)
+    }
+
+    /// Reads settings and cuts, and returns the map: it names the partitions of which nothing is left.
+    fn read_system(&mut self) -> Result<Vec<Descriptor>, Failure> {
+        let Some(system) = choice::newest_log(self.held.iter().filter(|held| held.now.id == PartitionId::SYSTEM)) else {
+            say("kontiki: no replica of the system partition is left: partitions of which nothing is left are not known");
+            return Ok(Vec::new());
+        };
+        let system = self.survivors[&system.node].replay(PartitionId::SYSTEM)?;
+        self.partitioning = system.partitioning()?;
+        Ok(system.map()?.partitions)
+    }
+
+    /// The newest rules that any directory has. If none has stored any, the new cluster is closed like any other that
+    /// is made with credentials, or if some rules cannot be read.
+    pub fn rules(&self, has_credentials: bool) -> Rules {
+        let (read, unread): (Vec<_>, Vec<_>) = self.survivors.values().map(Survivor::rules).partition(Result::is_ok);
+        for error in unread.iter().filter_map(|rules| rules.as_ref().err()) {
+            say(&format!("kontiki: users or grants may be missing: {error}"));
+        }
+        let stored = read.into_iter().flatten().filter(|rules| *rules != Rules::default()).max_by_key(|rules| rules.head.version);
+        stored.unwrap_or_else(|| {
+            Rules::empty(Rules::ASSUMED, if has_credentials || !unread.is_empty() { Mode::Closed } else { Mode::Open })
+        })
+    }
+
+    /// Whether the directories hold no replica.
+    pub fn is_empty(&self) -> bool {
+        self.held.is_empty()
+    }
+
+    /// The highest version that any replica has reached.
+    pub fn clock(&self) -> Version {
+        let decided = self.decisions.values().map(|decision| decision.version);
+        self.held.iter().map(|held| held.clock).chain(decided).max().unwrap_or_default()
+    }
+
+    /// All rows of users, in key order.
+    pub fn rows(&self) -> impl Iterator<Item = Result<Pair, Failure>> {
+        let taken =
+            self.pieces.iter().filter(|piece| !piece.is_system()).filter_map(|piece| Some((piece.source.as_ref()?, &piece.keys)));
+        taken.flat_map(|(source, keys)| {
+            let (rows, failed) = match self.survivors[&source.node].resolve(source.now.id, &self.decisions) {
+                Ok(resolved) => (Some(resolved.rows_in(keys)), None),
+                Err(error) => (None, Some(Err(error))),
+            };
+            failed.into_iter().chain(rows.into_iter().flatten()).map(|row| row.map_err(Failure::from))
+        })
+    }
+}
+
+fn note(held: &mut Held, replayed: &Replayed) {
+    (held.now, held.applied_index) = (replayed.descriptor(), replayed.applied_index());
+    (held.seal, held.clock) = (replayed.seal(), replayed.clock());
+}
+
+fn of_node(error: Error, node: NodeId) -> Failure {
+    Failure::from(error).with_advice(format!("the log of {node} cannot be replayed: if it is damaged, leave that directory out"))
+}
+
+/// Copies and opens directories of one cluster, one for each node.
+fn open(from: &[PathBuf], sources: &Path) -> Result<BTreeMap<NodeId, Survivor>, Failure> {
+    let mut survivors = BTreeMap::<NodeId, Survivor>::new();
+    let mut paths = BTreeMap::<NodeId, &PathBuf>::new();
+    for (at, path) in from.iter().enumerate() {
+        let copied = sources.join((at + 1).to_string());
+        copy(path, &copied)?;
+        let survivor = Survivor::open(&env::Env::production(), &copied);
+        let survivor = survivor.map_err(|error| of_source(error.into(), path, &copied))?;
+        let identity = survivor.identity();
+        if let Some(first) = survivors.values().next().filter(|first| first.identity().cluster != identity.cluster) {
+            let (dir, own, other) = (path.display(), identity.cluster, first.identity().cluster);
+            return Err(Failure::bad_file(format!(
+                "{dir} is of the cluster {own}, the directories before it of {other}; give those of one"
+            )));
+        }
+        if let Some(first) = paths.insert(identity.node, path) {
+            return Err(Failure::bad_file(format!(
+                "{} and {} are both of node {}; give the newer one only",
+                first.display(),
+                path.display(),
+                identity.node
+            )));
+        }
+        survivors.insert(identity.node, survivor);
+    }
+    Ok(survivors)
+}

@@ -1,0 +1,55 @@
+//! `partition` and `partitions` against a server: what people read, and what scripts rely on.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use crate::{DEADLINE, Server};
+
+async fn json_of(server: &Server, line: &str) -> Value {
+    let args: Vec<&str> = ["-o", "json"].into_iter().chain(line.split(' ')).collect();
+    serde_json::from_str(&server.ok(&args).await).expect("JSON")
+}
+
+#[tokio::test]
+async fn splits_and_merges_say_what_is_so_and_can_be_repeated() {
+    let server = Server::start(&[], &[], Stdio::null()).await;
+    let said = async |line: &str| server.ok(&line.split(' ').collect::<Vec<_>>()).await;
+    let table = said("partition split --at t --at m").await;
+    let cells: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
+    assert_eq!(cells[0], ["PARTITION", "KEYS", "LEADER"]);
+    let keys: Vec<String> = cells[1..].iter().map(|row| row[1..4].join(" ")).collect();
+    assert_eq!(keys, ["-inf .. \"m\"", "\"m\" .. \"t\"", "\"t\" .. +inf"]);
+    assert!(cells[1..].iter().all(|row| row[4] == "n1"), "{table}");
+    let (left, middle) = (cells[1][0], cells[2][0]);
+    assert_eq!(said("partition split --at m").await, format!("{middle} begins at \"m\" already; nothing to do\n"));
+    assert_eq!(said("partition merge --at m").await, format!("{left} holds -inf .. \"t\" now; {middle} is gone\n"));
+    assert_eq!(said("partition merge --at m").await, "no partition begins at \"m\"; nothing to do\n");
+
+    let split = json_of(&server, "partition split -e hex --at 74 --at ff00").await;
+    assert_eq!(split["cuts"], json!([{ "at_hex": "74", "changed": false }, { "at_hex": "ff00", "changed": true }]));
+    let merged = json_of(&server, "partition merge -e base64 --at /wA=").await;
+    assert_eq!((&merged["changed"], &merged["gone"]), (&json!(true), &split["partitions"][2]["partition"]));
+
+    let until = Instant::now() + DEADLINE;
+    while !json_of(&server, "partitions").await["partitions"][1]["size_bytes"].is_u64() {
+        assert!(Instant::now() < until, "no size is told");
+        sleep(Duration::from_millis(100)).await;
+    }
+    let listed = said("partition list").await;
+    assert!(listed.contains("SIZE") && listed.contains(" ms/s") && !listed.contains("REMARK"), "{listed}");
+}
+
+#[tokio::test]
+async fn settings_change_only_where_they_are_named() {
+    let server = Server::start(&[], &[], Stdio::null()).await;
+    let shown = server.ok(&["partition", "settings"]).await;
+    assert_eq!(shown, "SETTING     VALUE\nsplit-size  auto\nsplit-load  auto\nmerge       off\n");
+    json_of(&server, "partition settings --split-size 1GiB --merge on").await;
+    let expected = json!({ "split_size_bytes": 1 << 30, "split_load_ms": "off", "merge": true });
+    assert_eq!(json_of(&server, "partition settings --split-load off").await, expected);
+    assert_eq!(server.run(&["partition", "settings", "--split-size", "1KiB", "--merge", "off"]).await.0, Some(2));
+    assert_eq!(json_of(&server, "partition settings").await, expected);
+}
