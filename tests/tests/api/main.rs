@@ -4,6 +4,7 @@
 //! ```text
 //!   case ── keys, together, conditions, scans, levels, ...        the suite: functions of a client and its part of the keys
 //!   txn_faults                                                    transactions with dead nodes and wrong clocks, simulated
+//!   reshapes, reshape_faults                                      splits and merges, in clusters of their own
 //!   unrouted                                                      a way in that lets the nodes do the routing
 //!   wire ── raw                                                   codes, routes, malformed calls
 //!   streams                                                       many calls over one stream
@@ -21,6 +22,8 @@ mod keys;
 mod levels;
 mod limits;
 mod raw;
+mod reshape_faults;
+mod reshapes;
 mod scans;
 mod sessions;
 mod streams;
@@ -177,6 +180,29 @@ async fn over_grpc() {
         streams::check(&door, &case).await;
     }
     transfers(&client, &partitions).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn splits_and_merges_embedded() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let node = Node::builder(folder.path()).start().await.expect("the node starts");
+    reshapes::all(&node.client(), async || Client::connect([node.addr()]).await.expect("it answers")).await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn splits_and_merges_over_grpc() {
+    let cluster = Cluster::start(3, Cuts::Even(1)).await;
+    reshapes::all(&cluster.client().await, async || cluster.client().await).await;
+    reshapes::over_plain_grpc(&cluster.addrs()).await;
+}
+
+#[test]
+fn splits_and_merges_in_simulation() {
+    kontiki::testing::Cluster::builder().run(|cluster| async move {
+        reshapes::all(&cluster.client().await?, async || cluster.client().await.expect("a client")).await;
+        Ok(())
+    });
 }
 
 /// Leadership of a partition goes where it is sent, and writes go on.

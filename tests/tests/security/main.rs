@@ -12,6 +12,7 @@
 mod files;
 mod matrix;
 mod methods;
+mod partitions;
 mod rules;
 mod transactions;
 

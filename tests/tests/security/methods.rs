@@ -21,12 +21,13 @@ use crate::{Closed, channel, until, with_token};
 /// `.` let through, `U` unauthenticated, `P` permission denied.
 fn expected(service: &str, method: &str) -> &'static str {
     match (service, method) {
-        ("Peer", _) | ("Cluster", "Join") | ("Kv", "Step") => "UUPPPP.",
+        ("Peer", _) | ("Cluster", "Join") | ("Kv" | "Partitioning", "Step") => "UUPPPP.",
         ("Kv", "Transactions") => "UUPP...",
         ("Kv", _) | ("Cluster", "Partitions") => "UU.....",
         // An empty change is invalid before it is judged.
         ("Access", "Users" | "Change" | "AwaitRules" | "CheckWrite") => "UU.....",
-        ("Cluster", "Status" | "Nodes") => "UUP....",
+        // An empty message changes no setting.
+        ("Cluster", "Status" | "Nodes") | ("Partitioning", "Settings" | "Report") => "UUP....",
         _ => "UUPP...",
     }
 }
@@ -61,7 +62,7 @@ async fn every_method_of_the_descriptors_is_guarded() {
     let channels = callers.map(|credentials| channel(&cluster.nodes[0], &credentials));
     let services: Vec<_> =
         FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap().file.into_iter().flat_map(|file| file.service).collect();
-    assert!(services.len() >= 4);
+    assert!(services.len() >= 5);
     for (service, method) in
         services.iter().flat_map(|service| service.method.iter().map(|method| (service.name(), method.name())))
     {

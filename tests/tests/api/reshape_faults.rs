@@ -1,0 +1,146 @@
+//! Splits and merges with nodes that are cut off, down, restarted or older; mostly simulated.
+
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use futures::future::{join_all, try_join_all};
+use kontiki::testing::{Cluster, Outcome};
+use kontiki::{
+    Client, ErrorKind, Level, Node, NodeId, ReadLevel, RequestId, ScanOptions, SettingsChange, SplitLimit, WriteBatch,
+};
+use kontiki_tests::ports::free_addr;
+use kontiki_tests::program;
+use tokio::time::{Instant, sleep};
+
+use crate::case::refused;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+async fn values(client: &Client) -> Outcome<Vec<kontiki::Bytes>> {
+    Ok(client.scan(ScanOptions::all()).map_ok(|row| row.value).try_collect().await?)
+}
+
+#[test]
+fn bounds_settings_and_answers_outlive_a_blackout() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?.with_timeout(PATIENCE);
+        let change = SettingsChange::default().split_size(SplitLimit::At(1 << 30)).split_load(SplitLimit::Off).merge(true);
+        let settings = client.change_partition_settings(change).await?;
+        let request = Some(RequestId { session: client.open_session("z").await?.value, sequence: 1, acknowledged_below: 0 });
+        let once = || client.write_with(WriteBatch::new().put("z", "once"), request);
+        let first = once().await?.value;
+        for (value, partitions) in [("split", 3), ("merged", 2)] {
+            let done = if value == "split" { client.split_at("m").await? } else { client.merge_at("m").await? };
+            client.write(WriteBatch::new().put("a", value).put("z", value)).await?;
+            cluster.blackout().await;
+            cluster.restart_all().await;
+            cluster.ready().await?;
+            let new = cluster.client().await?.with_timeout(PATIENCE);
+            assert_eq!(once().await?.value, first);
+            assert_eq!(values(&new).await?, [value; 2]);
+            let map = new.refresh_map().await?;
+            assert_eq!((map.partitions.len(), &map.partitions[1..]), (partitions, &done.partitions[..]));
+            assert_eq!(new.partition_settings().await?, settings);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn partitions_on_different_nodes_are_brought_together_and_merged() {
+    let cluster = Cluster::builder().nodes(5).boundaries(["g", "m"]).options(|options| options.balance = false);
+    cluster.run(|cluster| async move {
+        let client = cluster.client().await?.with_timeout(PATIENCE);
+        client.write(WriteBatch::new().put("a", "1").put("h", "2").put("z", "3")).await?;
+        for at in ["g", "m"] {
+            let map = client.refresh_map().await?;
+            let (left, right) = (&map.partitions[1], &map.partitions[2]);
+            assert!(right.replicas.iter().any(|replica| left.replica_on(replica.node).is_none()), "they share all nodes");
+            assert_eq!(client.merge_at(at).await?.gone, Some(right.id));
+        }
+        assert_eq!(values(&client).await?, ["1", "2", "3"]);
+        // Three replicas of the one that is left, and of the system partition.
+        let held =
+            || cluster.nodes().into_iter().map(|node| cluster.status(node).unwrap().unwrap().partitions.len()).sum::<usize>();
+        while held() != 6 {
+            sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_split_needs_a_majority_and_a_merge_all_replicas() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?;
+        cluster.crash(NodeId(3)).await?;
+        assert!(client.with_timeout(PATIENCE).split_at("m").await?.changed);
+        refused(client.merge_at("m").await, ErrorKind::Unavailable, "*n3*");
+        client.write(WriteBatch::new().put("a", "1").put("z", "1")).await?;
+        cluster.restart(NodeId(3)).await?;
+        assert!(client.with_timeout(PATIENCE).merge_at("m").await?.changed);
+        assert_eq!(values(&client).await?, ["1"; 2]);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_replica_that_has_missed_the_split_does_not_answer_a_token_of_the_child() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?.with_timeout(PATIENCE);
+        client.write(WriteBatch::new().put("a", "old").put("z", "old")).await?;
+        cluster.converged().await?;
+        let read = |key: &'static str, token| {
+            cluster.on(NodeId(3), move |node| async move {
+                let seen = node.client().with_timeout(Duration::from_secs(5)).get_with(key, ReadLevel::AtLeast(token)).await;
+                seen.map(|seen| seen.value.map(|row| row.value))
+            })
+        };
+        assert_eq!(read("z", client.token()).await??, Some("old".into()));
+        cluster.isolate(NodeId(3)).await?;
+        client.split_at("m").await?;
+        let mut tokens = Vec::new();
+        for key in ["a", "z"] {
+            let token = client.write_with(WriteBatch::new().put(key, "new"), None).await?.token;
+            refused(read(key, token.clone()).await?, ErrorKind::Unavailable, "*");
+            tokens.push((key, token));
+        }
+        cluster.heal().await;
+        cluster.converged().await?;
+        for (key, token) in tokens {
+            assert_eq!(read(key, token).await??, Some("new".into()));
+        }
+        Ok(())
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_older_node_holds_splits_back_until_it_is_upgraded() -> Outcome {
+    let folder = tempfile::tempdir()?;
+    let members: Vec<(u64, String)> = (1..=3).map(|id| (id, free_addr())).collect();
+    let start = |id: u64, level_max| {
+        let node = Node::builder(folder.path().join(id.to_string())).node_id(id).listen(&members[id as usize - 1].1);
+        let mut node = node.members(members.clone()).boundaries(["g"]);
+        node.options().level_max = level_max;
+        node.start()
+    };
+    let nodes = try_join_all([start(1, Level::NEWEST), start(2, Level::NEWEST), start(3, Level::TRANSACTIONS)]).await?;
+    let until = Instant::now() + PATIENCE;
+    while nodes.iter().any(|node| node.status().cluster_level < Level::TRANSACTIONS) {
+        assert!(Instant::now() < until, "the level does not rise");
+        sleep(Duration::from_millis(20)).await;
+    }
+    let run = async |line: &str| program::run_at(&[members[0].1.clone()], &line.split(' ').collect::<Vec<_>>()).await;
+    let lines = ["split --at m", "merge --at g", "settings --merge on"].map(|line| format!("--timeout 3s partition {line}"));
+    for said in join_all(lines.iter().map(|line| run(line))).await {
+        said.expect_failure(3, &["cluster level 6, and the cluster is at 5: a node runs an older program"]);
+    }
+    let listed = run("partitions").await.expect_ok();
+    assert!(listed.lines().count() == 4 && !listed.contains("ms/s"), "{listed}");
+
+    nodes[2].stop().await;
+    let upgraded = start(3, Level::NEWEST).await?;
+    assert!(upgraded.client().with_timeout(PATIENCE).split_at("m").await?.changed);
+    join_all(nodes.iter().chain([&upgraded]).map(Node::stop)).await;
+    Ok(())
+}

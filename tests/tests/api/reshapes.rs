@@ -1,0 +1,304 @@
+//! Splits and merges, as callers meet them: what was begun before a change of bounds goes on after it. Each check runs
+//! once across a split and once across a merge, with a client that has made the change and one that has not heard of it.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use kontiki::{Bytes, ChangesOptions, Client, ErrorKind, ReadLevel, RequestId, Row, ScanOptions, WriteBatch, limits};
+use kontiki::{PartitionSettings, SettingsChange, SplitLimit};
+use kontiki_proto::v1;
+use kontiki_proto::v1::partitioning_client::PartitioningClient;
+use kontiki_tests::abandoned;
+use kontiki_tests::processes::DEADLINE;
+use tonic::Code;
+
+use crate::case::{Case, refused};
+use crate::unrouted;
+
+const NAMES: [&str; 8] = ["a", "b", "k", "l", "m", "n", "y", "z"];
+
+/// Keys of one check. Their partition begins at the prefix, and the change is at `m`.
+struct Scene {
+    fresh: Case,
+    stale: Case,
+    is_split: bool,
+}
+
+impl Scene {
+    async fn new(connect: &impl AsyncFn() -> Client, operator: &Client, prefix: &'static str, is_split: bool) -> Self {
+        let fresh = Case { client: operator.clone(), prefix };
+        operator.split_at(prefix).await.expect("split");
+        if !is_split {
+            operator.split_at(fresh.key("m")).await.expect("split");
+        }
+        for name in NAMES {
+            fresh.put(name, "old").await;
+        }
+        let stale = Case { client: connect().await.with_timeout(DEADLINE), prefix };
+        // Sessions and leaders are known from before the change.
+        for name in ["a", "z"] {
+            stale.put(name, "old").await;
+        }
+        Self { fresh, stale, is_split }
+    }
+
+    async fn reshape(&self) {
+        let (client, at) = (&self.fresh.client, self.fresh.key("m"));
+        let done = if self.is_split { client.split_at(at).await } else { client.merge_at(at).await };
+        assert!(done.expect("the bounds change").changed);
+        assert_eq!(self.fresh.partition("l") != self.fresh.partition("m"), self.is_split, "the caller's map has the change");
+    }
+
+    fn both(&self, value: &'static str) -> WriteBatch {
+        WriteBatch::new().put(self.fresh.key("a"), value).put(self.fresh.key("z"), value)
+    }
+}
+
+/// All checks. `connect` makes a client that shares nothing with `operator`.
+pub async fn all(operator: &Client, connect: impl AsyncFn() -> Client) {
+    let operator = &operator.with_timeout(DEADLINE);
+    idempotent(operator).await;
+    bad_input(operator).await;
+    settings(operator).await;
+    for (is_split, prefixes) in [
+        (false, ["m1/", "m2/", "m3/", "m4/", "m5/", "m6/", "m7/", "m8/"]),
+        (true, ["s1/", "s2/", "s3/", "s4/", "s5/", "s6/", "s7/", "s8/"]),
+    ] {
+        let scene = async |at: usize| Scene::new(&connect, operator, prefixes[at], is_split).await;
+        Box::pin(data_and_snapshots(scene(0).await)).await;
+        Box::pin(exactly_once(scene(1).await)).await;
+        Box::pin(atomic_batches(scene(2).await)).await;
+        Box::pin(transactions(scene(3).await)).await;
+        Box::pin(locks(scene(4).await)).await;
+        Box::pin(tokens(scene(5).await, connect().await)).await;
+        Box::pin(scans(scene(6).await)).await;
+        Box::pin(change_feeds(scene(7).await)).await;
+    }
+}
+
+/// `Partitioning` as generated code calls it, at each node: those that do not decide pass the call on.
+pub async fn over_plain_grpc(addrs: &[String]) {
+    for (addr, at) in addrs.iter().zip(["plain/1", "plain/2", "plain/3"]) {
+        let channel = unrouted::connect(addr).await;
+        let (mut calls, mut kv) = (PartitioningClient::new(channel.clone()), unrouted::kv(channel));
+        let bound = |key: &'static str| v1::ReshapeRequest { key: key.into(), ..Default::default() };
+        kv.put(v1::PutRequest { key: at.into(), value: "kept".into(), ..Default::default() }).await.expect("put");
+        let split = calls.split(bound(at)).await.expect("split").into_inner();
+        assert_eq!((split.changed, split.partitions.len(), split.gone_partition_id), (true, 2, None));
+        assert!(!calls.split(bound(at)).await.expect("it is so").into_inner().changed);
+        let row = kv.get(v1::GetRequest { key: at.into(), ..Default::default() }).await.expect("get").into_inner().row;
+        assert_eq!(row.map(|row| row.value), Some("kept".into()));
+        let merged = calls.merge(bound(at)).await.expect("merge").into_inner();
+        assert!(merged.changed && merged.gone_partition_id.is_some() && merged.partitions.len() == 1, "{merged:?}");
+        assert_eq!(calls.split(bound("")).await.expect_err("no key").code(), Code::InvalidArgument);
+        assert_eq!(calls.merge(bound("")).await.expect_err("no key").code(), Code::InvalidArgument);
+
+        let size = |bytes| Some(v1::SplitLimit { limit: Some(v1::split_limit::Limit::At(bytes)) });
+        let sized = |bytes| v1::PartitionSettingsRequest {
+            change: Some(v1::PartitionSettings { split_size: size(bytes), ..Default::default() }),
+            ..Default::default()
+        };
+        let settings = calls.settings(sized(2 << 30)).await.expect("changed").into_inner();
+        assert_eq!((settings.split_size, settings.merge), (size(2 << 30), Some(false)));
+        assert_eq!(calls.settings(sized(1)).await.expect_err("too low").code(), Code::InvalidArgument);
+        assert_eq!(calls.settings(v1::PartitionSettingsRequest::default()).await.expect("read").into_inner(), settings);
+        let replicas = calls.report(v1::ReportRequest::default()).await.expect("a report").into_inner().replicas;
+        assert!(replicas.len() > 1 && replicas.iter().all(|replica| replica.node_id == replicas[0].node_id), "{replicas:?}");
+    }
+}
+
+async fn idempotent(client: &Client) {
+    let (one, other) = tokio::join!(client.split_at("i"), client.split_at("i"));
+    let (one, other) = (one.expect("split"), other.expect("split"));
+    assert!(one.changed != other.changed, "of two callers one makes the cut: {one:?}, {other:?}");
+    let [left, right] = &one.partitions[..] else { panic!("{one:?}") };
+    assert!(left.range.end == right.range.start && right.range.start.ends_with(b"i"), "{one:?}");
+    let again = client.split_at("i").await.expect("it is so");
+    assert_eq!((again.changed, again.partitions[1].id), (false, right.id));
+
+    let merged = client.merge_at("i").await.expect("merge");
+    assert_eq!((merged.changed, merged.gone, merged.partitions[0].id), (true, Some(right.id), left.id));
+    let again = client.merge_at("i").await.expect("it is so");
+    assert_eq!((again.changed, again.gone, again.partitions[0].id), (false, None, left.id));
+    let anew = client.split_at("i").await.expect("split");
+    assert!(anew.partitions.iter().any(|half| half.id > left.id.max(right.id)), "no id is used twice: {anew:?}");
+    assert!(client.refresh_map().await.expect("a map").tiles());
+}
+
+async fn bad_input(client: &Client) {
+    let before = client.refresh_map().await.expect("a map").partitions.len();
+    let long = Bytes::from(vec![b'k'; limits::KEY_BYTES_MAX + 1]);
+    for (key, sentence) in [(Bytes::new(), "*empty*"), (long.clone(), "*16385*16384*")] {
+        refused(client.split_at(key.clone()).await, ErrorKind::Invalid, sentence);
+        refused(client.merge_at(key).await, ErrorKind::Invalid, sentence);
+    }
+    let longest = limits::SPLIT_KEY_BYTES_MAX;
+    refused(
+        client.split_at(long.slice(..=longest)).await,
+        ErrorKind::Invalid,
+        "*1025 bytes, the limit is 1024; split at a prefix of it",
+    );
+    for key in [long.slice(..longest), Bytes::from_static(b"\0"), Bytes::from_static(b"\xff\0\xff")] {
+        assert!(client.split_at(key.clone()).await.expect("any key is a cut").changed);
+        client.put(key.clone(), "first of its partition").await.expect("put");
+        assert!(client.merge_at(key.clone()).await.expect("merge").changed);
+        assert!(client.delete(key).await.expect("delete").existed);
+    }
+    assert_eq!(client.refresh_map().await.expect("a map").partitions.len(), before);
+}
+
+async fn settings(client: &Client) {
+    let none = SettingsChange::default();
+    assert_eq!(client.partition_settings().await.expect("settings"), PartitionSettings::default());
+    let sized = client.change_partition_settings(none.split_size(SplitLimit::At(1 << 30))).await.expect("changed");
+    let both = client.change_partition_settings(none.split_load(SplitLimit::Off)).await.expect("changed");
+    assert_eq!((both.split_size, both.split_load, both.merge), (sized.split_size, SplitLimit::Off, false));
+    for (change, sentence) in [
+        (none.split_size(SplitLimit::At(1000)), "*split size is 1000 bytes, the lowest is 1048576*"),
+        (none.split_load(SplitLimit::At(0)), "*split load is 0 ms per second, the lowest is 1*"),
+    ] {
+        refused(client.change_partition_settings(change.merge(true)).await, ErrorKind::Invalid, sentence);
+    }
+    assert_eq!(client.partition_settings().await.expect("settings"), both, "nothing of a refused change applies");
+}
+
+async fn data_and_snapshots(scene: Scene) {
+    let Scene { fresh, stale, .. } = &scene;
+    let then = ReadLevel::Snapshot(fresh.client.snapshot_version().await.expect("a version"));
+    let old = fresh.rows(fresh.starting("")).await;
+    let newest = fresh.put("z", "new").await;
+    scene.reshape().await;
+    let keys = NAMES.map(|name| Bytes::from(stale.key(name))).to_vec();
+    let found = stale.client.batch_get(keys, then.clone()).await.expect("batch get");
+    assert_eq!(found.into_iter().flatten().collect::<Vec<_>>(), old);
+    assert_eq!(stale.client.get(stale.key("z")).await.expect("get").map(|row| row.version), Some(newest));
+    assert_eq!(stale.client.delete_range(stale.key("k"), stale.key("y")).await.expect("delete"), 4);
+    assert_eq!(fresh.names(fresh.starting("")).await, ["a", "b", "y", "z"]);
+    assert_eq!(fresh.rows(fresh.starting("").level(then)).await, old);
+}
+
+async fn exactly_once(scene: Scene) {
+    let Scene { fresh, stale, .. } = &scene;
+    let only = |name| WriteBatch::new().put(fresh.key(name), "first");
+    let mut answered = Vec::new();
+    for (name, batch) in [("a", only("a")), ("z", only("z")), ("a", scene.both("first"))] {
+        let session = stale.client.open_session(stale.key(name)).await.expect("a session").value;
+        let request = RequestId { session, sequence: 1, acknowledged_below: 0 };
+        let reply = stale.client.write_with(batch.clone(), Some(request)).await.expect("write").value;
+        answered.push((batch, request, reply));
+    }
+    fresh.client.write(scene.both("other")).await.expect("write");
+    scene.reshape().await;
+    for case in [stale, fresh] {
+        for (batch, request, reply) in &answered {
+            assert_eq!(&case.client.write_with(batch.clone(), Some(*request)).await.expect("the first answer").value, reply);
+        }
+    }
+    assert_eq!([fresh.get("a").await, fresh.get("z").await], [Some("other".to_owned()), Some("other".to_owned())]);
+    for (batch, request, reply) in answered {
+        let next = stale.client.write_with(batch, Some(RequestId { sequence: 2, ..request })).await.expect("the session goes on");
+        assert!(next.value.version > reply.version);
+    }
+}
+
+async fn atomic_batches(scene: Scene) {
+    let Scene { fresh, stale, .. } = &scene;
+    scene.reshape().await;
+    let failing = scene.both("never").if_absent(stale.key("y"));
+    refused(stale.client.write(failing).await, ErrorKind::ConditionFailed, "condition 0 on key *y` failed*");
+    assert!(fresh.rows(fresh.starting("")).await.iter().all(|row| row.value == "old"));
+    let written = stale.client.write(scene.both("new").if_value(stale.key("y"), "old")).await.expect("write").version;
+    let rows = fresh.rows(fresh.starting("")).await;
+    assert_eq!(rows.iter().filter(|row| row.value == "new").map(|row| row.version).collect::<Vec<_>>(), [written; 2]);
+}
+
+/// The bounds change between the reads and the commit, and a key that was read changes afterwards.
+async fn transactions(scene: Scene) {
+    let (Scene { fresh, stale, .. }, runs) = (&scene, &AtomicU32::new(0));
+    let copied = stale.client.transact(async |tx| {
+        let rows = tx.scan(stale.starting("")).await?;
+        if runs.fetch_add(1, Ordering::Relaxed) == 0 {
+            scene.reshape().await;
+            fresh.put("z", "new").await;
+        }
+        tx.put(stale.key("a"), rows.last().expect("rows").value.clone());
+        tx.delete(stale.key("y"));
+        Ok(())
+    });
+    copied.await.expect("it commits");
+    assert!(runs.load(Ordering::Relaxed) > 1, "the first run has read what was changed");
+    assert_eq!([fresh.get("a").await, fresh.get("y").await], [Some("new".to_owned()), None]);
+}
+
+/// Coordinators have died, and left locks and decisions on both sides.
+async fn locks(scene: Scene) {
+    let Scene { fresh, stale, .. } = &scene;
+    let outside = |name: &str| format!("0/{}", fresh.key(name));
+    for (locked, anchor, undecided) in [("a", "b", "k"), ("z", "y", "n")] {
+        abandoned::commit(&fresh.client, &outside(locked), &fresh.key(locked), "new").await.expect("committed");
+        abandoned::commit(&fresh.client, &fresh.key(anchor), &outside(anchor), "new").await.expect("committed");
+        abandoned::prepare(&fresh.client, &outside(undecided), &fresh.key(undecided), "never").await.expect("prepared");
+    }
+    scene.reshape().await;
+    let values: Vec<_> = stale.rows(stale.starting("")).await.into_iter().map(|row| row.value).collect();
+    assert_eq!(values, ["new", "new", "old", "old", "old", "old", "new", "new"]);
+    let outer = stale.rows(ScanOptions::prefix(outside(""))).await;
+    assert_eq!(outer.into_iter().map(|row| row.key).collect::<Vec<_>>(), ["a", "b", "y", "z"].map(outside));
+}
+
+/// `reader` has not heard of the change either.
+async fn tokens(scene: Scene, reader: Client) {
+    let Scene { fresh, stale, .. } = &scene;
+    let read = async |client: &Client, of: &Case, name: &str| {
+        let seen = client.get_with(of.key(name), ReadLevel::AtLeast(of.client.token())).await.expect("get");
+        seen.value.expect("it was put").version
+    };
+    let before = stale.put("z", "before").await;
+    scene.reshape().await;
+    assert_eq!(read(&fresh.client, stale, "z").await, before, "a token from before");
+    let first = fresh.put("z", "fresh").await;
+    assert_eq!(read(&reader, fresh, "z").await, first, "a token from after");
+    let outside = format!("0/{}", stale.key("t"));
+    let written = stale.client.write(scene.both("stale").put(outside, "")).await.expect("write").version;
+    for client in [&stale.client, &fresh.client, &reader] {
+        assert_eq!([read(client, stale, "z").await, read(client, stale, "a").await], [written; 2]);
+    }
+}
+
+async fn scans(scene: Scene) {
+    let Scene { fresh, stale, .. } = &scene;
+    let old = fresh.rows(fresh.starting("")).await;
+    let mut begun = Vec::new();
+    for options in [stale.starting(""), stale.starting("").reverse()] {
+        let mut pages = stale.client.scan_pages(options.page(1, 1 << 20));
+        begun.push((pages.next().await.expect("a page").expect("scan").rows, pages));
+    }
+    scene.reshape().await;
+    fresh.client.write(scene.both("new").delete(fresh.key("m")).put(fresh.key("mm"), "new")).await.expect("write");
+    let mut found: Vec<Vec<Row>> = Vec::new();
+    for (first, pages) in begun {
+        found.push([first, pages.map_ok(|page| page.rows).try_concat().await.expect("it goes on")].concat());
+    }
+    found[1].reverse();
+    assert_eq!(found, [old.clone(), old]);
+}
+
+async fn change_feeds(scene: Scene) {
+    let Scene { fresh, stale, .. } = &scene;
+    let since =
+        |version| stale.client.changes(ChangesOptions::after(version).range(stale.key(""), stale.key("~")).page(1, 1 << 20));
+    let keys = |page: kontiki::ChangesPage| page.changes.into_iter().map(|change| change.key).collect::<Vec<_>>();
+    let start = stale.client.snapshot_version().await.expect("a version");
+    for name in ["a", "b", "k", "n", "z"] {
+        fresh.put(name, "before").await;
+    }
+    let mut feed = since(start);
+    let first = feed.next().await.expect("a page").expect("changes");
+    let reached = first.version;
+    scene.reshape().await;
+    fresh.put("l", "after").await;
+    fresh.client.delete(fresh.key("y")).await.expect("delete");
+    let told = [keys(first), feed.map_ok(keys).try_concat().await.expect("it goes on")].concat();
+    assert_eq!(told, ["a", "b", "k", "n", "z"].map(|name| stale.key(name)));
+    assert_eq!(since(reached).map_ok(keys).try_concat().await.expect("changes"), ["l", "y"].map(|name| stale.key(name)));
+}
