@@ -8,6 +8,7 @@
 //!   cluster      machines (a network namespace each) on one wire; nodes (processes) with disks (ext4 in a file)
 //!   links        faults between machines: applied by the wire or, without namespaces, by a proxy before each node
 //!   nemesis      draw: from a seed to faults ── act, operator: begin and end them
+//!   reshaper     splits and merges partitions, beside all faults
 //!   workload     callers with the public client ── record ── history
 //!   judge        the checkers of kontiki-checker, and counts of lost, doubled and stale answers
 //!   report       one HTML file; history.jsonl, history.edn, run.json and the nodes' logs beside it
@@ -38,6 +39,7 @@ pub mod preload;
 pub mod proxy;
 pub mod record;
 pub mod report;
+pub mod reshaper;
 pub mod room;
 pub mod run;
 pub mod wire;

@@ -53,6 +53,8 @@ pub enum Kind {
     Churn,
     /// Leaderships are handed over, many times
     Transfer,
+    /// Partitions are split and merged at keys that clients use, beside all other faults
+    Reshape,
 }
 
 impl Kind {

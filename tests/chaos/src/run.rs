@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use kontiki_checker::history::{Operation, Transaction};
 use kontiki_client::{ClientOptions, Secret};
 use parking_lot::Mutex as Cell;
@@ -27,6 +28,7 @@ use crate::operator::Operator;
 use crate::preload::{self, Suffering};
 use crate::record::Record;
 use crate::report;
+use crate::reshaper::Reshaper;
 use crate::workload::{Clients, Load, read_everything};
 
 /// Clients work for this long before the first fault.
@@ -184,19 +186,30 @@ pub async fn run(
         over: Instant::now() + if order.measure.is_some() { MEASURED_WITHIN } else { Duration::from_secs(order.time_s) },
         tell,
     };
+    let mut reshaper =
+        order.nemeses.contains(&Kind::Reshape).then(|| Reshaper::new(operator.client(), &order.load, &record, order.seed));
     if let Some(times) = order.measure {
         running.track(Plan::measuring(order.seed, times), false).await;
     } else {
         let tracks = [false, true]
             .into_iter()
             .filter_map(|around| Plan::of(order.seed, &order.nemeses, around).map(|plan| (plan, around)));
-        futures::future::join_all(tracks.map(|(plan, around)| running.track(plan, around))).await;
-        if running.is_sound() {
-            sleep_until(running.over).await;
+        let faults = async {
+            futures::future::join_all(tracks.map(|(plan, around)| running.track(plan, around))).await;
+            if running.is_sound() {
+                sleep_until(running.over).await;
+            }
+        };
+        tokio::select! {
+            () = faults => {}
+            Some(never) = OptionFuture::from(reshaper.as_mut().map(Reshaper::run)) => match never {},
         }
     }
     let mut notes = running.heal().await;
     let healed_us = record.now_us();
+    if let Some(reshaper) = &mut reshaper {
+        notes.push(running.reshapes_again(reshaper).await);
+    }
     running.serves(&order.load, healed_us).await;
     let stopped_us = record.now_us();
     if let Err(why) = clients.stop(STOP_WITHIN).await {
@@ -323,6 +336,16 @@ impl Running {
             }
         }
         notes
+    }
+
+    /// Checks that bounds can be changed when everything is repaired, and returns how often they were.
+    async fn reshapes_again(&self, reshaper: &mut Reshaper) -> String {
+        if self.is_sound() {
+            let refused = reshaper.works_again(HEALED_WITHIN).await.err();
+            self.troubles.lock().extend(refused);
+        }
+        self.tell(&reshaper.note());
+        reshaper.note()
     }
 
     /// Waits until every partition takes a write, from the operator and from the clients.

@@ -12,6 +12,9 @@
 //! writer), `bs/..` (sets: each element is a key). `b/0` to `b/9` are registers for scans: the cut lies at `b/5`, so
 //! they are in two partitions.
 //!
+//! The history names the partition that a key had at the start, whatever was split or merged since: these ranges last
+//! for the whole run, so the time without writes can be told for each.
+//!
 //! Keys change with the epochs, because a call with an unknown outcome burdens the search for an order for ever. All
 //! are read at the end.
 
@@ -23,7 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::ValueEnum;
-use kontiki_checker::history::{Operation, Outcome, Recorder, Ticket};
+use kontiki_checker::history::{Call, Operation, Outcome, Recorder, Ticket};
 use kontiki_client::{Client, ClientOptions};
 pub use kontiki_workload::STALE_MS_MAX;
 use kontiki_workload::{counter, register, session, txn};
@@ -97,6 +100,22 @@ impl Load {
     /// Keys at which the partitions are cut.
     pub fn cuts(&self) -> Vec<String> {
         self.letters().iter().skip(1).map(|letter| format!("{letter}/{}", SCANNED / 2)).collect()
+    }
+
+    /// The partition that holds a key at the start.
+    fn first_partition(&self, key: &str) -> u64 {
+        2 + self.cuts().iter().filter(|cut| cut.as_str() <= key).count() as u64
+    }
+
+    /// A key that callers use at this time, or one in the middle of a set or of the accounts.
+    pub fn used_key(&self, now_us: u64, dice: &mut Dice) -> String {
+        let (letter, epoch, number) = (*dice.pick(&self.letters()), now_us / EPOCH_US, dice.below(self.keys));
+        match *dice.pick(&['r', 'c', 'l', 's', 'a', 'd', 'e', '/']) {
+            '/' => format!("{letter}/{}", dice.below(SCANNED)),
+            's' => format!("{letter}s/{epoch}-{number}/{}", dice.between(1, 9)),
+            kind @ ('a' | 'd' | 'e') => format!("{letter}{kind}/{}", dice.between(1, 9)),
+            kind => format!("{letter}{kind}/{epoch}-{number}"),
+        }
     }
 }
 
@@ -251,7 +270,8 @@ impl kontiki_workload::Caller for Caller {
         format!("{}-{}", self.id, self.values)
     }
 
-    fn begin(&self, operation: Operation) -> Ticket {
+    fn begin(&self, mut operation: Operation) -> Ticket {
+        operation.group = (operation.call != Call::Snapshot).then(|| self.scene.load.first_partition(&operation.key));
         self.scene.record.begin(operation)
     }
 

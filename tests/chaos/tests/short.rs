@@ -56,11 +56,11 @@ fn a_short_run_finds_nothing_wrong_and_leaves_a_report() {
         let args = ["--time", "14s", "--seed", "5", "--rate", "150", "--disk-mib", "256", "--nemesis", nemeses];
         chaos(&folder, &args).output().expect("it runs")
     };
-    let mut said = run("kill,pause,partition,power-cut,clock");
+    let mut said = run("kill,pause,partition,power-cut,clock,reshape");
     // Without rights for disks of their own, ask for the other nemeses.
     if String::from_utf8_lossy(&said.stderr).contains("needs what this machine does not give") {
         eprintln!("NOT TESTED: power cuts");
-        said = run("kill,pause,partition,clock");
+        said = run("kill,pause,partition,clock,reshape");
     }
     let (out, err) = (String::from_utf8_lossy(&said.stdout), String::from_utf8_lossy(&said.stderr));
     assert_eq!(said.status.code(), Some(0), "{out}\n{err}");
@@ -72,6 +72,7 @@ fn a_short_run_finds_nothing_wrong_and_leaves_a_report() {
     assert!(calls > 500, "only {calls} calls: this proves little");
     assert!(read("history.edn").lines().count() > calls);
     assert!(read("run.json").contains("\"windows\": [\n"), "faults were made");
+    assert!(page.contains("the operator made") && !page.contains("made 1 splits"), "bounds were changed under faults: {out}");
     assert_eq!(left(folder.path()), Vec::<String>::new());
     // The record says the same again.
     let again = Command::new(env!("CARGO_BIN_EXE_kontiki-chaos")).arg("judge").arg(&report).output().expect("it runs");

@@ -45,7 +45,8 @@ pub const MEASURED: [Fault; 5] = [
 impl Plan {
     /// Of these kinds; nothing, if there are none for this track.
     pub fn of(seed: u64, kinds: &[Kind], is_around: bool) -> Option<Self> {
-        let kinds: Vec<Kind> = kinds.iter().copied().filter(|kind| kind.is_around() == is_around).collect();
+        let kinds: Vec<Kind> =
+            kinds.iter().copied().filter(|kind| *kind != Kind::Reshape && kind.is_around() == is_around).collect();
         let name = if is_around { "faults around" } else { "faults of nodes" };
         (!kinds.is_empty()).then(|| Self { dice: Dice::of(seed, name), kinds, deck: Vec::new() })
     }
@@ -118,6 +119,8 @@ fn offered(kind: Kind, dice: &mut Dice) -> Vec<Fault> {
         Kind::Restart => vec![Fault::RollingRestart],
         Kind::Churn => vec![Fault::Churn],
         Kind::Transfer => vec![Fault::TransferStorm],
+        // `reshaper` goes on for the whole run.
+        Kind::Reshape => Vec::new(),
     }
 }
 

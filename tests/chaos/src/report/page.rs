@@ -72,7 +72,7 @@ fn head(outcome: &Outcome, judgement: &Judgement, verdict: Verdict) -> Markup {
             p { (sentence) }
         }
         p class="order" {
-            "Seed " b { (outcome.order.seed) } ", " (outcome.order.nodes) " nodes, " (outcome.order.load.partitions) " partitions, "
+            "Seed " b { (outcome.order.seed) } ", " (outcome.order.nodes) " nodes, " (outcome.order.load.partitions) " partitions at the start, "
             (outcome.order.load.callers) " callers for " (format!("{:.0} s", outcome.stopped_us as f64 / 1e6)) ". What went wrong: " (kinds) "."
         }
         ul class="figures" {

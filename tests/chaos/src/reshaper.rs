@@ -1,0 +1,98 @@
+//! Splits and merges partitions at keys that the clients use, beside all faults and for the whole run. A refusal under a
+//! fault is no news; when everything is repaired, both must work.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use kontiki_client::Client;
+use kontiki_types::{Bytes, Error, PartitionMap, key};
+use tokio::time::{Instant, sleep};
+
+use crate::dice::Dice;
+use crate::record::Record;
+use crate::workload::Load;
+
+/// Between two attempts, ms.
+const RESTS_MS: (u64, u64) = (100, 1_200);
+/// How long one attempt may take.
+const ATTEMPT: Duration = Duration::from_secs(4);
+
+/// The operator that changes bounds.
+#[derive(Debug)]
+pub struct Reshaper {
+    client: Client,
+    load: Load,
+    record: Record,
+    dice: Dice,
+    splits: u64,
+    merges: u64,
+    failed: u64,
+}
+
+impl Reshaper {
+    /// With a client that no fault reaches.
+    pub fn new(client: &Client, load: &Load, record: &Record, seed: u64) -> Self {
+        let (client, dice) = (client.with_timeout(ATTEMPT), Dice::of(seed, "splits and merges"));
+        Self { client, load: load.clone(), record: record.clone(), dice, splits: 0, merges: 0, failed: 0 }
+    }
+
+    /// Keeps between as many partitions as at the start and about twice as many, until it is dropped.
+    pub async fn run(&mut self) -> Infallible {
+        loop {
+            sleep(Duration::from_millis(self.dice.between(RESTS_MS.0, RESTS_MS.1))).await;
+            let cuts = cuts(&self.client.map());
+            let more = (cuts.len() as u64 + 1).saturating_sub(self.load.partitions);
+            let done = if self.dice.below(self.load.partitions + 2) < more {
+                let at = self.dice.pick(&cuts).clone();
+                self.merge(at).await
+            } else {
+                let at = self.load.used_key(self.record.now_us(), &mut self.dice);
+                self.split(at.into()).await
+            };
+            self.failed += u64::from(done.is_err());
+        }
+    }
+
+    /// Splits and merges once more.
+    ///
+    /// # Errors
+    /// The last refusal, if that does not work in time.
+    pub async fn works_again(&mut self, within: Duration) -> Result<(), String> {
+        let (until, at) = (Instant::now() + within, Bytes::from_static(b"ar/last"));
+        loop {
+            let both = async {
+                self.split(at.clone()).await?;
+                self.merge(at.clone()).await
+            };
+            match both.await {
+                Ok(()) => return Ok(()),
+                Err(error) if Instant::now() > until => {
+                    return Err(format!("no split and merge within {within:?} after everything was repaired: {error}"));
+                }
+                Err(_) => sleep(Duration::from_millis(RESTS_MS.0)).await,
+            }
+        }
+    }
+
+    /// What it has done.
+    pub fn note(&self) -> String {
+        let Self { splits, merges, failed, .. } = self;
+        format!("the operator made {splits} splits and {merges} merges; {failed} attempts were refused or took too long")
+    }
+
+    async fn split(&mut self, at: Bytes) -> Result<(), Error> {
+        self.splits += u64::from(self.client.split_at(at).await?.changed);
+        Ok(())
+    }
+
+    async fn merge(&mut self, at: Bytes) -> Result<(), Error> {
+        self.merges += u64::from(self.client.merge_at(at).await?.changed);
+        Ok(())
+    }
+}
+
+/// The user keys at which partitions begin.
+fn cuts(map: &PartitionMap) -> Vec<Bytes> {
+    let starts = map.partitions.iter().filter_map(|partition| key::split_internal(&partition.range.start));
+    starts.filter(|(_, user)| !user.is_empty()).map(|(_, user)| Bytes::copy_from_slice(user)).collect()
+}
