@@ -163,8 +163,9 @@ struct Pager {
     rows_left: Option<u64>,
     /// The version of the whole scan, once it is known.
     version: Option<Version>,
-    /// For a bounded-stale scan, the version of the present partition.
-    pinned: Option<Version>,
+    /// For a bounded-stale scan, the version of the present partition, and the keys that it held then: the version says
+    /// nothing of those that a merge adds.
+    pinned: Option<(Version, KeyRange)>,
     done: bool,
 }
 
@@ -201,7 +202,7 @@ impl Pager {
             if self.version.is_none() && !bounded {
                 self.version = self.client.router().snapshot_version(&self.left, &self.options.level, self.client.call()).await?;
             }
-            let level = match self.version.or(self.pinned) {
+            let level = match self.version.or(self.pinned.as_ref().map(|(version, _)| *version)) {
                 Some(version) => ReadLevel::Snapshot(version),
                 None => self.options.level.clone(),
             };
@@ -221,7 +222,7 @@ impl Pager {
     fn next_scan(&self) -> Scan {
         let page = u64::from(self.options.page_rows_max);
         Scan {
-            range: self.left.clone(),
+            range: self.pinned.as_ref().map_or_else(|| self.left.clone(), |(_, held)| self.left.intersect(held)),
             reverse: self.options.reverse,
             keys_only: self.options.keys_only,
             rows_max: self.rows_left.map_or(page, |left| left.min(page)) as u32,
@@ -238,7 +239,7 @@ impl Pager {
         };
         let version = match level {
             ReadLevel::Snapshot(version) => *version,
-            ReadLevel::BoundedStale { .. } => *self.pinned.insert(seen),
+            ReadLevel::BoundedStale { .. } => self.pinned.insert((seen, cut.clone())).0,
             // The clock of the only partition is the version of the whole scan.
             ReadLevel::Linearizable | ReadLevel::AtLeast(_) => *self.version.insert(seen),
         };
@@ -262,6 +263,7 @@ impl Pager {
         } else {
             self.left.start = near;
         }
+        self.pinned.take_if(|(_, held)| !held.overlaps(&self.left));
         let over = arrived || self.left.is_empty();
         self.rows_left = self.rows_left.map(|left| left.saturating_sub(rows));
         self.done = over || self.rows_left == Some(0);

@@ -1,7 +1,7 @@
 //! The client's copy of the map, and the leaders of the partitions. Both are hints: a node answers a wrong one with
 //! `StaleEpoch` or `NotLeader`, from which the copy is repaired.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -16,14 +16,16 @@ pub(crate) struct View {
     /// Grows with every change and every refresh, so that a caller can tell whether the map is newer than the one that
     /// it has used.
     pub(crate) generation: u64,
+    /// The partitions that earlier maps had, and that a later one without gaps has lacked: they were merged away.
+    pub(crate) gone: Arc<BTreeSet<PartitionId>>,
 }
 
 /// The cache.
 #[derive(Debug, Default)]
 pub(crate) struct MapCache {
     view: ArcSwap<View>,
-    /// Held while the view is changed.
-    change: Mutex<()>,
+    /// Held while the view is changed. Has the partitions of all maps since the last one without gaps.
+    change: Mutex<BTreeSet<PartitionId>>,
     /// Held during a refresh, so that concurrent callers share one.
     pub(crate) refreshing: tokio::sync::Mutex<()>,
     leaders: RwLock<BTreeMap<PartitionId, NodeId>>,
@@ -34,17 +36,25 @@ impl MapCache {
         self.view.load_full()
     }
 
-    fn set(&self, map: PartitionMap) {
-        let generation = self.view.load().generation + 1;
-        self.view.store(Arc::new(View { map: Arc::new(map), generation }));
+    fn set(&self, map: PartitionMap, known: &mut BTreeSet<PartitionId>) {
+        let (before, now) = (self.view.load(), map.partitions.iter().map(|descriptor| descriptor.id).collect::<BTreeSet<_>>());
+        let mut gone = before.gone.clone();
+        if map.tiles() {
+            for id in std::mem::take(known).difference(&now) {
+                Arc::make_mut(&mut gone).insert(*id);
+                self.leaders.write().remove(id);
+            }
+        }
+        known.extend(now);
+        self.view.store(Arc::new(View { map: Arc::new(map), generation: before.generation + 1, gone }));
     }
 
     /// Installs a map from a node. It may be older than the descriptors that replies have brought: newer ones stay.
     pub(crate) fn install(&self, mut fetched: PartitionMap) {
-        let _one = self.change.lock();
+        let mut ids = self.change.lock();
         let ours = self.view.load_full();
         fetched.learn(&ours.map.partitions);
-        self.set(fetched);
+        self.set(fetched, &mut ids);
     }
 
     /// Adds descriptors from a `StaleEpoch` reply. Returns whether one was new.
@@ -53,11 +63,11 @@ impl MapCache {
         if !descriptors.iter().any(|descriptor| known.map.is_news(descriptor)) {
             return false;
         }
-        let _one = self.change.lock();
+        let mut ids = self.change.lock();
         let mut map = PartitionMap::clone(&self.view.load().map);
         let changed = map.learn(descriptors);
         if changed {
-            self.set(map);
+            self.set(map, &mut ids);
         }
         changed
     }

@@ -22,7 +22,7 @@ impl Router {
                 Level::SPLITS,
                 view.map.level
             );
-            if call.elapsed() >= LEVEL_RISES_WITHIN {
+            if call.elapsed() >= LEVEL_RISES_WITHIN.min(call.left()) && call.pauses > 0 {
                 return Err(CallError::unavailable(why));
             }
             self.refresh_and_pause(call, view.generation, &why).await?;

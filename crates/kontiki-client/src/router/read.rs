@@ -6,7 +6,7 @@ use futures::future::{BoxFuture, join_all, try_join_all};
 use kontiki_types::read::{Changes, Scan};
 use kontiki_types::{CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Version};
 
-use super::token::level_for;
+use super::token::{level_for, suffices};
 use super::write::{place_of_key, place_of_partition};
 use super::{Aim, Call, Failure, Place, Router, Target};
 
@@ -177,25 +177,29 @@ impl Router {
 
     async fn read(
         &self,
-        level: &ReadLevel,
+        mut level: &ReadLevel,
         call: &mut Call,
         place: impl Fn(&PartitionMap) -> Place<Read>,
     ) -> Result<Served, Failure> {
-        let level = match level {
-            ReadLevel::AtLeast(token) if self.needs_leader(token, call, &place).await => &ReadLevel::Linearizable,
-            level => level,
-        };
-        let read = |target: &Target, read, time| {
-            target.endpoint.read(target.route, level_for(level, &target.view.map, target.partition), read, time)
-        };
         let (mut aim, mut clock_moves) = (aim_of(level), 0);
         loop {
-            let error = match self.perform(call, aim, &place, read).await {
-                Ok((partition, reply)) => {
-                    self.named(reply.clock);
-                    return Ok(Served { partition, reply });
+            let (target, read) = self.target(call, aim, &place).await?;
+            if let ReadLevel::AtLeast(token) = level
+                && !suffices(token, &target.view, target.partition)
+            {
+                if !Box::pin(self.refresh_for_token(call)).await {
+                    (level, aim) = (&ReadLevel::Linearizable, Aim::Leader);
                 }
-                Err(error) => error,
+                continue;
+            }
+            let send = |time| target.endpoint.read(target.route, level_for(level, target.partition), read, time);
+            let error = match self.attempt(call, &target, aim, false, send).await {
+                Ok(Ok(reply)) => {
+                    self.named(reply.clock);
+                    return Ok(Served { partition: target.partition, reply });
+                }
+                Ok(Err(_)) => continue,
+                Err(error) => Failure::Call(error),
             };
             let (
                 ReadLevel::Snapshot(version),

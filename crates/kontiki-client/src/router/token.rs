@@ -4,66 +4,49 @@
 
 use std::time::Duration;
 
-use kontiki_types::{PartitionId, PartitionMap, Read, ReadLevel, Token, Version};
+use kontiki_types::{PartitionId, ReadLevel, Token};
 use tokio::time::Instant;
 
-use super::{Call, Place, Router};
+use super::map_cache::View;
+use super::{Call, Router};
 
 /// The least time between two refreshes for a token's sake: a partition that was merged away never comes.
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 /// A linearizable read does without the map, so it does not wait long for one.
 const REFRESH_WITHIN: Duration = Duration::from_millis(250);
 
-/// The highest version that a token has of partitions which the map lacks.
-fn of_unknown(token: &Token, map: &PartitionMap) -> Version {
+/// Whether a token's version of a partition is all that a replica of it needs. A child's versions lie above its parent's
+/// clock at the split, so a replica of the parent that has reached one of them has applied the split.
+pub(super) fn suffices(token: &Token, view: &View, partition: PartitionId) -> bool {
+    let (own, partitions) = (token.at(partition), &view.map.partitions);
     // Without a change of bounds, the ids of a map follow each other in key order.
-    let is_in_place = |id: PartitionId| map.partitions.get(id.0.wrapping_sub(1) as usize).is_some_and(|known| known.id == id);
-    let mut unknown: Vec<_> = token.seen.iter().filter(|(id, _)| !is_in_place(**id)).map(|(id, seen)| (*id, *seen)).collect();
-    if unknown.is_empty() {
-        return Version::ZERO;
-    }
-    for known in &map.partitions {
-        if let Ok(at) = unknown.binary_search_by_key(&known.id, |(id, _)| *id) {
-            unknown[at].1 = Version::ZERO;
-        }
-    }
-    unknown.into_iter().map(|(_, seen)| seen).max().unwrap_or_default()
+    let is_in_place = |id: PartitionId| partitions.get(id.0.wrapping_sub(1) as usize).is_some_and(|known| known.id == id);
+    let higher = token.seen.iter().filter(|(id, seen)| **seen > own && !is_in_place(**id) && !view.gone.contains(id));
+    let higher: Vec<_> = higher.map(|(id, _)| *id).collect();
+    higher.is_empty() || partitions.iter().filter(|known| higher.binary_search(&known.id).is_ok()).count() == higher.len()
 }
 
-/// The level with only one partition's part of a token. A child's versions lie above its parent's clock at the split, so
-/// a replica of the parent that has reached one of them has applied the split.
-pub(super) fn level_for(level: &ReadLevel, map: &PartitionMap, partition: PartitionId) -> ReadLevel {
+/// The level with only the partition's own part of a token.
+pub(super) fn level_for(level: &ReadLevel, partition: PartitionId) -> ReadLevel {
     let ReadLevel::AtLeast(token) = level else { return level.clone() };
     let mut part = Token { cluster: token.cluster, ..Token::default() };
-    let version = token.at(partition).max(of_unknown(token, map));
-    if version > Version::ZERO {
-        part.observe(partition, version);
+    if let Some(version) = token.seen.get(&partition) {
+        part.observe(partition, *version);
     }
     ReadLevel::AtLeast(part)
 }
 
 impl Router {
-    /// Whether only a linearizable read meets a token: it names a partition that the map lacks, with a version that the
-    /// partition to be read may never reach.
-    pub(super) async fn needs_leader(&self, token: &Token, call: &Call, place: &impl Fn(&PartitionMap) -> Place<Read>) -> bool {
-        let is_beyond = |map: &PartitionMap| {
-            let unknown = of_unknown(token, map);
-            unknown > Version::ZERO && !matches!(place(map), Place::At(at, _) if token.at(map.partitions[at].id) >= unknown)
-        };
-        let view = self.map.view();
-        if !is_beyond(&view.map) {
-            return false;
-        }
-        let is_due = {
+    /// Refreshes the map because a token names a partition that it lacks, unless that was tried a moment ago. Returns
+    /// whether there is a new map.
+    pub(super) async fn refresh_for_token(&self, call: &Call) -> bool {
+        {
             let mut last = self.refreshed_for_token.lock();
-            last.take_if(|last| last.elapsed() >= REFRESH_EVERY);
-            let is_due = last.is_none();
-            last.get_or_insert_with(Instant::now);
-            is_due
-        };
-        if is_due || view.map.partitions.is_empty() {
-            let _ = self.refresh(&Call::new(call.left().min(REFRESH_WITHIN)), view.generation).await;
+            if last.is_some_and(|last| last.elapsed() < REFRESH_EVERY) {
+                return false;
+            }
+            *last = Some(Instant::now());
         }
-        is_beyond(&self.map.view().map)
+        self.refresh(&Call::new(call.left().min(REFRESH_WITHIN)), self.map.view().generation).await.is_ok()
     }
 }

@@ -191,6 +191,16 @@ impl Cluster {
         state.partitions.insert(PartitionId(new), child);
     }
 
+    /// Lets a partition absorb the keys of its right neighbour.
+    pub(super) fn merge(&self, left: u64, right: u64) {
+        let mut state = self.state();
+        let mut right = state.partitions.remove(&PartitionId(right)).expect("exists");
+        let left = state.partitions.get_mut(&PartitionId(left)).expect("exists");
+        left.descriptor = kontiki_types::reshape::merged(&left.descriptor, &right.descriptor);
+        left.clock = left.clock.max(right.clock);
+        left.history.append(&mut right.history);
+    }
+
     pub(super) fn forget_sessions(&self) {
         self.state().partitions.values_mut().for_each(|partition| partition.sessions.clear());
     }

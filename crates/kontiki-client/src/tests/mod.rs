@@ -3,6 +3,7 @@
 mod chaos;
 mod fake;
 mod reads;
+mod reshapes;
 mod stopped;
 mod streams;
 mod tunnel;

@@ -174,8 +174,7 @@ impl Driver {
     async fn lift_seals(&self, system: &Group, view: &View, reports: &[ReplicaReport]) {
         for report in reports.iter().filter(|report| is_of_leader(view, report)) {
             let Some(seal) = report.seal else { continue };
-            // Once the lock is free, a merge that was under way here has ended, and nothing is left to do for it.
-            let lifted = async { Reshaper::lock(&self.this, system).await?.give_up(&report.descriptor, seal).await };
+            let lifted = async { Reshaper::new(&self.this, system)?.lift(&report.descriptor, seal).await };
             if let Err(error) = lifted.await {
                 tracing::info!(partition = %report.descriptor.id, %error, "a merge that was left half done is not ended yet");
             }
@@ -247,18 +246,12 @@ impl Driver {
             Step::Split { partition, epoch, at, child_is_left, first, reason } => {
                 let split = async {
                     let parent = planned(Route { partition, epoch })?;
-                    Reshaper::lock(&self.this, system).await?.split(parent, (at, child_is_left, first), reason.name()).await
+                    Reshaper::new(&self.this, system)?.split(parent, (at, child_is_left, first), reason.name()).await
                 };
                 split.await.map(drop).map_err(Error::from)
             }
             Step::Merge { left, right } => {
-                let merge = async {
-                    let (left, right, reshaper) = (planned(left)?, planned(right)?, Reshaper::lock(&self.this, system).await?);
-                    if self.this.held(system).await?.partitioning.cuts.contains(&right.range.start) {
-                        return Err(CallError::unavailable("a user has asked for this bound meanwhile"));
-                    }
-                    reshaper.merge(left, right).await
-                };
+                let merge = async { Reshaper::new(&self.this, system)?.merge(planned(left)?, planned(right)?, true).await };
                 merge.await.map(drop).map_err(Error::from)
             }
             Step::MarkGone { node } => changes::mark_gone(&self.this, system, node).await.map_err(Error::from),

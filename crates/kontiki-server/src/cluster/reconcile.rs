@@ -63,7 +63,8 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
         remove(this, group).await;
     }
     this.forget_broken_unless(|partition| {
-        map.get(partition).is_some() || this.groups().is_some_and(|all| all.broken().contains_key(&partition))
+        let exists = map.get(partition).is_some() || this.groups().is_some_and(|all| all.broken().contains_key(&partition));
+        exists && this.replica(partition).is_none()
     });
     for descriptor in &map.partitions {
         match (this.replica(descriptor.id), descriptor.replica_on(this.node())) {

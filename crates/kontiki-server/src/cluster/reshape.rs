@@ -21,27 +21,37 @@ use kontiki_raft::Group;
 use kontiki_types::limits::PARTITIONS_MAX;
 use kontiki_types::reshape::{Reshape, ReshapeStep, Seal, Split, check_may_reshape};
 use kontiki_types::{Bytes, CallError, Descriptor, Fault, NodeId, PartitionId, Reject, Reply};
+use tokio::sync::MutexGuard;
 
 pub(crate) use self::by_hand::{change_settings, reshape};
 use crate::cluster::{access_change, system_write};
+use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
 
 /// One step. The right partition of a merge stands still for at most two of them before the merge is given up.
 const STEP_WITHIN: Duration = Duration::from_secs(2);
 
-/// The leader of the system partition, while it holds the node's lock of splits and merges.
+/// The leader of the system partition. It carries out one split or merge at a time.
 pub(crate) struct Reshaper<'a> {
     this: &'a ThisNode,
     system: &'a Group,
     client: Client,
-    _one_at_a_time: tokio::sync::MutexGuard<'a, ()>,
 }
 
 impl<'a> Reshaper<'a> {
-    /// Waits for the split or merge that is under way on this node.
-    pub(crate) async fn lock(this: &'a ThisNode, system: &'a Group) -> Result<Self, CallError> {
-        let _one_at_a_time = this.reshaping().one_at_a_time.lock().await;
-        Ok(Self { this, system, client: this.client(STEP_WITHIN)?, _one_at_a_time })
+    /// `system` is this node's replica of the system partition.
+    pub(crate) fn new(this: &'a ThisNode, system: &'a Group) -> Result<Self, CallError> {
+        Ok(Self { this, system, client: this.client(STEP_WITHIN)? })
+    }
+
+    /// Waits for the split or merge that is under way, and checks that the map still has what was decided on.
+    async fn turn(&self, seen: &[&Descriptor]) -> Result<(MutexGuard<'a, ()>, Held), CallError> {
+        let turn = self.this.reshaping().one_at_a_time.lock().await;
+        let held = self.this.held(self.system).await?;
+        match seen.iter().find(|seen| held.map.get(seen.id) != Some(seen)) {
+            Some(changed) => Err(has_changed(changed.id)),
+            None => Ok((turn, held)),
+        }
     }
 
     /// Splits a partition of the map, and returns both halves in key order. `reason` labels the metric.
@@ -51,7 +61,7 @@ impl<'a> Reshaper<'a> {
         (at, child_is_left, first): (Bytes, bool, NodeId),
         reason: &'static str,
     ) -> Result<Vec<Descriptor>, CallError> {
-        let held = self.this.held(self.system).await?;
+        let (_turn, held) = self.turn(&[parent]).await?;
         let count = held.map.partitions.len();
         if count >= PARTITIONS_MAX as usize {
             let why = format!("the cluster has {count} partitions, the limit is {PARTITIONS_MAX}; merge two first");
@@ -81,16 +91,20 @@ impl<'a> Reshaper<'a> {
         system_write::write(self.system, vec![is_known], vec![next]).await
     }
 
-    /// Merges two neighbours of the map that are on the same nodes, and returns the joint partition.
-    pub(crate) async fn merge(&self, left: &Descriptor, right: &Descriptor) -> Result<Descriptor, CallError> {
+    /// Merges two neighbours of the map that are on the same nodes, and returns the joint partition. `spares_cuts`:
+    /// refuses if a user has asked for their bound.
+    pub(crate) async fn merge(&self, left: &Descriptor, right: &Descriptor, spares_cuts: bool) -> Result<Descriptor, CallError> {
         [left, right].into_iter().try_for_each(|half| check_may_reshape(half, half.epoch))?;
         let is_beside =
             |of: &Descriptor, other: &Descriptor| of.replicas.iter().all(|replica| other.replica_on(replica.node).is_some());
         if left.range.end != right.range.start || !is_beside(left, right) || !is_beside(right, left) {
             return Err(CallError::unavailable(format!("{} and {} are no neighbours on the same nodes", left.id, right.id)));
         }
+        let (_turn, held) = self.turn(&[left, right]).await?;
+        if spares_cuts && held.partitioning.cuts.contains(&right.range.start) {
+            return Err(CallError::unavailable("a user has asked for this bound meanwhile"));
+        }
         // Before the first split, the highest id of the map is all that keeps ids from being given twice.
-        let held = self.this.held(self.system).await?;
         if let Some(highest) = held.map.partitions.iter().map(|known| known.id).max().filter(|_| held.partitioning.next.is_none())
         {
             self.take_id(highest).await?;
@@ -128,9 +142,16 @@ impl<'a> Reshaper<'a> {
         try_join_all(of.replicas.iter().map(|replica| flush(replica.node))).await.map(drop)
     }
 
+    /// Ends a merge that another driver, or a failed step, has left half done. One that is under way here ends first, and
+    /// leaves nothing to do.
+    pub(crate) async fn lift(&self, right: &Descriptor, seal: Seal) -> Result<(), CallError> {
+        let _turn = self.turn(&[]).await?;
+        self.give_up(right, seal).await.map(drop)
+    }
+
     /// Ends a merge wherever it has stopped. Returns the joint partition if the left one has absorbed the right one
     /// after all; else the seal is lifted.
-    pub(crate) async fn give_up(&self, right: &Descriptor, seal: Seal) -> Result<Option<Descriptor>, CallError> {
+    async fn give_up(&self, right: &Descriptor, seal: Seal) -> Result<Option<Descriptor>, CallError> {
         let newest = async || self.this.held(&access_change::newest(self.this).await?).await.map_err(CallError::from);
         if let Some(left) = newest().await?.map.get(seal.into.partition) {
             let Reply::Descriptor(left) = self.step(left, ReshapeStep::Fence(seal.into.epoch)).await? else {
@@ -157,9 +178,7 @@ impl<'a> Reshaper<'a> {
             self.client.suggest_leader(to.id, leader);
         }
         self.client.reshape_step(to.id, None, step).await.map_err(|error| match error {
-            CallError::Reject(Reject::StaleEpoch { .. }) => {
-                CallError::unavailable(format!("{} has changed meanwhile; ask again", to.id))
-            }
+            CallError::Reject(Reject::StaleEpoch { .. }) => has_changed(to.id),
             CallError::Reject(Reject::Invalid { reason }) => CallError::unavailable(reason),
             error => error,
         })
@@ -169,6 +188,10 @@ impl<'a> Reshaper<'a> {
     async fn record(&self, descriptors: &[Descriptor]) -> Result<(), CallError> {
         map_update::copy(self.this, self.system, &Vec::from_iter(descriptors)).await.map(drop)
     }
+}
+
+fn has_changed(partition: PartitionId) -> CallError {
+    CallError::unavailable(format!("{partition} has changed meanwhile; ask again"))
 }
 
 fn mixed_up() -> CallError {

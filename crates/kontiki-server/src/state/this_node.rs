@@ -374,9 +374,9 @@ impl ThisNode {
         }
     }
 
-    /// Forgets the faults of replicas whose partitions have been merged away.
-    pub(crate) fn forget_broken_unless(&self, exists: impl Fn(PartitionId) -> bool) {
-        self.inner.broken.lock().retain(|partition, _| exists(*partition));
+    /// Forgets the faults of replicas that have been born or merged away since.
+    pub(crate) fn forget_broken_unless(&self, is_missing: impl Fn(PartitionId) -> bool) {
+        self.inner.broken.lock().retain(|partition, _| is_missing(*partition));
     }
 
     /// Whether another replica here holds some of a partition's keys: a split or a merge is on its way through this node.

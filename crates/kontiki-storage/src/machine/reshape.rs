@@ -82,7 +82,8 @@ impl ApplyContext<'_, '_> {
         Reply::Descriptor(Descriptor::clone(&self.state.descriptor))
     }
 
-    /// Reads the right replica from this node's engine. Being sealed, it is the same on all nodes.
+    /// Reads the right replica from this node's engine. Being sealed, it is the same on all nodes. Only the epoch
+    /// may refuse the command: after a refusal the seal is lifted, on some nodes before they apply this entry.
     fn absorb(&mut self, right: PartitionId, seal: Seal) -> Result<Reply, Stop> {
         let left = Arc::clone(&self.state.descriptor);
         check_may_reshape(&left, seal.into.epoch)?;
@@ -94,12 +95,9 @@ impl ApplyContext<'_, '_> {
                 format!("{} was to absorb {right}, which is not here as its neighbour, sealed at entry {}", left.id, seal.index);
             return Err(Fault::Invariant(why).into());
         };
-        if self.state.locks.oldest().is_some_and(|oldest| oldest < gone.horizon) {
-            let why = format!("a transaction in {} is older than the horizon of {right}; ask again in a moment", left.id);
-            return Err(Reject::invalid(why).into());
-        }
         let state = &mut *self.state;
         state.clock = state.clock.max(gone.clock);
+        // It may pass a lock of this side. No reader has passed that, so its rows are still news to all.
         state.horizon = state.horizon.max(gone.horizon);
         state.sessions.unite(gone.sessions, state.clock);
         state.decisions.unite(left.id, &gone.decisions, &mut self.batch);

@@ -19,7 +19,8 @@ impl Group {
         self.leads().await?;
         let (parent, now) = (self.descriptor(), self.membership());
         split.halves(&parent)?;
-        let is_close = |id| id == self.replica() || now.next.get(&id).is_some_and(|next| next + LAG_ENTRIES_MAX >= now.last_next);
+        // A follower of a child that is milliseconds old may not have answered yet, and lacks next to nothing.
+        let is_close = |id| id == self.replica() || now.next.get(&id).unwrap_or(&0) + LAG_ENTRIES_MAX >= now.last_next;
         let close: Vec<_> = parent.replicas.iter().filter(|replica| is_close(replica.id)).map(|replica| replica.node).collect();
         if close.len() * 2 <= parent.replicas.len() {
             return Err(CallError::unavailable(format!("most replicas of {} are catching up; ask again in a moment", parent.id)));

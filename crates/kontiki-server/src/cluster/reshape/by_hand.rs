@@ -18,28 +18,24 @@ use crate::state::this_node::ThisNode;
 const SETTLES_WITHIN: Duration = Duration::from_millis(500);
 /// Between two looks at them.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// From this load on, in us per second, a parent that is written at its end keeps the right half. Else it keeps the left.
+const BUSY_US: u64 = 50_000;
 
 /// Adds or removes a bound, in a task of its own: a caller that stops waiting must not leave a partition sealed.
 pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Bytes) -> Result<Reshaped, CallError> {
     if bound == Bound::Add { limits::check_split_key(&at) } else { limits::check_key(&at) }?;
     this.level().check(Level::SPLITS)?;
-    let (node, stopping) = (this.clone(), this.stopping().clone());
-    let (caller, answer) = tokio::sync::oneshot::channel();
-    tokio::spawn(stopping.run_until_cancelled_owned(async move {
-        let reshaped = async {
-            let system = access_change::newest(&node).await?;
-            let reshaper = Reshaper::lock(&node, &system).await?;
-            match bound {
-                // The retries of callers that have given up would else queue without end.
-                _ if caller.is_closed() => Err(CallError::unavailable("the caller has gone")),
-                Bound::Add => reshaper.split_at(&user, at).await,
-                Bound::Remove => reshaper.merge_at(&user, at).await,
-            }
-        };
-        let reshaped = reshaped.await;
-        let _ = caller.send(reshaped);
+    let node = this.clone();
+    let reshaping = tokio::spawn(this.stopping().clone().run_until_cancelled_owned(async move {
+        let system = access_change::newest(&node).await?;
+        let reshaper = Reshaper::new(&node, &system)?;
+        match bound {
+            Bound::Add => reshaper.split_at(&user, at).await,
+            Bound::Remove => reshaper.merge_at(&user, at).await,
+        }
     }));
-    answer.await.unwrap_or_else(|_| Err(CallError::unavailable(format!("{} was stopped meanwhile", this.node()))))
+    let ended = reshaping.await.ok().flatten();
+    ended.unwrap_or_else(|| Err(CallError::unavailable(format!("{} was stopped meanwhile", this.node()))))
 }
 
 /// Changes the settings, and returns all of them.
@@ -85,7 +81,9 @@ impl Reshaper<'_> {
         } else {
             let parent = &around.own;
             let of_parent = reports.iter().filter(|report| report.descriptor.id == parent.id);
-            let writes_at_end = of_parent.filter_map(|report| report.figures.as_ref()).any(|figures| figures.writes_at_end);
+            let writes_at_end = of_parent
+                .filter_map(|report| report.figures.as_ref())
+                .any(|figures| figures.writes_at_end && figures.load_us >= BUSY_US);
             let first = self.first_leader(parent, &reports).await?;
             Reshaped::new(true, self.split(parent, (at.clone(), writes_at_end, first), "manual").await?)
         };
@@ -101,7 +99,7 @@ impl Reshaper<'_> {
         let mut reshaped = Reshaped::new(false, vec![own.clone()]);
         if let Some(left) = before {
             self.bring_together(&left, &own).await?;
-            reshaped = Reshaped::new(true, vec![self.merge(&left, &own).await?]);
+            reshaped = Reshaped::new(true, vec![self.merge(&left, &own, false).await?]);
             reshaped.gone = Some(own.id);
         }
         if reshaped.changed || self.this.held(self.system).await?.partitioning.cuts.contains(&at) {
