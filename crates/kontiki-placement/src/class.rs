@@ -23,6 +23,8 @@ const LOOKS_TO_CHANGE: u32 = 5;
 const LOOKS_TO_FORGET: u32 = 30;
 /// Looks for which the first figures under new bounds are waited for.
 const LOOKS_TO_AWAIT: u32 = 10;
+/// The sum of the loads has moved when it is off by one part in this many.
+const SUM_SLACK_PARTS: u128 = 16;
 /// How far the left share of a cut may move, in percent, before its judgement follows.
 const SHARE_SLACK: u64 = 5;
 
@@ -70,7 +72,8 @@ impl Classifier {
     pub fn judge(&mut self, view: &View, figures: &BTreeMap<PartitionId, Figures>) -> Classes {
         let mut before = std::mem::take(&mut self.known);
         let is_first_look = before.is_empty();
-        let holds = view.holds();
+        let (holds, warm_us) = (view.holds(), limits::warm_load_us(&view.settings));
+        let mut has_new_load = false;
         for descriptor in &view.map.partitions {
             let bounds = descriptor.epoch.bounds;
             let mut known = before.remove(&descriptor.id).filter(|known| known.bounds == bounds).unwrap_or_else(|| {
@@ -80,17 +83,38 @@ impl Classifier {
             match figures.get(&descriptor.id) {
                 Some(figures) => {
                     let limit = limits::split_bytes(&view.settings, descriptor, |node| holds.get(&node).copied().unwrap_or(0));
-                    known.hear(figures, limit, limits::warm_load_us(&view.settings));
+                    let load_before = known.load_us();
+                    known.hear(figures, limit, warm_us);
+                    has_new_load |= known.load_us() != load_before;
                 }
                 None => known.miss(),
             }
             self.known.insert(descriptor.id, known);
         }
+        if has_new_load {
+            self.follow_the_sum(figures, warm_us);
+        }
         self.known.iter().filter_map(|(id, known)| Some((*id, known.class.clone()?))).collect()
+    }
+
+    /// Judges all loads anew if their sum has moved. When the whole cluster gets busier or calmer, loads that were
+    /// judged before and after would else look like an imbalance.
+    fn follow_the_sum(&mut self, figures: &BTreeMap<PartitionId, Figures>, warm_us: u64) {
+        let heard = self.known.iter_mut().filter_map(|(id, known)| Some((known.class.as_mut()?, figures.get(id)?.load_us)));
+        let warm: Vec<_> = heard.filter(|(class, _)| class.load_us > 0).collect();
+        let judged: u128 = warm.iter().map(|(class, _)| u128::from(class.load_us)).sum();
+        let measured: u128 = warm.iter().map(|(_, measured)| u128::from(*measured)).sum();
+        if judged.abs_diff(measured) > judged / SUM_SLACK_PARTS {
+            warm.into_iter().for_each(|(class, measured)| class.load_us = if measured < warm_us { 0 } else { measured });
+        }
     }
 }
 
 impl Known {
+    fn load_us(&self) -> u64 {
+        self.class.as_ref().map_or(0, |class| class.load_us)
+    }
+
     fn hear(&mut self, figures: &Figures, split_bytes: Option<u64>, warm_us: u64) {
         self.silent = 0;
         let before = self.class.take().filter(|class| !class.is_awaited);

@@ -8,14 +8,16 @@ use std::cmp::Reverse;
 
 use bytes::Bytes;
 use kontiki_types::key::NAMESPACE_PREFIX_BYTES;
+use kontiki_types::limits::SPLIT_KEY_BYTES_MAX;
 use kontiki_types::partitioning::SplitLimit;
 use kontiki_types::{Descriptor, NodeId};
 
 use crate::limits::{self, AUTOMATIC_PARTITIONS_MAX};
 use crate::{SplitReason, Step, View};
 
-/// The share of the mean load, in percent, above which a node's partitions are cut finer.
-const UNEVEN_PERCENT: u128 = 125;
+/// The share of the mean load, in percent, above which a node's partitions are cut finer. It lies beyond what the
+/// judgement of loads may be off by: a split stays.
+const UNEVEN_PERCENT: u128 = 135;
 
 /// Splits the partition with the lowest id of those above the size limit. The largest one would be another from look to
 /// look while data is imported.
@@ -119,8 +121,10 @@ fn splittable(view: &View) -> Vec<&Descriptor> {
     view.by_id().into_iter().filter(|descriptor| view.is_ready_to_reshape(descriptor)).collect()
 }
 
+/// Whether a split at this key would be accepted. One that is refused again and again would hold up all later steps.
 fn is_inside(descriptor: &Descriptor, at: &Bytes) -> bool {
-    at.len() > NAMESPACE_PREFIX_BYTES && *at != descriptor.range.start && descriptor.range.contains(at)
+    let user_key_bytes = at.len().saturating_sub(NAMESPACE_PREFIX_BYTES);
+    (1..=SPLIT_KEY_BYTES_MAX).contains(&user_key_bytes) && *at != descriptor.range.start && descriptor.range.contains(at)
 }
 
 fn step(descriptor: &Descriptor, at: &Bytes, child_is_left: bool, first: NodeId, reason: SplitReason) -> Step {

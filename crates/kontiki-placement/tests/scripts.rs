@@ -3,17 +3,29 @@
 //! ```text
 //!   node ID ID=ZONE ...          nodes that take part, and where they stand
 //!   partition ID=NODE/NODE/...   a partition and its voters, the preferred leader first; `joining-NODE`, `leaving-NODE`
+//!   partition ID-ID=NODE/...     many of them
 //!   lead ID=NODE ...             who leads
 //!   alive NODE ...               the nodes that answer (replaces the former set)
 //!   dead | slow NODE ...         the nodes that were given up, that are slow (replace the former set)
 //!   state NODE=STATE ...         active, leaving, lost, gone
 //!   factor N                     how many replicas are wanted
 //!   lag ID=NODE/...|none         replicas that lack part of the log (replaces the former set of that partition)
-//!   plan                         the next step
+//!   host NODE=HOST ...           where nodes run; else each on its own machine
+//!   size ID=MIB[@KEY][/end] ...  a partition's size, its middle key, and whether writes go to its end
+//!   load ID=MS[@KEY/LEFT_MS] ... its load, a good cut, and the load to the left of that; `MS@one`: a single hot key
+//!   peak ID=MS|none ...          its highest load of ten minutes
+//!   silent ID ...                partitions whose leaders report no figures (replaces the former set)
+//!   unsettled ID ...             partitions whose bounds must not change now (replaces the former set)
+//!   tremble PERCENT              multiplies all sizes and loads
+//!   cut ID ...                   users have cut where these partitions begin (replaces the former set)
+//!   settings [size=MIB|off] [load=MS|off] [merge=on|off] [level=old|new]
+//!   plan [looks=N]               the next step, after so many looks at the figures; default: enough
 //!   settle                       carries steps out until there is none, and prints each and what they come to
 //!   decommission | remove | remove-by-force NODE   whether that may be, and why not
 //! ```
 
+#[path = "world/figures.rs"]
+mod figures;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,13 +34,20 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use goldenscript::{Command, Context, Runner};
-use kontiki_placement::{Step, View, can_decommission, can_remove, plan};
+use kontiki_placement::{Classifier, Step, View, can_decommission, can_remove, plan};
 use kontiki_types::{Descriptor, KeyRange, NodeId, NodeInfo, NodeState, PartitionId, Role};
+
+use crate::figures::Reports;
+
+/// Looks after which the classes have followed the figures.
+const LOOKS: u32 = 11;
 
 #[derive(Default)]
 struct Story {
     view: View,
     lagging: BTreeMap<PartitionId, BTreeSet<NodeId>>,
+    reports: Reports,
+    classifier: Classifier,
 }
 
 fn node(name: &str) -> Result<NodeId, Box<dyn Error>> {
@@ -45,7 +64,7 @@ impl Story {
     fn node(&mut self, id: NodeId) -> &mut NodeInfo {
         let nodes = &mut self.view.map.nodes;
         let at = nodes.binary_search_by_key(&id, |node| node.id).unwrap_or_else(|at| {
-            nodes.insert(at, NodeInfo { id, ..NodeInfo::default() });
+            nodes.insert(at, NodeInfo { id, addr: format!("{id}:7600"), ..NodeInfo::default() });
             at
         });
         &mut nodes[at]
@@ -65,6 +84,14 @@ impl Story {
         Ok(())
     }
 
+    fn lead(&mut self, partition: PartitionId, leader: &str) -> Result<(), Box<dyn Error>> {
+        match leader {
+            "none" => self.view.leaders.remove(&partition),
+            leader => self.view.leaders.insert(partition, node(leader)?),
+        };
+        Ok(())
+    }
+
     /// Whoever is not said to lag has the log.
     fn fill_caught_up(&mut self) {
         let nothing = BTreeSet::new();
@@ -75,16 +102,25 @@ impl Story {
         }
     }
 
+    fn plan(&mut self, looks: u32) -> Option<Step> {
+        self.fill_caught_up();
+        for _ in 0..looks {
+            self.view.classes = self.classifier.judge(&self.view, &self.reports.heard());
+        }
+        plan(&self.view)
+    }
+
     fn settle(&mut self) -> Result<String, Box<dyn Error>> {
         let mut out = String::new();
         for _ in 0..1000 {
-            self.fill_caught_up();
-            let Some(step) = plan(&self.view) else {
+            let Some(step) = self.plan(LOOKS) else {
                 self.summary(&mut out)?;
                 return Ok(out);
             };
-            writeln!(out, "{}", display(&step))?;
+            writeln!(out, "{}", display(&self.view, &step))?;
+            let (child, leaders) = (world::next_id(&self.view), self.view.leaders.clone());
             world::carry_out(&mut self.view, &step)?;
+            self.reports.follow(&step, child, |partition| leaders.get(&partition) != self.view.leaders.get(&partition));
         }
         Err("not settled after 1000 steps".into())
     }
@@ -133,17 +169,14 @@ impl Runner for Story {
                 }
             }
             "partition" => {
-                while let Some((id, voters)) = args.next_key() {
-                    self.partition(PartitionId(id.parse()?), voters)?;
+                while let Some((ids, voters)) = args.next_key() {
+                    let (first, last) = ids.split_once('-').unwrap_or((ids, ids));
+                    (first.parse()?..=last.parse()?).try_for_each(|id| self.partition(PartitionId(id), voters))?;
                 }
             }
             "lead" => {
                 while let Some((id, leader)) = args.next_key() {
-                    let partition = PartitionId(id.parse()?);
-                    match leader {
-                        "none" => self.view.leaders.remove(&partition),
-                        leader => self.view.leaders.insert(partition, node(leader)?),
-                    };
+                    self.lead(PartitionId(id.parse()?), leader)?;
                 }
             }
             "lag" => {
@@ -163,10 +196,15 @@ impl Runner for Story {
                     _ => self.view.slow = nodes,
                 }
             }
+            "host" => {
+                while let Some((id, host)) = args.next_key() {
+                    self.node(node(id)?).addr = format!("{host}:760{id}");
+                }
+            }
             "factor" => self.view.factor = args.next_pos().ok_or("how many?")?.parse()?,
             "plan" => {
-                self.fill_caught_up();
-                return Ok(plan(&self.view).as_ref().map_or_else(|| "nothing to do".to_owned(), display));
+                let looks = args.next_key().map_or(Ok(LOOKS), |(_, looks)| looks.parse())?;
+                return Ok(self.plan(looks).map_or_else(|| "nothing to do".to_owned(), |step| display(&self.view, &step)));
             }
             "settle" => return self.settle(),
             "decommission" | "remove" | "remove-by-force" => {
@@ -177,14 +215,14 @@ impl Runner for Story {
                 };
                 return Ok(may.map_or_else(|refusal| refusal.to_string(), |()| "it may".to_owned()));
             }
-            other => return Err(format!("unknown command {other}").into()),
+            _ => return self.reports.run(command, &mut self.view).map(|()| String::new()),
         }
         args.reject_next()?;
         Ok(String::new())
     }
 }
 
-fn display(step: &Step) -> String {
+fn display(view: &View, step: &Step) -> String {
     match step {
         Step::TransferLeader { partition, from, to } => format!("{partition}: {from} hands over to {to}"),
         Step::ChangeReplicas { partition, conf: _, add, remove } => {
@@ -193,12 +231,18 @@ fn display(step: &Step) -> String {
             format!("{partition}:{}", parts.join(","))
         }
         Step::MarkGone { node } => format!("{node} is gone"),
+        Step::Split { partition, epoch: _, at, child_is_left, first, reason } => {
+            let (at, child, side) = (figures::name(at), world::next_id(view), if *child_is_left { "left" } else { "right" });
+            format!("{partition}: split by {} at {at}, {first} leads {child} on the {side}", reason.name())
+        }
+        Step::Merge { left, right } => format!("{} absorbs {}", left.partition, right.partition),
     }
 }
 
 fn check(name: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts").join(name);
-    goldenscript::run(&mut Story::default(), path).expect("the script runs");
+    let mut story = Story { view: View { may_reshape: true, ..View::default() }, ..Story::default() };
+    goldenscript::run(&mut story, path).expect("the script runs");
 }
 
 macro_rules! stories {
@@ -206,3 +250,4 @@ macro_rules! stories {
 }
 
 stories! { spread chain home failures grow repair call_off balance zones slow decommission refusals shrink majority }
+stories! { split_by_size split_by_load split_limits weights merge }

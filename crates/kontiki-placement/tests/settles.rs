@@ -2,6 +2,8 @@
 //! should: every partition on nodes that may keep it, as many times as is wanted, in different zones where that can be,
 //! and led as evenly as the replicas allow.
 
+#[path = "settles/reshapes.rs"]
+mod reshapes;
 mod world;
 
 use std::collections::BTreeMap;

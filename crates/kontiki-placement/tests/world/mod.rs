@@ -5,7 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_placement::{MemberStep, Membership, Progress, Step, View, change, next_step};
-use kontiki_types::{Descriptor, NodeId, NodeState, ReplicaId};
+use kontiki_types::command::Route;
+use kontiki_types::reshape::{Split, check_may_reshape, merged};
+use kontiki_types::{Descriptor, NodeId, NodeState, PartitionId, ReplicaId};
 
 /// Carries one step out to its end, on a view in which everybody who answers catches up at once.
 pub(crate) fn carry_out(view: &mut View, step: &Step) -> Result<(), String> {
@@ -34,7 +36,37 @@ pub(crate) fn carry_out(view: &mut View, step: &Step) -> Result<(), String> {
             view.map.partitions[at] = descriptor;
             Ok(())
         }
+        Step::Split { partition, epoch, at, child_is_left, first, reason: _ } => {
+            let split =
+                Split { epoch: *epoch, at: at.clone(), child_is_left: *child_is_left, child: next_id(view), first: *first };
+            let before = view.map.get(*partition).ok_or("no such partition")?;
+            before.replica_on(*first).ok_or("the child's first leader has no replica")?;
+            let (parent, child) = split.halves(before).map_err(|reject| reject.to_string())?;
+            view.leaders.insert(child.id, *first);
+            view.map.learn(&[parent, child]);
+            Ok(())
+        }
+        Step::Merge { left, right } => {
+            let (left, right) = (to_merge(view, left)?, to_merge(view, right)?);
+            if left.range.end != right.range.start || BTreeSet::from_iter(nodes(&left)) != BTreeSet::from_iter(nodes(&right)) {
+                return Err(format!("{} and {} are no neighbours on the same nodes", left.id, right.id));
+            }
+            view.leaders.remove(&right.id);
+            view.map.learn(&[merged(&left, &right)]);
+            Ok(())
+        }
     }
+}
+
+/// The id of the next child.
+pub(crate) fn next_id(view: &View) -> PartitionId {
+    PartitionId(view.map.partitions.iter().map(|descriptor| descriptor.id.0).max().unwrap_or(0) + 1)
+}
+
+fn to_merge(view: &View, route: &Route) -> Result<Descriptor, String> {
+    let descriptor = view.map.get(route.partition).ok_or("no such partition")?;
+    check_may_reshape(descriptor, route.epoch).map_err(|reject| reject.to_string())?;
+    Ok(descriptor.clone())
 }
 
 /// A Raft group in which every step succeeds, if it may be carried out at all.

@@ -5,7 +5,7 @@
 //!   engine ── size::estimate, when it is due ────┘
 //! ```
 //!
-//! A partition whose clock stands still is never estimated again, and all others share about 2 % of a core. Only new
+//! A partition whose clock stands still is never estimated again, and all others share about 1 % of a core. Only new
 //! bounds, and writes that may have taken a partition over the size limit, do not wait for their turn.
 
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ use crate::state::meters::{Meter, SizeFigures};
 use crate::state::this_node::ThisNode;
 
 /// What estimates that are not urgent may cost in a tick: see `Size::effort_bytes`.
-const EFFORT_BYTES_PER_TICK: u64 = 16 * 1024 * 1024;
+const EFFORT_BYTES_PER_TICK: u64 = 8 * 1024 * 1024;
 /// An estimate is urgent only after writes of one part in this many of the size.
 const URGENT_PARTS: u64 = 16;
 /// Writes go to the end of a range if its last keys are so much older than its clock at most.

@@ -1,0 +1,199 @@
+//! With sizes and loads, too, the steps end, and end well: nothing is too large, nothing is left to merge, the load is
+//! spread, no cut is both made and removed, and figures that tremble afterwards move nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kontiki_placement::{Classifier, Step, View, plan};
+use kontiki_types::partitioning::{Figures, Hot, SplitLimit};
+use kontiki_types::{Bytes, Descriptor, KeyRange, NamespaceId, NodeId, NodeInfo, PartitionId, PartitionMap, key};
+use proptest::prelude::*;
+use proptest::sample::subsequence;
+
+use crate::fill_caught_up;
+use crate::world::carry_out;
+
+const MIB: u64 = 1024 * 1024;
+const SIZE_LIMIT_BYTES: u64 = 1024 * MIB;
+const LOAD_LIMIT_US: u64 = 400_000;
+/// Keys of a world.
+const KEYS: u8 = 200;
+const STEPS_MAX: usize = 600;
+/// Looks after which the classes have followed the figures.
+const LOOKS: usize = 6;
+
+/// A cluster, and the size and the load of each key.
+#[derive(Clone, Debug)]
+struct World {
+    view: View,
+    sizes: Vec<u64>,
+    loads: Vec<u64>,
+    classifier: Classifier,
+}
+
+fn key_of(number: u8) -> Bytes {
+    key::internal(NamespaceId::DEFAULT, &[number])
+}
+
+fn keys_of(descriptor: &Descriptor) -> std::ops::Range<usize> {
+    let number = |key: &Bytes| usize::from(key[key.len() - 1]);
+    number(&descriptor.range.start)..number(&descriptor.range.end)
+}
+
+/// The key that divides some amounts best, and the amount to its left.
+fn middle(amounts: &[u64], descriptor: &Descriptor) -> Option<(Bytes, u64)> {
+    let keys = keys_of(descriptor);
+    let (all, mut left) = (amounts[keys.clone()].iter().sum::<u64>(), 0);
+    let cuts = keys.skip(1).map(|at| {
+        left += amounts[at - 1];
+        (at, left)
+    });
+    cuts.filter(|(_, left)| (1..all).contains(left))
+        .min_by_key(|(_, left)| left.abs_diff(all / 2))
+        .map(|(at, left)| (key_of(at as u8), left))
+}
+
+impl World {
+    fn new(nodes: u64, cuts: &[u8], sizes: Vec<u64>, loads: Vec<u64>) -> Self {
+        let infos = (1..=nodes).map(|id| NodeInfo { id: NodeId(id), addr: format!("host{id}:7600"), ..NodeInfo::default() });
+        let mut view = View { map: PartitionMap::new(vec![], infos.collect()), factor: 3, may_reshape: true, ..View::default() };
+        view.alive = (1..=nodes).map(NodeId).collect();
+        view.settings.split_size = SplitLimit::At(SIZE_LIMIT_BYTES);
+        let bounds: Vec<_> = [&[0], cuts, &[KEYS]].concat();
+        for (id, pair) in (2..).zip(bounds.windows(2)) {
+            let held: Vec<_> = (0..3).map(|at| NodeId((u64::from(pair[0]) + at) % nodes + 1)).collect();
+            view.leaders.insert(PartitionId(id), held[0]);
+            view.map.partitions.push(Descriptor::new(PartitionId(id), KeyRange::new(key_of(pair[0]), key_of(pair[1])), &held));
+        }
+        Self { view, sizes, loads, classifier: Classifier::default() }
+    }
+
+    /// What a leader reports that has watched for long.
+    fn figures(&self, descriptor: &Descriptor) -> Figures {
+        let mut figures = Figures::default();
+        figures.size_bytes = self.sizes[keys_of(descriptor)].iter().sum();
+        figures.size_cut = middle(&self.sizes, descriptor).map(|(at, _)| at);
+        figures.load_us = self.loads[keys_of(descriptor)].iter().sum();
+        figures.peak_load_us = Some(figures.load_us);
+        let is_good = |(_, left): &(Bytes, u64)| (*left).min(figures.load_us - left) * 4 >= figures.load_us;
+        figures.hot = middle(&self.loads, descriptor).filter(is_good).map(|(at, left_load_us)| Hot::Cut { at, left_load_us });
+        figures
+    }
+
+    fn all_figures(&self) -> BTreeMap<PartitionId, Figures> {
+        self.view.map.partitions.iter().map(|descriptor| (descriptor.id, self.figures(descriptor))).collect()
+    }
+
+    fn plan(&mut self, figures: &BTreeMap<PartitionId, Figures>, looks: usize) -> Option<Step> {
+        fill_caught_up(&mut self.view);
+        (0..looks).for_each(|_| self.view.classes = self.classifier.judge(&self.view, figures));
+        plan(&self.view)
+    }
+
+    fn settle(&mut self) -> Result<(), TestCaseError> {
+        let (mut made, mut removed, mut steps) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        while let Some(step) = self.plan(&self.all_figures(), 1) {
+            match &step {
+                Step::Split { at, .. } => drop(made.insert(at.clone())),
+                Step::Merge { right, .. } => {
+                    removed.extend(self.view.map.get(right.partition).map(|gone| gone.range.start.clone()))
+                }
+                _ => {}
+            }
+            carry_out(&mut self.view, &step).map_err(|why| TestCaseError::fail(format!("{step:?}: {why}")))?;
+            steps.push(step);
+            prop_assert!(steps.len() < STEPS_MAX, "it does not end: {:?}", &steps[STEPS_MAX - 12..]);
+        }
+        prop_assert!(made.is_disjoint(&removed), "cuts were made and removed: {steps:?}");
+        prop_assert!(removed.is_disjoint(&self.view.cuts), "a user's cut was removed: {steps:?}");
+        Ok(())
+    }
+}
+
+/// Amounts for all keys: stretches of none, of little and of much.
+fn amounts(much: u64) -> impl Strategy<Value = Vec<u64>> {
+    let level = prop_oneof![2 => Just(0), 2 => 0..much / 100, 1 => 0..much];
+    prop::collection::vec(level, 20).prop_map(|levels| (0..usize::from(KEYS)).map(|key| levels[key / 10]).collect())
+}
+
+fn a_world() -> impl Strategy<Value = World> {
+    let cuts = subsequence(Vec::from_iter(1..KEYS), 0..12);
+    (3..=6_u64, cuts, amounts(200 * MIB), amounts(60_000), any::<bool>()).prop_map(|(nodes, cuts, sizes, loads, merge)| {
+        let mut world = World::new(nodes, &cuts, sizes, loads);
+        world.view.settings.merge = merge;
+        world.view.cuts = cuts.iter().filter(|cut| *cut % 4 == 0).map(|cut| key_of(*cut)).collect();
+        world
+    })
+}
+
+/// One partition on three nodes under Zipf's law, in key order or scattered.
+fn a_zipfian_world() -> impl Strategy<Value = World> {
+    let ranks = Vec::from_iter(1..=u64::from(KEYS));
+    (prop_oneof![Just(ranks.clone()), Just(ranks).prop_shuffle()], LOAD_LIMIT_US + 1000..20 * LOAD_LIMIT_US).prop_map(
+        |(ranks, all)| {
+            let sum: f64 = ranks.iter().map(|rank| 1.0 / *rank as f64).sum();
+            let loads = ranks.iter().map(|rank| (all as f64 / sum / *rank as f64) as u64).collect();
+            World::new(3, &[], vec![1; ranks.len()], loads)
+        },
+    )
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn sizes_and_loads_settle_and_stay_settled(mut world in a_world(), percents in prop::collection::vec(80..=125_u64, 32)) {
+        world.settle()?;
+        let mut figures = world.all_figures();
+        prop_assert!(figures.values().all(|figures| figures.size_bytes <= SIZE_LIMIT_BYTES), "{figures:?}");
+        for pair in world.view.map.partitions.windows(2).filter(|pair| !world.view.cuts.contains(&pair[1].range.start)) {
+            let (left, right) = (&figures[&pair[0].id], &figures[&pair[1].id]);
+            let is_small = left.size_bytes + right.size_bytes <= SIZE_LIMIT_BYTES / 8;
+            let is_cold = left.load_us + right.load_us <= LOAD_LIMIT_US / 20;
+            prop_assert!(!(world.view.settings.merge && is_small && is_cold), "{pair:?} were not merged");
+        }
+        for (figures, percent) in figures.values_mut().zip(percents.iter().cycle()) {
+            // A size above the limit is split, however it has come there.
+            figures.size_bytes = (figures.size_bytes * percent / 100).min(SIZE_LIMIT_BYTES);
+            figures.load_us = figures.load_us * percent / 100;
+            figures.peak_load_us = Some(figures.load_us);
+            if let Some(Hot::Cut { left_load_us, .. }) = &mut figures.hot {
+                *left_load_us = *left_load_us * percent / 100;
+            }
+        }
+        prop_assert_eq!(world.plan(&figures, LOOKS), None);
+    }
+
+    #[test]
+    fn under_zipfian_load_no_node_leads_one_and_a_half_times_the_mean(mut world in a_zipfian_world()) {
+        world.settle()?;
+        let mut led: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for (partition, figures) in world.all_figures() {
+            *led.entry(world.view.leaders[&partition]).or_default() += figures.load_us;
+        }
+        let all: u64 = led.values().sum();
+        prop_assert!(led.values().all(|load| load * 3 * 2 < all * 3), "{led:?}");
+        prop_assert!(world.view.map.partitions.len() <= 16, "{} partitions", world.view.map.partitions.len());
+    }
+}
+
+#[test]
+fn two_looks_agree_on_a_split_whose_key_has_moved() {
+    let mut world = World::new(3, &[100], vec![20 * MIB; usize::from(KEYS)], vec![0; usize::from(KEYS)]);
+    let first = world.plan(&world.all_figures(), 1).expect("a split");
+    // The other partition grows faster.
+    (world.sizes[0], world.sizes[150]) = (500 * MIB, 900 * MIB);
+    let second = world.plan(&world.all_figures(), 1).expect("a split");
+    assert!(first != second && first.is_same_decision(&second), "{first:?}, {second:?}");
+    carry_out(&mut world.view, &second).expect("split");
+    assert!(!world.plan(&world.all_figures(), 1).expect("another split").is_same_decision(&second));
+}
+
+#[test]
+fn nothing_is_balanced_until_new_bounds_have_figures_or_ten_looks_have_passed() {
+    let mut world = World::new(3, &[], vec![0; usize::from(KEYS)], vec![2100; usize::from(KEYS)]);
+    let split = world.plan(&world.all_figures(), 1).expect("a split");
+    carry_out(&mut world.view, &split).expect("split");
+    world.view.leaders.values_mut().for_each(|leader| *leader = NodeId(1));
+    assert_eq!(world.plan(&BTreeMap::new(), 10), None);
+    assert!(matches!(world.plan(&BTreeMap::new(), 1), Some(Step::TransferLeader { .. })));
+}
