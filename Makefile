@@ -6,7 +6,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup check fix proto build test upgrade sim sweep meta planted chaos chaos-all demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-micro bench-guard doc deny package install-test
+.PHONY: help setup check fix proto build test upgrade sim sweep meta planted chaos chaos-all demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-splits bench-micro bench-guard doc deny package install-test
 
 # ccache stands in for the C++ compiler by coming first in PATH; where it is not installed the folder is not there and nothing
 # changes. CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
@@ -114,6 +114,10 @@ bench-tls: setup ## What TLS and rights cost, as ratios to an open cluster (rele
 bench-txn: setup ## Transactions: latency beside a put's, transfers beside etcd's (release profile; two minutes)
 	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
 	"$${CARGO_TARGET_DIR:-target}/release/bench" txn $(ARGS)
+
+bench-splits: setup ## Splits: standstill of the keys, an import of 10 GB without cuts, a Zipfian load (release profile; twenty minutes, 40 GB; more: bench splits --help)
+	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
+	"$${CARGO_TARGET_DIR:-target}/release/bench" splits $(ARGS)
 
 bench-micro: setup ## One operation of each hot path, timed with criterion (release profile; ARGS="storage/get" for some)
 	$(CARGO) build $(LOCKED) --release -p kontiki-micro

@@ -4,6 +4,7 @@
 //!   compare   Kontiki beside etcd, in turns; every mix, number of callers, size and rate; beside the targets
 //!   quick     puts and gets in two minutes, killed leaders (stall)
 //!   nodes     the cost of nodes that are wiped, join, leave, stop and start
+//!   splits    standstills at a split, an import into an uncut cluster, a skewed load
 //!     │
 //!     ├── load                           callers in closed and open loops: latency, throughput
 //!     │     operation, keys, workload    their calls, keys and values
@@ -42,6 +43,7 @@ pub mod operation;
 pub mod processes;
 pub mod quick;
 pub mod report;
+pub mod splits;
 pub mod stall;
 pub mod tls;
 pub mod txn;

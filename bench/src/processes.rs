@@ -74,6 +74,12 @@ impl Members {
         Ok(Self((1..).zip(addrs).collect()))
     }
 
+    /// So many members, each on a loopback address of its own: placement takes them for separate machines.
+    pub fn on_own_hosts(count: u64) -> Result<Self, Failure> {
+        let moved = |(id, addr): (u64, String)| (id, addr.replace("127.0.0.1:", &format!("127.0.0.{id}:")));
+        Ok(Self(Self::on_loopback(count)?.0.into_iter().map(moved).collect()))
+    }
+
     /// Node ids and addresses.
     pub fn all(&self) -> &[(u64, String)] {
         &self.0

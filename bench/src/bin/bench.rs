@@ -13,7 +13,7 @@ use kontiki_bench::keys::Distribution;
 use kontiki_bench::nodes::{self, Experiment};
 use kontiki_bench::operation::Operation;
 use kontiki_bench::quick::{self, Plan};
-use kontiki_bench::{Failure, floor, processes, tls, txn};
+use kontiki_bench::{Failure, figure, floor, processes, splits, tls, txn};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// As in `kontiki`: a node may run in this process.
@@ -57,6 +57,16 @@ enum Command {
         etcd: Option<PathBuf>,
         #[command(flatten)]
         common: Common,
+    },
+    /// Splits: how long keys stand still, an import into an uncut cluster, a Zipfian load. About twenty minutes, 40 GB
+    Splits {
+        #[command(flatten)]
+        plan: splits::Plan,
+        #[command(flatten)]
+        common: Common,
+        /// Give the run up after this many seconds
+        #[arg(long, default_value_t = 7200)]
+        give_up_after: u64,
     },
     /// A process of `compare`: the least that a replicated put can cost
     #[command(hide = true)]
@@ -318,6 +328,7 @@ fn main() -> ExitCode {
             Command::Txn { rounds, partitions, etcd, common } => {
                 bounded(3600, run_txn(*rounds, *partitions, etcd.clone(), common)).await
             }
+            Command::Splits { plan, common, give_up_after } => bounded(*give_up_after, run_splits(plan, common)).await,
             Command::Quick(quick) => bounded(quick.give_up_after, run(quick)).await,
             Command::Nodes(nodes) => bounded(nodes.give_up_after, run_nodes(nodes)).await,
         }
@@ -420,6 +431,14 @@ async fn run_txn(rounds: u64, partitions: u32, etcd: Option<PathBuf>, common: &C
     let (server, directory) =
         (processes::server_binary(common.server.clone())?, common.dir.clone().map_or_else(beside_this_program, Ok)?);
     txn::run(&txn::Plan { server, directory, etcd: Etcd::find(etcd), rounds, partitions }, &|line| println!("{line}")).await
+}
+
+async fn run_splits(plan: &splits::Plan, common: &Common) -> Result<(), Failure> {
+    let (server, directory) =
+        (processes::server_binary(common.server.clone())?, common.dir.clone().map_or_else(beside_this_program, Ok)?);
+    let figures = splits::Run { plan, server, directory, say: &|line| eprintln!("{line}") }.measure().await?;
+    println!("{}", figure::table(&figures));
+    Ok(())
 }
 
 async fn run_nodes(asked: &Nodes) -> Result<(), Failure> {

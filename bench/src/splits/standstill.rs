@@ -1,0 +1,100 @@
+//! How long keys stand still at a split: one caller on each side of the cut puts without a pause, and the longest of
+//! its puts around the split counts. The same window without a split shows what the machine does by itself.
+
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use kontiki::{Client, SettingsChange, SplitLimit};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::{NODES, Outcome, Run, figure};
+use crate::figure::{Figure, Limit};
+use crate::processes::Members;
+use crate::workload::VALUE_BYTES;
+
+/// Callers have their sessions and routes after this.
+const WARM_UP: Duration = Duration::from_millis(100);
+/// How long after the split's answer puts still count, and the length of the window without a split.
+const WINDOW: Duration = Duration::from_millis(100);
+
+/// The longest puts of each round, in ms.
+#[derive(Default)]
+struct Longest {
+    child: Vec<f64>,
+    parent: Vec<f64>,
+    undisturbed: Vec<f64>,
+}
+
+pub(super) async fn measure(run: &Run<'_>) -> Outcome<Vec<Figure>> {
+    let mut figures = Vec::new();
+    for (experiment, callers, target_ms) in [("split, idle", 0, 10.0), ("split, busy", run.plan.callers, 50.0)] {
+        (run.say)(&format!("{experiment}: {} splits", run.plan.splits));
+        let by_hand = SettingsChange::default().split_size(SplitLimit::Off).split_load(SplitLimit::Off);
+        let mut cluster = run.start(Members::on_loopback(NODES)?, by_hand).await?;
+        let mut longest = Longest::default();
+        for round in 0..run.plan.splits {
+            cluster.servers.check()?;
+            split_once(&cluster.client, round, callers, &mut longest).await?;
+        }
+        for percent in [50, 99] {
+            let of = |name: &str, took: &[f64], limit| {
+                figure(experiment, format!("longest put {name}, p{percent}"), percentile(took, percent), "ms", limit)
+            };
+            let target = if percent == 99 { Limit::AtMost(target_ms) } else { Limit::None };
+            figures.push(of("to the child", &longest.child, target));
+            figures.push(of("to the parent", &longest.parent, Limit::Beside(percentile(&longest.undisturbed, percent))));
+        }
+    }
+    Ok(figures)
+}
+
+/// Each round has keys of its own, in the last partition. Callers 0 and 1 are the measured ones, left and right.
+async fn split_once(client: &Client, round: u32, callers: u64, longest: &mut Longest) -> Outcome<()> {
+    let (running, is_over) = watch::channel(());
+    let caller = |number: u64| {
+        let key = format!("round/{round:04}/{}/{number}", ["left", "right"][number as usize % 2]);
+        tokio::spawn(put_until(client.clone(), key, is_over.clone()))
+    };
+    let callers: Vec<_> = (0..2 + callers).map(caller).collect();
+    sleep(WARM_UP).await;
+    let calm = Instant::now();
+    sleep(WINDOW).await;
+    let asked = Instant::now();
+    let halves = client.split_at(format!("round/{round:04}/m")).await?.partitions;
+    sleep(WINDOW).await;
+    drop(running);
+    let puts = try_join_all(callers).await?.into_iter().collect::<Outcome<Vec<_>>>()?;
+    let [left, right] = &halves[..] else { return Err(format!("a split has made {} partitions", halves.len()).into()) };
+    let (child, parent) = if left.id > right.id { (&puts[0], &puts[1]) } else { (&puts[1], &puts[0]) };
+    let over = Instant::now();
+    longest.child.push(longest_ms(child, asked..over));
+    longest.parent.push(longest_ms(parent, asked..over));
+    longest.undisturbed.push(longest_ms(parent, calm..asked));
+    Ok(())
+}
+
+/// When each put ended, and how long it took.
+type Puts = Vec<(Instant, Duration)>;
+
+async fn put_until(client: Client, key: String, is_over: watch::Receiver<()>) -> Outcome<Puts> {
+    let mut puts = Vec::new();
+    while is_over.has_changed().is_ok() {
+        let since = Instant::now();
+        client.put(key.clone(), vec![0; VALUE_BYTES]).await?;
+        puts.push((Instant::now(), since.elapsed()));
+    }
+    Ok(puts)
+}
+
+fn longest_ms(puts: &Puts, ended: std::ops::Range<Instant>) -> f64 {
+    let inside = puts.iter().filter(|(at, _)| ended.contains(at));
+    inside.map(|(_, took)| *took).max().unwrap_or_default().as_secs_f64() * 1e3
+}
+
+/// By nearest rank.
+fn percentile(values: &[f64], percent: usize) -> f64 {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    sorted.get((sorted.len() * percent).div_ceil(100).saturating_sub(1)).copied().unwrap_or_default()
+}
