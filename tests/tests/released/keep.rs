@@ -51,13 +51,17 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("full"), None).await;
     }
-    let left = left::end(&client, cluster.addrs(), now_ms()).await;
+    let mut left = left::end(&client, cluster.addrs(), now_ms()).await;
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("incremental"), Some(&folder.join("full"))).await;
     }
     if client.refresh_map().await.expect("a map").level >= Level::ACCESS {
         client.add_user("kept", Some(DEADLINE)).await.expect("added");
         client.grant("kept", [Right::Read.on_prefix("a/")]).await.expect("granted");
+    }
+    if client.map().level >= Level::SPLITS {
+        left::reshape(&client).await;
+        left.is_reshaped = true;
     }
     if client.map().level >= Level::TRANSACTIONS {
         // A lock, a decision and the outcome of an else branch, none of which changes a row.

@@ -6,7 +6,8 @@ use std::process::Command;
 
 use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions, WriteBatch};
-use kontiki_types::{Bytes, ErrorKind, PartitionId, RequestId, SessionId, Version};
+use kontiki_types::partitioning::{SettingsChange, SplitLimit};
+use kontiki_types::{Bytes, ErrorKind, PartitionId, RequestId, SessionId, Version, key};
 use serde::{Deserialize, Serialize};
 
 /// Keys of a store are cut here.
@@ -27,6 +28,9 @@ pub(crate) struct Left {
     pub(crate) rows: Vec<(String, String, u64)>,
     /// Requests whose answer is known.
     pub(crate) requests: Vec<Answered>,
+    /// Whether [`reshape`] has followed.
+    #[serde(default)]
+    pub(crate) is_reshaped: bool,
 }
 
 /// A request that was answered, and is repeated.
@@ -95,7 +99,25 @@ pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Le
         client.delete(format!("{place}/claim")).await.expect("delete");
     }
     let cluster = client.cluster().expect("it is known").to_string();
-    Left { cluster, addrs, made_ms, rows: rows(client).await, requests }
+    Left { cluster, addrs, made_ms, rows: rows(client).await, requests, is_reshaped: false }
+}
+
+/// From level 6 on: a merge, then a split that only the log holds, and settings. No row changes. Requests that were
+/// answered before are repeated on the other side of both.
+pub(crate) async fn reshape(client: &Client) {
+    let change = SettingsChange::default().split_size(SplitLimit::At(1 << 30)).split_load(SplitLimit::Off);
+    client.change_partition_settings(change).await.expect("changed");
+    assert!(client.merge_at("d").await.expect("merged").changed);
+    assert!(client.split_at("a/d").await.expect("split").changed);
+}
+
+/// Looks for what [`reshape`] has left.
+async fn is_reshaped(client: &Client) {
+    let settings = client.partition_settings().await.expect("read");
+    assert_eq!((settings.split_size, settings.split_load, settings.merge), (SplitLimit::At(1 << 30), SplitLimit::Off, false));
+    let map = client.refresh_map().await.expect("a map");
+    let cuts: Vec<_> = map.partitions[2..].iter().map(|held| held.range.start.slice(key::NAMESPACE_PREFIX_BYTES..)).collect();
+    assert_eq!(cuts, ["a/d", "b", "c"]);
 }
 
 /// Everything in a store.
@@ -114,6 +136,9 @@ impl Left {
             assert_eq!(request.send(client).await, request.version, "{request:?}");
         }
         assert_eq!(rows(client).await, self.rows, "a request was applied again");
+        if self.is_reshaped {
+            is_reshaped(client).await;
+        }
     }
 
     /// Keys and values, without their versions: what a copy has.

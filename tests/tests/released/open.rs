@@ -92,12 +92,20 @@ async fn hold(nodes: &[Node], left: &Left) {
 }
 
 /// The user and the audit rows that `keep` leaves from level 3 on.
-async fn has_its_user(node: &Node) {
+async fn has_its_user(node: &Node, left: &Left) {
     let client = node.client().with_timeout(DEADLINE);
     let kept = client.users().await.expect("listed").users.remove("kept").expect("the user");
     assert_eq!((kept.keys.len(), kept.grants), (1, vec![Right::Read.on_prefix("a/")]));
     let rows: Vec<_> = client.audit(1, false).map_ok(|row| row.change).try_collect().await.expect("read");
-    assert_eq!(rows, ["grant read on `a/` to kept"]);
+    let mut expected = vec!["grant read on `a/` to kept"];
+    if left.is_reshaped {
+        expected.extend([
+            "set the partitioning to split size 1073741824 bytes, split load off, merge off",
+            "merge at `d`",
+            "split at `a/d`",
+        ]);
+    }
+    assert_eq!(rows, expected);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -108,7 +116,7 @@ async fn a_lone_node_goes_on_with_its_data() {
             let nodes = [start(release.data(1), 1, "127.0.0.1:0".to_owned(), &Moved::default(), left.made_ms).await];
             hold(&nodes, left).await;
             if has_rules {
-                has_its_user(&nodes[0]).await;
+                has_its_user(&nodes[0], left).await;
             }
             nodes[0].stop().await;
         }
