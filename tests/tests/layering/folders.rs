@@ -19,7 +19,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
     ("kontiki-server", &["start", "services", "local", "txn", "cluster", "transport", "state", "directory", "base"]),
     (
         "kontiki-storage",
-        &["system", "machine", "sessions", "locks", "mvcc", "engine", "record", "schema", "log", "disk", "open_files"],
+        &["system", "machine", "sessions", "locks", "size", "mvcc", "engine", "record", "schema", "log", "disk", "open_files"],
     ),
 ];
 
