@@ -15,7 +15,7 @@ use futures::FutureExt as _;
 use kontiki_server::{Node, NodeOptions, SecurityOptions};
 use kontiki_testing::links::Trouble;
 use kontiki_testing::machines::{Machines, PORT};
-use kontiki_types::{Bytes, NodeId};
+use kontiki_types::{Bytes, NodeId, PartitionMap};
 
 use crate::faults::{Fault, Kind, Lost, Set, What, has};
 use crate::host::{Death, Host};
@@ -106,6 +106,11 @@ impl Cluster {
     /// Gives the operator an order.
     pub fn ask(&self, order: Order) {
         self.shared.order(order);
+    }
+
+    /// Some replica has applied a change of bounds, after which the map is this one.
+    pub fn note_bounds(&self, map: &PartitionMap) {
+        self.shared.note_bounds(map);
     }
 
     /// The internal keys at which the operator has asked for a merge.

@@ -6,6 +6,7 @@ mod content;
 mod durable;
 pub(crate) mod entries;
 pub(crate) mod flapping;
+mod founding;
 mod identities;
 mod leaders;
 mod leaving;
@@ -45,6 +46,7 @@ pub(crate) fn cheap() -> Vec<Box<dyn Invariant>> {
         Box::<ranges::Ranges>::default(),
         Box::<tiles::Tiles>::default(),
         Box::<leaving::Leaving>::default(),
+        Box::new(founding::Founding),
         Box::new(sound::Sound),
     ]
 }

@@ -132,9 +132,9 @@ impl Plan {
         let few = dice.chance(1, 3);
         let mut own: BTreeSet<_> = Kind::all().filter(|_| if few { dice.chance(1, 5) } else { dice.chance(1, 2) }).collect();
         own.retain(|kind| !kind.reshapes());
-        let mut dice = Dice::of(seed, "bounds");
-        if dice.chance(4, 5) {
-            let chances = [(Kind::Split, 4), (Kind::Merge, 3), (Kind::Ambush, 3), (Kind::Automatic, 1)];
+        let mut dice = Dice::of(seed, "splits and merges");
+        if dice.chance(5, 6) {
+            let chances = [(Kind::Split, 3), (Kind::Merge, 3), (Kind::Ambush, 4), (Kind::Automatic, 1)];
             own.extend(chances.into_iter().filter(|(_, of_four)| dice.chance(*of_four, 4)).map(|(kind, _)| kind));
             if dice.chance(1, 2) {
                 // A replica that misses a split for a moment gets a snapshot.

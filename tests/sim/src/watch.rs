@@ -116,5 +116,8 @@ impl Watch {
             }
         }
         cluster.hosts().iter().for_each(|host| host.log.observed(false));
+        if let Some(map) = self.bounds.take_news() {
+            cluster.note_bounds(map);
+        }
     }
 }

@@ -4,7 +4,7 @@
 //! ```text
 //!   machine ── one Client ── caller   register, counter, set, scan, txn
 //!           ── a Client   ── caller   session: calls of other callers must not help it
-//!           ── Clients    ── caller   tokens: one session, passed on to clients with old maps
+//!           ── Clients    ── caller   heirs: aimed at each change of bounds, with old maps
 //!                               └── Shared: the history, the phase
 //!   node    ── its own Client ── caller   stale
 //!   operator ── hands leaderships over; at the heal writes to every partition; at the end reads every key
@@ -16,11 +16,11 @@
 //! (sets: each element is a key).
 
 mod access;
+mod heirs;
 mod loops;
 pub mod operator;
 mod reshape;
 pub(crate) mod stale;
-mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -31,7 +31,7 @@ use std::time::Duration;
 use kontiki_checker::history::{Operation, Outcome, Recorder, Ticket, Transaction};
 use kontiki_client::{Client, ClientOptions, UserToken};
 use kontiki_testing::machines::{Ended, PORT};
-use kontiki_types::{Bytes, NodeId, PartitionId};
+use kontiki_types::{Bytes, NodeId, PartitionId, PartitionMap};
 pub use kontiki_workload::STALE_MS_MAX;
 use kontiki_workload::{counter, register, session, txn};
 use parking_lot::Mutex;
@@ -117,6 +117,8 @@ pub struct Shared {
     orders: Mutex<VecDeque<Order>>,
     /// Whether links between machines are cut or slow at present.
     trouble: watch::Sender<bool>,
+    /// The newest descriptors that any replica has applied.
+    newest_map: watch::Sender<Arc<PartitionMap>>,
     /// When each partition served after the heal, in true us.
     served: Mutex<BTreeMap<char, u64>>,
     /// How many keys the last reader has left; nothing before it began.
@@ -140,6 +142,7 @@ impl Shared {
             processes: AtomicU64::new(1),
             orders: Mutex::default(),
             trouble: watch::Sender::new(false),
+            newest_map: watch::Sender::default(),
             served: Mutex::default(),
             unread: Mutex::default(),
             merged_at: Mutex::default(),
@@ -206,6 +209,10 @@ impl Shared {
     /// Links between machines are in trouble from now on, or in none.
     pub(crate) fn note_trouble(&self, trouble: bool) {
         self.trouble.send_replace(trouble);
+    }
+
+    pub(crate) fn note_bounds(&self, map: &PartitionMap) {
+        self.newest_map.send_replace(Arc::new(map.clone()));
     }
 
     pub(crate) fn has_trouble(&self) -> bool {
@@ -280,7 +287,7 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
         running.spawn(txn::run(Caller::new(&shared, client.clone())));
     }
     if at == 0 && shared.plan.reshapes() {
-        running.spawn(tokens::run(Arc::clone(&shared)));
+        running.spawn(heirs::run(Arc::clone(&shared)));
     }
     while let Some(ended) = running.join_next().await {
         ended?;

@@ -18,7 +18,7 @@ pub fn faults(plan: &Plan) -> Vec<Fault> {
         // Some seeds have much of a kind, some have one of it.
         let gaps_ms = match kind {
             Kind::Split | Kind::Merge => [600, 1_500, 4_000],
-            Kind::Ambush => [1_000, 2_000, 4_000],
+            Kind::Ambush => [600, 1_200, 2_500],
             _ => [1_500, 4_000, 12_000],
         };
         let mean_gap_ms = *dice.pick(&gaps_ms);
@@ -110,12 +110,20 @@ fn merge(dice: &mut Dice) -> Order {
 
 fn ambush(plan: &Plan, dice: &mut Dice) -> Ambush {
     let entry = *dice.pick(&[Entry::Split, Entry::Split, Entry::Split, Entry::Seal, Entry::Absorb]);
-    let order = if entry == Entry::Split { split(plan, dice) } else { merge(dice) };
+    let order = match entry {
+        // Most calls that aim at a child need a register in it.
+        Entry::Split if dice.chance(2, 3) => Order::Split(format!("{}/r/{}", dice.pick(&plan.letters()), dice.below(plan.keys))),
+        Entry::Split => split(plan, dice),
+        Entry::Seal | Entry::Absorb => merge(dice),
+    };
     let harms = [Harm::Crash(Death::PowerCut), Harm::Crash(Death::PowerCut), Harm::Crash(Death::Killed), Harm::Cut];
-    let harm = if dice.chance(1, 2) { *dice.pick(&harms) } else { *dice.pick(&[Harm::Stall, Harm::Stall, Harm::Evict]) };
+    let harm =
+        if dice.chance(2, 5) { *dice.pick(&harms) } else { *dice.pick(&[Harm::Stall, Harm::Stall, Harm::Stall, Harm::Evict]) };
     let follower = Victims::Follower(dice.below(4) as usize);
     let victims = match harm {
         Harm::Evict => follower,
+        // The others go on with the child.
+        Harm::Stall if entry == Entry::Split => *dice.pick(&[Victims::Leader, Victims::Leader, follower]),
         _ => *dice.pick(&[Victims::Leader, Victims::Leader, follower, follower, Victims::Followers, Victims::All]),
     };
     // A stall must begin before its victims apply the entry. The others fall anywhere up to the child's first write.
@@ -126,7 +134,7 @@ fn ambush(plan: &Plan, dice: &mut Dice) -> Ambush {
 }
 
 fn stall_ms(dice: &mut Dice) -> u64 {
-    let most = *dice.pick(&[300, 3_000, 3_000]);
+    let most = *dice.pick(&[300, 1_500, 1_500, 3_000]);
     dice.between(50, most)
 }
 

@@ -18,6 +18,7 @@ pub(crate) struct Flapping {
     since_us: BTreeMap<Bytes, u64>,
     splits: usize,
     merges: usize,
+    has_news: bool,
 }
 
 impl Flapping {
@@ -34,13 +35,14 @@ impl Flapping {
             return Ok(());
         }
         let (now, mut before) = (clock::now_us(), std::mem::take(&mut self.since_us));
-        let is_first = before.is_empty();
+        let (is_first, counts) = (before.is_empty(), self.counts());
         for bound in self.map.partitions.iter().map(|descriptor| &descriptor.range.start) {
             let since = before.remove(bound);
             self.splits += usize::from(since.is_none() && !is_first);
             self.since_us.insert(bound.clone(), since.unwrap_or(if is_first { 0 } else { now }));
         }
         self.merges += before.len();
+        self.has_news |= is_first || counts != self.counts();
         match before.iter().find(|(bound, since)| !asked.contains(*bound) && now - **since < stays_ms * 1000) {
             Some((bound, since)) => Err(format!(
                 "the bound {} is merged away {} ms after it came",
@@ -49,6 +51,11 @@ impl Flapping {
             )),
             None => Ok(()),
         }
+    }
+
+    /// The newest descriptors, once after each change of bounds.
+    pub(crate) fn take_news(&mut self) -> Option<&PartitionMap> {
+        std::mem::take(&mut self.has_news).then_some(&self.map)
     }
 
     /// The splits and the merges so far.
