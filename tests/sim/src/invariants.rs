@@ -1,5 +1,6 @@
 //! The invariants, which hold at every moment whatever fails: one file for each, with its source.
 
+mod births;
 mod bounds;
 mod committed;
 mod content;
@@ -46,6 +47,7 @@ pub(crate) fn cheap() -> Vec<Box<dyn Invariant>> {
         Box::<ranges::Ranges>::default(),
         Box::<tiles::Tiles>::default(),
         Box::<leaving::Leaving>::default(),
+        Box::<births::Births>::default(),
         Box::new(founding::Founding),
         Box::new(sound::Sound),
     ]
