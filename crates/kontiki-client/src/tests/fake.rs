@@ -46,7 +46,7 @@ pub(super) struct Partition {
     pub(super) descriptor: Descriptor,
     pub(super) leader: Option<NodeId>,
     pub(super) clock: u64,
-    history: BTreeMap<Bytes, BTreeMap<u64, Option<Bytes>>>,
+    pub(super) history: BTreeMap<Bytes, BTreeMap<u64, Option<Bytes>>>,
     sessions: BTreeMap<SessionId, Remembered>,
 }
 
@@ -189,16 +189,6 @@ impl Cluster {
         let child =
             Partition { leader: parent.leader, clock: parent.clock, history, sessions: sessions.collect(), descriptor: child };
         state.partitions.insert(PartitionId(new), child);
-    }
-
-    /// Lets a partition absorb the keys of its right neighbour.
-    pub(super) fn merge(&self, left: u64, right: u64) {
-        let mut state = self.state();
-        let mut right = state.partitions.remove(&PartitionId(right)).expect("exists");
-        let left = state.partitions.get_mut(&PartitionId(left)).expect("exists");
-        left.descriptor = kontiki_types::reshape::merged(&left.descriptor, &right.descriptor);
-        left.clock = left.clock.max(right.clock);
-        left.history.append(&mut right.history);
     }
 
     pub(super) fn forget_sessions(&self) {

@@ -7,6 +7,18 @@ use super::fake::{Asked, Cluster};
 use super::options;
 use crate::ScanOptions;
 
+impl Cluster {
+    /// Lets a partition absorb the keys of its right neighbour.
+    fn merge(&self, left: u64, right: u64) {
+        let mut state = self.state();
+        let mut right = state.partitions.remove(&PartitionId(right)).expect("exists");
+        let left = state.partitions.get_mut(&PartitionId(left)).expect("exists");
+        left.descriptor = kontiki_types::reshape::merged(&left.descriptor, &right.descriptor);
+        left.clock = left.clock.max(right.clock);
+        left.history.append(&mut right.history);
+    }
+}
+
 fn last_level(cluster: &Cluster) -> ReadLevel {
     let level = |asked: &Asked| if let Asked::Read { level, .. } = asked { Some(level.clone()) } else { None };
     cluster.state().asked.iter().rev().find_map(level).expect("something was read")

@@ -18,12 +18,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_storage::log::Footprint;
-use kontiki_types::{CallError, ReplicaId};
+use kontiki_types::{CallError, KeyRange, ReplicaId};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::base::options::LogRetention;
+use crate::base::type_config::birth_position;
 use crate::node::groups::Groups;
 use crate::replica::group::Group;
 use crate::upkeep::ages::Ages;
@@ -75,6 +76,7 @@ async fn tick(groups: &Groups, ages: &mut Ages) {
     let (retention, log) = (&groups.config().retention, groups.log_reader());
     let pressure = Pressure { size_bytes: log.size_bytes(), segments: log.segment_range().unwrap_or_default() };
     let mut trims = Vec::new();
+    let unconfirmed = if pressure.size_bytes > retention.node_bytes { Vec::new() } else { unconfirmed_children(groups) };
     for group in groups.all() {
         let partition = group.partition();
         let Some(kept) = log.footprint(partition) else { continue };
@@ -94,7 +96,10 @@ async fn tick(groups: &Groups, ages: &mut Ages) {
             continue;
         }
         let transfer = groups.transfer_floor(partition);
-        let upto = wanted.min(needed_from(&group, retention, pressure, transfer)).max(least);
+        let own = &group.descriptor().range;
+        let is_beside = |child: &KeyRange| child.start == own.end || child.end == own.start;
+        let may_be_parent = group.descriptor().epoch.bounds > 1 && unconfirmed.iter().any(is_beside);
+        let upto = if may_be_parent { 0 } else { wanted.min(needed_from(&group, retention, pressure, transfer)) }.max(least);
         if upto > kept.first {
             trims.push(Trim { group, upto });
         }
@@ -111,6 +116,13 @@ async fn tick(groups: &Groups, ages: &mut Ages) {
             Err(error) => tracing::warn!(%error, "a log was not trimmed; it is tried again"),
         }
     }
+}
+
+/// The ranges of the children here that have committed nothing, so that a majority may not hold them yet. Their parents
+/// keep their logs: a follower that skips the split by a snapshot drops its copy of the child's data.
+fn unconfirmed_children(groups: &Groups) -> Vec<KeyRange> {
+    let is_newborn = |group: &Group| group.progress().applied().0 == Some(birth_position());
+    groups.all().into_iter().filter(is_newborn).map(|group| group.descriptor().range.clone()).collect()
 }
 
 /// The first entry that a group's log should keep by the retention alone.

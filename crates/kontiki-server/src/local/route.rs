@@ -36,15 +36,7 @@ impl Local {
         let group = found.ok_or(Retry::UnknownPartition { partition })?;
         let is_there = |group: &Group| group.reader().serving_bounds() >= Some(route.epoch.bounds);
         let _ = timeout(WAITS, group.applied().wait_for(|_| is_there(&group))).await;
-        if serves(&group, route) {
-            return Ok(group);
-        }
-        if group.descriptor().epoch.bounds < route.epoch.bounds && !group.is_leader() {
-            // `StaleEpoch` without news would make every caller fetch the map.
-            let why = format!("this replica of {partition} has not applied its last split or merge yet; ask another one");
-            return Err(CallError::unavailable(why));
-        }
-        Err(self.stale(&group, route))
+        if serves(&group, route) { Ok(group) } else { Err(self.stale(&group, route)) }
     }
 
     /// Passes on what a replica has answered, with all heirs in a refusal of the route.
