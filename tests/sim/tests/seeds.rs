@@ -28,6 +28,7 @@ const REGRESSIONS: &[(&str, &str)] = &[
     ("45000110", "two nodes that had lost their disks could not join again: a change of replicas waited for both"),
     ("47000056", "three of four nodes were allowed to leave: each counted on the same free node"),
     ("47000949", "first members restarted after the system partition had moved to later ones, and found no map"),
+    ("51000063", "a former replica of a partition that was merged just after a move answered a read with a token"),
     ("200", "the simulator itself: a node that was decommissioned and then emptied may take itself for a first member"),
 ];
 /// Seeds that together have every kind of fault.

@@ -19,8 +19,8 @@ use futures::future::try_join_all;
 use kontiki_client::Client;
 use kontiki_raft::Group;
 use kontiki_types::limits::PARTITIONS_MAX;
-use kontiki_types::reshape::{Reshape, ReshapeStep, Seal, Split, check_may_reshape};
-use kontiki_types::{Bytes, CallError, Descriptor, Fault, NodeId, PartitionId, Reject, Reply};
+use kontiki_types::reshape::{Reshape, ReshapeStep, Seal, Split, check_may_reshape, merged};
+use kontiki_types::{Bytes, CallError, Descriptor, Fault, NodeId, PartitionId, PartitionMap, Reject, Reply};
 use tokio::sync::MutexGuard;
 
 pub(crate) use self::by_hand::{change_settings, reshape};
@@ -111,6 +111,7 @@ impl<'a> Reshaper<'a> {
         }
         // This flush also leaves little for the one during which the right partition stands still.
         self.flush_all(left, None).await?;
+        self.check_no_leftovers(&held.map, left, right).await?;
         let sealing = ReshapeStep::Propose(Reshape::Seal { epoch: right.epoch, into: left.route() });
         let Reply::Sealed(seal) = self.step(right, sealing).await? else { return Err(mixed_up()) };
         let joint = match self.absorb(left, right, seal).await {
@@ -121,6 +122,25 @@ impl<'a> Reshaper<'a> {
         tracing::info!(left = %left.id, right = %right.id, keys = %joint.range, "two partitions were merged");
         self.record(std::slice::from_ref(&joint)).await?;
         Ok(joint)
+    }
+
+    /// Checks that no other member still runs a replica with keys of either partition, as one does for a moment after a
+    /// move. No seal reaches it, and it would answer reads whose tokens name only the merged partition.
+    async fn check_no_leftovers(&self, map: &PartitionMap, left: &Descriptor, right: &Descriptor) -> Result<(), CallError> {
+        let joint = merged(left, right).range;
+        let check = async |node| {
+            let reports = self.client.reports_of(node, None).await;
+            let why = match reports.map(|all| all.into_iter().find(|report| report.descriptor.range.overlaps(&joint))) {
+                Ok(None) => return Ok(()),
+                Ok(Some(old)) => {
+                    format!("{node} has not deleted its former replica of {} yet; ask again in a moment", old.descriptor.id)
+                }
+                Err(error) => format!("a merge needs all members, and {node} does not answer: {error}; start it, or remove it"),
+            };
+            Err(CallError::unavailable(why))
+        };
+        let others = map.nodes.iter().filter(|node| node.state.is_member() && left.replica_on(node.id).is_none());
+        try_join_all(others.map(|node| check(node.id))).await.map(drop)
     }
 
     async fn absorb(&self, left: &Descriptor, right: &Descriptor, seal: Seal) -> Result<Descriptor, CallError> {
