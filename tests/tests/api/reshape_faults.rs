@@ -57,6 +57,9 @@ fn partitions_on_different_nodes_are_brought_together_and_merged() {
             let (left, right) = (&map.partitions[1], &map.partitions[2]);
             assert!(right.replicas.iter().any(|replica| left.replica_on(replica.node).is_none()), "they share all nodes");
             assert_eq!(client.merge_at(at).await?.gone, Some(right.id));
+            let reports = client.replica_reports().await?;
+            let unsealed: Vec<_> = reports.iter().filter(|of| of.descriptor.id == right.id && of.seal.is_none()).collect();
+            assert!(unsealed.is_empty(), "a former replica still answers reads: {unsealed:?}");
         }
         assert_eq!(values(&client).await?, ["1", "2", "3"]);
         // Three replicas of the one that is left, and of the system partition.
