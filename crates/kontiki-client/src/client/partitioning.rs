@@ -19,7 +19,7 @@ impl Client {
         self.router().reshape(Bound::Add, key, self.call()).await.map_err(|error| self.failed(error))
     }
 
-    /// Joins the partition that begins at `key` with the one before. All their nodes must answer. If they are on
+    /// Joins the partition that begins at `key` with the one before. All members must answer. If the two are on
     /// different nodes, the right one is moved first: give the call the time for that, or ask again.
     pub async fn merge_at(&self, key: impl Into<Bytes>) -> Result<Reshaped, Error> {
         let key = internal(self.namespace, &key.into())?;

@@ -5873,7 +5873,7 @@ pub mod partitioning_client {
             self.inner.unary(req, path, codec).await
         }
         /// Joins the partition that begins at a key with the one before. Moves its replicas to the other's nodes first, if need be, which
-        /// may take longer than a call: asking again is no mistake. UNAVAILABLE while a node of theirs does not answer.
+        /// may take longer than a call: asking again is no mistake. UNAVAILABLE while a member of the cluster does not answer.
         pub async fn merge(
             &mut self,
             request: impl tonic::IntoRequest<super::ReshapeRequest>,
@@ -5993,7 +5993,7 @@ pub mod partitioning_server {
             request: tonic::Request<super::ReshapeRequest>,
         ) -> std::result::Result<tonic::Response<super::ReshapeResponse>, tonic::Status>;
         /// Joins the partition that begins at a key with the one before. Moves its replicas to the other's nodes first, if need be, which
-        /// may take longer than a call: asking again is no mistake. UNAVAILABLE while a node of theirs does not answer.
+        /// may take longer than a call: asking again is no mistake. UNAVAILABLE while a member of the cluster does not answer.
         async fn merge(
             &self,
             request: tonic::Request<super::ReshapeRequest>,

@@ -197,7 +197,7 @@ impl StateMachine {
 
     fn tell(&self, effects: Vec<Effect>, is_logged: bool) {
         for effect in effects {
-            // Nobody listens once the node stops.
+            // The node drops the receiver when it stops.
             let _ = match &effect {
                 Effect::Born(child) => self.reshaped.send(Reshaped::Born { child: child.id, at: Instant::now(), is_logged }),
                 Effect::Absorbed(partition, replica) => self.reshaped.send(Reshaped::Absorbed(*partition, *replica)),

@@ -101,7 +101,7 @@ fn is_merged_away(this: &ThisNode, group: &Group, map: &PartitionMap) -> bool {
     }
     let Some(Seal { into, .. }) = group.reader().seal() else { return true };
     match this.replica(into.partition).map(|left| left.descriptor()) {
-        // One that has absorbed it ends it itself.
+        // If the left replica has absorbed this one, the groups end it themselves.
         Some(left) => left.epoch.bounds > into.epoch.bounds && !left.range.overlaps(&own.range),
         None => !this.is_broken(into.partition),
     }
