@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
-use kontiki_types::NodeId;
+use kontiki_types::{NodeId, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -70,6 +70,8 @@ struct Inner {
     cut: HashSet<NodeId>,
     /// Pairs of nodes that do not reach each other, the lower one first.
     parted: HashSet<(NodeId, NodeId)>,
+    /// The partition whose calls, and so its votes, reach nobody.
+    silenced: Option<PartitionId>,
     /// How often a stream to a node was asked for.
     dialled: HashMap<NodeId, u64>,
     /// How many messages or answers had to wait on their way.
@@ -105,6 +107,11 @@ impl Wires {
     /// Cuts two nodes off from each other only.
     pub(crate) fn part(&self, one: NodeId, other: NodeId) {
         self.inner.lock().parted.insert((one.min(other), one.max(other)));
+    }
+
+    /// Keeps one partition from electing a leader, or none.
+    pub(crate) fn silence(&self, partition: Option<PartitionId>) {
+        self.inner.lock().silenced = partition;
     }
 
     /// Has what goes this way wait, in its order, or lets it go on.
@@ -225,6 +232,9 @@ impl Transport for Wires {
         Box::pin(async move {
             let from = message.from_node;
             let peer = wires.reach(from, to)?;
+            if wires.inner.lock().silenced == Some(message.partition) {
+                return Err(TransportError::Unreachable("the partition is silenced".into()));
+            }
             let answered = async {
                 wires.pass((from, to, Part::Calls)).await;
                 wires.deliver(to, &message);

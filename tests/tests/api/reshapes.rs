@@ -10,6 +10,8 @@ use kontiki_proto::v1;
 use kontiki_proto::v1::partitioning_client::PartitioningClient;
 use kontiki_tests::abandoned;
 use kontiki_tests::processes::DEADLINE;
+use kontiki_types::reshape::{Reshape, ReshapeStep, Seal, Split};
+use kontiki_types::{CallError, NamespaceId, PartitionId, Reject, key};
 use tonic::Code;
 
 use crate::case::{Case, refused};
@@ -59,6 +61,7 @@ pub async fn all(operator: &Client, connect: impl AsyncFn() -> Client) {
     let operator = &operator.with_timeout(DEADLINE);
     idempotent(operator).await;
     bad_input(operator).await;
+    steps_out_of_order(operator).await;
     settings(operator).await;
     for (is_split, prefixes) in [
         (false, ["m1/", "m2/", "m3/", "m4/", "m5/", "m6/", "m7/", "m8/"]),
@@ -105,6 +108,23 @@ pub async fn over_plain_grpc(addrs: &[String]) {
         let replicas = calls.report(v1::ReportRequest::default()).await.expect("a report").into_inner().replicas;
         assert!(replicas.len() > 1 && replicas.iter().all(|replica| replica.node_id == replicas[0].node_id), "{replicas:?}");
     }
+}
+
+/// Steps that no driver would send are refused before the log, where they would stop every replica.
+async fn steps_out_of_order(client: &Client) {
+    let halves = client.split_at("o").await.expect("split").partitions;
+    let gone = client.split_at("o/gone").await.expect("split").partitions[1].id;
+    client.merge_at("o/gone").await.expect("merge");
+    let (left, right) = (&halves[0], halves[1].id);
+    let at = key::internal(NamespaceId::DEFAULT, b"nz");
+    let first = left.replicas[0].node;
+    let split = |child| ReshapeStep::Split(Split { epoch: left.epoch, at: at.clone(), child_is_left: false, child, first });
+    let absorb = |right| ReshapeStep::Propose(Reshape::Absorb { right, seal: Seal { into: left.route(), index: 1 } });
+    for step in [absorb(right), absorb(gone), split(right), split(gone), split(PartitionId(u64::MAX))] {
+        let answer = client.reshape_step(left.id, None, step.clone()).await;
+        assert!(matches!(answer, Err(CallError::Reject(Reject::Invalid { .. }))), "{step:?}: {answer:?}");
+    }
+    client.put("nz", "served").await.expect("the partition lives");
 }
 
 async fn idempotent(client: &Client) {

@@ -1,9 +1,10 @@
 //! Logs that are trimmed while they are used, on nodes that crash.
 
 use kontiki_types::read::ReadData;
+use kontiki_types::reshape::Split;
 use kontiki_types::{Descriptor, KeyRange, NamespaceId, NodeId, Op, PartitionId, Read, ReadLevel, key};
 
-use crate::testing::cluster::{Cluster, WAIT, descriptor_on, eventually, get, put, seen};
+use crate::testing::cluster::{Cluster, WAIT, descriptor_on, eventually, get, put, seen, user};
 use crate::{Group, LogRetention};
 
 /// Trims at nearly every look.
@@ -134,4 +135,29 @@ async fn an_idle_group_does_not_keep_the_log_from_being_recycled() {
     let read = Read::Get { keys: vec![key::internal(NamespaceId(9), b"idle")] };
     let read = idle.read(&ReadLevel::Linearizable, &read, WAIT).await.expect("reads");
     assert!(matches!(&read.data, ReadData::Values(rows) if rows[0].is_some()), "{read:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_parent_keeps_its_log_until_its_child_has_committed() {
+    let cluster = Cluster::start_with(3, LogRetention { age_ms: 1, every_ms: 5, ..LogRetention::default() }).await;
+    let leader = cluster.leader().await;
+    let (child, epoch) = (PartitionId(3), leader.descriptor().epoch);
+    cluster.wires.silence(Some(child));
+    leader.split(Split { epoch, at: user("m"), child_is_left: false, child, first: leader.node() }).await.expect("splits");
+    let groups = cluster.groups(cluster.place_of(&leader));
+    groups.await_open(child, WAIT).await.expect("born");
+    let split_at = leader.status().last_next - 1;
+
+    // A group that is no neighbour of the child shows that the node trims meanwhile.
+    let elsewhere = KeyRange::new(key::internal(NamespaceId(9), b""), key::internal(NamespaceId(10), b""));
+    let other = groups.create(Descriptor::new(PartitionId(9), elsewhere, &[leader.node()])).await.expect("creates");
+    other.initialize().await.expect("initialises");
+    for _ in 0..2 {
+        eventually("it takes an entry", async || other.open_session().await.is_ok()).await;
+        let last = other.status().last_next - 1;
+        eventually("it trims", async || purged(&other) >= last).await;
+    }
+    assert!(purged(&leader) < split_at, "the parent has trimmed its split away");
+    cluster.wires.silence(None);
+    eventually("the parent trims", async || purged(&leader) >= split_at).await;
 }

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Two replicas may stand against each other all the same, and leave a term without a leader, or lose one that it had
-//! for a moment. So all go on until one is elected.
+//! for a moment. So all go on until one is elected. A replica that has stood already takes part, too: it follows
+//! nobody, and its log may be the only one that can win.
 //!
 //! **Invariant:** nothing depends on the leader being dead. A replica that is mistaken alone is refused by those that
 //! hear the leader, and no term changes.
@@ -48,12 +49,13 @@ impl Groups {
 }
 
 impl Group {
-    /// The replica that leads and its vote, if it is another one and lives on `node`.
+    /// The other replica that lives on `node` and this one's vote, if that replica leads, or this one is a candidate.
     fn led_by(&self, node: NodeId) -> Option<(u64, Vote)> {
         let watched = self.raft().server_metrics();
         let now = watched.borrow_watched();
-        let leader = now.current_leader.filter(|leader| *leader != self.replica().0)?;
-        (now.membership_config.get_node(&leader)?.node == node.0).then_some((leader, now.vote))
+        let is_missed = |id: u64| id != self.replica().0 && (now.current_leader == Some(id) || now.state.is_candidate());
+        let (missed, _) = now.membership_config.nodes().find(|(id, on)| on.node == node.0 && is_missed(**id))?;
+        Some((*missed, now.vote))
     }
 
     async fn succeed(&self, leader: u64, vote: Vote) {
@@ -118,20 +120,29 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_term_without_a_leader_does_not_end_the_succession() {
-        let mut cluster = Cluster::start_patient().await;
-        cluster.write("before", "it died").await;
-        let leader = cluster.leader().await;
-        let (at, dead, term) = (cluster.place_of(&leader), leader.node(), leader.status().term);
-        drop(leader);
-        cluster.crash(at).await;
-        // One stands while the other still believes in the leader, and is refused. Its vote is the higher one of that
-        // term.
-        let refused = cluster.running().max_by_key(|group| group.replica()).expect("two others");
-        refused.raft().trigger().elect(false).await.expect("it runs");
-        eventually("it stands", async || refused.status().term > term).await;
-        cluster.groups.iter().flatten().for_each(|groups| groups.succeed(dead));
-        let next = cluster.leader().await;
-        assert_eq!(get(&next, &ReadLevel::Linearizable, "before").await.expect("answers"), Some("it died".into()));
+        for other_lags in [false, true] {
+            let mut cluster = Cluster::start_patient().await;
+            cluster.write("first", "entry").await;
+            let leader = cluster.leader().await;
+            let (at, dead, term) = (cluster.place_of(&leader), leader.node(), leader.status().term);
+            let followers = || cluster.running().filter(|group| group.node() != dead);
+            // The one that stands has the higher vote of that term.
+            let refused = followers().max_by_key(|group| group.replica()).expect("two others");
+            let other = followers().min_by_key(|group| group.replica()).expect("two others");
+            eventually("the other follows", async || other.leader() == Some(dead)).await;
+            if other_lags {
+                cluster.wires.part(dead, other.node());
+            }
+            cluster.write("before", "it died").await;
+            drop(leader);
+            cluster.crash(at).await;
+            // The other still believes in the leader, and refuses.
+            refused.raft().trigger().elect(false).await.expect("it runs");
+            eventually("it stands", async || refused.status().term > term && refused.leader().is_none()).await;
+            cluster.groups.iter().flatten().for_each(|groups| groups.succeed(dead));
+            let next = cluster.leader().await;
+            assert_eq!(get(&next, &ReadLevel::Linearizable, "before").await.expect("answers"), Some("it died".into()));
+        }
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,12 +1,18 @@
 //! The calls of [`Local`] about splits and merges.
 
+use std::sync::Arc;
+
+use kontiki_raft::{Group, Groups};
 use kontiki_types::access::Need;
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
-use kontiki_types::reshape::{Reshape, ReshapeStep};
+use kontiki_types::reshape::{Reshape, ReshapeStep, Seal, Split, check_may_reshape};
 use kontiki_types::{CallError, PartitionId, Reject, Reply, Retry};
 
 use super::Local;
 use crate::cluster::reshape::{self, reports};
+
+/// Leaves room for the ids of all later splits.
+const ID_MAX: u64 = 1 << 62;
 
 impl Local {
     pub(super) async fn settings_now(&self, change: SettingsChange) -> Result<PartitionSettings, CallError> {
@@ -27,9 +33,17 @@ impl Local {
         let (groups, group) =
             self.this.groups().zip(self.this.replica(partition)).ok_or(Retry::UnknownPartition { partition })?;
         match step {
-            ReshapeStep::Split(split) => group.split(split).await,
+            ReshapeStep::Split(split) => {
+                self.check_is_new(groups, &group, &split).await?;
+                group.split(split).await
+            }
             ReshapeStep::Propose(Reshape::Split { .. }) => Err(Reject::invalid("a split is a step of its own").into()),
-            ReshapeStep::Propose(command) => group.propose_reshape(command).await,
+            ReshapeStep::Propose(command) => {
+                if let Reshape::Absorb { right, seal } = command {
+                    self.check_is_sealed(&group, right, seal).await?;
+                }
+                group.propose_reshape(command).await
+            }
             ReshapeStep::Fence(epoch) => group.fence(epoch).await.map(Reply::Descriptor),
             ReshapeStep::Flush { node, .. } if node != self.this.node() => {
                 Err(CallError::unavailable(format!("{} answers at the address of {node}", self.this.node())))
@@ -49,5 +63,29 @@ impl Local {
                 }
             }
         }
+    }
+
+    /// Checks that the child's id is not in use. Apply could only stop every replica of the parent.
+    async fn check_is_new(&self, groups: Arc<Groups>, parent: &Group, split: &Split) -> Result<(), CallError> {
+        parent.leads().await?;
+        split.halves(&parent.descriptor())?;
+        let child = split.child;
+        let is_known = groups.get(child).is_some() || self.this.map_copy().current().get(child).is_some();
+        if is_known || child.0 > ID_MAX || self.this.blocking(move || groups.was_removed(child)).await?? {
+            return Err(Reject::invalid(format!("the child needs an unused id up to {ID_MAX}, and {child} is none")).into());
+        }
+        Ok(())
+    }
+
+    /// Checks that the right neighbour is here, and sealed for this merge. Apply could only stop every replica of `left`.
+    async fn check_is_sealed(&self, left: &Group, right: PartitionId, seal: Seal) -> Result<(), CallError> {
+        left.leads().await?;
+        let own = left.descriptor();
+        check_may_reshape(&own, seal.into.epoch)?;
+        let is_meant = |right: Group| right.reader().seal() == Some(seal) && right.descriptor().range.start == own.range.end;
+        if seal.into.partition != own.id || !self.this.replica(right).is_some_and(is_meant) {
+            return Err(Reject::invalid(format!("{right} is no neighbour that is sealed for {}; seal it first", own.id)).into());
+        }
+        Ok(())
     }
 }

@@ -29,7 +29,11 @@ impl Local {
         if let Some(groups) = self.this.groups().filter(|_| found.is_none() && route.epoch.bounds > 1) {
             let is_for_here =
                 self.this.map_copy().current().get(partition).is_none_or(|known| known.replica_on(groups.node()).is_some());
-            if is_for_here && !self.this.is_broken(partition) && matches!(groups.was_removed(partition), Ok(false)) {
+            let asked = groups.clone();
+            if is_for_here
+                && !self.this.is_broken(partition)
+                && matches!(self.this.blocking(move || asked.was_removed(partition)).await, Ok(Ok(false)))
+            {
                 found = groups.await_open(partition, WAITS).await;
             }
         }

@@ -1,18 +1,24 @@
 //! What a node keeps in memory about splits and merges.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_types::PartitionId;
 use kontiki_types::partitioning::PartitionSettings;
+use kontiki_types::{PartitionId, Retry};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A user's client asks again well within this time.
 const WANTED_FOR: Duration = Duration::from_secs(3);
 
+/// Splits and merges by hand that are under way or wait for their turn.
+const ASKED_MAX: usize = 64;
+
 /// See the module.
 #[derive(Default)]
 pub(crate) struct Reshaping {
+    /// Has one more owner for each split or merge by hand.
+    asked: Mutex<Arc<()>>,
     /// Held by the split or merge that this node drives.
     pub(crate) one_at_a_time: tokio::sync::Mutex<()>,
     /// The settings as the leader of the system partition has told them.
@@ -22,6 +28,16 @@ pub(crate) struct Reshaping {
 }
 
 impl Reshaping {
+    /// Admits a split or a merge by hand, which counts until the result is dropped.
+    pub(crate) fn admit(&self) -> Result<Arc<()>, Retry> {
+        let asked = self.asked.lock();
+        if Arc::strong_count(&asked) > ASKED_MAX {
+            let what = "splits and merges that wait for their turn".to_owned();
+            return Err(Retry::Overloaded { what, limit: ASKED_MAX as u64, retry_after_ms: 50 });
+        }
+        Ok(asked.clone())
+    }
+
     /// Notes that a user waits for a merge.
     pub(crate) fn note_merge_wanted(&self, of: Vec<PartitionId>) {
         *self.wanted.lock() = Some((of, Instant::now()));
@@ -30,5 +46,19 @@ impl Reshaping {
     /// Whether a user waits for a merge of the partition: the balance must not move it away from its neighbour.
     pub(crate) fn is_merge_wanted(&self, of: PartitionId) -> bool {
         self.wanted.lock().as_ref().is_some_and(|(both, at)| both.contains(&of) && at.elapsed() < WANTED_FOR)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_so_many_are_admitted_at_once() {
+        let reshaping = Reshaping::default();
+        let mut admitted: Vec<_> = (0..ASKED_MAX).map(|_| reshaping.admit().unwrap()).collect();
+        assert!(matches!(reshaping.admit(), Err(Retry::Overloaded { .. })));
+        admitted.pop();
+        assert!(reshaping.admit().is_ok());
     }
 }

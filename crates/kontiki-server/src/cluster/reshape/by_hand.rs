@@ -25,8 +25,9 @@ const BUSY_US: u64 = 50_000;
 pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Bytes) -> Result<Reshaped, CallError> {
     if bound == Bound::Add { limits::check_split_key(&at) } else { limits::check_key(&at) }?;
     this.level().check(Level::SPLITS)?;
-    let node = this.clone();
+    let (node, admitted) = (this.clone(), this.reshaping().admit()?);
     let reshaping = tokio::spawn(this.stopping().clone().run_until_cancelled_owned(async move {
+        let _admitted = admitted;
         let system = access_change::newest(&node).await?;
         let reshaper = Reshaper::new(&node, &system)?;
         match bound {
