@@ -3,6 +3,7 @@
 //! ```text
 //!   transaction                             reads and one write, repeated on a conflict
 //!   access admin partitioning               calls, each an `impl Client`
+//!   watch lease
 //!   scan changes reads writes
 //!     Client                                connecting, the token, the map
 //! ```
@@ -12,24 +13,27 @@ mod admin;
 pub(crate) mod batch;
 pub(crate) mod changes;
 pub(crate) mod contention;
+mod informed;
 mod keys;
+pub(crate) mod lease;
 mod partitioning;
 mod public_error;
 mod reads;
 pub(crate) mod scan;
 pub(crate) mod transaction;
+pub(crate) mod watch;
 pub(crate) mod writes;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kontiki_types::access::OnBehalf;
 use kontiki_types::{CallError, ClusterId, Error, ErrorKind, NamespaceId, NodeId, PartitionId, PartitionMap, Token, Version};
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
-use tokio::time::sleep;
 
+use self::informed::informing;
+use self::lease::renewer::Renewer;
 use self::public_error::public;
 use crate::dial::{Dial, TcpDial, secured};
 use crate::endpoint::Endpoint;
@@ -37,10 +41,6 @@ use crate::options::ClientOptions;
 use crate::remote::{KnownCluster, Remote, Unusable};
 use crate::router::peers::{Connect, Peers};
 use crate::router::{Call, Router};
-
-/// How often a remote client refreshes its map. If all nodes that it knows die within one interval, it has to connect
-/// again.
-const INFORMED_EVERY: Duration = Duration::from_secs(5);
 
 /// A value, with the versions that the caller has seen by getting it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,6 +61,7 @@ struct Shared {
     /// The highest version of the tokens that were merged into it.
     merged: AtomicU64,
     contended: contention::Queues,
+    renewer: Renewer,
 }
 
 impl Shared {
@@ -70,6 +71,7 @@ impl Shared {
             token: Mutex::default(),
             merged: AtomicU64::new(0),
             contended: Mutex::default(),
+            renewer: Renewer::default(),
         }
     }
 }
@@ -85,32 +87,6 @@ pub struct Client {
     namespace: NamespaceId,
     /// The callers whose rights count, if not the client's own.
     on_behalf: Option<Arc<OnBehalf>>,
-}
-
-/// Refreshes the map from time to time, until the client is dropped. Calls that reach the right leader do not learn of
-/// new members: without this, a client that was connected while the cluster had one node would know no other when that
-/// one dies.
-async fn stay_informed(client: Weak<Shared>) {
-    loop {
-        sleep(INFORMED_EVERY).await;
-        let Some(shared) = client.upgrade() else { return };
-        let seen = shared.router.map.view().generation;
-        // A call that needs the map refreshes it itself, and gets the error.
-        let _ = shared.router.refresh(&Call::new(INFORMED_EVERY), seen).await;
-    }
-}
-
-/// Makes connections, and starts [`stay_informed`] in the runtime where they live: it ends with them, and starts again
-/// with the next ones in another runtime.
-fn informing(client: Weak<Shared>, connect: Connect) -> Connect {
-    let staying = Mutex::new(None::<JoinHandle<()>>);
-    Box::new(move |addr| {
-        let mut staying = staying.lock();
-        if staying.as_ref().is_none_or(JoinHandle::is_finished) {
-            *staying = Some(tokio::spawn(stay_informed(client.clone())));
-        }
-        connect(addr)
-    })
 }
 
 impl std::fmt::Debug for Client {

@@ -2,6 +2,7 @@
 //! node itself by function calls (in `kontiki-server`), and the tests of this crate by a cluster in memory.
 
 pub(crate) mod cluster_change;
+pub(crate) mod delivery;
 pub(crate) mod status;
 
 use std::sync::Arc;
@@ -13,15 +14,18 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use kontiki_types::access::{AccessChange, AuditRow, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
+use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
+use kontiki_types::watch::Subscription;
 use kontiki_types::{
     CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply, SessionId, Version,
     Write, WriteReply,
 };
 
 use self::cluster_change::{ClusterChange, Joined};
+use self::delivery::Delivery;
 use self::status::NodeStatus;
 
 /// An endpoint's answer: an owned future, which can move to another task.
@@ -40,6 +44,10 @@ fn without_transactions<T: Send + 'static>() -> Answer<T> {
 
 fn without_splits<T: Send + 'static>() -> Answer<T> {
     Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no splits and merges"))))
+}
+
+fn without_leases<T: Send + 'static>() -> Answer<T> {
+    Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no watches and leases"))))
 }
 
 /// Whether an endpoint can be reached, by what its last call has shown.
@@ -141,6 +149,31 @@ pub trait Endpoint: Send + Sync + 'static {
     /// Carries out one step of a split or a merge for the leader of the system partition.
     fn reshape_step(&self, _partition: PartitionId, _step: ReshapeStep, _timeout: Duration) -> Answer<Reply> {
         without_splits()
+    }
+
+    /// Watches a range at this node's replica. The first delivery comes at once; the stream ends only with an error.
+    fn watch(&self, _route: Route, _asked: Subscription, _timeout: Duration) -> Answer<Answers<Delivery>> {
+        without_leases()
+    }
+
+    /// The map as this node knows it, now and after each change.
+    fn maps(&self, _timeout: Duration) -> Answer<Answers<PartitionMap>> {
+        without_leases()
+    }
+
+    /// Renews leases, or only looks at them. Returns the TTL of each in ms, or 0 if it has ended (leader only).
+    fn renew(&self, _route: Route, _leases: Vec<LeaseRef>, _only_look: bool, _timeout: Duration) -> Answer<Vec<u64>> {
+        without_leases()
+    }
+
+    /// One page of the leases that the partition knows, with user keys (leader only).
+    fn leases(&self, _route: Route, _listing: Listing, _timeout: Duration) -> Answer<Vec<LeaseStatus>> {
+        without_leases()
+    }
+
+    /// One page of the rows that end, at a version, with user keys.
+    fn lifetimes(&self, _route: Route, _range: KeyRange, _at: Version, _timeout: Duration) -> Answer<Lifetimes> {
+        without_leases()
     }
 
     /// The same node, for calls that are judged as those of other callers. `None` if it cannot judge them.

@@ -38,7 +38,7 @@
 //! Each folder uses only those below it:
 //!
 //! ```text
-//!   client/      user keys, public errors, token; scans, changes, calls of operators
+//!   client/      user keys, public errors, token; scans, changes, watches, leases, calls of operators
 //!   remote/      an endpoint over gRPC: connection, shared stream, circuit breaker      (the node's own endpoint is in kontiki-server)
 //!   router/      locate (map_cache) -> choose (leaders, replicas) -> send -> retry -> again
 //!   endpoint/    the seam: what one node can be asked, and how it answers
@@ -56,16 +56,19 @@ mod remote;
 mod router;
 
 pub use client::access::AccessChanged;
-pub use client::batch::WriteBatch;
+pub use client::batch::{Fence, WriteBatch};
 pub use client::changes::{ChangesOptions, ChangesPage};
 #[doc(hidden)]
 pub use client::contention::Contention;
+pub use client::lease::Lease;
 pub use client::scan::{Page, PageStream, ScanOptions, ScanStream};
 pub use client::transaction::Transaction;
+pub use client::watch::{Update, Watch, WatchOptions};
 pub use client::writes::Deletion;
 pub use client::{Client, Seen};
 pub use dial::{Dial, TcpDial};
 pub use endpoint::cluster_change::{ClusterChange, Join, Joined};
+pub use endpoint::delivery::Delivery;
 pub use endpoint::status::{NodeStatus, PartitionStatus};
 pub use endpoint::{Answer, Answers, Contact, Endpoint};
 pub use kontiki_tls::{Certificates, Io, Issued, Pem, Secret, UserToken};

@@ -10,16 +10,18 @@
 mod breaker;
 mod calls;
 mod cluster_change;
+mod lease;
 mod partitioning;
 mod pipeline;
 mod silence;
 mod unusable;
+mod watch;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -102,7 +104,10 @@ struct Node {
     cluster: ClusterClient<Channel>,
     access: AccessClient<Channel>,
     partitioning: PartitioningClient<Channel>,
+    /// For the services that are seldom called.
+    channel: Channel,
     pipeline: Pipeline,
+    watches: Mutex<Weak<watch::Line>>,
     breaker: Mutex<Breaker>,
     last: LastCall,
     silence: Silence,
@@ -161,21 +166,34 @@ impl Drop for Home {
     }
 }
 
-/// The services of a node, over one connection.
-type Clients = (KvClient<Channel>, ClusterClient<Channel>, AccessClient<Channel>, PartitioningClient<Channel>);
-
 impl Node {
     fn new(
         addr: Arc<str>,
         behind: Option<NodeId>,
-        (kv, cluster, access, partitioning): Clients,
+        channel: Channel,
         breaker: Breaker,
         silence: Silence,
         home: Arc<Home>,
     ) -> Self {
-        let (pipeline, last, breaker) = (Pipeline::default(), LastCall::default(), Mutex::new(breaker));
-        let (unreached, onward) = (Mutex::default(), Mutex::default());
-        Self { addr, behind, kv, cluster, access, partitioning, pipeline, breaker, last, silence, unreached, onward, home }
+        Self {
+            addr,
+            behind,
+            kv: KvClient::new(channel.clone())
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX),
+            cluster: ClusterClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
+            access: AccessClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
+            partitioning: PartitioningClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
+            channel,
+            pipeline: Pipeline::default(),
+            watches: Mutex::default(),
+            breaker: Mutex::new(breaker),
+            last: LastCall::default(),
+            silence,
+            unreached: Mutex::default(),
+            onward: Mutex::default(),
+            home,
+        }
     }
 }
 
@@ -213,14 +231,8 @@ impl Remote {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .connect_with_connector_lazy(connector);
         let silence = Silence::new(heard, options.keep_alive_interval + options.keep_alive_timeout);
-        let kv = KvClient::new(channel.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let access = AccessClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let partitioning = PartitioningClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let cluster = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let breaker = Breaker::new(options.breaker_failures, options.breaker_open);
-        let node = Node::new(dialed, None, (kv, cluster, access, partitioning), breaker, silence, Home::here());
+        let node = Node::new(dialed, None, channel, breaker, silence, Home::here());
         Ok(Self { node: Arc::new(node), known: KnownCluster::default(), on_behalf: Bytes::new() })
     }
 

@@ -12,6 +12,8 @@
 mod access;
 mod call;
 mod choose;
+mod lease;
+mod level;
 mod map_cache;
 mod partitioning;
 pub(crate) mod peers;
@@ -23,6 +25,7 @@ mod session;
 mod stream;
 mod token;
 mod txn;
+mod watch;
 mod write;
 
 use std::sync::Arc;
@@ -37,6 +40,7 @@ use tracing::debug;
 
 pub(crate) use call::Call;
 pub(crate) use read::Served;
+pub(crate) use watch::Follower;
 pub(crate) use write::Extent;
 
 use self::map_cache::{MapCache, View};
@@ -163,7 +167,7 @@ impl Router {
     }
 
     /// Notes the version of a reply.
-    fn named(&self, version: Version) {
+    pub(crate) fn named(&self, version: Version) {
         self.newest.fetch_max(version.0, Relaxed);
     }
 
@@ -180,7 +184,7 @@ impl Router {
     /// The time that the next attempt gets; an error if the call's time is over.
     fn attempt_time(&self, call: &Call) -> Result<Duration, CallError> {
         let left = call.left();
-        if left.is_zero() { Err(call.expired()) } else { Ok(left.min(self.attempt_timeout)) }
+        if left.is_zero() { Err(call.expired()) } else { Ok(left.min(self.attempt_timeout).min(call.attempt_max)) }
     }
 
     /// Finds the partition on the map, which is refreshed if it has none for the request, and chooses a node.

@@ -66,9 +66,12 @@ pub fn error_to_status(error: &Error) -> Status {
 fn of_kind(error: &Error) -> CallError {
     let reason = error.message().to_owned();
     match error.kind() {
-        ErrorKind::ConditionFailed | ErrorKind::Invalid | ErrorKind::Session | ErrorKind::Version | ErrorKind::Config => {
-            Reject::Invalid { reason }.into()
-        }
+        ErrorKind::ConditionFailed
+        | ErrorKind::LeaseEnded
+        | ErrorKind::Invalid
+        | ErrorKind::Session
+        | ErrorKind::Version
+        | ErrorKind::Config => Reject::Invalid { reason }.into(),
         ErrorKind::Unavailable | ErrorKind::Stopped => CallError::unavailable(reason),
         ErrorKind::Overloaded => Retry::Overloaded { what: reason, limit: 0, retry_after_ms: RETRY_AFTER_MS }.into(),
         ErrorKind::Ambiguous => CallError::ambiguous(reason),

@@ -8,13 +8,15 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 
-const FILES: [&str; 6] = [
+const FILES: [&str; 8] = [
     "kontiki/v1/kv.proto",
     "kontiki/v1/cluster.proto",
     "kontiki/v1/peer.proto",
     "kontiki/v1/error.proto",
     "kontiki/v1/access.proto",
     "kontiki/v1/partitioning.proto",
+    "kontiki/v1/watch.proto",
+    "kontiki/v1/lease.proto",
 ];
 
 /// Compiles the proto files into a folder with protox, a protobuf compiler in Rust.

@@ -5,6 +5,8 @@
 //!   services/    gRPC and HTTP            route: none ──> Client ──┐    embedded Client
 //!                                         route: some ─┐          v        │
 //!   local.rs     this process as an endpoint           └──────> Local <────┘   limits, rights, admission, epoch, group
+//!   watch/       serves watches from the replicas
+//!   leases/      ends leases and timed keys
 //!   txn/         coordinates transactions, and finishes those of dead coordinators
 //!   cluster/     loops: bootstrap, reconcile, map_sync, placement, membership, level, ...
 //!   transport/   connections, and Raft messages to peers
@@ -20,12 +22,14 @@
 mod base;
 mod cluster;
 mod directory;
+mod leases;
 mod local;
 mod services;
 mod start;
 mod state;
 mod transport;
 mod txn;
+mod watch;
 
 pub use base::env;
 pub use base::layout::IDENTITY_FILE;

@@ -9,9 +9,11 @@
 //! Every request is checked before anything is done, and every call ends: with an answer, an error, or at its deadline.
 
 mod access;
+mod lease;
 mod reshape;
 mod route;
 mod txn;
+mod watch;
 
 use std::future::Future;
 use std::pin::pin;
@@ -19,13 +21,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt as _};
-use kontiki_client::{Answer, Answers, ClusterChange, Contact, Endpoint, Joined, NodeStatus};
+use kontiki_client::{Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Joined, NodeStatus};
 use kontiki_types::access::{AccessChange, AuditRow, Need, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
+use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::read::ReadData;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
+use kontiki_types::watch::Subscription;
 use kontiki_types::{
     Bytes, CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply, Retry,
     SessionId, Version, Write, WriteReply, limits,
@@ -36,6 +40,7 @@ use crate::cluster::{access_change, changes};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 use crate::txn::keeper;
+use crate::watch::Turns;
 
 /// This node, called by function. Cheap to clone.
 #[derive(Clone)]
@@ -189,6 +194,34 @@ impl Endpoint for Local {
         };
         // Advancing a clock is idempotent, so a late answer is no ambiguity.
         async move { local.bounded("advance_clock", timeout, work(&local), CallError::unavailable).await }.boxed()
+    }
+
+    fn watch(&self, route: Route, asked: Subscription, timeout: Duration) -> Answer<Answers<Delivery>> {
+        self.clone().watch_in_turns(route, asked, Turns::default(), timeout).boxed()
+    }
+
+    fn maps(&self, _: Duration) -> Answer<Answers<PartitionMap>> {
+        std::future::ready(Ok(self.maps_now())).boxed()
+    }
+
+    fn renew(&self, route: Route, leases: Vec<LeaseRef>, only_look: bool, timeout: Duration) -> Answer<Vec<u64>> {
+        let local = self.clone();
+        // A renewal is idempotent, so a late answer is no ambiguity.
+        async move {
+            local.bounded("renew", timeout, local.renew_now(route, &leases, only_look, timeout), CallError::unavailable).await
+        }
+        .boxed()
+    }
+
+    fn leases(&self, route: Route, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>> {
+        let local = self.clone();
+        async move { local.bounded("leases", timeout, local.leases_now(route, listing, timeout), CallError::unavailable).await }
+            .boxed()
+    }
+
+    fn lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {
+        let local = self.clone();
+        async move { local.bounded("scan", timeout, local.lifetimes_now(route, range, at, timeout), CallError::unavailable).await }.boxed()
     }
 
     fn map(&self, _: Duration) -> Answer<PartitionMap> {

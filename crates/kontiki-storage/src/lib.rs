@@ -3,6 +3,7 @@
 //! ```text
 //!   machine ─ sessions ─ system      a log entry becomes records, replies, effects; reads at a version
 //!   locks                            what transactions hold between their steps
+//!   ends                             led time, leases, timed keys
 //!   size ─ mvcc                      the live bytes of a range; versions of keys
 //!   engine (RocksDB | memory)        an ordered map with atomic batches and a flush barrier
 //!   record ─ schema                  one version of a key; every key on disk
@@ -12,6 +13,7 @@
 //! **Invariant:** no tokio, clock, randomness, thread or network in this crate.
 
 pub mod disk;
+pub mod ends;
 pub mod engine;
 pub mod locks;
 pub mod log;

@@ -5,18 +5,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kontiki_types::lease::{LeaseId, append_prefix, appended_key};
 use kontiki_types::limits::{self, TXN_RECORD_BYTES_MAX};
 use kontiki_types::txn::{Decision, Spans, TxnId, Vote};
 use kontiki_types::{Descriptor, Fault, KeyRange, PartitionId, Reject, Version, encoding};
 use parking_lot::Mutex;
 
+use crate::ends::Deeds;
 use crate::engine::{Batch, Engine};
 use crate::schema::{self, Key};
 
 /// The rows that a transaction writes; `None` deletes the key.
 pub type Rows = BTreeMap<Bytes, Option<Bytes>>;
 
-/// What a transaction holds from `Prepare` to `Resolve`. Stored as `(anchor, vote, rows, reads)`.
+/// What a transaction holds from `Prepare` to `Resolve`. Stored as `(anchor, vote, rows, reads)`, and then `deeds` if
+/// there are any.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Prepared {
     /// The key whose partition decides.
@@ -27,17 +30,32 @@ pub struct Prepared {
     pub rows: [Rows; 2],
     /// Read locks: others may read these keys, and not write them.
     pub reads: Spans,
-    /// The keys of `rows`: others may neither read nor write them.
+    /// What each branch does beside its rows.
+    pub deeds: [Deeds; 2],
+    /// The keys of `rows` and `deeds`: others may neither read nor write them.
     pub intents: Spans,
     size_bytes: usize,
 }
 
-type Stored = (Bytes, Vote, [Rows; 2], Spans);
+type Plain = (Bytes, Vote, [Rows; 2], Spans);
+type Stored = (Plain, [Deeds; 2]);
+
+fn encode(stored: &Stored) -> Vec<u8> {
+    if stored.1.iter().all(Deeds::is_empty) { encoding::encode(&stored.0) } else { encoding::encode(stored) }
+}
+
+fn decode(record: &[u8]) -> Result<Stored, encoding::DecodeError> {
+    match encoding::decode(record) {
+        Err(encoding::DecodeError::Trailing(_)) => encoding::decode(record),
+        plain => Ok((plain?, Default::default())),
+    }
+}
 
 impl Prepared {
-    fn new((anchor, vote, rows, reads): Stored, size_bytes: usize) -> Arc<Self> {
-        let intents = rows.iter().flat_map(Rows::keys).map(|key| KeyRange::of_key(key)).collect();
-        Arc::new(Self { anchor, vote, rows, reads, intents, size_bytes })
+    fn new(((anchor, vote, rows, reads), deeds): Stored, size_bytes: usize) -> Arc<Self> {
+        let written = rows.iter().flat_map(Rows::keys).map(|key| KeyRange::of_key(key));
+        let intents = written.chain(deeds.iter().flat_map(Deeds::intents)).collect();
+        Arc::new(Self { anchor, vote, rows, reads, deeds, intents, size_bytes })
     }
 
     /// What it holds inside a range; `None` if that is nothing.
@@ -46,8 +64,9 @@ impl Prepared {
             rows.iter().filter(|(key, _)| range.contains(key)).map(|(key, value)| (key.clone(), value.clone())).collect::<Rows>()
         });
         let reads: Spans = self.reads.ranges().iter().map(|read| read.intersect(range)).collect();
-        let holds = !reads.ranges().is_empty() || rows.iter().any(|rows| !rows.is_empty());
-        holds.then(|| (self.anchor.clone(), self.vote.clone(), rows, reads))
+        let deeds = self.deeds.each_ref().map(|deeds| deeds.inside(range));
+        let holds = !reads.ranges().is_empty() || rows.iter().any(|rows| !rows.is_empty()) || !deeds.iter().all(Deeds::is_empty);
+        holds.then(|| ((self.anchor.clone(), self.vote.clone(), rows, reads), deeds))
     }
 }
 
@@ -81,7 +100,7 @@ pub(crate) fn load(engine: &dyn Engine, partition: PartitionId) -> Result<(Locks
         let corrupt = |error: encoding::DecodeError| Fault::corrupt(schema::place(key), error.to_string());
         match Key::decode(key)? {
             Key::Prepared { txn, .. } => {
-                prepared.insert(txn, Prepared::new(encoding::decode(record).map_err(corrupt)?, record.len()));
+                prepared.insert(txn, Prepared::new(decode(record).map_err(corrupt)?, record.len()));
             }
             Key::Decided { txn, .. } => {
                 let (anchor, decision, others) = encoding::decode(record).map_err(corrupt)?;
@@ -125,6 +144,24 @@ impl Locks {
         self.iter().map(|(_, held)| held.vote.version).min()
     }
 
+    /// The version at or below which no row comes any more, in a partition with this clock.
+    pub(crate) fn closed(&self, clock: Version) -> Version {
+        self.oldest().unwrap_or(clock)
+    }
+
+    /// The TTL with which a transaction may grant a lease.
+    pub(crate) fn granting(&self, lease: LeaseId) -> Option<u64> {
+        self.iter().flat_map(|(_, held)| &held.deeds).find_map(|deeds| Some(deeds.grants.get(&lease)?.1))
+    }
+
+    /// Whether a bound at a key could part a prepared append from the key that it will make.
+    pub(crate) fn appends_across(&self, at: &Bytes) -> bool {
+        self.iter().any(|(_, held)| {
+            let lowest = |slot| appended_key(append_prefix(slot), held.vote.version, 0);
+            held.deeds.iter().flat_map(|deeds| &deeds.appends).any(|row| lowest(&row.slot) < at && *at <= row.slot)
+        })
+    }
+
     /// A transaction that is in the way of reading some keys and writing others.
     pub(crate) fn holder(&self, reads: impl Iterator<Item = KeyRange>, writes: impl Iterator<Item = KeyRange>) -> Option<TxnId> {
         if self.is_empty() {
@@ -138,7 +175,7 @@ impl Locks {
 
     /// Takes locks, unless their record is too large.
     pub(crate) fn insert(&mut self, partition: PartitionId, txn: TxnId, stored: Stored, batch: &mut Batch) -> Result<(), Reject> {
-        let record = encoding::encode(&stored);
+        let record = encode(&stored);
         limits::at_most("bytes that a transaction locks and writes in one partition", record.len(), TXN_RECORD_BYTES_MAX)?;
         self.put(partition, txn, stored, &record, batch);
         Ok(())
@@ -154,11 +191,11 @@ impl Locks {
         let mut born = Self::default();
         for (txn, held) in self.clone().iter() {
             let Some(given) = held.inside(&child.range) else { continue };
-            let record = encoding::encode(&given);
+            let record = encode(&given);
             born.put(child.id, txn, given, &record, batch);
             self.remove(parent.id, txn, batch);
             if let Some(kept) = held.inside(&parent.range) {
-                let record = encoding::encode(&kept);
+                let record = encode(&kept);
                 self.put(parent.id, txn, kept, &record, batch);
             }
         }

@@ -3,25 +3,44 @@
 //! ```text
 //!   format kind flags value...
 //!   01     01   00    "new"      a put
+//!   01     01   01    ttl:8 "v"  a put that ends after so many ms
+//!   01     01   02    id:8 "v"   a put that ends with a lease
 //!   01     02   00               a delete
+//!   01     02   04               a delete by the store: the key's time or lease has ended
 //! ```
 //!
-//! A record is a header of three bytes and then the value as the caller gave it. `flags` is zero today; its bits are
-//! reserved for a lease and an expiry between header and value. A reader that meets an unknown flag refuses the record.
+//! A record is a header of three bytes, a big-endian number if its flags say so, and then the value as the caller gave it.
+//! A reader that meets an unknown flag refuses the record.
 
 use kontiki_types::Fault;
+use kontiki_types::lease::{LeaseId, Lifetime};
 
 use crate::schema;
 
 /// The format byte of a record written today.
 pub const RECORD_FORMAT: u8 = 1;
-/// Bytes of a record before its value.
+/// Bytes of a record before its value, if it does not end.
 pub const HEADER_BYTES: usize = 3;
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
-/// No lease, no expiry.
 const NO_FLAGS: u8 = 0;
+const TIMED: u8 = 1;
+const LEASED: u8 = 2;
+const EXPIRED: u8 = 4;
+/// Bytes of the number behind the header of a put that ends.
+const LIFETIME_BYTES: usize = 8;
+
+/// What a record says of its key's end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flags {
+    /// Nothing.
+    None,
+    /// Of a put: it ends by itself.
+    Ends(Lifetime),
+    /// Of a delete: the store has made it.
+    Expired,
+}
 
 /// What a record says of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,14 +62,53 @@ pub fn delete_into(out: &mut Vec<u8>) {
     out.extend([RECORD_FORMAT, DELETE, NO_FLAGS]);
 }
 
-/// Reads the header of the record stored under `key` (the key on disk). The value is what follows `HEADER_BYTES`.
+/// Appends the record of a put, or of a delete without a value.
+pub fn record_into(value: Option<&[u8]>, flags: Flags, out: &mut Vec<u8>) {
+    match (value, flags) {
+        (Some(value), Flags::Ends(lifetime)) => {
+            let (flag, number) = match lifetime {
+                Lifetime::Timed { ttl_ms } => (TIMED, ttl_ms),
+                Lifetime::Leased(lease) => (LEASED, lease.0),
+            };
+            out.extend([RECORD_FORMAT, PUT, flag]);
+            out.extend(number.to_be_bytes());
+            out.extend_from_slice(value);
+        }
+        (Some(value), _) => put_into(value, out),
+        (None, Flags::Expired) => out.extend([RECORD_FORMAT, DELETE, EXPIRED]),
+        (None, _) => delete_into(out),
+    }
+}
+
+/// The flags of a record that [`kind`] accepts.
+pub fn flags(record: &[u8]) -> Flags {
+    let number = || record.get(HEADER_BYTES..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes));
+    match record.get(HEADER_BYTES - 1) {
+        Some(&TIMED) => Flags::Ends(Lifetime::Timed { ttl_ms: number() }),
+        Some(&LEASED) => Flags::Ends(Lifetime::Leased(LeaseId(number()))),
+        Some(&EXPIRED) => Flags::Expired,
+        _ => Flags::None,
+    }
+}
+
+/// The value of a record that [`kind`] accepts; empty for a delete.
+pub fn value(record: &[u8]) -> &[u8] {
+    match record {
+        [_, _, TIMED | LEASED, rest @ ..] => rest.get(LIFETIME_BYTES..).unwrap_or_default(),
+        _ => record.get(HEADER_BYTES..).unwrap_or_default(),
+    }
+}
+
+/// Reads the header of the record stored under `key` (the key on disk).
 pub fn kind(key: &[u8], record: &[u8]) -> Result<Kind, Fault> {
     let Some(header) = record.first_chunk::<HEADER_BYTES>() else {
         return Err(Fault::corrupt(schema::place(key), format!("its value has {} bytes, fewer than a header", record.len())));
     };
     match *header {
         [RECORD_FORMAT, PUT, NO_FLAGS] => Ok(Kind::Put),
-        [RECORD_FORMAT, DELETE, NO_FLAGS] => Ok(Kind::Delete),
+        [RECORD_FORMAT, DELETE, NO_FLAGS | EXPIRED] => Ok(Kind::Delete),
+        [RECORD_FORMAT, PUT, TIMED | LEASED] if record.len() >= HEADER_BYTES + LIFETIME_BYTES => Ok(Kind::Put),
+        [RECORD_FORMAT, PUT, TIMED | LEASED] => Err(Fault::corrupt(schema::place(key), "it is cut off before its value")),
         [RECORD_FORMAT, PUT | DELETE, flags] => {
             Err(Fault::corrupt(schema::place(key), format!("its flags {flags:#04x} are unknown; upgrade this node")))
         }
@@ -73,6 +131,25 @@ mod tests {
         assert_eq!((hex::encode(&put), hex::encode(&delete)), ("0101007600".to_owned(), "010200".to_owned()));
         assert_eq!(kind(b"k", &put).expect("a put"), Kind::Put);
         assert_eq!(kind(b"k", &delete).expect("a delete"), Kind::Delete);
+    }
+
+    #[test]
+    fn golden_records_with_flags() {
+        let cases = [
+            (Some(&b"v"[..]), Flags::Ends(Lifetime::Timed { ttl_ms: 500 }), "01010100000000000001f476"),
+            (Some(&b""[..]), Flags::Ends(Lifetime::Leased(LeaseId(7))), "0101020000000000000007"),
+            (None, Flags::Expired, "010204"),
+        ];
+        for (given, flagged, bytes) in cases {
+            let mut record = vec![];
+            record_into(given, flagged, &mut record);
+            assert_eq!(
+                (hex::encode(&record).as_str(), flags(&record), value(&record)),
+                (bytes, flagged, given.unwrap_or_default())
+            );
+            assert_eq!(kind(b"k", &record).expect("known") == Kind::Put, given.is_some());
+        }
+        assert!(kind(b"k", b"\x01\x01\x01short").is_err());
     }
 
     #[test]

@@ -1,5 +1,4 @@
-//! Every key that lies on disk, in one enum, each kind with a number that never changes. The numbers order the kinds;
-//! gaps are left for leases.
+//! Every key that lies on disk, in one enum, each kind with a number that never changes. The numbers order the kinds.
 //!
 //! ```text
 //!   01 partition:8                                      Replica   the descriptor and who we are in it
@@ -9,20 +8,26 @@
 //!   03 partition:8 ff*8 07 transaction:32               Decided   a commit that participants may not know yet
 //!   03 partition:8 ff*8 08                              Seal      the partition waits to be absorbed
 //!   03 partition:8 ff*8 09                              Inheritance  when its bounds changed, which sessions it evicted
+//!   03 partition:8 ff*8 0a                              Led       the led time
+//!   03 partition:8 ff*8 0b lease:8                      Lease     a lease that lies here, or a guest
+//!   03 partition:8 ff*8 0c                              Shifts    how merges have moved the deadlines of timed keys
 //!   04 partition:8                                      Floor     where the snapshot ended that was installed last
 //!   05 partition:8                                      Tombstone the newest replica that was here and was removed
 //!   10 namespace:4 escape(user key) 00 00 !version:8    Data      one version of one key
+//!   11 internal key                                     Timed     the deadline of a key
+//!   12 internal key                                     Leased    the lease of a key
 //! ```
 //!
 //! Numbers are big endian, so that they sort. In a data key the user part is escaped (`00` becomes `00 ff`) and ended
 //! by `00 00`, so that no key is a prefix of another and order is that of the keys themselves; the version is inverted,
 //! so that the newest comes first. The namespace has a fixed length and needs no escape, which saves three bytes on
-//! most keys. All but data records carry the id of the partition that *owns* them; data is found by key, so that a
-//! split moves no bytes. Records of transactions, splits and merges lie at the end of the sessions' range, so that a
-//! snapshot has the same ranges at every cluster level.
+//! most keys. The last three kinds are found by key, so that a split moves no bytes; all others carry the id of the
+//! partition that *owns* them. Those that came with later cluster levels lie at the end of the sessions' range, so that a
+//! snapshot needs no new range for them.
 
 use bytes::Bytes;
 use kontiki_types::key::{KeyRange, NAMESPACE_PREFIX_BYTES};
+use kontiki_types::lease::LeaseId;
 use kontiki_types::txn::TxnId;
 use kontiki_types::{Fault, PartitionId, SessionId, Version};
 
@@ -38,7 +43,12 @@ const PREPARED: u8 = 0x06;
 const DECIDED: u8 = 0x07;
 const SEAL: u8 = 0x08;
 const INHERITANCE: u8 = 0x09;
+const LED: u8 = 0x0a;
+const LEASE: u8 = 0x0b;
+const SHIFTS: u8 = 0x0c;
 const DATA: u8 = 0x10;
+const TIMED: u8 = 0x11;
+const LEASED: u8 = 0x12;
 
 /// Stands in place of a session's partition in the records that follow the sessions. No partition has this id.
 const NO_SESSION: [u8; 8] = [0xff; 8];
@@ -111,6 +121,33 @@ pub enum Key<B> {
         /// The version.
         version: Version,
     },
+    /// The led time of a partition, once anything is to end there: see `ends`, as for the following.
+    Led {
+        /// The partition.
+        partition: PartitionId,
+    },
+    /// A lease that a partition knows.
+    Lease {
+        /// The partition.
+        partition: PartitionId,
+        /// The lease.
+        lease: LeaseId,
+    },
+    /// How merges have moved the deadlines of timed keys.
+    Shifts {
+        /// The partition.
+        partition: PartitionId,
+    },
+    /// The deadline of a key.
+    Timed {
+        /// The internal key.
+        key: B,
+    },
+    /// The lease of a key.
+    Leased {
+        /// The internal key.
+        key: B,
+    },
 }
 
 impl<B: AsRef<[u8]>> Key<B> {
@@ -141,6 +178,14 @@ impl<B: AsRef<[u8]>> Key<B> {
                 put_data_prefix(out, key.as_ref());
                 out.extend((!version.0).to_be_bytes());
             }
+            Self::Led { partition } => put_after_sessions(out, LED, *partition),
+            Self::Lease { partition, lease } => {
+                put_after_sessions(out, LEASE, *partition);
+                out.extend(lease.0.to_be_bytes());
+            }
+            Self::Shifts { partition } => put_after_sessions(out, SHIFTS, *partition),
+            Self::Timed { key } => out.extend([&[TIMED], key.as_ref()].concat()),
+            Self::Leased { key } => out.extend([&[LEASED], key.as_ref()].concat()),
         }
     }
 }
@@ -164,6 +209,9 @@ impl Key<Bytes> {
                     return match opened {
                         [SEAL] => Some(Self::Seal { partition }),
                         [INHERITANCE] => Some(Self::Inheritance { partition }),
+                        [LED] => Some(Self::Led { partition }),
+                        [LEASE, lease @ ..] => number(lease).map(|lease| Self::Lease { partition, lease: LeaseId(lease) }),
+                        [SHIFTS] => Some(Self::Shifts { partition }),
                         _ => parse_txn(partition, opened),
                     };
                 }
@@ -176,6 +224,8 @@ impl Key<Bytes> {
                 let (prefix, version) = split_data(bytes)?;
                 Some(Self::Data { key: data_key(prefix)?, version })
             }
+            TIMED if rest.len() > NAMESPACE_PREFIX_BYTES => Some(Self::Timed { key: Bytes::copy_from_slice(rest) }),
+            LEASED if rest.len() > NAMESPACE_PREFIX_BYTES => Some(Self::Leased { key: Bytes::copy_from_slice(rest) }),
             _ => None,
         }
     }
@@ -243,6 +293,33 @@ pub fn transactions(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
     let (mut from, _) = sessions(partition);
     from.extend(NO_SESSION);
     (from, Key::<&[u8]>::Seal { partition }.encode())
+}
+
+/// The led time, the leases and the shifts of a partition: `[from, to)`.
+pub fn ends(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
+    (Key::<&[u8]>::Led { partition }.encode(), sessions(partition).1)
+}
+
+/// The deadlines of the keys in `range`: `[from, to)`.
+pub fn timed(range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
+    by_key(TIMED, range)
+}
+
+/// The leases of the keys in `range`: `[from, to)`.
+pub fn leased(range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
+    by_key(LEASED, range)
+}
+
+fn by_key(kind: u8, range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
+    ([&[kind], &range.start[..]].concat(), if range.end.is_empty() { vec![kind + 1] } else { [&[kind], &range.end[..]].concat() })
+}
+
+/// Finds the records of one kind for the keys in a range.
+pub type ByKey = fn(&KeyRange) -> (Vec<u8>, Vec<u8>);
+
+/// The kinds of records that are found by key, in order: data alone, unless something ends.
+pub fn kinds_by_key(has_ends: bool) -> &'static [ByKey] {
+    if has_ends { &[data, timed, leased] } else { &[data] }
 }
 
 /// Every data record of the keys in `range`: `[from, to)`.

@@ -25,6 +25,7 @@ mod reshape;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kontiki_types::lease::Life;
 use kontiki_types::limits::{SESSION_AGE_MS_MAX, SESSION_BYTES_MAX, SESSION_REPLIES_MAX, SESSION_TABLE_BYTES_MAX, SESSIONS_MAX};
 pub use kontiki_types::txn::Outcome;
 use kontiki_types::txn::Txn;
@@ -319,6 +320,15 @@ fn fingerprint_branches<B: std::ops::Deref<Target = [u8]>>(write: &Write<B>, oth
             Op::Put { key, value } => parts(&[b"put", key, value]),
             Op::Delete { key } => parts(&[b"delete", key]),
             Op::DeleteRange { start, end } => parts(&[b"delete range", start, end]),
+            Op::PutFor { key, value, .. } => parts(&[b"put for", key, value]),
+            Op::Append { slot, value, .. } => parts(&[b"append", slot, value]),
+            Op::Grant { lease, at, ttl_ms } => parts(&[b"grant", at, &lease.0.to_le_bytes(), &ttl_ms.to_le_bytes()]),
+            Op::End { lease, at } => parts(&[b"end", at, &lease.0.to_le_bytes()]),
+        }
+        match op.life() {
+            Some(Life::Ms(ttl_ms)) => parts(&[b"ms", &ttl_ms.to_le_bytes()]),
+            Some(Life::Lease { lease, at }) => parts(&[b"lease", at, &lease.0.to_le_bytes()]),
+            None => {}
         }
     }
     hash.finalize()

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::id::PartitionId;
-use crate::key::KeyRange;
+use crate::key::{self, KeyRange};
+use crate::lease::{LeaseId, Life, append_prefix};
 use crate::level::Level;
 use crate::partition::{Descriptor, Epoch};
 use crate::reshape::Reshape;
@@ -59,6 +60,17 @@ pub enum Command<B> {
     },
     /// A split, or a step of a merge.
     Reshape(Box<Reshape>),
+    /// As `Steps`, with a reading of the partition's led time, which some of them need.
+    Led {
+        /// The reading, in ms. Apply keeps the highest.
+        led_ms: u64,
+        /// As in `Writes`.
+        stamp_ms: u64,
+        /// As in `Steps`.
+        after: Version,
+        /// As in `Steps`.
+        steps: Vec<Step<B>>,
+    },
 }
 
 /// One caller's atomic write: all of it or nothing.
@@ -98,6 +110,40 @@ pub enum Op<B> {
         /// First key kept; never empty inside a command (the router cuts ranges at the partition's bounds) unless the
         /// partition itself has no upper bound.
         end: B,
+    },
+    /// Sets a key that ends by itself, unless it is written again before. Its result is that of a put.
+    PutFor {
+        /// The key.
+        key: B,
+        /// The value.
+        value: B,
+        /// When it ends.
+        life: Box<Life<B>>,
+    },
+    /// Sets a new key behind those that were appended before: `lease::appended_key`. Its result is that of a put.
+    Append {
+        /// `lease::append_slot` of the prefix.
+        slot: B,
+        /// The value.
+        value: B,
+        /// When it ends, if it does.
+        life: Option<Box<Life<B>>>,
+    },
+    /// Makes a lease before any operation of its write, or renews it. Its result is that of a put.
+    Grant {
+        /// Its number.
+        lease: LeaseId,
+        /// The key at which it lies. That key itself is not touched.
+        at: B,
+        /// Its TTL.
+        ttl_ms: u64,
+    },
+    /// Ends a lease with its keys. Its result is that of a delete.
+    End {
+        /// Its number.
+        lease: LeaseId,
+        /// The key at which it lies.
+        at: B,
     },
 }
 
@@ -160,6 +206,7 @@ impl<B> Command<B> {
             Self::Writes { writes, .. } => writes.iter().map(Write::level).max().unwrap_or_default(),
             Self::Steps { .. } => Level::TRANSACTIONS,
             Self::Reshape(_) => Level::SPLITS,
+            Self::Led { .. } => Level::LEASES,
             Self::OpenSession { .. } | Self::AdvanceClock { .. } | Self::SetDescriptor { .. } | Self::AdvanceHorizon { .. } => {
                 Level::FIRST
             }
@@ -190,7 +237,37 @@ impl<B> Op<B> {
     pub fn level(&self) -> Level {
         match self {
             Self::Put { .. } | Self::Delete { .. } | Self::DeleteRange { .. } => Level::FIRST,
+            Self::PutFor { .. } | Self::Append { .. } | Self::Grant { .. } | Self::End { .. } => Level::LEASES,
         }
+    }
+
+    /// The same operation with another form of its bytes.
+    pub fn map<T>(&self, convert: impl Fn(&B) -> T) -> Op<T> {
+        let life = |life: &Life<B>| Box::new(life.map(&convert));
+        match self {
+            Self::Put { key, value } => Op::Put { key: convert(key), value: convert(value) },
+            Self::Delete { key } => Op::Delete { key: convert(key) },
+            Self::DeleteRange { start, end } => Op::DeleteRange { start: convert(start), end: convert(end) },
+            Self::PutFor { key, value, life: own } => Op::PutFor { key: convert(key), value: convert(value), life: life(own) },
+            Self::Append { slot, value, life: own } => {
+                Op::Append { slot: convert(slot), value: convert(value), life: own.as_deref().map(life) }
+            }
+            Self::Grant { lease, at, ttl_ms } => Op::Grant { lease: *lease, at: convert(at), ttl_ms: *ttl_ms },
+            Self::End { lease, at } => Op::End { lease: *lease, at: convert(at) },
+        }
+    }
+
+    /// When the key that it sets ends.
+    pub fn life(&self) -> Option<&Life<B>> {
+        match self {
+            Self::PutFor { life, .. } | Self::Append { life: Some(life), .. } => Some(life),
+            _ => None,
+        }
+    }
+
+    /// Whether it sets a deadline, and so needs a reading of the led time.
+    pub fn needs_time(&self) -> bool {
+        matches!(self, Self::Grant { .. }) || matches!(self.life(), Some(Life::Ms(_)))
     }
 }
 
@@ -233,17 +310,26 @@ impl<B: AsRef<[u8]>> Op<B> {
     /// The key, or the start of the range: what routes this operation.
     pub fn key(&self) -> &[u8] {
         match self {
-            Self::Put { key, .. } | Self::Delete { key } => key.as_ref(),
-            Self::DeleteRange { start, .. } => start.as_ref(),
+            Self::Put { key, .. }
+            | Self::Delete { key }
+            | Self::DeleteRange { start: key, .. }
+            | Self::PutFor { key, .. }
+            | Self::Append { slot: key, .. }
+            | Self::Grant { at: key, .. }
+            | Self::End { at: key, .. } => key.as_ref(),
         }
     }
 
     /// The keys that it may write.
     pub fn span(&self) -> KeyRange {
-        if let Self::DeleteRange { start, end } = self { range_of(start, end) } else { KeyRange::of_key(self.key()) }
+        match self {
+            Self::DeleteRange { start, end } => range_of(start, end),
+            Self::Append { slot, .. } => append_span(slot.as_ref()),
+            _ => KeyRange::of_key(self.key()),
+        }
     }
 
-    /// Whether all of them lie in a range.
+    /// Whether it belongs to the partition of a range.
     pub fn lies_in(&self, range: &KeyRange) -> bool {
         if let Self::DeleteRange { .. } = self { range.contains_range(&self.span()) } else { range.contains(self.key()) }
     }
@@ -252,7 +338,10 @@ impl<B: AsRef<[u8]>> Op<B> {
     pub fn size_bytes(&self) -> usize {
         match self {
             Self::Put { key, value } => key.as_ref().len() + value.as_ref().len(),
-            Self::Delete { key } => key.as_ref().len(),
+            Self::Delete { key } | Self::Grant { at: key, .. } | Self::End { at: key, .. } => key.as_ref().len(),
+            Self::PutFor { key, value, .. } | Self::Append { slot: key, value, .. } => {
+                key.as_ref().len() + value.as_ref().len() + self.life().and_then(Life::at).map_or(0, |at| at.as_ref().len())
+            }
             Self::DeleteRange { start, end } => start.as_ref().len() + end.as_ref().len(),
         }
     }
@@ -263,6 +352,11 @@ impl<B: AsRef<[u8]>> Write<B> {
     pub fn size_bytes(&self) -> usize {
         self.conditions.iter().map(Condition::size_bytes).sum::<usize>() + self.ops.iter().map(Op::size_bytes).sum::<usize>()
     }
+}
+
+/// The keys that an append with this slot may make.
+pub fn append_span(slot: &[u8]) -> KeyRange {
+    KeyRange::new(key::successor(append_prefix(slot)), key::successor(slot))
 }
 
 fn range_of<B: AsRef<[u8]>>(start: &B, end: &B) -> KeyRange {

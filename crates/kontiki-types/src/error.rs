@@ -19,8 +19,8 @@ use crate::version::Version;
 /// again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ThisError)]
 pub enum Reject {
-    /// A condition did not hold.
-    #[error("condition {index} on key `{}` failed: the key {}; read it again and decide anew", key::display(key), found(*.version))]
+    /// A condition did not hold. A write under a lease has one more, [`Reject::LEASE_INDEX`]: that the lease is there.
+    #[error("{}", failed(*.index, key, *.version))]
     ConditionFailed {
         /// Which condition, from 0.
         index: u32,
@@ -121,8 +121,13 @@ pub enum Reject {
     },
 }
 
-fn found(version: Option<Version>) -> String {
-    version.map_or_else(|| "is absent".to_owned(), |version| format!("has version {version}"))
+fn failed(index: u32, key: &[u8], version: Option<Version>) -> String {
+    let key = key::display(key);
+    if index == Reject::LEASE_INDEX {
+        return format!("the lease at `{key}` has ended; take a new one, and put its keys again");
+    }
+    let found = version.map_or_else(|| "is absent".to_owned(), |version| format!("has version {version}"));
+    format!("condition {index} on key `{key}` failed: the key {found}; read it again and decide anew")
 }
 
 fn shape(descriptors: &[Descriptor]) -> String {
@@ -134,6 +139,14 @@ fn shape(descriptors: &[Descriptor]) -> String {
 }
 
 impl Reject {
+    /// The index of `ConditionFailed` for a lease that has ended. Its key is the one at which the lease lay.
+    pub const LEASE_INDEX: u32 = u32::MAX;
+
+    /// The refusal of a write under the lease that lay at a key.
+    pub fn lease_ended(at: Bytes) -> Self {
+        Self::ConditionFailed { index: Self::LEASE_INDEX, key: at, version: None }
+    }
+
     /// `Invalid` with a reason.
     pub fn invalid(reason: impl Into<String>) -> Self {
         Self::Invalid { reason: reason.into() }
@@ -356,6 +369,8 @@ pub enum ErrorKind {
     Denied,
     /// Other writes have changed what a transaction has read, in every run until its time was over. Nothing was written.
     Conflict,
+    /// The lease of the write has ended. Nothing was written.
+    LeaseEnded,
 }
 
 impl ErrorKind {
@@ -376,6 +391,7 @@ impl ErrorKind {
             Self::Internal => "internal",
             Self::Denied => "denied",
             Self::Conflict => "conflict",
+            Self::LeaseEnded => "lease_ended",
         }
     }
 }
@@ -449,6 +465,7 @@ impl From<CallError> for Error {
     fn from(error: CallError) -> Self {
         let kind = match &error {
             CallError::Reject(reject) => match reject {
+                Reject::ConditionFailed { index: Reject::LEASE_INDEX, .. } => ErrorKind::LeaseEnded,
                 Reject::ConditionFailed { .. } => ErrorKind::ConditionFailed,
                 Reject::TooLarge { .. } | Reject::Invalid { .. } | Reject::CrossPartition { .. } => ErrorKind::Invalid,
                 Reject::SessionExpired { .. } | Reject::SessionConflict { .. } => ErrorKind::Session,

@@ -53,8 +53,11 @@ impl Level {
     /// Splits and merges: `Command::Reshape`, the records of seals and inheritance, and the system keys of settings,
     /// cuts and the next partition id.
     pub const SPLITS: Self = Self(6);
+    /// Watches and leases: their services, `Command::Led`, the operations with a life, flags in rows, and the records of
+    /// led time, leases, and timed and leased keys.
+    pub const LEASES: Self = Self(7);
     /// The newest level that this program knows.
-    pub const NEWEST: Self = Self::SPLITS;
+    pub const NEWEST: Self = Self::LEASES;
 }
 
 /// A node that announces no level knows the first one.

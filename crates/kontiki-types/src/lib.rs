@@ -9,6 +9,8 @@
 //!   version ── session ── command ── reply ── effect  what a Raft log carries, and what applying it returns
 //!   txn                                               writes over several partitions, and their steps
 //!   reshape ── partitioning                           splits and merges; the settings and figures that they go by
+//!   lease                                             keys that end, and leases
+//!   watch                                             events, and the marks up to which they were delivered
 //!   read                                              what is asked without the log
 //!   error ── limits ── encoding                       how it fails, how large it may be, how it is written down
 //!   level                                             which of it all nodes of the cluster know
@@ -24,6 +26,7 @@ pub mod encoding;
 pub mod error;
 pub mod id;
 pub mod key;
+pub mod lease;
 pub mod level;
 pub mod limits;
 pub mod lineage;
@@ -35,6 +38,7 @@ pub mod reshape;
 pub mod session;
 pub mod txn;
 pub mod version;
+pub mod watch;
 
 pub use bytes::Bytes;
 

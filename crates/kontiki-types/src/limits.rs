@@ -6,6 +6,7 @@ use bytes::Bytes;
 use crate::command::{Condition, Op, Write};
 use crate::error::Reject;
 use crate::key::{self, KeyRange};
+use crate::lease::{APPENDED_BYTES, Life};
 use crate::read::{Changes, Read, Row, Scan};
 use crate::txn::{ReadRange, Txn};
 
@@ -158,6 +159,29 @@ pub const RETENTION_MS_MIN: u64 = 1000;
 /// A token names at most this many partitions.
 pub const TOKEN_PARTITIONS_MAX: usize = 4096;
 
+/// The shortest TTL of a key or a lease, in ms: a leader ends them in turns of 100 ms.
+pub const TTL_MS_MIN: u64 = 500;
+/// The longest TTL, in ms: 366 days.
+pub const TTL_MS_MAX: u64 = 366 * 24 * 60 * 60 * 1000;
+/// Leases that one partition knows, its guests included: they lie in memory, and a split rewrites them.
+pub const LEASES_MAX: usize = 64 * 1024;
+/// Leased keys of one partition: they lie in memory.
+pub const LEASED_KEYS_MAX: usize = 256 * 1024;
+/// Bytes of these keys, and of those at which the leases lie.
+pub const LEASED_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Keys of one lease in one partition: they end in one entry, about 10 ms of apply.
+pub const LEASE_KEYS_MAX: usize = 4096;
+/// Leases of one renewal, and of one page of a list.
+pub const LEASE_CALL_MAX: usize = 4096;
+/// Watches of one stream.
+pub const STREAM_WATCHES_MAX: usize = 16 * 1024;
+/// Watches of one node.
+pub const WATCHES_MAX: usize = 256 * 1024;
+/// Bytes of events after which an update ends.
+pub const UPDATE_BYTES_MAX: usize = 1024 * 1024;
+/// Bytes of the newest rows that a node keeps in memory for watchers. Its watched partitions get equal shares.
+pub const TAIL_BYTES_MAX: usize = 64 * 1024 * 1024;
+
 /// Refuses a size above its limit. `what` names it with its unit.
 pub fn at_most(what: &str, actual: usize, limit: usize) -> Result<(), Reject> {
     if actual <= limit {
@@ -199,6 +223,34 @@ pub fn check_value(value: &[u8]) -> Result<(), Reject> {
     at_most("value size in bytes", value.len(), VALUE_BYTES_MAX)
 }
 
+/// Checks the TTL of a key or a lease.
+pub fn check_ttl(ttl_ms: u64) -> Result<(), Reject> {
+    if (TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
+        return Ok(());
+    }
+    Err(Reject::invalid(format!("the TTL is {ttl_ms} ms; give one from {TTL_MS_MIN} ms to 366 days")))
+}
+
+fn check_op(op: &Op<Bytes>) -> Result<(), Reject> {
+    match op {
+        Op::DeleteRange { start, end } => return check_range(&KeyRange::new(start.clone(), end.clone())),
+        Op::Append { slot, .. } if slot.len() <= key::NAMESPACE_PREFIX_BYTES + APPENDED_BYTES => {
+            return Err(Reject::invalid("the prefix of an append is empty; give one of 1 byte or more"));
+        }
+        _ => check_key(op.key())?,
+    }
+    match op {
+        Op::Put { value, .. } | Op::PutFor { value, .. } | Op::Append { value, .. } => check_value(value)?,
+        Op::Grant { ttl_ms, .. } => check_ttl(*ttl_ms)?,
+        Op::Delete { .. } | Op::DeleteRange { .. } | Op::End { .. } => {}
+    }
+    match op.life() {
+        Some(Life::Ms(ttl_ms)) => check_ttl(*ttl_ms),
+        Some(Life::Lease { at, .. }) => check_key(at),
+        None => Ok(()),
+    }
+}
+
 /// Checks the ends of a range: not reversed, and no end longer than a key may be (plus the namespace and one byte).
 pub fn check_range(range: &KeyRange) -> Result<(), Reject> {
     if range.is_reversed() {
@@ -236,16 +288,7 @@ fn check_branches(write: &Write<Bytes>, otherwise: &[Op<Bytes>]) -> Result<(), R
     at_most("conditions of one write", write.conditions.len(), WRITE_CONDITIONS_MAX)?;
     let ranges = write.ops.iter().chain(otherwise).filter(|op| matches!(op, Op::DeleteRange { .. })).count();
     at_most("range deletes of one write", ranges, DELETE_RANGES_MAX)?;
-    for op in write.ops.iter().chain(otherwise) {
-        match op {
-            Op::Put { key, value } => {
-                check_key(key)?;
-                check_value(value)?;
-            }
-            Op::Delete { key } => check_key(key)?,
-            Op::DeleteRange { start, end } => check_range(&KeyRange::new(start.clone(), end.clone()))?,
-        }
-    }
+    write.ops.iter().chain(otherwise).try_for_each(check_op)?;
     for condition in &write.conditions {
         if let Condition::Unchanged { .. } = condition {
             check_range(&condition.span())?;

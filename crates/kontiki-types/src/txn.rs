@@ -10,6 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::spans::Spans;
+use crate::lease::EndStep;
 use crate::read::{Changes, Read};
 use crate::{Condition, Epoch, KeyRange, Level, Op, OpResult, PartitionId, Reject, SessionId, Version, Write, WriteReply};
 
@@ -157,6 +158,8 @@ pub enum Step<B> {
     Write(Write<B>),
     /// A step of a transaction, with the epoch by which it was routed.
     Txn(Epoch, Box<TxnStep>),
+    /// A step about leases and timed keys, with the epoch for which it was decided.
+    Ends(Epoch, Box<EndStep>),
 }
 
 impl<B> Step<B> {
@@ -164,7 +167,19 @@ impl<B> Step<B> {
     pub fn level(&self) -> Level {
         match self {
             Self::Write(write) => write.level(),
-            Self::Txn(..) => Level::TRANSACTIONS,
+            Self::Txn(_, step) => {
+                step.part().into_iter().flat_map(Part::ops).map(Op::level).fold(Level::TRANSACTIONS, Level::max)
+            }
+            Self::Ends(..) => Level::LEASES,
+        }
+    }
+
+    /// Whether it needs a reading of the led time.
+    pub fn needs_time(&self) -> bool {
+        match self {
+            Self::Write(write) => write.ops.iter().any(Op::needs_time),
+            Self::Txn(_, step) => step.part().into_iter().flat_map(Part::ops).any(Op::needs_time),
+            Self::Ends(..) => true,
         }
     }
 }
@@ -175,6 +190,7 @@ impl Step<Bytes> {
         match self {
             Self::Write(write) => write.size_bytes(),
             Self::Txn(_, step) => step.size_bytes(),
+            Self::Ends(_, step) => step.size_bytes(),
         }
     }
 }
@@ -230,6 +246,14 @@ pub struct Commit {
 }
 
 impl TxnStep {
+    /// The share of the transaction that it carries.
+    pub fn part(&self) -> Option<&Part> {
+        match self {
+            Self::Prepare { part, .. } | Self::Commit(Commit { part, .. }) => Some(part),
+            Self::Abort { .. } | Self::Resolve { .. } | Self::Forget { .. } => None,
+        }
+    }
+
     /// Payload bytes.
     pub fn size_bytes(&self) -> usize {
         /// An encoded result with its index, at most.
@@ -280,8 +304,17 @@ pub enum StepReply {
         /// For the caller.
         outcome: Outcome,
     },
-    /// To `Resolve` and `Forget`.
+    /// To `Resolve`, `Forget` and `Time`.
     Done,
+    /// To `Renew`: the TTL of each lease in ms, or 0 if it does not lie here.
+    Renewed(Vec<u64>),
+    /// To `Expire` and `Gone`: how many leases and timed keys have ended.
+    Ended {
+        /// Leases, or guests.
+        leases: u64,
+        /// Timed keys.
+        keys: u64,
+    },
 }
 
 /// A transaction under way, as the leader of one partition sees it.

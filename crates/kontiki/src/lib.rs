@@ -45,18 +45,20 @@
 //! simulated time, with faults.
 
 pub use kontiki_client::{
-    AccessChanged, Certificates, ChangesOptions, ChangesPage, Client, ClientOptions, Deletion, Dial, Endpoint, Io, Issued,
-    NodeStatus, Page, PageStream, PartitionStatus, Pem, ScanOptions, ScanStream, Secret, Seen, TcpDial, Transaction, UserToken,
-    WriteBatch,
+    AccessChanged, Certificates, ChangesOptions, ChangesPage, Client, ClientOptions, Deletion, Delivery, Dial, Endpoint, Fence,
+    Io, Issued, Lease, NodeStatus, Page, PageStream, PartitionStatus, Pem, ScanOptions, ScanStream, Secret, Seen, TcpDial,
+    Transaction, Update, UserToken, Watch, WatchOptions, WriteBatch,
 };
 pub use kontiki_server::{
     AdmissionOptions, HistoryOptions, LISTEN_ANYWHERE, LogOptions, LogRetention, Node, NodeBuilder, NodeOptions, RaftOptions,
     RocksOptions, SecurityOptions, SnapshotOptions, env, offline,
 };
 pub use kontiki_types::command::Route;
+pub use kontiki_types::lease::{LeaseId, LeaseStatus, Lifetime};
 pub use kontiki_types::partitioning::{Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit};
 pub use kontiki_types::reshape::{Reshaped, Seal};
 pub use kontiki_types::txn::{Branch, TxnStatus};
+pub use kontiki_types::watch::{Event, Mark};
 pub use kontiki_types::{
     Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error, ErrorKind, KeyRange, Level, NamespaceId,
     NodeId, NodeInfo, NodeState, OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica, ReplicaId, RequestId, Role,

@@ -1,9 +1,24 @@
 //! An atomic write, built step by step.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use kontiki_types::lease::{LeaseId, Life, append_slot, appended_key};
 use kontiki_types::{Condition, Epoch, KeyRange, NamespaceId, Op, Version, Write, key};
 
 use super::keys::user;
+use super::lease::Lease;
+
+/// What a write can depend on holding, such as a lock: a key that keeps one version for as long as it is held.
+pub trait Fence {
+    /// The key, and that version.
+    fn fence(&self) -> (Bytes, Version);
+}
+
+/// A TTL in ms, rounded up.
+pub(super) fn ms(ttl: Duration) -> u64 {
+    u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}
 
 /// Changes that are applied together if all conditions hold, or not at all. The keys may lie in any
 /// partitions. Conditions are checked on the state before the first change.
@@ -20,6 +35,8 @@ pub struct WriteBatch {
     /// With user keys: the client adds its namespace.
     conditions: Vec<Condition<Bytes>>,
     ops: Vec<Op<Bytes>>,
+    /// The leases that its keys end with.
+    pub(super) leases: Vec<Lease>,
 }
 
 impl WriteBatch {
@@ -62,6 +79,61 @@ impl WriteBatch {
     /// of the scan that has read it. The range may hold `limits::CONDITION_RANGE_KEYS_MAX` keys in each partition.
     pub fn if_unchanged(self, start: impl Into<Bytes>, end: impl Into<Bytes>, since: Version) -> Self {
         self.condition(Condition::Unchanged { start: start.into(), end: end.into(), since })
+    }
+
+    /// Only if a lock, or another fence, is still held.
+    pub fn guard(self, held: &impl Fence) -> Self {
+        let (key, version) = held.fence();
+        self.if_version(key, version)
+    }
+
+    /// Sets a key that ends by itself, no sooner than `ttl` after the write was sent, unless it is written again before.
+    pub fn put_for(self, ttl: Duration, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        self.op(Op::PutFor { key: key.into(), value: value.into(), life: Box::new(Life::Ms(ms(ttl))) })
+    }
+
+    /// Sets a key that ends with a lease, unless it is written again before. `ErrorKind::LeaseEnded` if the lease has ended.
+    pub fn put_with(self, lease: &Lease, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        self.using(lease).op(Op::PutFor { key: key.into(), value: value.into(), life: life_of(lease) })
+    }
+
+    /// Sets a new key behind all that were appended to this prefix before: [`WriteBatch::appended`] names it. Keep other
+    /// binary keys away from the prefix. A range delete of the same batch does not see it.
+    pub fn append(self, prefix: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.op(Op::Append { slot: append_slot(prefix.as_ref()), value: value.into(), life: None })
+    }
+
+    /// As [`WriteBatch::append`], for a key that ends with a lease.
+    pub fn append_with(self, lease: &Lease, prefix: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.using(lease).op(Op::Append { slot: append_slot(prefix.as_ref()), value: value.into(), life: Some(life_of(lease)) })
+    }
+
+    /// The key that an append has made. `version` is that of the write, `index` the append's place among its changes.
+    pub fn appended(prefix: impl AsRef<[u8]>, version: Version, index: u16) -> Bytes {
+        appended_key(prefix.as_ref(), version, index)
+    }
+
+    /// Adds the conditions and the changes of another batch.
+    pub fn and(mut self, other: Self) -> Self {
+        self.conditions.extend(other.conditions);
+        self.ops.extend(other.ops);
+        other.leases.iter().fold(self, Self::using)
+    }
+
+    /// Grants the lease with this write, unless it was granted before.
+    pub(super) fn using(mut self, lease: &Lease) -> Self {
+        if self.leases.last() != Some(lease) {
+            self.leases.push(lease.clone());
+        }
+        self
+    }
+
+    pub(super) fn grant(self, lease: &Lease, ttl_ms: u64) -> Self {
+        self.op(Op::Grant { lease: lease.id(), at: lease.at(), ttl_ms })
+    }
+
+    pub(super) fn end(self, lease: LeaseId, at: Bytes) -> Self {
+        self.op(Op::End { lease, at })
     }
 
     /// Sets a key.
@@ -123,17 +195,29 @@ impl WriteBatch {
         }
         for op in &mut self.ops {
             match op {
-                Op::Put { key: old, .. } | Op::Delete { key: old } => *old = key(old),
+                Op::Put { key: old, .. }
+                | Op::Delete { key: old }
+                | Op::PutFor { key: old, .. }
+                | Op::Append { slot: old, .. }
+                | Op::Grant { at: old, .. }
+                | Op::End { at: old, .. } => *old = key(old),
                 Op::DeleteRange { start, end } => KeyRange { start: *start, end: *end } = range(start, end),
+            }
+            if let Op::PutFor { life, .. } | Op::Append { life: Some(life), .. } = op {
+                **life = life.map(&key);
             }
         }
     }
 }
 
+fn life_of(lease: &Lease) -> Box<Life<Bytes>> {
+    Box::new(Life::Lease { lease: lease.id(), at: lease.at() })
+}
+
 impl From<Write<Bytes>> for WriteBatch {
     /// A write with internal keys, as the services decode it. Its namespace, epoch and request id are dropped.
     fn from(write: Write<Bytes>) -> Self {
-        let mut batch = Self { conditions: write.conditions, ops: write.ops };
+        let mut batch = Self { conditions: write.conditions, ops: write.ops, leases: Vec::new() };
         batch.convert(user, |start, end| KeyRange::new(user(start), user(end)));
         batch
     }

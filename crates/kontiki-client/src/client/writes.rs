@@ -8,9 +8,11 @@ use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{
     Epoch, Error, ErrorKind, KeyRange, Level, Op, OpResult, Reject, RequestId, SessionId, Version, Write, WriteReply, key, limits,
 };
+use tokio::time::Instant;
 
 use super::batch::WriteBatch;
 use super::keys::user;
+use super::lease::Lease;
 use super::{Client, Seen};
 use crate::router::{Extent, Failure};
 
@@ -21,6 +23,24 @@ pub struct Deletion {
     pub existed: bool,
     /// The version of the delete.
     pub version: Version,
+}
+
+/// A batch with the grants that its leases need behind its own changes.
+struct Granting {
+    batch: WriteBatch,
+    /// How many changes are the caller's.
+    changes: usize,
+    leases: Vec<Lease>,
+}
+
+impl Granting {
+    fn of(mut batch: WriteBatch) -> Self {
+        let (changes, mut leases) = (batch.len(), std::mem::take(&mut batch.leases));
+        leases.sort_by_key(Lease::id);
+        leases.dedup();
+        let grants = leases.iter().filter_map(|lease| Some((lease, lease.to_grant()?)));
+        Self { batch: grants.fold(batch, |batch, (lease, ttl_ms)| batch.grant(lease, ttl_ms)), changes, leases }
+    }
 }
 
 /// Writes.
@@ -46,22 +66,49 @@ impl Client {
     /// As [`Client::write`], with the versions seen. `request`: the caller's own request id, instead of one of the
     /// client's session; its session must be open at the partition of the smallest key that the batch changes.
     pub async fn write_with(&self, batch: WriteBatch, request: Option<RequestId>) -> Result<Seen<WriteReply>, Error> {
-        let txn = Write { request, ..batch.into_write(self.namespace) }.into();
-        let Seen { value: (_, value), token, age_ms } = self.commit(txn).await?;
+        let Seen { value: (_, value), token, age_ms } = if batch.leases.is_empty() {
+            self.commit(Write { request, ..batch.into_write(self.namespace) }.into()).await?
+        } else {
+            Box::pin(self.write_branches(batch, None, request)).await?
+        };
         Ok(Seen { value, token, age_ms })
     }
 
     /// As [`Client::write`], but if a condition of `batch` fails, the changes of `otherwise` are applied in its place. Returns
     /// which were. `otherwise` has no conditions of its own.
     pub async fn write_or_else(&self, batch: WriteBatch, otherwise: WriteBatch) -> Result<(Branch, WriteReply), Error> {
-        let Write { conditions, ops, .. } = otherwise.into_write(self.namespace);
-        if !conditions.is_empty() {
-            return Err(Reject::invalid(
-                "the else branch has conditions, and takes none; decide between more cases in `transact`",
-            )
-            .into());
+        Ok(self.write_branches(batch, Some(otherwise), None).await?.value)
+    }
+
+    /// Applies a write that may have an else branch or leases. It grants those of them that no write has granted yet.
+    async fn write_branches(
+        &self,
+        batch: WriteBatch,
+        otherwise: Option<WriteBatch>,
+        request: Option<RequestId>,
+    ) -> Result<Seen<(Branch, WriteReply)>, Error> {
+        let (then, otherwise) = (Granting::of(batch), otherwise.map(Granting::of));
+        let mut txn: Txn = Write { request, ..then.batch.into_write(self.namespace) }.into();
+        let mut branches = vec![(then.changes, then.leases)];
+        if let Some(otherwise) = otherwise {
+            let Write { conditions, ops, .. } = otherwise.batch.into_write(self.namespace);
+            if !conditions.is_empty() {
+                let why = "the else branch has conditions, and takes none; decide between more cases in `transact`";
+                return Err(Reject::invalid(why).into());
+            }
+            txn.otherwise = Some(ops);
+            branches.push((otherwise.changes, otherwise.leases));
         }
-        Ok(self.commit(Txn { otherwise: Some(ops), ..batch.into_write(self.namespace).into() }).await?.value)
+        if let Some(ended) = branches.iter().flat_map(|(_, leases)| leases).find(|lease| lease.has_ended()) {
+            return Err(Reject::lease_ended(ended.at()).into());
+        }
+        let sent = Instant::now();
+        let mut written = self.commit(txn).await?;
+        if let Some((changes, leases)) = branches.get(written.value.0 as usize) {
+            written.value.1.results.truncate(*changes);
+            leases.iter().for_each(|lease| lease.note_granted(sent));
+        }
+        Ok(written)
     }
 
     /// Applies a write with internal keys, as the services decode it.

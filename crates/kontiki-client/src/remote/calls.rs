@@ -11,9 +11,11 @@ use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::{convert, error, v1};
 use kontiki_types::access::{AccessChange, AuditRow, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
+use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
+use kontiki_types::watch::Subscription;
 use kontiki_types::{
     CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Reply, SessionId,
     Version, Write, WriteReply, encoding, key,
@@ -25,6 +27,7 @@ use tonic::{Request, Response, Status};
 use super::silence::Silence;
 use super::{Node, Remote};
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
+use crate::endpoint::delivery::Delivery;
 use crate::endpoint::status::NodeStatus;
 use crate::endpoint::{Answer, Answers, Contact, Endpoint};
 
@@ -218,6 +221,26 @@ impl Endpoint for Remote {
         self.send_step(partition, &step, timeout)
     }
 
+    fn watch(&self, route: Route, asked: Subscription, timeout: Duration) -> Answer<Answers<Delivery>> {
+        self.open_watch(route, asked, timeout)
+    }
+
+    fn maps(&self, timeout: Duration) -> Answer<Answers<PartitionMap>> {
+        self.open_maps(timeout)
+    }
+
+    fn renew(&self, route: Route, leases: Vec<LeaseRef>, only_look: bool, timeout: Duration) -> Answer<Vec<u64>> {
+        self.send_renew(route, leases, only_look, timeout)
+    }
+
+    fn leases(&self, route: Route, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>> {
+        self.send_list(route, listing, timeout)
+    }
+
+    fn lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {
+        self.send_lifetimes(route, range, at, timeout)
+    }
+
     fn on_behalf(&self, callers: &Arc<OnBehalf>) -> Option<Arc<dyn Endpoint>> {
         self.on_behalf.is_empty().then(|| Arc::new(Self { on_behalf: callers.encode().into(), ..self.clone() }) as _)
     }
@@ -277,9 +300,8 @@ impl Endpoint for Remote {
         }
         let through = || {
             let addr = format!("{node} through {}", this.addr).into();
-            let clients = (this.kv.clone(), this.cluster.clone(), this.access.clone(), this.partitioning.clone());
             let silence = Silence::new(this.silence.heard.clone(), this.silence.lasts_max);
-            Arc::new(Node::new(addr, Some(node), clients, this.breaker.lock().another(), silence, this.home.clone()))
+            Arc::new(Node::new(addr, Some(node), this.channel.clone(), this.breaker.lock().another(), silence, this.home.clone()))
         };
         let node = this.onward.lock().entry(node).or_insert_with(through).clone();
         Some(Arc::new(Self { node, ..self.clone() }))

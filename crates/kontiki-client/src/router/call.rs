@@ -17,6 +17,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 pub(crate) struct Call {
     timeout: Duration,
     pub(super) deadline: Instant,
+    /// The longest time of one attempt, where that is less than the client's own.
+    pub(super) attempt_max: Duration,
     /// The callers whose rights count, if not the client's own.
     pub(super) on_behalf: Option<Arc<OnBehalf>>,
     /// Attempts made so far.
@@ -41,6 +43,7 @@ impl Call {
         Self {
             timeout,
             deadline: Instant::now() + timeout,
+            attempt_max: timeout,
             on_behalf: None,
             attempts: 0,
             pauses: 0,
@@ -56,6 +59,11 @@ impl Call {
     /// The same call for other callers.
     pub(crate) fn on_behalf(self, on_behalf: Option<Arc<OnBehalf>>) -> Self {
         Self { on_behalf, ..self }
+    }
+
+    /// The same call, which turns to another node sooner.
+    pub(crate) fn with_attempts_of(self, attempt_max: Duration) -> Self {
+        Self { attempt_max, ..self }
     }
 
     /// An endpoint as this call has to use it.

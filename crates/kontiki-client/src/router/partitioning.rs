@@ -5,28 +5,12 @@ use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChan
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::{CallError, Level, NodeId, PartitionId, PartitionMap, Reject, Reply};
 
-use super::txn::LEVEL_RISES_WITHIN;
 use super::write::{final_refusal, place_of_partition};
 use super::{Aim, Call, Failure, Router, Target};
 
 impl Router {
-    /// Waits a moment for a new cluster to reach the level: an older node does not know these calls.
     async fn await_splits(&self, call: &mut Call) -> Result<(), CallError> {
-        loop {
-            let view = self.map.view();
-            if view.map.level >= Level::SPLITS {
-                return Ok(());
-            }
-            let why = format!(
-                "splits and merges need cluster level {}, and the cluster is at {}: a node runs an older program, or is down; `kontiki status` shows which",
-                Level::SPLITS,
-                view.map.level
-            );
-            if call.elapsed() >= LEVEL_RISES_WITHIN.min(call.left()) && call.pauses > 0 {
-                return Err(CallError::unavailable(why));
-            }
-            self.refresh_and_pause(call, view.generation, &why).await?;
-        }
+        self.await_level(Level::SPLITS, "splits and merges", call).await
     }
 
     /// Adds or removes a bound.

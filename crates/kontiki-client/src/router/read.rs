@@ -255,7 +255,7 @@ impl Router {
 }
 
 /// The partitions that a range touches, and the epochs of their bounds. None if the map has a gap there.
-fn shape(map: &PartitionMap, range: &KeyRange) -> Vec<(PartitionId, u64)> {
+pub(super) fn shape(map: &PartitionMap, range: &KeyRange) -> Vec<(PartitionId, u64)> {
     let touched = map.cut(range).unwrap_or_default().into_iter().map(|(at, _)| &map.partitions[at]);
     touched.map(|descriptor| (descriptor.id, descriptor.epoch.bounds)).collect()
 }

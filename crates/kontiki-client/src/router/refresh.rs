@@ -2,11 +2,13 @@
 //! refresh.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_types::{CallError, Denial, Reject};
+use kontiki_types::{CallError, Denial, PartitionMap, Reject};
 
 use super::{Call, REDIRECTS_MAX, Router, limited};
+use crate::endpoint::{Contact, Endpoint};
 
 impl Router {
     /// Refreshes the map, unless it has changed since generation `seen`. If no node returns a map and one is of another
@@ -35,9 +37,7 @@ impl Router {
                     last = CallError::unavailable("the cluster has no partitions yet: it is being created");
                 }
                 Ok(map) => {
-                    self.replaced.refuted();
-                    self.map.install(map);
-                    self.peers.keep_only(&self.map.view().map);
+                    self.hear(map);
                     return Ok(());
                 }
                 Err(CallError::Denied(denied)) if denied.reason == Denial::UntrustedNode => untrusted.push(denied),
@@ -54,6 +54,22 @@ impl Router {
             Some(denied) if matches!(last, CallError::Retry(_)) => CallError::unavailable(denied.message.clone()),
             _ => last,
         })
+    }
+
+    /// Takes a node's map, unless it is empty.
+    pub(crate) fn hear(&self, map: PartitionMap) {
+        if !map.partitions.is_empty() {
+            self.replaced.refuted();
+            self.map.install(map);
+            self.peers.keep_only(&self.map.view().map);
+        }
+    }
+
+    /// One of the nodes that have answered their last call.
+    pub(crate) fn any_node(&self) -> Option<Arc<dyn Endpoint>> {
+        let mut everyone = self.peers.everyone(&self.map.view().map);
+        everyone.retain(|endpoint| endpoint.contact() == Contact::Answers);
+        everyone.get(self.pace.pick(everyone.len())).cloned()
     }
 
     /// Refreshes the map, and waits before the next attempt unless the new map can be used at once.

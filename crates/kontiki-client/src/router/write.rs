@@ -40,6 +40,9 @@ impl Router {
     /// `seen`: the highest version that the client has seen.
     pub(crate) async fn write(&self, mut txn: Txn, seen: Version, extent: Extent, mut call: Call) -> Result<Written, Failure> {
         limits::check_txn(&txn).map_err(CallError::from)?;
+        if txn.ops().any(|op| op.level() == Level::LEASES) {
+            Box::pin(self.await_leases(&mut call)).await?;
+        }
         let (request, demanded) = (txn.write.request, txn.after);
         txn.after = demanded.max(seen);
         let mut ticket: Option<Ticket> = None;

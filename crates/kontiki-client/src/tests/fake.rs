@@ -331,6 +331,7 @@ impl Partition {
                 }
                 OpResult::DeletedRange { count: keys.len() as u64, resume }
             }
+            other => panic!("the fake cluster knows no {other:?}"),
         }
     }
 }

@@ -8,10 +8,12 @@
 //! ```
 
 mod access;
+pub mod lease;
 mod map;
 mod partitioning;
 mod read;
 mod txn;
+pub mod watch;
 mod write;
 
 use bytes::Bytes;

@@ -2,9 +2,11 @@
 
 use bytes::Bytes;
 use kontiki_types::command::Route;
+use kontiki_types::lease::{LeaseId, LeaseRef, append_prefix, append_slot};
 use kontiki_types::txn::Txn;
 use kontiki_types::{CallError, Condition, Epoch, KeyRange, Op, OpResult, Reject, SessionId, Version, Write, WriteReply, limits};
 
+use super::lease::{lease_ref, lease_ref_to, life, life_to};
 use super::{
     Answerer, Asked, header, internal_key, internal_range, missing, request_id, request_id_to, route_to, session_to, user_key,
     user_range,
@@ -98,7 +100,19 @@ fn op(at: usize, op: v1::Op) -> Result<Op<Bytes>, Reject> {
             let KeyRange { start, end } = internal_range(&range.start, &range.end);
             Ok(Op::DeleteRange { start, end })
         }
-        None => Err(Reject::invalid(format!("operation {at} is empty; give it one of put, delete, delete_range"))),
+        Some(Change::PutFor(put)) => Ok(Op::PutFor { key: internal_key(&put.key), value: put.value, life: life(put.life)? }),
+        Some(Change::Append(append)) => {
+            let life = append.life.map(|given| life(Some(given))).transpose()?;
+            Ok(Op::Append { slot: append_slot(&internal_key(&append.prefix)), value: append.value, life })
+        }
+        Some(Change::Grant(grant)) => {
+            let LeaseRef { id, at } = lease_ref(grant.lease.unwrap_or_default());
+            Ok(Op::Grant { lease: id, at, ttl_ms: grant.ttl_ms })
+        }
+        Some(Change::EndLease(lease)) => Ok(Op::End { lease: LeaseId(lease.id), at: internal_key(&lease.at) }),
+        None => Err(Reject::invalid(format!(
+            "operation {at} is empty; give it one of put, delete, delete_range, put_for, append, grant, end_lease"
+        ))),
     }
 }
 
@@ -147,6 +161,15 @@ fn op_to(op: &Op<Bytes>) -> Result<v1::Op, Reject> {
             let (start, end) = user_range(&KeyRange::new(start.clone(), end.clone()))?;
             Change::DeleteRange(v1::DeleteRangeOp { start, end })
         }
+        Op::PutFor { key, value, life } => {
+            Change::PutFor(v1::PutForOp { key: user_key(key)?, value: value.clone(), life: Some(life_to(life)?) })
+        }
+        Op::Append { slot, value, life } => {
+            let prefix = user_key(&slot.slice_ref(append_prefix(slot)))?;
+            Change::Append(v1::AppendOp { prefix, value: value.clone(), life: life.as_deref().map(life_to).transpose()? })
+        }
+        Op::Grant { lease, at, ttl_ms } => Change::Grant(v1::GrantOp { lease: Some(lease_ref_to(*lease, at)?), ttl_ms: *ttl_ms }),
+        Op::End { lease, at } => Change::EndLease(lease_ref_to(*lease, at)?),
     };
     Ok(v1::Op { op: Some(change) })
 }

@@ -530,7 +530,7 @@ pub struct StepResponse {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Op {
     /// What to do.
-    #[prost(oneof = "op::Op", tags = "1, 2, 3")]
+    #[prost(oneof = "op::Op", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub op: ::core::option::Option<op::Op>,
 }
 /// Nested message and enum types in `Op`.
@@ -547,7 +547,86 @@ pub mod op {
         /// Removes a range; at most 4 of these in one write, each removes at most 4096 keys.
         #[prost(message, tag = "3")]
         DeleteRange(super::DeleteRangeOp),
+        /// Sets a key that ends by itself. This and the following need cluster level 7. Its result is that of a put.
+        #[prost(message, tag = "4")]
+        PutFor(super::PutForOp),
+        /// Sets a new key behind those that were appended before. Its result is that of a put.
+        #[prost(message, tag = "5")]
+        Append(super::AppendOp),
+        /// Makes a lease, before any other operation of the write; or renews it. Its result is that of a put.
+        #[prost(message, tag = "6")]
+        Grant(super::GrantOp),
+        /// Ends a lease with its keys. Its result is that of a delete.
+        #[prost(message, tag = "7")]
+        EndLease(super::LeaseRef),
     }
+}
+/// Sets a key that ends, unless it is written again before.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutForOp {
+    /// The key. 1 B to 16 KiB.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The value. 0 B to 1 MiB.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+    /// When it ends.
+    #[prost(message, optional, tag = "3")]
+    pub life: ::core::option::Option<Life>,
+}
+/// Sets the key that is made of the prefix, the write's version (8 bytes) and the index of this operation (2 bytes), both big
+/// endian. Keep other keys away from the prefix.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AppendOp {
+    /// The prefix. 1 B or more.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// The value. 0 B to 1 MiB.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+    /// When it ends. Left out: never.
+    #[prost(message, optional, tag = "3")]
+    pub life: ::core::option::Option<Life>,
+}
+/// When a key ends.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Life {
+    /// By what.
+    #[prost(oneof = "life::End", tags = "1, 2")]
+    pub end: ::core::option::Option<life::End>,
+}
+/// Nested message and enum types in `Life`.
+pub mod life {
+    /// By what.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum End {
+        /// After this time: 500 ms to 366 days.
+        #[prost(uint64, tag = "1")]
+        TtlMs(u64),
+        /// With this lease. If that has ended, the write fails as by a condition with the index 4294967295.
+        #[prost(message, tag = "2")]
+        Lease(super::LeaseRef),
+    }
+}
+/// Names a lease.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseRef {
+    /// Its number, which its holder has drawn at random.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The key at which it lies: that key's partition keeps it, and rights on that key count. The key itself is not touched.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub at: ::prost::bytes::Bytes,
+}
+/// Makes a lease.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GrantOp {
+    /// The lease.
+    #[prost(message, optional, tag = "1")]
+    pub lease: ::core::option::Option<LeaseRef>,
+    /// It ends this long after its last renewal: 500 ms to 366 days.
+    #[prost(uint64, tag = "2")]
+    pub ttl_ms: u64,
 }
 /// Sets a key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6359,6 +6438,1077 @@ pub mod partitioning_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "kontiki.v1.Partitioning";
     impl<T> tonic::server::NamedService for PartitioningServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// One message of a watcher.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchRequest {
+    /// The watch, numbered by the caller. No two running watches of a stream have the same number.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The caller's own monotonic clock, if it wants to know how long responses were on their way: see `WatchResponse.stamp_ms`.
+    #[prost(uint64, tag = "5")]
+    pub stamp_ms: u64,
+    /// Left out: the message only carries `stamp_ms`.
+    #[prost(oneof = "watch_request::Request", tags = "2, 3, 4")]
+    pub request: ::core::option::Option<watch_request::Request>,
+}
+/// Nested message and enum types in `WatchRequest`.
+pub mod watch_request {
+    /// Left out: the message only carries `stamp_ms`.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Request {
+        /// Begins the watch.
+        #[prost(message, tag = "2")]
+        Create(super::CreateWatch),
+        /// Gives back the `cost` of responses that the caller has taken.
+        #[prost(uint64, tag = "3")]
+        Credit(u64),
+        /// Ends the watch. Responses that are on their way may still name it.
+        #[prost(message, tag = "4")]
+        Cancel(super::CancelWatch),
+    }
+}
+/// What to watch, and from where. Without `mark`, `after_version` and `rows_first`: from now on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateWatch {
+    /// The first key. Empty: from the first key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    /// The first key outside. Empty: to the last key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: ::prost::bytes::Bytes,
+    /// In place of `start` and `end`: all keys that begin with this.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Begins with all rows, unless `from` is given; and begins anew with them if the history behind the mark is gone.
+    #[prost(bool, tag = "6")]
+    pub rows_first: bool,
+    /// Leaves values out.
+    #[prost(bool, tag = "7")]
+    pub keys_only: bool,
+    /// Leaves puts out.
+    #[prost(bool, tag = "8")]
+    pub without_puts: bool,
+    /// Leaves deletions out.
+    #[prost(bool, tag = "9")]
+    pub without_deletes: bool,
+    /// Adds the row before each write.
+    #[prost(bool, tag = "10")]
+    pub with_previous: bool,
+    /// Lets a watcher that is behind miss values that were overwritten, never the last one.
+    #[prost(bool, tag = "11")]
+    pub newest_only: bool,
+    /// Lets versions rise over the whole range, and keeps the events of one version together.
+    #[prost(bool, tag = "12")]
+    pub in_order: bool,
+    /// The node sends while this, plus all credit, exceeds the `cost` that it has sent. 0: no bound but that of the connection.
+    #[prost(uint64, tag = "13")]
+    pub credit: u64,
+    /// With a route: the watch tells nothing above this version. 0: no bound.
+    #[prost(uint64, tag = "14")]
+    pub until_version: u64,
+    /// For clients that route by themselves: this node's replica serves, or refuses. Needs `from`, and takes neither
+    /// `rows_first` nor `in_order`.
+    #[prost(message, optional, tag = "15")]
+    pub route: ::core::option::Option<Route>,
+    /// As in `StreamCall`: the callers on whose behalf a node watches.
+    #[prost(bytes = "bytes", tag = "16")]
+    pub caller: ::prost::bytes::Bytes,
+    /// Where to go on.
+    #[prost(oneof = "create_watch::From", tags = "4, 5")]
+    pub from: ::core::option::Option<create_watch::From>,
+}
+/// Nested message and enum types in `CreateWatch`.
+pub mod create_watch {
+    /// Where to go on.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum From {
+        /// The mark of a response to a watch of the same keys, from any node.
+        #[prost(bytes, tag = "4")]
+        Mark(::prost::bytes::Bytes),
+        /// The version of a scan of these keys.
+        #[prost(uint64, tag = "5")]
+        AfterVersion(u64),
+    }
+}
+/// Ends a watch.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelWatch {}
+/// One update. Each watch gets at least one a second while it has credit.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchResponse {
+    /// The watches that it is for: equal ones share a message.
+    #[prost(uint64, repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<u64>,
+    /// The writes. Those of one key come in their order.
+    #[prost(message, repeated, tag = "2")]
+    pub events: ::prost::alloc::vec::Vec<Event>,
+    /// Everything up to here was delivered. Empty with `continues` and `failure`.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub mark: ::prost::bytes::Bytes,
+    /// Everything that was acknowledged longer ago was delivered. Left out until the watch has caught up once.
+    #[prost(uint64, optional, tag = "4")]
+    pub age_ms: ::core::option::Option<u64>,
+    /// All rows follow: forget what was told before.
+    #[prost(bool, tag = "5")]
+    pub restarts: bool,
+    /// The update is too large for one message, and the next one for this watch belongs to it.
+    #[prost(bool, tag = "6")]
+    pub continues: bool,
+    /// What the message has taken of the credit of each of its watches.
+    #[prost(uint64, tag = "7")]
+    pub cost: u64,
+    /// The last `stamp_ms` of the caller, plus the time since it has arrived. The caller's clock was at least there when this
+    /// was sent.
+    #[prost(uint64, tag = "8")]
+    pub stamp_ms: u64,
+    /// The watches have ended. After UNAVAILABLE, create them again with their last mark.
+    #[prost(message, optional, tag = "15")]
+    pub failure: ::core::option::Option<Failure>,
+}
+/// One write of one key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Event {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// What it was set to. Left out: it was deleted.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub value: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The version of the write.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// The store has deleted it, because its time or its lease has ended.
+    #[prost(bool, tag = "4")]
+    pub expired: bool,
+    /// With `with_previous`: the row before, without its key, if there was one.
+    #[prost(message, optional, tag = "5")]
+    pub previous: ::core::option::Option<Row>,
+}
+/// Generated client implementations.
+pub mod watch_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// News of keys and of the map. Needs cluster level 7.
+    #[derive(Debug, Clone)]
+    pub struct WatchClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> WatchClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> WatchClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            WatchClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Carries up to 16,384 watches. They go on after the caller has closed its side. The first response of each comes at once.
+        ///   grpcurl -plaintext -d '{"id": 1, "create": {"prefix": "c3ZjLw=="}}' 127.0.0.1:7601 kontiki.v1.Watch/Stream
+        pub async fn stream(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::WatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::WatchResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kontiki.v1.Watch/Stream");
+            let mut req = request.into_streaming_request();
+            req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Watch", "Stream"));
+            self.inner.streaming(req, path, codec).await
+        }
+        /// The map as this node knows it, now and after each change.
+        pub async fn partitions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PartitionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::PartitionsResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Watch/Partitions",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Watch", "Partitions"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod watch_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with WatchServer.
+    #[async_trait]
+    pub trait Watch: std::marker::Send + std::marker::Sync + 'static {
+        /// Server streaming response type for the Stream method.
+        type StreamStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::WatchResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Carries up to 16,384 watches. They go on after the caller has closed its side. The first response of each comes at once.
+        ///   grpcurl -plaintext -d '{"id": 1, "create": {"prefix": "c3ZjLw=="}}' 127.0.0.1:7601 kontiki.v1.Watch/Stream
+        async fn stream(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::WatchRequest>>,
+        ) -> std::result::Result<tonic::Response<Self::StreamStream>, tonic::Status>;
+        /// Server streaming response type for the Partitions method.
+        type PartitionsStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::PartitionsResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// The map as this node knows it, now and after each change.
+        async fn partitions(
+            &self,
+            request: tonic::Request<super::PartitionsRequest>,
+        ) -> std::result::Result<tonic::Response<Self::PartitionsStream>, tonic::Status>;
+    }
+    /// News of keys and of the map. Needs cluster level 7.
+    #[derive(Debug)]
+    pub struct WatchServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> WatchServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for WatchServer<T>
+    where
+        T: Watch,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/kontiki.v1.Watch/Stream" => {
+                    #[allow(non_camel_case_types)]
+                    struct StreamSvc<T: Watch>(pub Arc<T>);
+                    impl<T: Watch> tonic::server::StreamingService<super::WatchRequest>
+                    for StreamSvc<T> {
+                        type Response = super::WatchResponse;
+                        type ResponseStream = T::StreamStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::WatchRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Watch>::stream(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StreamSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Watch/Partitions" => {
+                    #[allow(non_camel_case_types)]
+                    struct PartitionsSvc<T: Watch>(pub Arc<T>);
+                    impl<
+                        T: Watch,
+                    > tonic::server::ServerStreamingService<super::PartitionsRequest>
+                    for PartitionsSvc<T> {
+                        type Response = super::PartitionsResponse;
+                        type ResponseStream = T::PartitionsStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PartitionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Watch>::partitions(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PartitionsSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for WatchServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "kontiki.v1.Watch";
+    impl<T> tonic::server::NamedService for WatchServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Renews leases.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RenewRequest {
+    /// At most 4096.
+    #[prost(message, repeated, tag = "1")]
+    pub leases: ::prost::alloc::vec::Vec<LeaseRef>,
+    /// Renews nothing, and only tells which leases are there.
+    #[prost(bool, tag = "2")]
+    pub only_look: bool,
+    /// For clients that route by themselves: all leases lie in this partition.
+    #[prost(message, optional, tag = "15")]
+    pub route: ::core::option::Option<Route>,
+}
+/// The answer to `Renew`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewResponse {
+    /// For each lease its TTL, or 0 if it has ended.
+    #[prost(uint64, repeated, tag = "1")]
+    pub ttl_ms: ::prost::alloc::vec::Vec<u64>,
+}
+/// Asks for leases.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListLeasesRequest {
+    /// For clients that route by themselves: only what this partition knows.
+    #[prost(message, optional, tag = "15")]
+    pub route: ::core::option::Option<Route>,
+    /// Left out: the first page.
+    #[prost(oneof = "list_leases_request::Which", tags = "1, 2")]
+    pub which: ::core::option::Option<list_leases_request::Which>,
+}
+/// Nested message and enum types in `ListLeasesRequest`.
+pub mod list_leases_request {
+    /// Left out: the first page.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Which {
+        /// One page of leases, from this number on.
+        #[prost(fixed64, tag = "1")]
+        FromId(u64),
+        /// One lease, with its keys.
+        #[prost(fixed64, tag = "2")]
+        OnlyId(u64),
+    }
+}
+/// One page of leases.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLeasesResponse {
+    /// By number. The list is complete when a page is empty.
+    #[prost(message, repeated, tag = "1")]
+    pub leases: ::prost::alloc::vec::Vec<LeaseStatus>,
+}
+/// One lease.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseStatus {
+    /// Its number, and where it lies.
+    #[prost(message, optional, tag = "1")]
+    pub lease: ::core::option::Option<LeaseRef>,
+    /// Its TTL; 0 from a partition that only holds keys of it.
+    #[prost(uint64, tag = "2")]
+    pub ttl_ms: u64,
+    /// The time until it ends, unless it is renewed.
+    #[prost(uint64, tag = "3")]
+    pub left_ms: u64,
+    /// How many keys end with it.
+    #[prost(uint64, tag = "4")]
+    pub key_count: u64,
+    /// With `only_id`: those of them that the caller may read, up to 1 MiB.
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// Asks for one page of the rows that end.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LifetimesRequest {
+    /// The first key. Empty: from the first key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    /// The first key outside. Empty: to the last key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: ::prost::bytes::Bytes,
+    /// The version of a scan of these keys.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// For clients that route by themselves: the range lies in this partition.
+    #[prost(message, optional, tag = "15")]
+    pub route: ::core::option::Option<Route>,
+}
+/// One page of the rows that end.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifetimesResponse {
+    /// In key order. May be empty.
+    #[prost(message, repeated, tag = "1")]
+    pub rows: ::prost::alloc::vec::Vec<Lifetime>,
+    /// Where the next page starts, if there is one.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub resume: ::core::option::Option<::prost::bytes::Bytes>,
+}
+/// How a row ends.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Lifetime {
+    /// Its key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// By what.
+    #[prost(oneof = "lifetime::End", tags = "2, 3")]
+    pub end: ::core::option::Option<lifetime::End>,
+}
+/// Nested message and enum types in `Lifetime`.
+pub mod lifetime {
+    /// By what.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum End {
+        /// The time that it was given when it was written.
+        #[prost(uint64, tag = "2")]
+        TtlMs(u64),
+        /// Its lease.
+        #[prost(fixed64, tag = "3")]
+        LeaseId(u64),
+    }
+}
+/// Generated client implementations.
+pub mod leases_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Keeps leases alive, and shows them. Needs cluster level 7.
+    #[derive(Debug, Clone)]
+    pub struct LeasesClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> LeasesClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> LeasesClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            LeasesClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Gives leases their whole TTL again, counted from a moment after the call was sent. Needs write on the keys at which they lie.
+        pub async fn renew(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenewRequest>,
+        ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kontiki.v1.Leases/Renew");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Leases", "Renew"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the leases that lie at keys which the caller may read.
+        pub async fn list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListLeasesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLeasesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kontiki.v1.Leases/List");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Leases", "List"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the rows of a range that end by themselves, at a version: a backup treats them apart.
+        pub async fn lifetimes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LifetimesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::LifetimesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Leases/Lifetimes",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Leases", "Lifetimes"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod leases_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with LeasesServer.
+    #[async_trait]
+    pub trait Leases: std::marker::Send + std::marker::Sync + 'static {
+        /// Gives leases their whole TTL again, counted from a moment after the call was sent. Needs write on the keys at which they lie.
+        async fn renew(
+            &self,
+            request: tonic::Request<super::RenewRequest>,
+        ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>;
+        /// Lists the leases that lie at keys which the caller may read.
+        async fn list(
+            &self,
+            request: tonic::Request<super::ListLeasesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLeasesResponse>,
+            tonic::Status,
+        >;
+        /// Lists the rows of a range that end by themselves, at a version: a backup treats them apart.
+        async fn lifetimes(
+            &self,
+            request: tonic::Request<super::LifetimesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::LifetimesResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Keeps leases alive, and shows them. Needs cluster level 7.
+    #[derive(Debug)]
+    pub struct LeasesServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> LeasesServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for LeasesServer<T>
+    where
+        T: Leases,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/kontiki.v1.Leases/Renew" => {
+                    #[allow(non_camel_case_types)]
+                    struct RenewSvc<T: Leases>(pub Arc<T>);
+                    impl<T: Leases> tonic::server::UnaryService<super::RenewRequest>
+                    for RenewSvc<T> {
+                        type Response = super::RenewResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RenewRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Leases>::renew(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RenewSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Leases/List" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListSvc<T: Leases>(pub Arc<T>);
+                    impl<T: Leases> tonic::server::UnaryService<super::ListLeasesRequest>
+                    for ListSvc<T> {
+                        type Response = super::ListLeasesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListLeasesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Leases>::list(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Leases/Lifetimes" => {
+                    #[allow(non_camel_case_types)]
+                    struct LifetimesSvc<T: Leases>(pub Arc<T>);
+                    impl<T: Leases> tonic::server::UnaryService<super::LifetimesRequest>
+                    for LifetimesSvc<T> {
+                        type Response = super::LifetimesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LifetimesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Leases>::lifetimes(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LifetimesSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for LeasesServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "kontiki.v1.Leases";
+    impl<T> tonic::server::NamedService for LeasesServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -1,6 +1,7 @@
 //! One partition's replica on this node: where writes and reads enter it. Writes are batched in the proposer, and
 //! linearizable reads in the read index. Other reads go to the state machine without touching Raft.
 
+mod ends;
 mod read;
 mod reshape;
 mod write;
@@ -19,7 +20,7 @@ use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::Duration;
+use tokio::time::{Duration, Instant};
 
 use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
@@ -33,6 +34,7 @@ use crate::replica::claims::Claims;
 use crate::replica::election::Lease;
 use crate::replica::freshness::Freshness;
 use crate::replica::leadership::Leadership;
+use crate::replica::led_time::LedTime;
 use crate::replica::proposer::{Held, Proposer, WallMs};
 use crate::replica::quiescence::Quiescence;
 use crate::replica::read_index::ReadIndex;
@@ -83,6 +85,8 @@ struct Inner {
     claims: Claims,
     /// Splits that this leader has proposed and not applied.
     splits_under_way: AtomicUsize,
+    led_time: LedTime,
+    opened_at: Instant,
 }
 
 /// What a group handle is made of.
@@ -126,6 +130,8 @@ impl Group {
         });
         let leadership = Leadership::follow(&raft, replica);
         let inner = Inner {
+            led_time: LedTime::new(quiescence.lease()),
+            opened_at: Instant::now(),
             node,
             partition,
             replica,

@@ -18,8 +18,9 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Duration, sleep};
 
 use crate::adapter::raft::Raft;
-use crate::base::type_config::{Payload, TypeConfig};
+use crate::base::type_config::{LeaderId, Payload, TypeConfig};
 use crate::base::worker;
+use crate::replica::led_time::Reading;
 use crate::replica::quiescence::Quiescence;
 
 /// How long the `Resolve` of a commit waits for a step to share its entry with: its caller has its answer already.
@@ -35,6 +36,8 @@ struct Queued {
     step: Step<Bytes>,
     /// The step gets a version above this one.
     after: Version,
+    /// The led time when it came, if it needs one.
+    led: Option<Reading>,
     bytes: usize,
     answer: StepAnswer,
 }
@@ -79,8 +82,8 @@ struct Waiting {
     held: Option<Proposal>,
 }
 
-/// The steps of one entry, the answer of each, and the version that all must be above.
-type Packed = (Vec<Step<Bytes>>, Vec<StepAnswer>, Version);
+/// The steps of one entry, the answer of each, the version that all must be above, and the last of their readings.
+type Packed = (Vec<Step<Bytes>>, Vec<StepAnswer>, Version, Option<Reading>);
 
 impl Proposer {
     /// Starts a group's proposer.
@@ -118,7 +121,7 @@ impl Proposer {
     }
 
     /// Proposes one step and waits for its reply. The step may be applied even if the caller stops waiting.
-    pub(crate) async fn step(&self, step: Step<Bytes>, after: Version) -> Result<Stepped, CallError> {
+    pub(crate) async fn step(&self, step: Step<Bytes>, after: Version, led: Option<Reading>) -> Result<Stepped, CallError> {
         self.level.check(step.level())?;
         let after = if self.level.allows(Level::TRANSACTIONS) { after } else { Version::ZERO };
         let bytes = step.size_bytes();
@@ -128,7 +131,7 @@ impl Proposer {
             return Err(overloaded("bytes of writes that wait for the log", limits::PROPOSAL_BYTES_QUEUED_MAX));
         }
         let (answer, reply) = oneshot::channel();
-        if let Err(error) = self.sender.try_send(Proposal::Step(Queued { step, after, bytes, answer })) {
+        if let Err(error) = self.sender.try_send(Proposal::Step(Queued { step, after, led, bytes, answer })) {
             self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(self.not_queued(&error));
         }
@@ -176,15 +179,20 @@ impl Packer {
             self.quiescence.ensure_active().await;
             match first {
                 Proposal::Step(first) => {
-                    let (steps, answers, after) = self.waiting.gather(first);
+                    let (steps, answers, after, led) = self.waiting.gather(first);
                     if steps.is_empty() {
                         continue;
                     }
-                    let command = command_of(steps, after, (self.wall_ms)());
-                    self.propose(encoding::encode(&command), permit, move |result| distribute(command, answers, result)).await;
+                    let command = match led {
+                        Some(led) => Command::Led { led_ms: led.ms, stamp_ms: (self.wall_ms)(), after, steps },
+                        None => command_of(steps, after, (self.wall_ms)()),
+                    };
+                    let only_as = led.map(|led| led.leader);
+                    self.propose(encoding::encode(&command), only_as, permit, move |result| distribute(command, answers, result))
+                        .await;
                 }
                 Proposal::Command { command, answer } => {
-                    self.propose(encoding::encode(&command), permit, move |result| {
+                    self.propose(encoding::encode(&command), None, permit, move |result| {
                         let _ = answer.send(result);
                     })
                     .await;
@@ -196,13 +204,19 @@ impl Packer {
     async fn propose(
         &self,
         command: Vec<u8>,
+        only_as: Option<LeaderId>,
         permit: OwnedSemaphorePermit,
         done: impl FnOnce(Result<Reply, CallError>) + Send + 'static,
     ) {
         let payload = Payload(Bytes::from(command));
         let (responder, reply) = ProgressResponder::<TypeConfig, _>::complete_only();
         let partition = self.partition;
-        if let Err(fatal) = self.raft.write(payload).responder(responder).await {
+        let write = self.raft.write(payload).responder(responder);
+        let write = match only_as {
+            Some(leader) => write.with_leader(leader),
+            None => write,
+        };
+        if let Err(fatal) = write.await {
             done(Err(CallError::unavailable(format!("the replica of {partition} has stopped: {fatal}"))));
             return;
         }
@@ -230,12 +244,12 @@ impl Waiting {
     /// each was told that the outcome is not known, and an overloaded group must not work for them.
     fn gather(&mut self, first: Queued) -> Packed {
         let (mut steps, mut answers, mut packed_bytes, mut highest) = (Vec::new(), Vec::new(), 0, Version::ZERO);
-        let mut next = Some(first);
-        while let Some(Queued { step, after, bytes, answer }) = next.take() {
+        let (mut next, mut last_led) = (Some(first), None);
+        while let Some(Queued { step, after, led, bytes, answer }) = next.take() {
             self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             if !answer.is_closed() {
                 packed_bytes += bytes;
-                highest = highest.max(after);
+                (highest, last_led) = (highest.max(after), last_led.max(led));
                 steps.push(step);
                 answers.push(answer);
             }
@@ -250,14 +264,14 @@ impl Waiting {
                 Err(_) => {}
             }
         }
-        (steps, answers, highest)
+        (steps, answers, highest, last_led)
     }
 }
 
 /// Plain writes stay `Command::Writes` if the wall clock alone puts them above `after`.
 fn command_of(steps: Vec<Step<Bytes>>, after: Version, stamp_ms: u64) -> Command<Bytes> {
     let is_behind = after > Version::ZERO && Version::from_ms(stamp_ms) <= after;
-    if is_behind || steps.iter().any(|step| matches!(step, Step::Txn(..))) {
+    if is_behind || steps.iter().any(|step| !matches!(step, Step::Write(_))) {
         return Command::Steps { stamp_ms, after, steps };
     }
     let writes = steps.into_iter().filter_map(|step| if let Step::Write(write) = step { Some(write) } else { None });
@@ -290,7 +304,7 @@ fn distribute(command: Command<Bytes>, answers: Vec<StepAnswer>, result: Result<
         Ok(Reply::Steps(replies)) if replies.len() == answers.len() => {
             let steps = match command {
                 Command::Writes { writes, .. } => writes.into_iter().map(Step::Write).collect(),
-                Command::Steps { steps, .. } => steps,
+                Command::Steps { steps, .. } | Command::Led { steps, .. } => steps,
                 _ => Vec::new(),
             };
             for ((answer, reply), step) in answers.into_iter().zip(replies).zip(steps) {
@@ -322,7 +336,7 @@ mod tests {
         let (answer, reply) = oneshot::channel();
         let bytes = write.size_bytes();
         queued.fetch_add(bytes, Ordering::Relaxed);
-        (Proposal::Step(Queued { step: Step::Write(write), after: Version::ZERO, bytes, answer }), reply)
+        (Proposal::Step(Queued { step: Step::Write(write), after: Version::ZERO, led: None, bytes, answer }), reply)
     }
 
     #[tokio::test]
@@ -337,7 +351,7 @@ mod tests {
             callers.extend((!gone).then_some(reply));
         }
         let Some(Proposal::Step(first)) = waiting.next().await else { panic!("a write waits") };
-        let (steps, answers, after) = waiting.gather(first);
+        let (steps, answers, after, _) = waiting.gather(first);
         let Command::Writes { writes, .. } = command_of(steps, after, 0) else { panic!("plain writes keep their command") };
         let keys: Vec<_> = writes.iter().map(|write| write.ops[0].key().to_vec()).collect();
         assert_eq!(keys, [b"b", b"d"]);
@@ -352,7 +366,7 @@ mod tests {
         let proposer = Proposer { partition: PartitionId(2), sender, queued_bytes, in_flight, hurry: Arc::default(), level };
         let write = Write { epoch: Epoch::default(), request: None, conditions: vec![], ops: vec![] };
         let refused = [
-            proposer.step(Step::Write(write), Version::ZERO).await.map(drop).expect_err("too new"),
+            proposer.step(Step::Write(write), Version::ZERO, None).await.map(drop).expect_err("too new"),
             proposer.command(Command::OpenSession { stamp_ms: 1 }).await.map(drop).expect_err("too new"),
         ];
         for refused in refused {

@@ -166,6 +166,11 @@ impl Quiescence {
         self.enter(State::Resting);
     }
 
+    /// How long a leader goes on without an answer of a majority.
+    pub(crate) fn lease(&self) -> Duration {
+        self.lease
+    }
+
     /// Whether this is a follower that rests.
     pub(crate) fn is_resting_follower(&self) -> bool {
         self.is_resting() && !self.leads()

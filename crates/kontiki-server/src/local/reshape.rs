@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kontiki_raft::{Group, Groups};
 use kontiki_types::access::Need;
+use kontiki_types::lease::EndStep;
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Reshape, ReshapeStep, Seal, Split, check_may_reshape};
 use kontiki_types::{CallError, PartitionId, Reject, Reply, Retry};
@@ -35,12 +36,18 @@ impl Local {
         match step {
             ReshapeStep::Split(split) => {
                 self.check_is_new(groups, &group, &split).await?;
+                record_time(&group, None).await?;
                 group.split(split).await
             }
             ReshapeStep::Propose(Reshape::Split { .. }) => Err(Reject::invalid("a split is a step of its own").into()),
             ReshapeStep::Propose(command) => {
-                if let Reshape::Absorb { right, seal } = command {
-                    self.check_is_sealed(&group, right, seal).await?;
+                match command {
+                    Reshape::Absorb { right, seal } => {
+                        self.check_is_sealed(&group, right, seal).await?;
+                        record_time(&group, self.this.replica(right)).await?;
+                    }
+                    Reshape::Seal { .. } if group.reader().seal().is_none() => record_time(&group, None).await?,
+                    _ => {}
                 }
                 group.propose_reshape(command).await
             }
@@ -88,4 +95,13 @@ impl Local {
         }
         Ok(())
     }
+}
+
+/// Puts the led time into the log before a change of bounds, if anything ends in the partition or in the one that it is to
+/// absorb. A child starts from that reading, and a merge moves deadlines by it: an older one would end them early.
+async fn record_time(group: &Group, absorbed: Option<Group>) -> Result<(), CallError> {
+    if group.reader().has_ends() || absorbed.is_some_and(|right| right.reader().has_ends()) {
+        group.end_step(group.descriptor().epoch, EndStep::Time).await?;
+    }
+    Ok(())
 }

@@ -9,8 +9,10 @@ use kontiki_proto::FILE_DESCRIPTOR_SET;
 use kontiki_proto::v1::access_server::AccessServer;
 use kontiki_proto::v1::cluster_server::ClusterServer;
 use kontiki_proto::v1::kv_server::KvServer;
+use kontiki_proto::v1::leases_server::LeasesServer;
 use kontiki_proto::v1::partitioning_server::PartitioningServer;
 use kontiki_proto::v1::peer_server::PeerServer;
+use kontiki_proto::v1::watch_server::WatchServer;
 use kontiki_types::limits::{ANSWER_BYTES_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 use kontiki_types::{Error, ErrorKind};
 use tokio::time::sleep;
@@ -23,7 +25,8 @@ use tonic_health::server::HealthReporter;
 
 use crate::local::Local;
 use crate::services::{
-    AccessService, ClusterService, Gate, KvService, PartitioningService, PeerService, Relay, only_this_cluster,
+    AccessService, ClusterService, Gate, KvService, LeasesService, PartitioningService, PeerService, Relay, WatchService,
+    only_this_cluster,
 };
 use crate::state::metrics::Metrics;
 use crate::state::this_node::ThisNode;
@@ -68,6 +71,11 @@ impl Services {
         let access = Relay::new(access, this.clone(), peers.clone());
         let partitioning = PartitioningServer::new(PartitioningService::new(local.clone(), client.clone()));
         let partitioning = Relay::new(partitioning, this.clone(), peers.clone());
+        let watch =
+            WatchServer::new(WatchService::new(local.clone(), client.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let watch = Relay::new(watch, this.clone(), peers.clone());
+        let leases =
+            Relay::new(LeasesServer::new(LeasesService::new(local.clone(), client.clone())), this.clone(), peers.clone());
         let cluster = ClusterServer::new(ClusterService::new(local, client, metrics))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -80,6 +88,8 @@ impl Services {
             .add_service(InterceptedService::new(kv, only_this_cluster.clone()))
             .add_service(InterceptedService::new(access, only_this_cluster.clone()))
             .add_service(InterceptedService::new(partitioning, only_this_cluster.clone()))
+            .add_service(InterceptedService::new(watch, only_this_cluster.clone()))
+            .add_service(InterceptedService::new(leases, only_this_cluster.clone()))
             .add_service(InterceptedService::new(cluster, only_this_cluster))
             .add_service(
                 peer.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX).max_encoding_message_size(PEER_MESSAGE_BYTES_MAX),

@@ -7,9 +7,11 @@ mod gate;
 pub(crate) mod grpc;
 pub(crate) mod http;
 mod kv;
+mod leases;
 mod partitioning;
 mod peer;
 mod relay;
+mod watch;
 
 use std::time::Duration;
 
@@ -22,9 +24,11 @@ pub(crate) use access::AccessService;
 pub(crate) use cluster::ClusterService;
 pub(crate) use gate::Gate;
 pub(crate) use kv::KvService;
+pub(crate) use leases::LeasesService;
 pub(crate) use partitioning::PartitioningService;
 pub(crate) use peer::PeerService;
 pub(crate) use relay::Relay;
+pub(crate) use watch::WatchService;
 
 use crate::local::Local;
 use crate::state::origin::{Link, Origin};
@@ -39,6 +43,12 @@ fn origin(extensions: &::http::Extensions) -> Origin {
 /// the cluster is closed, and would give the call the rights of a node.
 fn names_caller(this: &ThisNode, origin: &Origin) -> bool {
     !this.access().is_unused() || origin.on_behalf.is_some()
+}
+
+/// The node's client, with the rights of the caller of `local`. It names the caller also where no other call would: a watch
+/// lasts, and the cluster may be closed meanwhile.
+fn forwarding(client: &Client, local: &Local) -> Client {
+    client.on_behalf(local.this().forwarded(local.origin()))
 }
 
 /// The node's client for an administrative call of the caller of `local`, whom the audit row names.

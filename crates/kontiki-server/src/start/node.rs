@@ -38,6 +38,7 @@ use crate::start::sockets::Sockets;
 use crate::start::{ending, joining, watchdog};
 use crate::state::access::Access;
 use crate::state::admission::Admission;
+use crate::state::feeds::Feeds;
 use crate::state::map::MapCopy;
 use crate::state::metrics::Metrics;
 use crate::state::this_node::{Parts, ThisNode};
@@ -172,6 +173,7 @@ impl Node {
             changes: changes.clone(),
             audit,
             admission,
+            feeds: Feeds::new(Duration::from_millis(options.history.retention_ms)),
             metrics: metrics.clone(),
             stopping,
             cut: cut.clone(),
@@ -396,6 +398,7 @@ impl Starting<'_> {
             tokio::spawn(disk_recovery::run(this.clone())),
             tokio::spawn(announce::run(this.clone())),
             tokio::spawn(keeper::run(this.clone())),
+            tokio::spawn(crate::leases::keeper::run(this.clone())),
             tokio::spawn(address_discovery::run(this.clone(), address_discovery::told(options))),
             tokio::spawn(placement::run(this.clone(), own, client.clone(), options.balance, options.dead_after)),
         ]);

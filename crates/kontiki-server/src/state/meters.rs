@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 
 use arc_swap::ArcSwap;
 use kontiki_placement::load::{Sample, price};
+use kontiki_types::lease::append_prefix;
 use kontiki_types::partitioning::Figures;
 use kontiki_types::read::{Changes, ReadData, Scan};
 use kontiki_types::txn::{Commit, TxnStep};
@@ -143,7 +144,9 @@ impl Meter {
 
     fn write<'a>(&self, count: usize, bytes: usize, ops: impl Iterator<Item = &'a Op<Bytes>>) {
         self.written_bytes.fetch_add(bytes as u64, Relaxed);
-        self.count(price::write_ns(count, bytes), ops.map(Op::key));
+        // A cut at the slot of an append would part it from the keys that it stands for.
+        let key = |op: &'a Op<Bytes>| if let Op::Append { slot, .. } = op { append_prefix(slot) } else { op.key() };
+        self.count(price::write_ns(count, bytes), ops.map(key));
     }
 
     fn count<'a>(&self, price_ns: u64, keys: impl Iterator<Item = &'a [u8]>) {

@@ -18,16 +18,20 @@ use prometheus_client::registry::{Registry, Unit};
 use tokio::time::Instant;
 
 use self::access::AccessMetrics;
+use self::leases::LeaseMetrics;
 use self::partitions::PartitionMetrics;
 use self::raft::RaftMetrics;
 pub(crate) use self::text::Form;
 use self::txn::TxnMetrics;
+use self::watch::WatchMetrics;
 
 mod access;
+mod leases;
 mod partitions;
 mod raft;
 mod text;
 mod txn;
+mod watch;
 
 /// What this node's replicas were asked, embedded or over gRPC.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -72,6 +76,8 @@ struct Inner {
     access: AccessMetrics,
     txn: TxnMetrics,
     partitions: PartitionMetrics,
+    watch: WatchMetrics,
+    leases: LeaseMetrics,
 }
 
 #[derive(Default)]
@@ -116,7 +122,12 @@ impl Default for Metrics {
         txn.register(&mut registry);
         let partitions = PartitionMetrics::default();
         partitions.register(&mut registry);
-        Self { inner: Arc::new(Inner { registry, operations, durations, grpc, node, partition, raft, access, txn, partitions }) }
+        let (watch, leases) = (WatchMetrics::default(), LeaseMetrics::default());
+        watch.register(&mut registry);
+        leases.register(&mut registry);
+        let inner =
+            Inner { registry, operations, durations, grpc, node, partition, raft, access, txn, partitions, watch, leases };
+        Self { inner: Arc::new(inner) }
     }
 }
 
@@ -171,6 +182,16 @@ impl PartitionGauges {
 }
 
 impl Metrics {
+    /// Those of watches.
+    pub(crate) fn watch(&self) -> &WatchMetrics {
+        &self.inner.watch
+    }
+
+    /// Those of leases.
+    pub(crate) fn leases(&self) -> &LeaseMetrics {
+        &self.inner.leases
+    }
+
     /// Counts one operation on this node's replicas.
     pub(crate) fn operation<T>(&self, operation: &'static str, since: Instant, result: &Result<T, CallError>) {
         let outcome = match result {

@@ -31,6 +31,7 @@ use crate::base::remote::remote;
 use crate::directory::identity::Identity;
 use crate::state::access::Access;
 use crate::state::admission::Admission;
+use crate::state::feeds::Feeds;
 use crate::state::map::MapCopy;
 use crate::state::meters::Meters;
 use crate::state::metrics::Metrics;
@@ -109,6 +110,8 @@ pub(crate) struct Parts {
     pub audit: mpsc::Sender<(String, String)>,
     /// What is taken on at once.
     pub admission: Arc<Admission>,
+    /// The watched replicas.
+    pub feeds: Feeds,
     /// What is counted.
     pub metrics: Metrics,
     /// Set when the node begins to stop: nothing new is taken on.
@@ -173,6 +176,16 @@ impl ThisNode {
     pub(crate) fn client(&self, within: Duration) -> Result<Client, CallError> {
         let client = self.transactions().client.load().as_ref().map(|client| client.with_timeout(within));
         client.ok_or_else(|| CallError::unavailable(format!("{} has stopped", self.node())))
+    }
+
+    /// The watched replicas.
+    pub(crate) fn feeds(&self) -> &Feeds {
+        &self.inner.parts.feeds
+    }
+
+    /// The wall clock, in ms since the Unix epoch.
+    pub(crate) fn wall_ms(&self) -> u64 {
+        (self.inner.parts.wall_ms)()
     }
 
     /// The splits and merges that it drives.

@@ -1,6 +1,7 @@
-//! Applies log entries: a slice of them becomes one engine batch. `write`, `txn` and `reshape` run single steps; this
+//! Applies log entries: a slice of them becomes one engine batch. `write`, `txn`, `ends` and `reshape` run single steps; this
 //! file does the rest: the order of entries, the other commands, the batch, and publishing.
 
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
@@ -23,6 +24,8 @@ pub(super) struct ApplyContext<'m, 'e> {
     pub(super) state: &'m mut State,
     pub(super) batch: Batch,
     pub(super) overlay: Overlay<'e>,
+    /// The records of timed keys that this apply has written or deleted.
+    pub(super) timed: BTreeMap<Bytes, Option<(Version, u64)>>,
     pub(super) changed: Changed,
 }
 
@@ -179,6 +182,7 @@ impl Machine {
             state: &mut self.state,
             batch: Batch::new(),
             overlay,
+            timed: BTreeMap::new(),
             changed: Changed::default(),
         };
         let mut replies = Vec::with_capacity(commands.len());
@@ -250,7 +254,9 @@ fn reads(command: &Command<&[u8]>) -> bool {
     };
     match command {
         Command::Writes { writes, .. } => writes.iter().any(looks),
-        Command::Steps { steps, .. } => steps.iter().any(|step| if let Step::Write(write) = step { looks(write) } else { true }),
+        Command::Steps { steps, .. } | Command::Led { steps, .. } => {
+            steps.iter().any(|step| if let Step::Write(write) = step { looks(write) } else { true })
+        }
         _ => false,
     }
 }
@@ -280,20 +286,28 @@ impl<'e> ApplyContext<'_, 'e> {
                 let replies = writes.iter().map(|write| self.write(*stamp_ms, write).or_else(Stop::into_reply));
                 replies.collect::<Result<_, _>>().map(of_writes)
             }
-            Command::Steps { stamp_ms, after, steps } => {
-                // A clock that counts writes stays: its versions are not compared with those of other partitions.
-                self.advance_clock(*after);
-                let replies = steps.iter().map(|step| match step {
-                    Step::Write(write) => self.write(*stamp_ms, write),
-                    Step::Txn(epoch, step) => self.txn_step(*stamp_ms, *epoch, step),
-                });
-                replies.map(|reply| reply.or_else(Stop::into_reply)).collect::<Result<_, _>>().map(Reply::Steps)
+            Command::Steps { stamp_ms, after, steps } => self.steps(*stamp_ms, *after, steps),
+            Command::Led { led_ms, stamp_ms, after, steps } => {
+                self.state.ends.lock().read(*led_ms, index, &mut self.batch);
+                self.state.has_ends = true;
+                self.steps(*stamp_ms, *after, steps)
             }
             Command::OpenSession { stamp_ms } => Ok(self.open_session(*stamp_ms)),
             Command::AdvanceClock { to } => Ok(self.advance_clock(*to)),
             Command::SetDescriptor { descriptor } => Ok(self.set_descriptor(descriptor)),
             Command::AdvanceHorizon { to } => Ok(self.advance_horizon(*to)),
         }
+    }
+
+    fn steps(&mut self, stamp_ms: u64, after: Version, steps: &[Step<&'e [u8]>]) -> Result<Reply, Fault> {
+        // A clock that counts writes stays: its versions are not compared with those of other partitions.
+        self.advance_clock(after);
+        let replies = steps.iter().map(|step| match step {
+            Step::Write(write) => self.write(stamp_ms, write),
+            Step::Txn(epoch, step) => self.txn_step(stamp_ms, *epoch, step),
+            Step::Ends(epoch, step) => self.end_step(stamp_ms, *epoch, step),
+        });
+        replies.map(|reply| reply.or_else(Stop::into_reply)).collect::<Result<_, _>>().map(Reply::Steps)
     }
 
     /// The version of the next write; the clock moves to it only when the write is accepted.
@@ -366,6 +380,7 @@ impl<'e> ApplyContext<'_, 'e> {
     }
 
     pub(super) fn replace_descriptor(&mut self, new: Descriptor) {
+        self.state.ends.lock().set_range(&new.range);
         self.state.descriptor = Arc::new(new);
         self.changed.descriptor = true;
     }

@@ -24,10 +24,11 @@ impl Machine {
         let newest = Self::tombstone(engine, partition)?.map_or(replica, |known| known.max(replica));
         let mut stage = engine.stage()?;
         stage_removal(&mut *stage, partition, newest)?;
-        let (from, to) = schema::data(&descriptor.range);
-        if from < to {
+        let kinds = schema::kinds_by_key(header::has_ends(&|key| engine.get(key), partition)?);
+        for (from, to) in kinds.iter().map(|kind| kind(&descriptor.range)).filter(|(from, to)| from < to) {
             stage.replace(&from, &to)?;
         }
+        let (from, to) = schema::data(&descriptor.range);
         engine.horizons().forget(&from, &to);
         stage.install()?;
         Ok(Some(descriptor))

@@ -53,8 +53,8 @@ const ROW_HEADER_BYTES: usize = 8;
 
 /// The ranges of which a replica's rows are made, in order.
 pub(super) fn ranges(header: &Header) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let ranges = [schema::sessions(header.descriptor.id), schema::data(&header.descriptor.range)];
-    ranges.into_iter().filter(|(from, to)| from < to).collect()
+    let by_key = schema::kinds_by_key(header.has_ends).iter().map(|kind| kind(&header.descriptor.range));
+    [schema::sessions(header.descriptor.id)].into_iter().chain(by_key).filter(|(from, to)| from < to).collect()
 }
 
 impl Machine {

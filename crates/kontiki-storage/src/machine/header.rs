@@ -22,6 +22,8 @@ pub struct Header {
     pub position: Option<Bytes>,
     /// The last membership applied. Opaque here.
     pub membership: Option<Bytes>,
+    /// Whether anything was ever to end in the partition. Its state then has two more ranges, of timed and leased keys.
+    pub has_ends: bool,
 }
 
 /// How records are read: from an engine, or from a view of one.
@@ -63,7 +65,13 @@ pub(super) fn load(get: Get<'_>, partition: PartitionId) -> Result<Option<(Heade
     let stored = get(&key)?.ok_or_else(|| corrupt(format!("{partition} has a replica here but no applied record")))?;
     let (applied_index, clock, position, membership, horizon): AppliedRecord<Bytes> =
         encoding::decode(&stored).map_err(|error| corrupt(error.to_string()))?;
-    Ok(Some((Header { descriptor, applied_index, clock, horizon, position, membership }, replica)))
+    let has_ends = has_ends(get, partition)?;
+    Ok(Some((Header { descriptor, applied_index, clock, horizon, position, membership, has_ends }, replica)))
+}
+
+/// Reads [`Header::has_ends`].
+pub(super) fn has_ends(get: Get<'_>, partition: PartitionId) -> Result<bool, Fault> {
+    Ok(get(&Key::<&[u8]>::Led { partition }.encode())?.is_some())
 }
 
 /// Reads a record that holds one value; `None` if it is not there.
@@ -80,16 +88,21 @@ impl Header {
         (self.applied_index, self.clock, self.position.as_ref(), self.membership.as_ref(), self.horizon)
     }
 
-    /// The bytes by which it is sent.
+    /// The bytes by which it is sent. With `has_ends` a byte 1 follows, which nodes below cluster level 7 refuse.
     pub fn encode(&self) -> Vec<u8> {
-        encoding::encode(&(&self.descriptor, self.applied()))
+        let mut bytes = encoding::encode(&(&self.descriptor, self.applied()));
+        bytes.extend(self.has_ends.then_some(1));
+        bytes
     }
 
     /// Reads what [`Header::encode`] wrote.
     pub fn decode(bytes: &[u8]) -> Result<Self, Fault> {
-        let decoded: Result<(Descriptor, AppliedRecord<Bytes>), _> = encoding::decode(bytes);
+        let (decoded, has_ends): (Result<(Descriptor, AppliedRecord<Bytes>), _>, _) = match (encoding::decode(bytes), bytes) {
+            (Err(encoding::DecodeError::Trailing(1)), [before @ .., 1]) => (encoding::decode(before), true),
+            (decoded, _) => (decoded, false),
+        };
         let (descriptor, (applied_index, clock, position, membership, horizon)) =
             decoded.map_err(|error| Fault::corrupt("the header of a snapshot", error.to_string()))?;
-        Ok(Self { descriptor, applied_index, clock, horizon, position, membership })
+        Ok(Self { descriptor, applied_index, clock, horizon, position, membership, has_ends })
     }
 }

@@ -138,8 +138,11 @@ impl Machine {
         let Import { mut stage, header, .. } = import;
         let old = self.descriptor();
         let before = || absorbed.iter().map(|(other, _)| &other.range).chain([&old.range]);
-        for (from, to) in before().flat_map(|range| beyond(range, &header.descriptor.range)) {
-            stage.replace(&from, &to)?;
+        // A partition never loses its ends: if the old state or an absorbed one has some, so has the new one.
+        for kind in schema::kinds_by_key(header.has_ends) {
+            for (from, to) in before().flat_map(|range| beyond(kind(range), kind(&header.descriptor.range))) {
+                stage.replace(&from, &to)?;
+            }
         }
         absorbed.iter().try_for_each(|(other, replica)| stage_removal(&mut *stage, other.id, *replica))?;
         self.stage_records(&mut *stage, &header)?;
@@ -228,9 +231,8 @@ pub(super) fn replace_one(stage: &mut dyn Stage, key: &Key<&[u8]>, value: Option
     value.map_or(Ok(()), |value| stage.put(&from, value))
 }
 
-/// The data records of `old` that lie outside of `new`.
-fn beyond(old: &KeyRange, new: &KeyRange) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let ((from, to), (new_from, new_to)) = (schema::data(old), schema::data(new));
+/// The parts of an old range of records that lie outside of a new one.
+fn beyond((from, to): (Vec<u8>, Vec<u8>), (new_from, new_to): (Vec<u8>, Vec<u8>)) -> Vec<(Vec<u8>, Vec<u8>)> {
     let before = (from.clone(), to.clone().min(new_from));
     let after = (from.max(new_to), to);
     [before, after].into_iter().filter(|(from, to)| from < to).collect()

@@ -10,11 +10,12 @@
 //!   reads ◄── MachineReader, any thread, beside apply
 //! ```
 //!
-//! - `apply` decodes and runs entries (with `write`, `txn`, `conditions`, `reshape`), seeing its own earlier writes
-//!   through `overlay`.
+//! - `apply` decodes and runs entries (with `write`, `txn`, `plan`, `ends`, `conditions`, `reshape`), seeing its own
+//!   earlier writes through `overlay`.
 //! - `export` and `import` carry a whole replica to another node, `destroy` removes one.
 //! - `read` answers at a version. Records above the published clock exist for a moment before they are published; no
 //!   reader can see them, because it reads at the published clock. So reads need no engine snapshot and no lock.
+//! - `tail` keeps the newest rows for watchers.
 //!
 //! **Invariant:** nothing here reads a clock, a random number or a setting: the limits that decide a reply are part of
 //! the format.
@@ -24,13 +25,16 @@
 mod apply;
 mod conditions;
 mod destroy;
+mod ends;
 mod export;
 mod header;
 mod import;
 mod overlay;
+mod plan;
 mod read;
 mod reshape;
 mod row_cache;
+mod tail;
 mod txn;
 mod write;
 
@@ -40,6 +44,7 @@ use bytes::Bytes;
 use kontiki_types::reshape::Seal;
 use kontiki_types::{Descriptor, Effect, Fault, PartitionId, ReplicaId, Reply, Version, encoding};
 
+use crate::ends::Ends;
 use crate::engine::{Batch, Engine};
 use crate::locks::{self, Decisions, Locks};
 use crate::schema::{self, Key};
@@ -89,6 +94,9 @@ struct State {
     sessions: Sessions,
     locks: Locks,
     decisions: Decisions,
+    ends: Ends,
+    /// Whether `ends` is used: a put in another partition takes no lock.
+    has_ends: bool,
     /// Set while the partition waits to be absorbed.
     seal: Option<Seal>,
     /// The child of the last split since this replica was opened: a hint for callers, and not stored.
@@ -143,6 +151,8 @@ impl Machine {
             )));
         }
         let state = State {
+            ends: Ends::new(&descriptor),
+            has_ends: false,
             descriptor: Arc::new(descriptor),
             clock: Version::ZERO,
             horizon: Version::ZERO,
@@ -174,7 +184,8 @@ impl Machine {
     fn load(engine: &dyn Engine, partition: PartitionId) -> Result<Option<Opened>, Fault> {
         let get = |key: &[u8]| engine.get(key);
         let Some((header, replica)) = header::load(&get, partition)? else { return Ok(None) };
-        let Header { descriptor, applied_index, clock, horizon, position, membership } = header;
+        let Header { descriptor, applied_index, clock, horizon, position, membership, has_ends } = header;
+        let ends = if has_ends { Ends::load(engine, &descriptor, applied_index)? } else { Ends::new(&descriptor) };
         let floor = header::load_value(&get, &Key::Floor { partition })?;
         let seal = header::load_value(&get, &Key::Seal { partition })?;
         let sessions = Sessions::load(engine, partition)?;
@@ -190,6 +201,8 @@ impl Machine {
             sessions,
             locks,
             decisions,
+            ends,
+            has_ends,
             seal,
             child: None,
         };

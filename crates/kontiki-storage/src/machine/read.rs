@@ -1,6 +1,8 @@
 //! Reading, beside apply and without its lock: a reader takes the published clock once and reads everything at that
 //! version, so the keys of one call are of one moment.
 
+mod watch;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,10 +10,12 @@ use kontiki_types::read::{Changes, ReadData, Scan};
 use kontiki_types::reshape::Seal;
 use kontiki_types::txn::Spans;
 use kontiki_types::{CallError, Descriptor, Fault, KeyRange, Read, ReadReply, Reject, Retry, Row, Version, limits};
-use parking_lot::RwLock;
+use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard};
 
 use super::State;
 use super::row_cache::{Looked, RowCache};
+use super::tail::Tail;
+use crate::ends::Ends;
 use crate::engine::{Batch, Engine};
 use crate::locks::{Decisions, Locks};
 use crate::mvcc;
@@ -22,6 +26,9 @@ pub(super) struct Published {
     /// Held by each reader while it reads, and alone by the installation that replaces the data under them.
     pub(super) gate: RwLock<Gate>,
     pub(super) cache: Arc<RowCache>,
+    /// Follows `view`, so it may be one batch behind. Taken before it.
+    tail: RwLock<Option<Tail>>,
+    ends: RwLock<Ends>,
 }
 
 /// Where readers find the data.
@@ -43,6 +50,7 @@ struct View {
     locks: Locks,
     decisions: Decisions,
     has_state: bool,
+    has_ends: bool,
     seal: Option<Seal>,
     child: Option<Arc<Descriptor>>,
 }
@@ -58,6 +66,7 @@ impl View {
             locks: state.locks.clone(),
             decisions: state.decisions.clone(),
             has_state: state.position.is_some(),
+            has_ends: state.has_ends,
             seal: state.seal,
             child: state.child.clone(),
         }
@@ -75,7 +84,8 @@ impl View {
 impl Published {
     pub(super) fn new(state: &State, engine: Arc<dyn Engine>) -> Self {
         let cache = RowCache::new(state.clock, Arc::clone(engine.cache_budget()));
-        Self { view: RwLock::new(View::of(state)), gate: RwLock::new(Gate::Open(engine)), cache }
+        let (tail, ends) = (RwLock::default(), RwLock::new(state.ends.clone()));
+        Self { view: RwLock::new(View::of(state)), gate: RwLock::new(Gate::Open(engine)), cache, tail, ends }
     }
 
     /// Shows readers what a batch did that the engine has taken.
@@ -84,11 +94,18 @@ impl Published {
             return self.replace(state);
         }
         self.cache.follow(state.clock, batch, || *self.view.write() = View::of(state));
+        if let Some(tail) = &mut *self.tail.write() {
+            tail.follow(batch, state.locks.closed(state.clock));
+        }
     }
 
     /// Shows readers a state that did not come from the one before by a batch, or has another range.
     pub(super) fn replace(&self, state: &State) {
+        *self.ends.write() = state.ends.clone();
         self.cache.reset(state.clock, || *self.view.write() = View::of(state));
+        if let Some(tail) = &mut *self.tail.write() {
+            *tail = Tail::new(state.clock, state.locks.closed(state.clock), tail.bytes_max);
+        }
     }
 
     fn view(&self) -> View {
@@ -201,16 +218,8 @@ impl MachineReader {
     /// transaction may be acknowledged at a version above it.
     pub fn try_read(&self, read: &Read, at: Option<Version>) -> Result<Result<ReadReply, Hidden>, CallError> {
         limits::check_read(read)?;
-        let later =
-            |why: &str| Retry::Unavailable { reason: format!("this replica is being {why}; ask again, or another replica") };
-        let Some(gate) = self.published.gate.try_read() else {
-            return Err(later("replaced by a snapshot, or removed").into());
-        };
-        let engine = match &*gate {
-            Gate::Open(engine) => engine.as_ref(),
-            Gate::Closed => return Err(later("opened again").into()),
-            Gate::Removed => return Err(Retry::UnknownPartition { partition: self.descriptor().id }.into()),
-        };
+        let gate = self.open()?;
+        let engine = gate.as_ref();
         let view = self.published.view();
         view.check_holds(read)?;
         // Tokens name the partition that held a key when it was written, so they cannot tell this replica what it lacks.
@@ -251,6 +260,18 @@ impl MachineReader {
         Ok(Ok(ReadReply { clock: view.clock, age_ms: 0, data }))
     }
 
+    /// The engine, which is neither closed nor has its data replaced while this is held.
+    fn open(&self) -> Result<MappedRwLockReadGuard<'_, Arc<dyn Engine>>, Retry> {
+        let gate = self.published.gate.try_read().ok_or_else(|| later("replaced by a snapshot, or removed"))?;
+        RwLockReadGuard::try_map(gate, |gate| if let Gate::Open(engine) = gate { Some(engine) } else { None }).map_err(|gate| {
+            if matches!(*gate, Gate::Closed) {
+                later("opened again")
+            } else {
+                Retry::UnknownPartition { partition: self.descriptor().id }
+            }
+        })
+    }
+
     /// A page: its rows, and where the next one starts.
     fn page(&self, engine: &dyn Engine, scan: &Scan, at: Version) -> Result<(Vec<Row>, Option<Bytes>), Fault> {
         let cache = &self.published.cache;
@@ -288,6 +309,10 @@ impl MachineReader {
         }
         Ok(rows)
     }
+}
+
+fn later(why: &str) -> Retry {
+    Retry::Unavailable { reason: format!("this replica is being {why}; ask again, or another replica") }
 }
 
 fn holds(own: &KeyRange, read: &Read) -> bool {

@@ -31,6 +31,11 @@ impl ApplyContext<'_, '_> {
     /// would differ between them.
     fn split(&mut self, split: &Split, position: &Bytes, membership: &Bytes) -> Result<Reply, Stop> {
         let (parent, child) = split.halves(&self.state.descriptor)?;
+        if self.state.locks.appends_across(&split.at) {
+            return Err(
+                Reject::invalid(format!("a transaction appends to {} at that key; ask again in a moment", parent.id)).into()
+            );
+        }
         for key in [Key::<&[u8]>::Replica { partition: child.id }, Key::Tombstone { partition: child.id }] {
             if self.engine.get(&key.encode())?.is_some() {
                 return Err(
@@ -50,6 +55,8 @@ impl ApplyContext<'_, '_> {
             sessions: state.sessions.split(child.id, state.clock),
             locks: state.locks.split(&parent, &child, batch),
             decisions: state.decisions.split(parent.id, &child, batch),
+            ends: state.ends.lock().split(&parent, &child, batch),
+            has_ends: state.has_ends,
             seal: None,
             child: None,
         };
@@ -101,6 +108,8 @@ impl ApplyContext<'_, '_> {
         state.horizon = state.horizon.max(gone.horizon);
         state.sessions.unite(gone.sessions, state.clock);
         state.decisions.unite(left.id, &gone.decisions, &mut self.batch);
+        state.ends.lock().unite(std::mem::take(&mut *gone.ends.lock()), gone.clock, &mut self.batch);
+        state.has_ends |= gone.has_ends;
         state.child = None;
         self.remove_records(right)?;
         self.batch.put(&Key::<&[u8]>::Tombstone { partition: right }.encode(), &encoding::encode(&replica.0));

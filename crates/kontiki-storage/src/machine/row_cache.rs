@@ -270,7 +270,7 @@ impl Known {
             key.clear();
             schema::put_data_key(&mut key, part)?;
             match mvcc::kind(on_disk, record).ok()? {
-                Kind::Put => self.put(&key, version, &record[mvcc::HEADER_BYTES..]),
+                Kind::Put => self.put(&key, version, mvcc::value(record)),
                 Kind::Delete => self.remove(&key),
             }
             if let Some(watched) = &mut self.watched

@@ -2,14 +2,13 @@
 //!
 //! **Invariant:** the anchor answers without a decision only if the attempt cannot commit from then on.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
-use kontiki_types::limits::{self, DELETE_RANGE_KEYS_MAX};
 use kontiki_types::txn::{Branch, Commit, Decision, Indexed, Outcome, Part, StepReply, TxnId, TxnStep, Unmet, Vote};
 use kontiki_types::{ClockKind, Condition, Epoch, Op, OpResult, PartitionId, Reject, RequestId, Version, WriteReply};
 
 use super::apply::{ApplyContext, Stop};
+use super::plan::Plan;
+use crate::ends::Deeds;
 use crate::locks::{Decided, Rows};
 use crate::sessions::Admission;
 
@@ -61,15 +60,20 @@ impl ApplyContext<'_, '_> {
         }
         vote.version = self.next_version(stamp_ms)?;
         // A condition in another partition may still fail, so the else branch is always planned.
-        let mut rows = <[Rows; 2]>::default();
+        let (mut rows, mut deeds) = <([Rows; 2], [Deeds; 2])>::default();
         for (branch, ops) in part.ops.iter().enumerate().skip(vote.unmet.is_some().into()) {
-            (rows[branch], vote.results[branch]) = self.plan(ops)?;
+            Plan { rows: rows[branch], deeds: deeds[branch], results: vote.results[branch] } = self.plan(ops, vote.version)?;
         }
         // A delete relies on the absence of the keys for which it has no row.
         let relies =
             |op: &&Op<Bytes>| matches!(op, Op::DeleteRange { .. }) || !rows.iter().any(|rows| rows.contains_key(op.key()));
         let reads = part.conditions().map(Condition::span).chain(part.ops().filter(relies).map(Op::span)).collect();
-        self.state.locks.insert(self.state.descriptor.id, txn, (anchor.clone(), vote.clone(), rows, reads), &mut self.batch)?;
+        self.state.locks.insert(
+            self.state.descriptor.id,
+            txn,
+            ((anchor.clone(), vote.clone(), rows, reads), deeds),
+            &mut self.batch,
+        )?;
         self.state.clock = vote.version;
         Ok(vote)
     }
@@ -107,10 +111,10 @@ impl ApplyContext<'_, '_> {
             Some(_) if part.has_else => Branch::Else,
             Some(unmet) => return Ok(Outcome::Rejected(unmet.into())),
         };
-        let (rows, mut results) = self.plan(&part.ops[branch as usize])?;
         let version = self.next_version(stamp_ms)?.max(Version(vote.version.0.saturating_add(1)));
+        let Plan { rows, deeds, mut results } = self.plan(&part.ops[branch as usize], version)?;
         self.state.clock = version;
-        self.write_rows(&rows, version);
+        self.carry_out(&rows, &deeds, version);
         if !others.is_empty() {
             let decided = Decided { anchor: anchor.clone(), decision: Decision { version, branch }, others: others.clone() };
             self.state.decisions.insert(self.state.descriptor.id, *txn, decided, &mut self.batch);
@@ -133,54 +137,9 @@ impl ApplyContext<'_, '_> {
         let Some(Decision { version, branch }) = decision else { return };
         // Locks above the commit are from a late `Prepare`: their keys were resolved, and may be written since.
         if let Some(prepared) = prepared.filter(|prepared| prepared.vote.version < version) {
-            self.write_rows(&prepared.rows[branch as usize], version);
+            self.carry_out(&prepared.rows[branch as usize], &prepared.deeds[branch as usize], version);
         }
         self.state.clock = self.state.clock.max(version);
-    }
-
-    /// The rows that operations would write now, and their results.
-    fn plan(&self, ops: &Indexed<Op<Bytes>>) -> Result<(Rows, Indexed<OpResult>), Stop> {
-        let (mut rows, mut results) = (Rows::new(), Vec::with_capacity(ops.len()));
-        for (index, op) in ops {
-            let result = match op {
-                Op::Put { key, value } => {
-                    rows.insert(key.clone(), Some(value.clone()));
-                    OpResult::Put
-                }
-                Op::Delete { key } => {
-                    let existed = match rows.get(key) {
-                        Some(planned) => planned.is_some(),
-                        None => self.newest(key)?.is_some(),
-                    };
-                    rows.extend(existed.then(|| (key.clone(), None)));
-                    OpResult::Deleted { existed }
-                }
-                Op::DeleteRange { .. } => {
-                    let range = op.span();
-                    let mut keys = self.live_keys(&range, DELETE_RANGE_KEYS_MAX + 1)?;
-                    limits::at_most(
-                        "keys counted so far in a range that a transaction deletes",
-                        keys.len(),
-                        DELETE_RANGE_KEYS_MAX,
-                    )?;
-                    keys.retain(|key| !rows.contains_key(key));
-                    keys.extend(
-                        rows.iter().filter(|(key, value)| value.is_some() && range.contains(key)).map(|(key, _)| key.clone()),
-                    );
-                    let count = keys.len() as u64;
-                    rows.extend(keys.into_iter().map(|key| (key, None)));
-                    OpResult::DeletedRange { count, resume: None }
-                }
-            };
-            results.push((*index, result));
-        }
-        Ok((rows, results))
-    }
-
-    fn write_rows(&mut self, rows: &Rows, version: Version) {
-        for (key, value) in rows {
-            self.record(Cow::Owned(key.to_vec()), version, value.as_ref().map(|value| Cow::Owned(value.to_vec())));
-        }
     }
 }
 

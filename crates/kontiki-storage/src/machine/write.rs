@@ -21,14 +21,17 @@
 
 use std::borrow::Cow;
 
+use bytes::Bytes;
 use kontiki_types::key::{self, NAMESPACE_PREFIX_BYTES};
+use kontiki_types::lease::append_prefix;
 use kontiki_types::limits::{self, CONDITION_RANGES_MAX, DELETE_RANGE_KEYS_MAX, DELETE_RANGES_MAX};
 use kontiki_types::txn::StepReply;
-use kontiki_types::{Condition, Epoch, Fault, KeyRange, NamespaceId, Op, OpResult, Reject, Version, Write, WriteReply};
+use kontiki_types::{Condition, Epoch, Fault, KeyRange, Level, NamespaceId, Op, OpResult, Reject, Version, Write, WriteReply};
 
 use super::apply::{ApplyContext, Stop};
 use super::overlay::Pending;
-use crate::mvcc;
+use super::plan::Plan;
+use crate::mvcc::{self, Flags};
 use crate::schema::Key;
 use crate::sessions::{Admission, Outcome, fingerprint};
 
@@ -75,6 +78,8 @@ impl<'e> ApplyContext<'_, 'e> {
             if let Op::DeleteRange { .. } = op {
                 deleted += 1;
                 check_order(&op.span())?;
+            } else if let Op::Append { slot, .. } = op {
+                check_key(append_prefix(slot.as_ref()))?;
             } else {
                 check_key(op.key())?;
             }
@@ -107,21 +112,32 @@ impl<'e> ApplyContext<'_, 'e> {
         if let Some(unmet) = self.unmet((0..).zip(&write.conditions))? {
             return Err(Stop::Rejected(unmet.into()));
         }
+        if write.ops.iter().any(|op| op.level() > Level::FIRST) {
+            return self.execute_planned(&write.ops, version);
+        }
         self.state.clock = version;
         let results = write.ops.iter().map(|op| self.operate(op, version)).collect::<Result<_, _>>()?;
         Ok(WriteReply { version, results })
     }
 
+    fn execute_planned(&mut self, ops: &[Op<&[u8]>], version: Version) -> Result<WriteReply, Stop> {
+        let owned = (0..).zip(ops.iter().map(|op| op.map(|bytes| Bytes::copy_from_slice(bytes)))).collect();
+        let Plan { rows, deeds, results } = self.plan(&owned, version)?;
+        self.state.clock = version;
+        self.carry_out(&rows, &deeds, version);
+        Ok(WriteReply { version, results: results.into_iter().map(|(_, result)| result).collect() })
+    }
+
     fn operate(&mut self, op: &Op<&'e [u8]>, version: Version) -> Result<OpResult, Fault> {
         match *op {
             Op::Put { key, value } => {
-                self.record(Cow::Borrowed(key), version, Some(Cow::Borrowed(value)));
+                self.record(Cow::Borrowed(key), version, Some(Cow::Borrowed(value)), Flags::None);
                 Ok(OpResult::Put)
             }
             Op::Delete { key } => {
                 let existed = self.newest(key)?.is_some();
                 if existed {
-                    self.record(Cow::Borrowed(key), version, None);
+                    self.record(Cow::Borrowed(key), version, None, Flags::None);
                 }
                 Ok(OpResult::Deleted { existed })
             }
@@ -130,19 +146,23 @@ impl<'e> ApplyContext<'_, 'e> {
                 let resume = if keys.len() > DELETE_RANGE_KEYS_MAX { keys.pop() } else { None };
                 let count = keys.len() as u64;
                 for key in keys {
-                    self.record(Cow::Owned(key.into()), version, None);
+                    self.record(Cow::Owned(key.into()), version, None, Flags::None);
                 }
                 Ok(OpResult::DeletedRange { count, resume })
+            }
+            Op::PutFor { .. } | Op::Append { .. } | Op::Grant { .. } | Op::End { .. } => {
+                Err(Fault::Invariant("an operation that has to be planned was run at once".to_owned()))
             }
         }
     }
 
-    /// Writes one record. A second one of the same key and version replaces the first, here and in the batch.
-    pub(super) fn record(&mut self, key: Cow<'e, [u8]>, version: Version, value: Option<Cow<'e, [u8]>>) {
+    /// Writes one record, and takes its key off its lease. A second one of the same key and version replaces the first,
+    /// here and in the batch.
+    pub(super) fn record(&mut self, key: Cow<'e, [u8]>, version: Version, value: Option<Cow<'e, [u8]>>, flags: Flags) {
         let on_disk = Key::Data { key: &key, version };
-        match &value {
-            Some(value) => self.batch.put_with(|out| on_disk.encode_into(out), |out| mvcc::put_into(value, out)),
-            None => self.batch.put_with(|out| on_disk.encode_into(out), mvcc::delete_into),
+        self.batch.put_with(|out| on_disk.encode_into(out), |out| mvcc::record_into(value.as_deref(), flags, out));
+        if self.state.has_ends {
+            self.state.ends.lock().detach(&key, &mut self.batch);
         }
         self.changed.system |= key::split_internal(&key).is_some_and(|(namespace, _)| namespace == NamespaceId::SYSTEM);
         self.overlay.insert(key, Pending { version, value });

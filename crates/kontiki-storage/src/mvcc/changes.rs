@@ -16,7 +16,7 @@ use kontiki_types::read::{Change, Changes};
 use kontiki_types::{Fault, Version};
 
 use super::scan::{Forward, key_of};
-use super::{HEADER_BYTES, Kind, kind};
+use super::{Kind, kind, value};
 use crate::engine::Engine;
 
 /// One page of changes at a version, and where the next one starts. `rows_max` is at least 1. The caller has made sure
@@ -31,7 +31,7 @@ pub fn changes(engine: &dyn Engine, asked: &Changes, at: Version) -> Result<(Vec
         let there = walk.pass(|cursor, part, version| {
             if version > asked.after {
                 let value = match kind(cursor.key(), cursor.value())? {
-                    Kind::Put => Some(Bytes::copy_from_slice(&cursor.value()[HEADER_BYTES..])),
+                    Kind::Put => Some(Bytes::copy_from_slice(value(cursor.value()))),
                     Kind::Delete => None,
                 };
                 let change = Change { key: key_of(part)?, value, version };

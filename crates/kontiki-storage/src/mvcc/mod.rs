@@ -10,6 +10,7 @@
 //! Nothing here knows the partition or the clock: a read at a version that is still growing gets what is there.
 
 mod changes;
+mod history;
 mod scan;
 
 use bytes::Bytes;
@@ -18,8 +19,9 @@ use kontiki_types::{Fault, Version};
 use crate::engine::Engine;
 use crate::schema;
 
-pub use crate::record::{HEADER_BYTES, Kind, RECORD_FORMAT, delete_into, kind, put_into};
+pub use crate::record::{Flags, HEADER_BYTES, Kind, RECORD_FORMAT, delete_into, flags, kind, put_into, record_into, value};
 pub use changes::changes;
+pub use history::{Between, Events, history, lifetimes, page_of_rows};
 pub use scan::{Forward, Page, page};
 
 /// The value of an internal key at a version, with the version that set it; `None` if it is absent there.
@@ -27,7 +29,7 @@ pub fn value_at(engine: &dyn Engine, key: &[u8], at: Version) -> Result<Option<(
     let Some((found, record)) = engine.newest(&schema::Key::Data { key, version: at }.encode())? else { return Ok(None) };
     let version = version_of(&found)?;
     Ok(match kind(&found, &record)? {
-        Kind::Put => Some((version, record.slice(HEADER_BYTES..))),
+        Kind::Put => Some((version, record.slice(record.len() - value(&record).len()..))),
         Kind::Delete => None,
     })
 }

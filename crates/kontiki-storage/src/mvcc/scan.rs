@@ -9,7 +9,7 @@ use kontiki_types::limits::SCAN_KEYS_LOOKED_AT_MAX;
 use kontiki_types::read::Scan;
 use kontiki_types::{Fault, KeyRange, Row, Version};
 
-use super::{HEADER_BYTES, Kind, kind, split};
+use super::{Kind, kind, split, value};
 use crate::engine::{Cursor, Engine};
 use crate::schema;
 
@@ -229,7 +229,7 @@ impl Rows {
         schema::put_data_key(&mut self.bytes, part).ok_or_else(|| unparsed(part))?;
         let key = self.bytes.len();
         if !self.keys_only {
-            self.bytes.extend_from_slice(&record[HEADER_BYTES..]);
+            self.bytes.extend_from_slice(value(record));
         }
         self.ends.push(End { key, value: self.bytes.len(), version });
         if number == 0 {
@@ -260,7 +260,7 @@ impl Rows {
 }
 
 /// The version of the record here, if there is one and it belongs to `part`.
-fn version_here(cursor: &dyn Cursor, part: &[u8]) -> Result<Option<Version>, Fault> {
+pub(super) fn version_here(cursor: &dyn Cursor, part: &[u8]) -> Result<Option<Version>, Fault> {
     if !cursor.valid() {
         return Ok(None);
     }
@@ -277,7 +277,7 @@ fn unparsed(part: &[u8]) -> Fault {
 }
 
 /// Where the newest record at or below `version` would be.
-fn at(part: &[u8], version: Version) -> Vec<u8> {
+pub(super) fn at(part: &[u8], version: Version) -> Vec<u8> {
     [part, &(!version.0).to_be_bytes()].concat()
 }
 

@@ -241,9 +241,11 @@ impl Rights {
 
     fn check_write(&self, write: &Write<Bytes>) -> Result<(), String> {
         write.ops.iter().try_for_each(|op| match op {
-            Op::Put { key, .. } | Op::Delete { key } => on_key(&self.write, Right::Write, key),
-            Op::DeleteRange { start, end } => on_range(&self.write, Right::Write, &KeyRange::new(start.clone(), end.clone())),
+            Op::DeleteRange { .. } | Op::Append { .. } => on_range(&self.write, Right::Write, &op.span()),
+            _ => on_key(&self.write, Right::Write, op.key()),
         })?;
+        // A caller could fill the lease of another one with keys.
+        write.ops.iter().filter_map(|op| op.life()?.at()).try_for_each(|at| on_key(&self.write, Right::Write, at))?;
         write.conditions.iter().try_for_each(|condition| match condition {
             Condition::Exists { key }
             | Condition::Absent { key }

@@ -173,13 +173,14 @@ impl Group {
         }
     }
 
-    /// The age of this replica's knowledge, rounded up for a comparison with a bound. `None` if it is not known.
+    /// This replica has applied everything that was acknowledged longer ago than this. `None` if that is not known.
+    pub fn age(&self) -> Option<Duration> {
+        self.complete_ago().or_else(|| self.inner.freshness.age())
+    }
+
+    /// The age, rounded up for a comparison with a bound.
     fn age_ms(&self) -> Option<u64> {
-        let age = match self.complete_ago() {
-            Some(confirmed) => confirmed,
-            None => self.inner.freshness.age()?,
-        };
-        Some(u64::try_from(age.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
+        Some(u64::try_from(self.age()?.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
     }
 
     fn unheard(&self) -> String {
@@ -242,11 +243,13 @@ impl Group {
     pub(crate) fn note_accepted(&self) {
         self.inner.quiescence.note_heard();
         self.inner.lease.note_heard();
+        self.inner.led_time.note_heard();
         self.inner.freshness.led_by(|| self.followed());
     }
 
     /// Everything that was acknowledged before this instant is here.
     pub(crate) fn note_complete(&self, at: Instant) {
+        self.inner.led_time.note_heard();
         self.inner.freshness.complete(at);
     }
 }

@@ -53,10 +53,16 @@ impl Group {
         self.propose_step(Step::Txn(epoch, Box::new(step)), Version::ZERO, wait).await
     }
 
-    async fn propose_step(&self, mut step: Step<Bytes>, after: Version, wait: Duration) -> Result<StepReply, CallError> {
+    pub(super) async fn propose_step(
+        &self,
+        mut step: Step<Bytes>,
+        after: Version,
+        wait: Duration,
+    ) -> Result<StepReply, CallError> {
         let mut waiting = None;
         loop {
-            let holder = match self.inner.proposer.step(step, after).await {
+            let led = if step.needs_time() { Some(Box::pin(self.reading()).await?) } else { None };
+            let holder = match self.inner.proposer.step(step, after, led).await {
                 Ok((StepReply::Locked(holder), Some(returned))) => {
                     step = *returned;
                     holder
@@ -67,13 +73,8 @@ impl Group {
             };
             let claim = || match &step {
                 Step::Write(write) => Some(self.claim(write.ops.iter())),
-                Step::Txn(_, step) => {
-                    if let TxnStep::Prepare { part, .. } = &**step {
-                        Some(self.claim(part.ops()))
-                    } else {
-                        None
-                    }
-                }
+                Step::Txn(_, step) => step.part().map(|part| self.claim(part.ops())),
+                Step::Ends(..) => None,
             };
             let until = waiting.get_or_insert_with(|| (Instant::now() + wait.min(LOCK_WAIT_MAX), claim())).0;
             if Instant::now() >= until || Box::pin(self.await_locks(until, |locks| locks.get(&holder).is_none())).await.is_err() {

@@ -1,0 +1,134 @@
+//! Keeps the leases of a client alive: one task, and one call for all that are due in a partition. It runs on the
+//! application's runtime, so a process that stands still loses its leases.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use kontiki_types::{CallError, Reject};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until};
+
+use super::{Held, Standing};
+use crate::router::Failure;
+
+/// The shortest time between two rounds: leases that fall due meanwhile share a call.
+const ROUND_EVERY: Duration = Duration::from_millis(50);
+/// The shortest time that one node gets to answer.
+const ATTEMPT_MIN: Duration = Duration::from_millis(500);
+/// A schedule with fewer leases keeps those that were dropped until they are due.
+const SWEPT_FROM: usize = 1024;
+
+/// See the module. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct Renewer(Arc<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    schedule: Mutex<Schedule>,
+    /// Notified when a lease is due before all others.
+    sooner: Notify,
+}
+
+#[derive(Default)]
+struct Schedule {
+    due: BTreeMap<(Instant, u64), Weak<Held>>,
+    added: u64,
+    /// How many were left after the last sweep.
+    swept_to: usize,
+    task: Option<JoinHandle<()>>,
+}
+
+impl Renewer {
+    /// Renews a lease when a third of its TTL has passed since an instant, less up to a tenth of that.
+    pub(super) fn add(&self, lease: &Arc<Held>, sent: Instant) {
+        let third = lease.ttl / 3;
+        self.add_at(lease, sent + third - third / 1000 * (lease.name.id.0 % 100) as u32);
+    }
+
+    fn add_at(&self, lease: &Arc<Held>, due: Instant) {
+        let mut schedule = self.0.schedule.lock();
+        if schedule.due.len() >= SWEPT_FROM.max(2 * schedule.swept_to) {
+            schedule.due.retain(|_, lease| lease.strong_count() > 0);
+            schedule.swept_to = schedule.due.len();
+        }
+        if schedule.due.first_key_value().is_none_or(|((first, _), _)| due < *first) {
+            self.0.sooner.notify_one();
+        }
+        schedule.added += 1;
+        let place = (due, schedule.added);
+        schedule.due.insert(place, Arc::downgrade(lease));
+        if schedule.task.as_ref().is_none_or(JoinHandle::is_finished) {
+            schedule.task = Some(tokio::spawn(self.clone().run()));
+        }
+    }
+
+    /// Ends when no lease is left.
+    async fn run(self) {
+        let (mut calls, mut earliest) = (FuturesUnordered::new(), Instant::now());
+        loop {
+            let next = {
+                let mut schedule = self.0.schedule.lock();
+                let next = schedule.due.first_key_value().map(|((due, _), _)| earliest.max(*due));
+                if next.is_none() && calls.is_empty() {
+                    return schedule.task = None;
+                }
+                next
+            };
+            tokio::select! {
+                biased;
+                Some(()) = calls.next() => {}
+                () = self.0.sooner.notified() => {}
+                () = sleep_until(next.unwrap_or(earliest)), if next.is_some() => {
+                    earliest = Instant::now() + ROUND_EVERY;
+                    calls.extend(self.take_due().into_iter().map(|leases| self.renew(leases)));
+                }
+            }
+        }
+    }
+
+    /// The leases that are due, by caller and partition.
+    fn take_due(&self) -> Vec<Vec<Arc<Held>>> {
+        let due = {
+            let mut schedule = self.0.schedule.lock();
+            let later = schedule.due.split_off(&(Instant::now(), u64::MAX));
+            std::mem::replace(&mut schedule.due, later)
+        };
+        let mut by_caller: Vec<Vec<Arc<Held>>> = Vec::new();
+        for lease in due.values().filter_map(Weak::upgrade).filter(|lease| *lease.standing.borrow() != Standing::Ended) {
+            match by_caller.iter_mut().find(|leases| leases[0].client.on_behalf == lease.client.on_behalf) {
+                Some(leases) => leases.push(lease),
+                None => by_caller.push(vec![lease]),
+            }
+        }
+        let by_partition = |leases: Vec<Arc<Held>>| leases[0].client.clone().router().group_leases(leases, |lease| &lease.name);
+        by_caller.into_iter().flat_map(by_partition).collect()
+    }
+
+    async fn renew(&self, leases: Vec<Arc<Held>>) {
+        let (client, names) = (leases[0].client.clone(), leases.iter().map(|lease| lease.name.clone()).collect::<Vec<_>>());
+        let shortest = leases.iter().map(|lease| lease.ttl).min().unwrap_or_default();
+        // A lease that is dropped meanwhile is not renewed again.
+        let leases: Vec<_> = leases.into_iter().map(|lease| Arc::downgrade(&lease)).collect();
+        let call = client.call().with_attempts_of(ATTEMPT_MIN.max(shortest / 6));
+        let answer = client.router().renew_together(&names, false, call).await;
+        for (at, lease) in leases.iter().enumerate().filter_map(|(at, lease)| Some((at, lease.upgrade()?))) {
+            match &answer {
+                Ok((sent, ttls)) if ttls.get(at) != Some(&0) => {
+                    lease.confirm(*sent);
+                    self.add(&lease, *sent);
+                }
+                Ok(_) | Err(Failure::Call(CallError::Reject(Reject::OtherCluster { .. }))) => {
+                    lease.standing.send_replace(Standing::Ended);
+                }
+                // A right may be granted again while the lease lasts.
+                Err(Failure::Call(CallError::Reject(_) | CallError::Denied(_))) => self.add(&lease, Instant::now()),
+                Err(_) => self.add_at(&lease, Instant::now()),
+            }
+        }
+    }
+}

@@ -1,0 +1,305 @@
+//! One watch over all its partitions.
+//!
+//! **Invariant:** a piece's frontier moves only when its events are told or held. So followers can be dropped at any
+//! moment, and begin again there.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use kontiki_types::read::{ReadData, Scan};
+use kontiki_types::watch::{Event, Frontier, Mark, Subscription};
+use kontiki_types::{CallError, ClusterId, Error, KeyRange, Level, PartitionId, ReadLevel, Reject, Version, limits};
+use tokio::time::{Instant, sleep};
+
+use super::options::{Start, WatchOptions};
+use super::sorter::Sorter;
+use crate::client::Client;
+use crate::client::keys::user;
+use crate::endpoint::delivery::Delivery;
+use crate::router::{Failure, Follower};
+
+/// The shortest time between two updates without events.
+const QUIET_EVERY: Duration = Duration::from_millis(400);
+/// The shortest time between two rounds of moving the clocks of idle partitions: each move is a log entry.
+const MOVE_EVERY: Duration = Duration::from_millis(400);
+/// Between two searches for a replica that were in vain.
+const AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+/// An update, with an instant in place of its age.
+pub(super) struct Told {
+    pub(super) events: Vec<Event>,
+    pub(super) mark: Mark,
+    pub(super) complete_at: Option<Instant>,
+    pub(super) restarts: bool,
+}
+
+/// The part of the range in one partition.
+struct Piece {
+    range: KeyRange,
+    reached: Frontier,
+    complete_at: Option<Instant>,
+}
+
+/// What comes next.
+#[derive(Clone)]
+enum Phase {
+    Begin,
+    /// The history behind the mark is gone.
+    Restart,
+    /// The first rows from this key on, and whether they are the very first.
+    Rows(Bytes, bool),
+    Events,
+}
+
+type Followed = (usize, Box<Follower>, Result<(PartitionId, Delivery), Failure>);
+
+/// See the module.
+pub(super) struct Watcher {
+    client: Client,
+    options: WatchOptions,
+    range: KeyRange,
+    cluster: ClusterId,
+    phase: Phase,
+    /// They tile the range, in key order.
+    pieces: Vec<Piece>,
+    /// One for each piece that has not reached `until`. None: the range is to be cut anew.
+    following: FuturesUnordered<BoxFuture<'static, Followed>>,
+    sorter: Option<Sorter>,
+    /// When the last update was told, and whether it had an age.
+    told: Option<(Instant, bool)>,
+    moved_at: Option<Instant>,
+}
+
+impl Watcher {
+    pub(super) fn new(client: Client, options: WatchOptions) -> Self {
+        let range = KeyRange::in_namespace(client.namespace, &options.start, &options.end);
+        let (cluster, phase, pieces, following) = (ClusterId([0; 16]), Phase::Begin, Vec::new(), FuturesUnordered::new());
+        Self { client, options, range, cluster, phase, pieces, following, sorter: None, told: None, moved_at: None }
+    }
+
+    /// The next update.
+    pub(super) async fn next(&mut self) -> Result<Told, Error> {
+        loop {
+            let step = match self.phase.clone() {
+                Phase::Begin => return Box::pin(self.begin()).await.map_err(|error| self.client.failed(error)),
+                Phase::Restart => Box::pin(self.restart()).await.map(|()| None),
+                Phase::Rows(from, restarts) => Box::pin(self.rows(from, restarts)).await.map(Some),
+                Phase::Events => self.events().await,
+            };
+            match step {
+                Ok(Some(told)) => return Ok(told),
+                Ok(None) => {}
+                Err(CallError::Reject(Reject::VersionTooOld { .. })) if self.options.rows_first => self.phase = Phase::Restart,
+                Err(error) if passes(&self.client, &error) => sleep(AGAIN_AFTER).await,
+                Err(error) => return Err(self.client.failed(error)),
+            }
+        }
+    }
+
+    async fn begin(&mut self) -> Result<Told, CallError> {
+        self.options.check()?;
+        limits::check_range(&self.range)?;
+        if self.range.is_empty() {
+            return Err(Reject::invalid("the range of the watch is empty; give an end above its start").into());
+        }
+        self.client.router().await_level(Level::LEASES, "watches", &mut self.client.call()).await?;
+        self.cluster = self.client.cluster().ok_or_else(|| CallError::unavailable("no node has named its cluster yet"))?;
+        match self.options.from.clone() {
+            Start::Now if self.options.rows_first => {
+                self.restart().await?;
+                return self.rows(self.range.start.clone(), true).await;
+            }
+            Start::Now => {
+                let now = self.now().await?;
+                self.start_at(Frontier::even(now), Phase::Events);
+            }
+            Start::Version(version) => self.start_at(Frontier::even(version), Phase::Events),
+            Start::Mark(mark) => self.resume(mark)?,
+        }
+        Ok(self.tell(Vec::new(), false))
+    }
+
+    fn resume(&mut self, mark: Mark) -> Result<(), Reject> {
+        let (asked, frontier, rows_from) = mark.into_parts();
+        let frontier = frontier.within(&self.range);
+        if asked != self.cluster {
+            return Err(Reject::OtherCluster { asked, here: self.cluster });
+        }
+        if rows_from.as_ref().is_some_and(|from| !self.range.contains(from)) {
+            return Err(Reject::invalid("the mark is from a watch of other keys; watch the same ones, or begin anew"));
+        }
+        if self.options.in_order && frontier.as_even().is_none() {
+            return Err(Reject::invalid("the mark is from a watch that was not in order; leave `in_order` out, or begin anew"));
+        }
+        self.start_at(frontier, rows_from.map_or(Phase::Events, |from| Phase::Rows(from, false)));
+        Ok(())
+    }
+
+    /// A version above everything that is acknowledged, and below everything to come.
+    async fn now(&mut self) -> Result<Version, CallError> {
+        self.client.router().common_version(&self.range, &ReadLevel::Linearizable, self.client.call()).await
+    }
+
+    async fn restart(&mut self) -> Result<(), CallError> {
+        let now = self.now().await?;
+        self.start_at(Frontier::even(now), Phase::Rows(self.range.start.clone(), true));
+        Ok(())
+    }
+
+    fn start_at(&mut self, reached: Frontier, phase: Phase) {
+        self.sorter = self.options.in_order.then(|| Sorter::new(reached.lowest()));
+        self.pieces = vec![Piece { range: self.range.clone(), reached, complete_at: None }];
+        self.following.clear();
+        self.phase = phase;
+    }
+
+    /// One page of the first rows.
+    async fn rows(&mut self, from: Bytes, restarts: bool) -> Result<Told, CallError> {
+        let scan = Scan {
+            range: KeyRange::new(from, self.range.end.clone()),
+            reverse: false,
+            keys_only: self.options.filters.keys_only,
+            rows_max: limits::SCAN_ROWS_MAX,
+            bytes_max: limits::SCAN_PAGE_BYTES_MAX,
+        };
+        let level = ReadLevel::Snapshot(self.frontier().lowest());
+        let (served, cut) = self.client.router().page(&scan, &level, self.client.call()).await.map_err(Failure::into_call)?;
+        self.client.observe(served.partition, served.seen(&level));
+        let ReadData::Page { rows, resume } = served.reply.data else {
+            return Err(CallError::unavailable("the node answered with another kind of data than rows"));
+        };
+        let next = resume.unwrap_or(cut.end);
+        self.phase = if next == self.range.end { Phase::Events } else { Phase::Rows(next, false) };
+        Ok(self.tell(rows.into_iter().map(|row| Event::new(user(&row.key), Some(row.value), row.version)).collect(), restarts))
+    }
+
+    /// Takes one delivery, and returns an update if one is due.
+    async fn events(&mut self) -> Result<Option<Told>, CallError> {
+        if let Some(told) = self.release() {
+            return Ok(Some(told));
+        }
+        if self.following.is_empty() {
+            self.cut();
+        }
+        let Some((at, follower, followed)) = self.following.next().await else { return Ok(None) };
+        let (partition, delivery) = match followed {
+            Ok(delivered) => delivered,
+            Err(failure) => {
+                self.following.clear();
+                return if let Failure::Call(error) = failure { Err(error) } else { Ok(None) };
+            }
+        };
+        let Delivery { events, reached, complete_at, .. } = delivery;
+        if let Some(last) = events.last() {
+            self.client.router().named(last.version);
+            self.client.observe(partition, last.version);
+        }
+        let piece = &mut self.pieces[at];
+        (piece.reached, piece.complete_at) = (reached, piece.complete_at.max(complete_at));
+        self.follow(at, follower);
+        let events = Arc::unwrap_or_clone(events);
+        let Some(sorter) = &mut self.sorter else { return Ok(self.tell_if_due(events)) };
+        if sorter.hold(events) {
+            for piece in &mut self.pieces {
+                (piece.reached, piece.complete_at) = (piece.reached.at_most(&piece.range, sorter.until), None);
+            }
+            self.following.clear();
+        }
+        Ok(None)
+    }
+
+    /// Under `in_order`: tells what all partitions have passed, or has those moved for which an event waits.
+    fn release(&mut self) -> Option<Told> {
+        let sorter = self.sorter.as_mut()?;
+        let reached = self.pieces.iter().map(|piece| piece.reached.lowest()).min()?;
+        let events = sorter.release(reached, complete_at(&self.pieces));
+        if sorter.released >= sorter.until {
+            sorter.until = Version::MAX;
+            self.following.clear();
+        }
+        if let Some(wanted) = sorter.wanted().filter(|_| self.pieces.len() > 1)
+            && self.moved_at.is_none_or(|at| at.elapsed() >= MOVE_EVERY)
+        {
+            self.moved_at = Some(Instant::now());
+            for piece in self.pieces.iter().filter(|piece| piece.reached.highest() < wanted) {
+                let (client, key) = (self.client.with_timeout(MOVE_EVERY * 5), piece.range.start.clone());
+                // A failure shows in the age, and the next round tries again.
+                tokio::spawn(async move { client.router().advance_at(&key, wanted, client.call()).await.is_ok() });
+            }
+        }
+        self.tell_if_due(events)
+    }
+
+    /// Cuts the range by the map, and follows each piece.
+    fn cut(&mut self) {
+        let (frontier, complete_at) = (self.frontier(), complete_at(&self.pieces));
+        let ranges = self.client.map().cut(&self.range).unwrap_or_else(|| vec![(0, self.range.clone())]);
+        self.pieces =
+            ranges.into_iter().map(|(_, range)| Piece { reached: frontier.within(&range), range, complete_at }).collect();
+        for at in 0..self.pieces.len() {
+            let Piece { range, reached, .. } = &self.pieces[at];
+            let asked =
+                Subscription { range: range.clone(), after: reached.clone(), until: self.until(), filters: self.options.filters };
+            self.follow(at, Box::new(Follower::new(asked)));
+        }
+    }
+
+    fn follow(&mut self, at: usize, mut follower: Box<Follower>) {
+        if self.sorter.is_some() && self.until() < Version::MAX && self.pieces[at].reached.lowest() >= self.until() {
+            return;
+        }
+        let client = self.client.clone();
+        let following = async move {
+            loop {
+                match client.router().follow(&mut follower, || client.call()).await {
+                    // A partition that is away holds up no other.
+                    Err(Failure::Call(error)) if passes(&client, &error) => sleep(AGAIN_AFTER).await,
+                    followed => return (at, follower, followed),
+                }
+            }
+        };
+        self.following.push(following.boxed());
+    }
+
+    fn until(&self) -> Version {
+        self.sorter.as_ref().map_or(Version::MAX, |sorter| sorter.until)
+    }
+
+    fn frontier(&self) -> Frontier {
+        match &self.pieces[..] {
+            [only] => only.reached.clone(),
+            pieces => Frontier::of(pieces.iter().flat_map(|piece| piece.reached.pieces(&piece.range))),
+        }
+    }
+
+    fn complete_at(&self) -> Option<Instant> {
+        self.sorter.as_ref().map_or_else(|| complete_at(&self.pieces), |sorter| sorter.complete_at)
+    }
+
+    fn tell_if_due(&mut self, events: Vec<Event>) -> Option<Told> {
+        let is_news = |(at, had_age): (Instant, bool)| at.elapsed() >= QUIET_EVERY || (!had_age && self.complete_at().is_some());
+        (!events.is_empty() || self.told.is_none_or(is_news)).then(|| self.tell(events, false))
+    }
+
+    fn tell(&mut self, events: Vec<Event>, restarts: bool) -> Told {
+        let frontier = self.sorter.as_ref().map_or_else(|| self.frontier(), |sorter| Frontier::even(sorter.released));
+        let rows_from = if let Phase::Rows(from, _) = &self.phase { Some(from.clone()) } else { None };
+        let complete_at = self.complete_at();
+        self.told = Some((Instant::now(), complete_at.is_some()));
+        Told { events, mark: Mark::new(self.cluster, frontier, rows_from), complete_at, restarts }
+    }
+}
+
+/// Everything that was acknowledged before this instant was delivered by all partitions.
+fn complete_at(pieces: &[Piece]) -> Option<Instant> {
+    pieces.iter().map(|piece| piece.complete_at).min().flatten()
+}
+
+/// Whether a watch goes on after an error.
+fn passes(client: &Client, error: &CallError) -> bool {
+    !matches!(error, CallError::Reject(_) | CallError::Denied(_)) && !client.router().peers.is_over()
+}

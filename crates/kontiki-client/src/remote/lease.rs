@@ -1,0 +1,49 @@
+//! The calls of the service `Leases`.
+
+use std::time::Duration;
+
+use kontiki_proto::v1::leases_client::LeasesClient;
+use kontiki_proto::{convert, v1};
+use kontiki_types::command::Route;
+use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
+use kontiki_types::{CallError, KeyRange, Version};
+
+use super::Remote;
+use crate::endpoint::Answer;
+
+impl Remote {
+    pub(super) fn send_renew(&self, route: Route, leases: Vec<LeaseRef>, only_look: bool, timeout: Duration) -> Answer<Vec<u64>> {
+        let (this, mut node) = (self.clone(), LeasesClient::new(self.node.channel.clone()));
+        Box::pin(async move {
+            let named = leases.iter().map(|lease| convert::lease::lease_ref_to(lease.id, &lease.at)).collect::<Result<_, _>>()?;
+            let message = v1::RenewRequest { leases: named, only_look, route: Some(convert::route_to(route)) };
+            let ttls = this.call(timeout, false, node.renew(this.request(message, timeout))).await?.into_inner().ttl_ms;
+            if ttls.len() != leases.len() {
+                return Err(CallError::unavailable(format!(
+                    "the node has answered for {} of {} leases",
+                    ttls.len(),
+                    leases.len()
+                )));
+            }
+            Ok(ttls)
+        })
+    }
+
+    pub(super) fn send_list(&self, route: Route, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>> {
+        let (this, mut node) = (self.clone(), LeasesClient::new(self.node.channel.clone()));
+        Box::pin(async move {
+            let message = v1::ListLeasesRequest { which: Some(listing.into()), route: Some(convert::route_to(route)) };
+            let listed = this.call(timeout, false, node.list(this.request(message, timeout))).await?.into_inner();
+            Ok(listed.leases.into_iter().map(Into::into).collect())
+        })
+    }
+
+    pub(super) fn send_lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {
+        let (this, mut node) = (self.clone(), LeasesClient::new(self.node.channel.clone()));
+        Box::pin(async move {
+            let (start, end) = convert::user_range(&range)?;
+            let message = v1::LifetimesRequest { start, end, version: at.0, route: Some(convert::route_to(route)) };
+            Ok(this.call(timeout, false, node.lifetimes(this.request(message, timeout))).await?.into_inner().into())
+        })
+    }
+}

@@ -1,0 +1,201 @@
+//! The watches of one node, over one stream that they share. The first watch opens it, and it ends after the last.
+//!
+//! ```text
+//!   watch ── create, credit, cancel ──> Line ──> node
+//!         <── its own queue, bounded by its credit ── one task reads all responses, and never waits for a watch
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use kontiki_proto::v1::watch_client::WatchClient;
+use kontiki_proto::v1::watch_request::Request as Asked;
+use kontiki_proto::{convert, error, v1};
+use kontiki_types::command::Route;
+use kontiki_types::limits::{MESSAGE_BYTES_MAX, UPDATE_BYTES_MAX};
+use kontiki_types::watch::{Mark, Subscription};
+use kontiki_types::{CallError, PartitionMap};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tonic::Status;
+
+use super::{Remote, with_addr};
+use crate::endpoint::delivery::Delivery;
+use crate::endpoint::{Answer, Answers};
+
+/// What a node may send a watch that takes nothing.
+const CREDIT: u64 = UPDATE_BYTES_MAX as u64;
+/// How often the node is told this process's clock.
+const STAMP_EVERY: Duration = Duration::from_secs(1);
+
+/// A delivery with its cost, or the end of the watch.
+type Received = Result<(Delivery, u64), Status>;
+
+/// One stream.
+pub(super) struct Line {
+    /// Needs no bound: a watch sends two messages, and one for each quarter of its credit that it has taken.
+    requests: mpsc::UnboundedSender<(u64, Option<Asked>)>,
+    /// `None` once the stream has ended.
+    queues: Mutex<Option<BTreeMap<u64, mpsc::UnboundedSender<Received>>>>,
+    next_id: AtomicU64,
+    /// The zero of the stamps.
+    began: Instant,
+}
+
+impl Line {
+    fn send(&self, id: u64, request: Option<Asked>) {
+        // The watch learns of a stream's end from its queue.
+        let _ = self.requests.send((id, request));
+    }
+
+    fn hand_out(&self, response: v1::WatchResponse) -> Result<(), Status> {
+        let received = match response.failure {
+            Some(failure) => Err(error::from_failure(failure)),
+            None => {
+                let mark = Mark::from_bytes(&response.mark).map_err(|error| Status::unavailable(error.to_string()))?;
+                let (events, made_at) = (Arc::new(response.events.into_iter().map(Into::into).collect()), Instant::now());
+                // Counted from this process's own clock: the response may have waited on its way.
+                let sent_at = self.began.checked_add(Duration::from_millis(response.stamp_ms)).map(|at| at.min(made_at));
+                let complete_at = response.age_ms.and_then(|age_ms| sent_at?.checked_sub(Duration::from_millis(age_ms)));
+                Ok((Delivery { events, reached: mark.into_parts().1, complete_at, made_at }, response.cost))
+            }
+        };
+        if let Some(queues) = &*self.queues.lock() {
+            response.ids.iter().filter_map(|id| queues.get(id)).for_each(|queue| drop(queue.send(received.clone())));
+        }
+        Ok(())
+    }
+}
+
+/// The reading end of a line. Ends its watches when it is dropped, also with its runtime.
+struct Reader {
+    line: Weak<Line>,
+    why: Status,
+}
+
+impl Reader {
+    async fn run(mut self, opening: impl Future<Output = Result<tonic::Streaming<v1::WatchResponse>, Status>>) {
+        let responses = stream::once(opening).flat_map(|opened| match opened {
+            Ok(responses) => responses.left_stream(),
+            Err(status) => stream::iter([Err(status)]).right_stream(),
+        });
+        let (mut responses, mut ticks) = (std::pin::pin!(responses), interval(STAMP_EVERY));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let response = tokio::select! {
+                biased;
+                _ = ticks.tick() => None,
+                response = responses.next() => Some(response.unwrap_or_else(|| Err(self.why.clone()))),
+            };
+            let Some(line) = self.line.upgrade() else { return };
+            match response.map(|response| line.hand_out(response?)) {
+                None => line.send(0, None),
+                Some(Ok(())) => {}
+                Some(Err(status)) => return self.why = status,
+            }
+        }
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let queues = self.line.upgrade().and_then(|line| line.queues.lock().take());
+        queues.iter().flat_map(BTreeMap::values).for_each(|queue| drop(queue.send(Err(self.why.clone()))));
+    }
+}
+
+/// One watch on a line. Dropping it cancels it.
+struct Watched {
+    line: Arc<Line>,
+    id: u64,
+    queue: mpsc::UnboundedReceiver<Received>,
+    /// The cost of what was taken, and not given back yet.
+    owed: u64,
+}
+
+impl Watched {
+    fn on(line: Arc<Line>, create: v1::CreateWatch) -> Self {
+        let (id, (sender, queue)) = (line.next_id.fetch_add(1, Ordering::Relaxed), mpsc::unbounded_channel());
+        if let Some(queues) = &mut *line.queues.lock() {
+            queues.insert(id, sender);
+        }
+        line.send(id, Some(Asked::Create(create)));
+        Self { line, id, queue, owed: 0 }
+    }
+
+    async fn next(&mut self) -> Result<Delivery, Status> {
+        let (delivery, cost) = self.queue.recv().await.ok_or_else(ended)??;
+        self.owed = self.owed.saturating_add(cost);
+        if self.owed >= CREDIT / 4 {
+            self.line.send(self.id, Some(Asked::Credit(std::mem::take(&mut self.owed))));
+        }
+        Ok(delivery)
+    }
+}
+
+impl Drop for Watched {
+    fn drop(&mut self) {
+        self.line.queues.lock().as_mut().map(|queues| queues.remove(&self.id));
+        self.line.send(self.id, Some(Asked::Cancel(v1::CancelWatch {})));
+    }
+}
+
+fn ended() -> Status {
+    Status::unavailable("the stream of watches has ended")
+}
+
+impl Remote {
+    fn watch_client(&self) -> WatchClient<tonic::transport::Channel> {
+        WatchClient::new(self.node.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    /// The open line to the node, or a new one.
+    fn line(&self) -> Arc<Line> {
+        let mut known = self.node.watches.lock();
+        if let Some(line) = known.upgrade().filter(|line| line.queues.lock().is_some()) {
+            return line;
+        }
+        let ((requests, mut waiting), began) = (mpsc::unbounded_channel(), Instant::now());
+        let line = Arc::new(Line { requests, queues: Mutex::new(Some(BTreeMap::new())), next_id: AtomicU64::new(1), began });
+        *known = Arc::downgrade(&line);
+        let stamped = move |(id, request)| v1::WatchRequest { id, request, stamp_ms: began.elapsed().as_millis() as u64 };
+        let request = self.addressed(stream::poll_fn(move |context| waiting.poll_recv(context).map(|next| next.map(stamped))));
+        let mut node = self.watch_client();
+        let opening = async move { node.stream(request).await.map(tonic::Response::into_inner) };
+        tokio::spawn(Reader { line: known.clone(), why: ended() }.run(opening));
+        line
+    }
+
+    pub(super) fn open_watch(&self, route: Route, asked: Subscription, timeout: Duration) -> Answer<Answers<Delivery>> {
+        let this = self.clone();
+        Box::pin(async move {
+            let cluster = this.known.get().ok_or_else(|| CallError::unavailable("no node has named its cluster yet"))?;
+            let create = v1::CreateWatch {
+                credit: CREDIT,
+                caller: this.on_behalf.clone(),
+                ..convert::watch::create(route, asked, cluster)?
+            };
+            let opening = async {
+                let mut watched = Watched::on(this.line(), create);
+                watched.next().await.map(|first| (first, watched))
+            };
+            let ((first, watched), addr) = (this.call(timeout, false, opening).await?, this.node.addr.clone());
+            let rest = stream::unfold(watched, |mut watched| async { Some((watched.next().await, watched)) });
+            let rest = rest.map(move |next| next.map_err(|status| with_addr(&addr, error::from_status(&status, false))));
+            Ok(stream::iter([Ok(first)]).chain(rest).boxed())
+        })
+    }
+
+    pub(super) fn open_maps(&self, timeout: Duration) -> Answer<Answers<PartitionMap>> {
+        let this = self.clone();
+        Box::pin(async move {
+            let (mut node, request) = (this.watch_client(), this.addressed(v1::PartitionsRequest {}));
+            let maps = this.call(timeout, false, node.partitions(request)).await?.into_inner();
+            Ok(maps.map(|map| convert::partition_map(map.map_err(|status| error::from_status(&status, false))?)).boxed())
+        })
+    }
+}

@@ -1,0 +1,142 @@
+//! The calls about leases. Leaders answer them.
+
+use std::collections::BTreeMap;
+
+use futures::future::try_join_all;
+use futures::{FutureExt as _, TryFutureExt as _};
+use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, page_of};
+use kontiki_types::{CallError, KeyRange, Level, PartitionId, PartitionMap, Reject, Version, limits};
+use tokio::time::Instant;
+
+use super::read::shape;
+use super::write::place_of_partition;
+use super::{Aim, Call, Failure, Place, Router, Target};
+
+const WHAT: &str = "leases and keys that end";
+
+impl Router {
+    /// Waits until the cluster has leases.
+    pub(crate) async fn await_leases(&self, call: &mut Call) -> Result<(), CallError> {
+        self.await_level(Level::LEASES, WHAT, call).await
+    }
+
+    /// A number for a new lease.
+    pub(crate) fn draw_lease(&self) -> u64 {
+        // Clients with one seed draw the same numbers, and have seldom seen the same version.
+        (self.pace.pick(u32::MAX as usize) as u64) << 32 ^ self.pace.pick(u32::MAX as usize) as u64 ^ self.newest().0
+    }
+
+    /// Sorts leases into the calls that renew them.
+    pub(crate) fn group_leases<T>(&self, leases: Vec<T>, named: impl Fn(&T) -> &LeaseRef) -> Vec<Vec<T>> {
+        let (view, mut calls, mut open) = (self.map.view(), Vec::new(), BTreeMap::new());
+        for lease in leases {
+            let at = &named(&lease).at;
+            let (call, bytes): &mut (Vec<T>, usize) = open.entry(view.map.index_of(at)).or_default();
+            *bytes += at.len();
+            call.push(lease);
+            if call.len() >= limits::LEASE_CALL_MAX || *bytes >= limits::ENTRY_BYTES_MAX {
+                calls.push(std::mem::take(call));
+                *bytes = 0;
+            }
+        }
+        calls.extend(open.into_values().map(|(call, _)| call).filter(|call| !call.is_empty()));
+        calls
+    }
+
+    /// Renews leases of one partition, or only looks at them. Returns when the attempt that was answered was sent, and the
+    /// TTLs. `Failure::Across` if they lie in several.
+    pub(crate) async fn renew_together(
+        &self,
+        leases: &[LeaseRef],
+        only_look: bool,
+        mut call: Call,
+    ) -> Result<(Instant, Vec<u64>), Failure> {
+        self.await_leases(&mut call).await?;
+        let place = |map: &PartitionMap| {
+            let Some(places) = leases.iter().map(|lease| map.index_of(&lease.at)).collect::<Option<Vec<_>>>() else {
+                return Place::Nowhere;
+            };
+            match places.first() {
+                None => Place::Nowhere,
+                Some(at) if places.iter().all(|other| other == at) => Place::At(*at, ()),
+                Some(at) => Place::Across(Reject::StaleEpoch { partition: map.partitions[*at].id, descriptors: vec![] }),
+            }
+        };
+        let send = |target: &Target, (), time| {
+            let sent = Instant::now();
+            target.endpoint.renew(target.route, leases.to_vec(), only_look, time).map_ok(move |ttls| (sent, ttls)).boxed()
+        };
+        Ok(self.perform(&mut call, Aim::Leader, place, send).await?.1)
+    }
+
+    /// As [`Router::renew_together`], for leases of any partitions.
+    pub(crate) async fn renew_all(&self, leases: &[LeaseRef], only_look: bool, mut call: Call) -> Result<Vec<u64>, CallError> {
+        self.await_leases(&mut call).await?;
+        loop {
+            let groups = self.group_leases(leases.iter().cloned().enumerate().collect(), |(_, lease)| lease);
+            let (places, groups): (Vec<Vec<_>>, Vec<Vec<_>>) = groups.into_iter().map(|group| group.into_iter().unzip()).unzip();
+            match try_join_all(groups.iter().map(|group| self.renew_together(group, only_look, call.part()))).await {
+                Ok(answers) => {
+                    let by_place: BTreeMap<usize, u64> =
+                        places.into_iter().flatten().zip(answers.into_iter().flat_map(|(_, ttls)| ttls)).collect();
+                    return Ok(by_place.into_values().collect());
+                }
+                Err(Failure::Across(reject)) => self.regrouped(&mut call, reject).await?,
+                Err(Failure::Call(error)) => return Err(error),
+            }
+        }
+    }
+
+    /// One page of the leases that lie in a range, each with its keys in all partitions.
+    pub(crate) async fn leases(&self, range: &KeyRange, listing: Listing, mut call: Call) -> Result<Vec<LeaseStatus>, CallError> {
+        self.await_leases(&mut call).await?;
+        loop {
+            let view = self.map.view();
+            let touched = shape(&view.map, range);
+            let ask = async |(partition, _): &(PartitionId, u64), mut call: Call| {
+                let send = |target: &Target, (), time| target.endpoint.leases(target.route, listing, time);
+                self.perform(&mut call, Aim::Leader, |map| place_of_partition(map, *partition), send).await.map(|(_, page)| page)
+            };
+            match try_join_all(touched.iter().map(|partition| ask(partition, call.part()))).await {
+                Ok(pages) if !touched.is_empty() && shape(&self.map.view().map, range) == touched => return Ok(joined(pages)),
+                Err(Failure::Call(error)) => return Err(error),
+                _ => self.refresh_and_pause(&mut call, view.generation, "the partitions have changed meanwhile").await?,
+            }
+        }
+    }
+
+    /// One page of the rows that end at the start of a range, and the part of the range that it is of.
+    pub(crate) async fn lifetimes(
+        &self,
+        range: &KeyRange,
+        at: Version,
+        mut call: Call,
+    ) -> Result<(Lifetimes, KeyRange), CallError> {
+        let place = |map: &PartitionMap| match map.index_of(&range.start) {
+            Some(home) => Place::At(home, range.intersect(&map.partitions[home].range)),
+            None => Place::Nowhere,
+        };
+        let send = |target: &Target, cut: KeyRange, time| {
+            target.endpoint.lifetimes(target.route, cut.clone(), at, time).map_ok(|page| (page, cut)).boxed()
+        };
+        Ok(self.perform(&mut call, Aim::Leader, place, send).await.map_err(Failure::into_call)?.1)
+    }
+}
+
+/// Joins the pages of all partitions, as far as all of them reach.
+fn joined(pages: Vec<Vec<LeaseStatus>>) -> Vec<LeaseStatus> {
+    let pages: Vec<_> = pages.into_iter().map(page_of).collect();
+    let last = pages.iter().filter(|(_, is_full)| *is_full).filter_map(|(page, _)| Some(page.last()?.id)).min();
+    let mut all = BTreeMap::new();
+    for part in pages.into_iter().flat_map(|(page, _)| page).filter(|part| last.is_none_or(|last| part.id <= last)) {
+        let whole = all.entry((part.id, part.at.clone())).or_insert_with(|| LeaseStatus::new(part.id, part.at.clone()));
+        (whole.ttl_ms, whole.left_ms) = (whole.ttl_ms.max(part.ttl_ms), whole.left_ms.max(part.left_ms));
+        whole.key_count += part.key_count;
+        let room = (limits::SCAN_PAGE_BYTES_MAX as usize).saturating_sub(whole.keys.iter().map(|key| key.len()).sum());
+        whole.keys.extend(part.keys.into_iter().scan(room, |room, key| {
+            *room = room.checked_sub(key.len())?;
+            Some(key)
+        }));
+    }
+    page_of(all.into_values()).0
+}

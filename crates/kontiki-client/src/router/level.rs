@@ -1,0 +1,26 @@
+//! Waits a moment for a new cluster to reach a level: an older node does not know the calls that came with it.
+
+use kontiki_types::{CallError, Level};
+
+use super::txn::LEVEL_RISES_WITHIN;
+use super::{Call, Router};
+
+impl Router {
+    /// `what` names the feature, in the plural.
+    pub(crate) async fn await_level(&self, level: Level, what: &str, call: &mut Call) -> Result<(), CallError> {
+        loop {
+            let view = self.map.view();
+            if view.map.level >= level {
+                return Ok(());
+            }
+            let why = format!(
+                "{what} need cluster level {level}, and the cluster is at {}: a node runs an older program, or is down; `kontiki status` shows which",
+                view.map.level
+            );
+            if call.elapsed() >= LEVEL_RISES_WITHIN.min(call.left()) && call.pauses > 0 {
+                return Err(CallError::unavailable(why));
+            }
+            self.refresh_and_pause(call, view.generation, &why).await?;
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Follows a range of one partition at any of its replicas, and moves on when that one fails, is silent, or falls behind.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use kontiki_types::watch::Subscription;
+use kontiki_types::{CallError, PartitionId, PartitionMap, Reject};
+use tokio::time::{Instant, timeout};
+
+use super::{Aim, Call, Failure, Place, Router, Target};
+use crate::endpoint::Answers;
+use crate::endpoint::delivery::Delivery;
+
+/// A replica tells each watch something twice a second.
+const SILENT_AFTER: Duration = Duration::from_secs(3);
+/// A replica that hears its leader knows its age to a second.
+const OLD_ABOVE: Duration = Duration::from_secs(2);
+/// How long a replica may be old before another one is tried.
+const OLD_FOR: Duration = Duration::from_millis(1500);
+/// A delivery of this size shows that the watcher is behind, and not the replica.
+const BACKLOG_BYTES: usize = 256 * 1024;
+
+/// A watch of one partition.
+pub(crate) struct Follower {
+    /// What is asked for. `after` moves with each delivery.
+    asked: Subscription,
+    open: Option<(Target, Answers<Delivery>)>,
+    old_since: Option<Instant>,
+}
+
+impl Follower {
+    pub(crate) fn new(asked: Subscription) -> Self {
+        Self { asked, open: None, old_since: None }
+    }
+
+    /// Takes a delivery, and returns whether its replica has been old for too long.
+    fn note(&mut self, delivery: &Delivery) -> bool {
+        let is_young = delivery.complete_at.is_some_and(|at| delivery.made_at.saturating_duration_since(at) <= OLD_ABOVE);
+        let catches_up = || {
+            let is_in_history = delivery.reached.as_even().is_none() && delivery.reached != self.asked.after;
+            is_in_history || delivery.size_bytes() >= BACKLOG_BYTES
+        };
+        self.old_since = if is_young || catches_up() { None } else { self.old_since.or(Some(delivery.made_at)) };
+        self.asked.after = delivery.reached.clone();
+        self.old_since.is_some_and(|since| delivery.made_at.saturating_duration_since(since) >= OLD_FOR)
+    }
+}
+
+impl Router {
+    /// The next delivery. `Failure::Across`: the range lies in several partitions now. `call` bounds one search for a replica.
+    pub(crate) async fn follow(
+        &self,
+        follower: &mut Follower,
+        call: impl Fn() -> Call,
+    ) -> Result<(PartitionId, Delivery), Failure> {
+        loop {
+            let mut call = match follower.open.as_mut() {
+                None => call(),
+                Some((target, deliveries)) => {
+                    let error = match timeout(SILENT_AFTER, deliveries.next()).await {
+                        Ok(Some(Ok(delivery))) => {
+                            let partition = target.partition;
+                            if follower.note(&delivery)
+                                && let Some((_, deliveries)) = &mut follower.open
+                            {
+                                let old = CallError::unavailable("the replica has not heard of its leader for some seconds");
+                                *deliveries = futures::stream::iter([Err(old)]).boxed();
+                            }
+                            return Ok((partition, delivery));
+                        }
+                        Ok(Some(Err(error))) => error,
+                        Ok(None) | Err(_) => CallError::unavailable(format!("the replica has told nothing for {SILENT_AFTER:?}")),
+                    };
+                    let mut call = call();
+                    if let Some((target, _)) = follower.open.take() {
+                        self.after(&mut call, &target, error, false).await?;
+                    }
+                    call
+                }
+            };
+            follower.old_since = None;
+            follower.open = Some(self.subscribe(&follower.asked, &mut call).await?);
+        }
+    }
+
+    async fn subscribe(&self, asked: &Subscription, call: &mut Call) -> Result<(Target, Answers<Delivery>), Failure> {
+        let place = |map: &PartitionMap| match map.cut(&asked.range).as_deref() {
+            None | Some([]) => Place::Nowhere,
+            Some([(at, _)]) => Place::At(*at, ()),
+            Some([(at, _), ..]) => Place::Across(Reject::StaleEpoch { partition: map.partitions[*at].id, descriptors: vec![] }),
+        };
+        loop {
+            let (target, ()) = self.target(call, Aim::Any, place).await?;
+            let send = |time| target.endpoint.watch(target.route, asked.clone(), time);
+            if let Ok(deliveries) = self.attempt(call, &target, Aim::Any, false, send).await? {
+                return Ok((target, deliveries));
+            }
+        }
+    }
+}

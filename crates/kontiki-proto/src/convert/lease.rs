@@ -1,0 +1,92 @@
+//! Leases and lives on the wire.
+
+use bytes::Bytes;
+use kontiki_types::Reject;
+use kontiki_types::lease::{LeaseId, LeaseRef, LeaseStatus, Life, Lifetime, Lifetimes, Listing};
+
+use super::{internal_key, user_key};
+use crate::v1;
+
+/// A lease, with an internal key.
+pub fn lease_ref(lease: v1::LeaseRef) -> LeaseRef {
+    LeaseRef { id: LeaseId(lease.id), at: internal_key(&lease.at) }
+}
+
+/// A lease with an internal key, to the wire.
+pub fn lease_ref_to(id: LeaseId, at: &Bytes) -> Result<v1::LeaseRef, Reject> {
+    Ok(v1::LeaseRef { id: id.0, at: user_key(at)? })
+}
+
+pub(super) fn life(life: Option<v1::Life>) -> Result<Box<Life<Bytes>>, Reject> {
+    match life.and_then(|life| life.end) {
+        Some(v1::life::End::TtlMs(ttl_ms)) => Ok(Box::new(Life::Ms(ttl_ms))),
+        Some(v1::life::End::Lease(lease)) => Ok(Box::new(Life::Lease { lease: LeaseId(lease.id), at: internal_key(&lease.at) })),
+        None => Err(Reject::invalid("the life of a key is empty; give it one of ttl_ms, lease")),
+    }
+}
+
+pub(super) fn life_to(life: &Life<Bytes>) -> Result<v1::Life, Reject> {
+    let end = match life {
+        Life::Ms(ttl_ms) => v1::life::End::TtlMs(*ttl_ms),
+        Life::Lease { lease, at } => v1::life::End::Lease(lease_ref_to(*lease, at)?),
+    };
+    Ok(v1::Life { end: Some(end) })
+}
+
+impl From<Listing> for v1::list_leases_request::Which {
+    fn from(listing: Listing) -> Self {
+        match listing {
+            Listing::From(id) => Self::FromId(id.0),
+            Listing::Only(id) => Self::OnlyId(id.0),
+        }
+    }
+}
+
+impl From<v1::list_leases_request::Which> for Listing {
+    fn from(which: v1::list_leases_request::Which) -> Self {
+        match which {
+            v1::list_leases_request::Which::FromId(id) => Self::From(LeaseId(id)),
+            v1::list_leases_request::Which::OnlyId(id) => Self::Only(LeaseId(id)),
+        }
+    }
+}
+
+/// Both have user keys.
+impl From<LeaseStatus> for v1::LeaseStatus {
+    fn from(LeaseStatus { id, at, ttl_ms, left_ms, key_count, keys, .. }: LeaseStatus) -> Self {
+        Self { lease: Some(v1::LeaseRef { id: id.0, at }), ttl_ms, left_ms, key_count, keys }
+    }
+}
+
+impl From<v1::LeaseStatus> for LeaseStatus {
+    fn from(told: v1::LeaseStatus) -> Self {
+        let lease = told.lease.unwrap_or_default();
+        let mut status = Self::new(LeaseId(lease.id), lease.at);
+        (status.ttl_ms, status.left_ms, status.key_count, status.keys) = (told.ttl_ms, told.left_ms, told.key_count, told.keys);
+        status
+    }
+}
+
+/// Both have user keys.
+impl From<Lifetimes> for v1::LifetimesResponse {
+    fn from((rows, resume): Lifetimes) -> Self {
+        let row = |(key, lifetime)| {
+            let end = match lifetime {
+                Lifetime::Timed { ttl_ms } => v1::lifetime::End::TtlMs(ttl_ms),
+                Lifetime::Leased(lease) => v1::lifetime::End::LeaseId(lease.0),
+            };
+            v1::Lifetime { key, end: Some(end) }
+        };
+        Self { rows: rows.into_iter().map(row).collect(), resume }
+    }
+}
+
+impl From<v1::LifetimesResponse> for Lifetimes {
+    fn from(page: v1::LifetimesResponse) -> Self {
+        let row = |row: v1::Lifetime| match row.end? {
+            v1::lifetime::End::TtlMs(ttl_ms) => Some((row.key, Lifetime::Timed { ttl_ms })),
+            v1::lifetime::End::LeaseId(lease) => Some((row.key, Lifetime::Leased(LeaseId(lease)))),
+        };
+        (page.rows.into_iter().filter_map(row).collect(), page.resume)
+    }
+}

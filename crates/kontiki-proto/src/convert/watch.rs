@@ -1,0 +1,78 @@
+//! Watches on the wire. Events have user keys on both sides.
+
+use bytes::Bytes;
+use kontiki_types::command::Route;
+use kontiki_types::watch::{Event, Filters, Frontier, Mark, Subscription};
+use kontiki_types::{ClusterId, Reject, Row, Version, key};
+
+use super::{internal_range, route_to, user_range};
+use crate::v1::{self, create_watch};
+
+/// The user keys that a watch asks for: start and end.
+pub fn bounds(create: &v1::CreateWatch) -> Result<(Bytes, Bytes), Reject> {
+    if create.prefix.is_empty() {
+        return Ok((create.start.clone(), create.end.clone()));
+    }
+    if !create.start.is_empty() || !create.end.is_empty() {
+        return Err(Reject::invalid("the watch has a prefix and a range; give one of them"));
+    }
+    Ok((create.prefix.clone(), key::prefix_end(&create.prefix)))
+}
+
+/// The filters of a watch.
+pub fn filters(create: &v1::CreateWatch) -> Filters {
+    let v1::CreateWatch { keys_only, without_puts, without_deletes, with_previous, newest_only, .. } = *create;
+    Filters { keys_only, without_puts, without_deletes, with_previous, newest_only }
+}
+
+/// What a watch with a route asks of the cluster `here`.
+pub fn subscription(create: &v1::CreateWatch, here: ClusterId) -> Result<Subscription, Reject> {
+    let wrong =
+        || Reject::invalid("a watch with a route needs `from`, and gives neither first rows nor `in_order`; leave the route out");
+    let after = match create.from.as_ref().filter(|_| !create.rows_first && !create.in_order).ok_or_else(wrong)? {
+        create_watch::From::AfterVersion(version) => Frontier::even(Version(*version)),
+        create_watch::From::Mark(mark) => match Mark::from_bytes(mark)?.into_parts() {
+            (asked, ..) if asked != here => return Err(Reject::OtherCluster { asked, here }),
+            (_, _, Some(_)) => return Err(wrong()),
+            (_, after, None) => after,
+        },
+    };
+    let (start, end) = bounds(create)?;
+    let until = if create.until_version == 0 { Version::MAX } else { Version(create.until_version) };
+    Ok(Subscription { range: internal_range(&start, &end), after, until, filters: filters(create) })
+}
+
+/// A watch of one partition, to the wire.
+pub fn create(route: Route, asked: Subscription, cluster: ClusterId) -> Result<v1::CreateWatch, Reject> {
+    let Filters { keys_only, without_puts, without_deletes, with_previous, newest_only } = asked.filters;
+    let (start, end) = user_range(&asked.range)?;
+    Ok(v1::CreateWatch {
+        start,
+        end,
+        from: Some(create_watch::From::Mark(Mark::new(cluster, asked.after, None).to_bytes())),
+        keys_only,
+        without_puts,
+        without_deletes,
+        with_previous,
+        newest_only,
+        until_version: asked.until.0,
+        route: Some(route_to(route)),
+        ..Default::default()
+    })
+}
+
+impl From<Event> for v1::Event {
+    fn from(Event { key, value, version, expired, previous, .. }: Event) -> Self {
+        let previous = previous.map(|row| v1::Row { key: Bytes::new(), value: row.value, version: row.version.0 });
+        Self { key, value, version: version.0, expired, previous }
+    }
+}
+
+impl From<v1::Event> for Event {
+    fn from(told: v1::Event) -> Self {
+        let mut event = Self::new(told.key, told.value, Version(told.version));
+        event.expired = told.expired;
+        event.previous = told.previous.map(|row| Row { key: event.key.clone(), value: row.value, version: Version(row.version) });
+        event
+    }
+}

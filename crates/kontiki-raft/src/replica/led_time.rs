@@ -1,0 +1,131 @@
+//! The led time of a partition: the milliseconds for which it had a leader that could take renewals. No wall clock is asked.
+//!
+//! Every replica counts, by its monotonic clock. A follower starts again from each reading that it applies, so a new leader
+//! goes on where the old one was. Only a leader's count enters the log.
+//!
+//! **Invariant:** a count exceeds the last applied reading by at most the real time since that was taken. So between a
+//! renewal and an end lies at least the TTL, whoever leads.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use tokio::time::{Duration, Instant};
+
+use crate::base::type_config::LeaderId;
+
+/// What one turn adds at most. A process that has stood still has heard no renewal meanwhile.
+const TURN_MAX: Duration = Duration::from_millis(200);
+
+/// A leader's count. It may enter the log only under this leadership: a later one may have counted further.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Reading {
+    pub(crate) leader: LeaderId,
+    pub(crate) ms: u64,
+}
+
+/// What a replica knows at a turn.
+pub(crate) struct Seen {
+    /// On a leader that has applied an entry of its own term: its leadership, and how long ago a majority confirmed it.
+    pub(crate) leads: Option<(LeaderId, Duration)>,
+    /// The highest reading that was applied; looked at after `leads`.
+    pub(crate) applied_ms: u64,
+    /// Changes whenever a reading is applied.
+    pub(crate) applied_at: u64,
+}
+
+/// The count of one replica.
+pub(crate) struct LedTime {
+    /// A replica counts for so long after it has last heard its leader, or its majority.
+    patience: Duration,
+    /// Whether the leader was heard since the last turn.
+    was_heard: AtomicBool,
+    count: Mutex<Count>,
+}
+
+#[derive(Default)]
+struct Count {
+    led: Duration,
+    turned_at: Option<Instant>,
+    heard_at: Option<Instant>,
+    applied_at: Option<u64>,
+    leads: Option<LeaderId>,
+    /// Time that a leader has not counted, since it was last asked for.
+    stood: Duration,
+}
+
+impl LedTime {
+    pub(crate) fn new(patience: Duration) -> Self {
+        Self { patience, was_heard: AtomicBool::new(false), count: Mutex::default() }
+    }
+
+    /// Notes a message of the leader.
+    pub(crate) fn note_heard(&self) {
+        self.was_heard.store(true, Ordering::Relaxed);
+    }
+
+    /// Counts what has passed since the last turn. Returns the reading, on a leader.
+    pub(crate) fn turn(&self, look: impl FnOnce() -> Seen) -> Option<Reading> {
+        let mut count = self.count.lock();
+        let (seen, now) = (look(), Instant::now());
+        if self.was_heard.swap(false, Ordering::Relaxed) {
+            count.heard_at = Some(now);
+        }
+        let passed = count.turned_at.replace(now).map_or(Duration::ZERO, |before| now - before);
+        let silence = seen.leads.map(|(_, ago)| ago).or(count.heard_at.map(|at| now - at));
+        let counted = if silence.is_some_and(|silence| silence <= self.patience) { passed.min(TURN_MAX) } else { Duration::ZERO };
+        let leads = seen.leads.map(|(leader, _)| leader);
+        let has_led = leads.is_some() && leads == count.leads;
+        let is_news = count.applied_at.replace(seen.applied_at) != Some(seen.applied_at);
+        count.led = if is_news && !has_led { Duration::from_millis(seen.applied_ms) } else { count.led + counted };
+        count.stood += if has_led { passed - counted } else { Duration::ZERO };
+        count.leads = leads;
+        leads.map(|leader| Reading { leader, ms: count.led.as_millis() as u64 })
+    }
+
+    /// The time that this replica has led without counting, since the last call.
+    pub(crate) fn take_stood(&self) -> Duration {
+        std::mem::take(&mut self.count.lock().stood)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const TURN: Duration = Duration::from_millis(100);
+
+    fn turn(time: &LedTime, leads: Option<(u64, Duration)>, (applied_ms, applied_at): (u64, u64)) -> Option<u64> {
+        let leads = leads.map(|(term, ago)| (LeaderId { term, node_id: 1 }, ago));
+        time.turn(|| Seen { leads, applied_ms, applied_at }).map(|reading| reading.ms)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_counts_neither_its_pauses_nor_the_time_without_a_majority() {
+        let time = LedTime::new(6 * TURN);
+        assert_eq!(turn(&time, Some((1, Duration::ZERO)), (5000, 1)), Some(5000));
+        for (passes, confirmed, expected) in [(TURN, TURN, 5100), (50 * TURN, TURN, 5300), (TURN, 7 * TURN, 5300)] {
+            advance(passes).await;
+            assert_eq!(turn(&time, Some((1, confirmed)), (5000, expected)), Some(expected));
+        }
+        assert_eq!(time.take_stood(), 49 * TURN);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_leader_goes_on_from_the_last_reading_by_what_it_has_heard_since() {
+        for (last, expected) in [((5000, 1), 6700), ((5000, 2), 5000)] {
+            let time = LedTime::new(6 * TURN);
+            assert_eq!(turn(&time, None, (5000, 1)), None);
+            for number in 0..40 {
+                advance(TURN).await;
+                if number < 10 {
+                    time.note_heard();
+                }
+                turn(&time, None, (5000, 1));
+            }
+            advance(TURN).await;
+            assert_eq!(turn(&time, Some((2, Duration::ZERO)), last), Some(expected));
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! What a leader does about the ends of its partition. One entry of a job is under way at a time, so that the writes of
+//! callers get between.
+
+use std::time::Duration;
+
+use kontiki_raft::Group;
+use kontiki_storage::ends::Table;
+use kontiki_types::lease::{EndStep, LeaseId, LeaseRef};
+use kontiki_types::limits::{ENTRY_BYTES_MAX, LEASE_KEYS_MAX};
+use kontiki_types::txn::StepReply;
+use kontiki_types::{Bytes, CallError};
+use tokio::time::{sleep, timeout};
+
+use crate::state::this_node::ThisNode;
+
+/// One step, or one question to another partition.
+const STEP_WITHIN: Duration = Duration::from_secs(3);
+/// A walk finds the timed keys that end within this time, in ms.
+const WALK_AHEAD_MS: u64 = 70_000;
+/// An apply that has run before a walk began is in the engine by then. Else its keys wait for the next walk.
+const APPLIED_WITHIN: Duration = Duration::from_millis(100);
+
+/// Returns how many leases and timed keys have ended.
+async fn step(group: &Group, step: EndStep) -> Result<(u64, u64), CallError> {
+    let reply = timeout(STEP_WITHIN, group.end_step(group.descriptor().epoch, step)).await;
+    match reply.map_err(|_| CallError::ambiguous(format!("no answer within {STEP_WITHIN:?}")))?? {
+        StepReply::Ended { leases, keys } => Ok((leases, keys)),
+        _ => Ok((0, 0)),
+    }
+}
+
+/// Puts the led time into the log.
+pub(super) async fn record(group: &Group) -> Result<(), CallError> {
+    step(group, EndStep::Time).await.map(drop)
+}
+
+/// As many leases as have the keys of one entry, and at least one. Returns them with what they leave of it.
+fn fitting(table: &Table, leases: impl Iterator<Item = LeaseId>) -> (Vec<LeaseId>, usize) {
+    let (mut taken, mut room) = (Vec::new(), LEASE_KEYS_MAX);
+    for lease in leases {
+        let keys = table.keys_of(lease).len().max(1);
+        if keys > room && !taken.is_empty() {
+            return (taken, 0);
+        }
+        room = room.saturating_sub(keys);
+        taken.push(lease);
+    }
+    (taken, room)
+}
+
+/// Ends all that is over.
+pub(super) async fn expire(this: &ThisNode, group: &Group) -> Result<(), CallError> {
+    while let Some(now_ms) = group.turn_led_time() {
+        let (leases, keys, earliest, is_full) = {
+            let ends = group.reader().ends();
+            let table = ends.lock();
+            let (leases, room) = fitting(&table, table.over(now_ms).map(|(_, lease)| lease));
+            let mut bytes = 0;
+            let has_room = |key: &&Bytes| {
+                bytes += key.len();
+                bytes < ENTRY_BYTES_MAX
+            };
+            let keys: Vec<_> = table.timed_over(now_ms).map(|(_, key)| key).take(room).take_while(has_room).cloned().collect();
+            let is_full = keys.len() == room || bytes >= ENTRY_BYTES_MAX;
+            (leases, keys, table.over(now_ms).next(), is_full)
+        };
+        if leases.is_empty() && keys.is_empty() {
+            break;
+        }
+        let asked_for_keys = !keys.is_empty();
+        let (leases, keys) = step(group, EndStep::Expire { leases, keys }).await?;
+        let late = earliest.filter(|_| leases > 0).map(|(deadline, _)| Duration::from_millis(now_ms - deadline));
+        this.metrics().leases().expired(leases, keys, late);
+        // What is left of an entry that had room is locked by a transaction, or was renewed, and waits for the next turn.
+        if !is_full || (leases == 0 && !asked_for_keys) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Brings the timed keys that end soon into memory.
+pub(super) async fn walk(this: &ThisNode, group: &Group) -> Result<(), CallError> {
+    let Some(now_ms) = group.turn_led_time() else { return Ok(()) };
+    let (ends, mut from) = (group.reader().ends(), Some(Bytes::new()));
+    ends.lock().keep_soon(now_ms + WALK_AHEAD_MS);
+    sleep(APPLIED_WITHIN).await;
+    while let Some(key) = from {
+        let reader = group.reader().clone();
+        let page = this.blocking(move || reader.walk_timed(&key)).await.map_err(CallError::from).and_then(|page| page);
+        from = page.inspect_err(|_| ends.lock().forget_soon())?;
+    }
+    Ok(())
+}
+
+/// Deletes the keys of the guests whose leases have ended. While their partition does not answer, the keys stay.
+pub(super) async fn ask_about(this: &ThisNode, group: &Group, guests: &[LeaseRef]) -> Result<(), CallError> {
+    let asked_at = group.reader().clock();
+    let ttls =
+        this.client(STEP_WITHIN)?.renew_leases(guests, true).await.map_err(|error| CallError::unavailable(error.message()))?;
+    let mut gone: Vec<_> = guests.iter().zip(ttls).filter(|(_, ttl_ms)| *ttl_ms == 0).map(|(guest, _)| guest.id).collect();
+    while !gone.is_empty() {
+        let (leases, _) = fitting(&group.reader().ends().lock(), gone.iter().copied());
+        gone.drain(..leases.len());
+        let (ended, _) = step(group, EndStep::Gone { leases, asked_at }).await?;
+        this.metrics().leases().followed(ended);
+    }
+    Ok(())
+}

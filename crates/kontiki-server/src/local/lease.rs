@@ -1,0 +1,103 @@
+//! The calls of [`Local`] about leases and rows that end.
+
+use std::time::Duration;
+
+use kontiki_raft::Group;
+use kontiki_types::access::Need;
+use kontiki_types::command::Route;
+use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, page_of};
+use kontiki_types::txn::ReadRange;
+use kontiki_types::{Bytes, CallError, KeyRange, Level, Read, ReadLevel, Version, key, limits};
+
+use super::Local;
+
+impl Local {
+    pub(super) async fn renew_now(
+        &self,
+        route: Route,
+        leases: &[LeaseRef],
+        only_look: bool,
+        wait: Duration,
+    ) -> Result<Vec<u64>, CallError> {
+        limits::at_most("leases of one renewal", leases.len(), limits::LEASE_CALL_MAX)?;
+        self.judge("renew", Need::Partition(route.partition))?;
+        for lease in leases {
+            limits::check_key(&lease.at)?;
+            self.judge("renew", Need::WriteRange(&KeyRange::of_key(&lease.at)))?;
+        }
+        self.this.level().check(Level::LEASES)?;
+        // Renewals pass no admission: leases must not end because writes fill it.
+        let group = if only_look { self.newest(route, wait).await? } else { self.group(route).await? };
+        let (known, own): (Option<Vec<u64>>, Vec<bool>) = {
+            let ends = group.reader().ends();
+            let table = ends.lock();
+            // Rights were judged on the key that the caller names, and the log takes only the number.
+            let is_own = |lease: &LeaseRef| table.place_of(lease.id).is_none_or(|at| *at == lease.at);
+            (leases.iter().map(|lease| table.ttl_of(lease)).collect(), leases.iter().map(is_own).collect())
+        };
+        let known = known.ok_or_else(|| self.stale(&group, route))?;
+        if only_look || !own.contains(&true) {
+            return Ok(known);
+        }
+        let ids = leases.iter().zip(&own).filter(|(_, is_own)| **is_own).map(|(lease, _)| lease.id).collect();
+        let mut ttls = self.with_heirs(&group, route, group.renew(route.epoch, ids).await)?.into_iter();
+        self.this.metrics().leases().renewals.inc_by(ttls.len() as u64);
+        Ok(own.into_iter().map(|is_own| if is_own { ttls.next().unwrap_or(0) } else { 0 }).collect())
+    }
+
+    /// The leader, once it has applied all that was acknowledged, the grants of transactions too.
+    async fn newest(&self, route: Route, wait: Duration) -> Result<Group, CallError> {
+        let _admitted = self.this.admission().read(&Read::Clock)?;
+        let group = self.group(route).await?;
+        self.of_whole(&group, route, group.read(&ReadLevel::Linearizable, &Read::Clock, wait).await)?;
+        Ok(group)
+    }
+
+    pub(super) async fn leases_now(&self, route: Route, listing: Listing, wait: Duration) -> Result<Vec<LeaseStatus>, CallError> {
+        self.judge("Leases/List", Need::Partition(route.partition))?;
+        let group = self.newest(route, wait).await?;
+        let may_read = |key: &Bytes| {
+            self.this.is_exempt(&self.origin)
+                || self.this.may(&self.origin, Need::Read(route.partition, &Read::Get { keys: vec![key.clone()] }))
+        };
+        let user = |key: &Bytes| key.slice(key::NAMESPACE_PREFIX_BYTES.min(key.len())..);
+        let (now_ms, ends) = (group.turn_led_time(), group.reader().ends());
+        let table = ends.lock();
+        let (Listing::From(first) | Listing::Only(first)) = listing;
+        let asked = table
+            .statuses(first, now_ms.unwrap_or(table.led_ms()))
+            .take_while(|lease| listing == Listing::From(first) || lease.id == first);
+        let (mut page, _) = page_of(asked.filter(|lease| may_read(&lease.at)).map(|mut lease| {
+            lease.at = user(&lease.at);
+            lease
+        }));
+        if let (Listing::Only(id), Some(lease)) = (listing, page.first_mut()) {
+            let mut bytes = 0;
+            let has_room = |key: &Bytes| {
+                bytes += key.len();
+                bytes <= limits::SCAN_PAGE_BYTES_MAX as usize
+            };
+            lease.keys = table.keys_of(id).filter(|key| may_read(key)).map(user).take_while(has_room).collect();
+        }
+        drop(table);
+        self.of_whole(&group, route, Ok(page))
+    }
+
+    pub(super) async fn lifetimes_now(
+        &self,
+        route: Route,
+        range: KeyRange,
+        at: Version,
+        wait: Duration,
+    ) -> Result<Lifetimes, CallError> {
+        limits::check_range(&range)?;
+        let read = ReadRange { range: range.clone(), since: at }.first_change();
+        self.judge("Leases/Lifetimes", Need::Read(route.partition, &read))?;
+        let _admitted = self.this.admission().read(&read)?;
+        let group = self.group(route).await?;
+        // This read finds nothing. It waits, as a scan does, for the version and for the transactions below it.
+        self.with_heirs(&group, route, group.read(&ReadLevel::Snapshot(at), &read, wait).await)?;
+        let reader = group.reader().clone();
+        self.with_heirs(&group, route, self.this.blocking(move || reader.lifetimes(&range, at)).await?)
+    }
+}

@@ -1,0 +1,75 @@
+//! The calls of [`Local`] that stream news: of keys, and of the map.
+
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use kontiki_client::{Answers, Delivery};
+use kontiki_types::access::Need;
+use kontiki_types::command::Route;
+use kontiki_types::txn::ReadRange;
+use kontiki_types::watch::Subscription;
+use kontiki_types::{CallError, Level, PartitionMap, Reject, Version, limits};
+
+use super::Local;
+use crate::state::origin::Origin;
+use crate::watch::{self, Turns};
+
+impl Local {
+    /// As `Endpoint::watch`. The watches that share `turns` read history one at a time.
+    pub(crate) async fn watch_in_turns(
+        self,
+        route: Route,
+        asked: Subscription,
+        turns: Turns,
+        within: Duration,
+    ) -> Result<Answers<Delivery>, CallError> {
+        self.bounded("watch", within, self.watch_now(route, asked, turns), CallError::unavailable).await
+    }
+
+    async fn watch_now(&self, route: Route, asked: Subscription, turns: Turns) -> Result<Answers<Delivery>, CallError> {
+        limits::check_range(&asked.range)?;
+        if asked.range.is_empty() {
+            return Err(Reject::invalid("the range of the watch is empty; give an end above its start").into());
+        }
+        let read = ReadRange { range: asked.range.clone(), since: Version::ZERO }.first_change();
+        self.judge("watch", Need::Read(route.partition, &read))?;
+        self.this.level().check(Level::LEASES)?;
+        let group = self.group(route).await?;
+        if !group.descriptor().range.contains_range(&asked.range) {
+            return Err(self.stale(&group, route));
+        }
+        if !group.reader().has_state() {
+            return Err(CallError::unavailable(format!("the replica of {} is being caught up", route.partition)));
+        }
+        let deliveries = watch::watch(&self.this, &group, route, asked, turns)?;
+        // A rehearsal counts the watch once. The stream keeps no replica: an unread one must not keep a node from closing.
+        let local = self.called_from(Origin { is_counted: true, ..self.origin.clone() });
+        let judged = deliveries.map(move |next| match next {
+            Err(error) => match local.this.replica(route.partition) {
+                Some(group) => local.with_heirs(&group, route, Err(error)),
+                None => Err(error),
+            },
+            Ok(delivery) => {
+                // After the reading: nothing is told that was written after a revocation.
+                let judged = local.judge("watch", Need::Read(route.partition, &read));
+                judged.inspect_err(|error| local.this.metrics().watch().ended(error)).map(|()| delivery)
+            }
+        });
+        Ok(judged.boxed())
+    }
+
+    /// The node's map, now and after each change, until the node stops.
+    pub(crate) fn maps_now(&self) -> Answers<PartitionMap> {
+        let mut maps = self.this.map_copy().subscribe();
+        maps.mark_changed();
+        let next = |(local, mut maps): (Self, tokio::sync::watch::Receiver<std::sync::Arc<PartitionMap>>)| async move {
+            if !matches!(local.this.stopping().run_until_cancelled(maps.changed()).await, Some(Ok(()))) {
+                return Err(CallError::unavailable(format!("{} is stopping; ask another node", local.this.node())));
+            }
+            local.judge("Watch/Partitions", Need::Map)?;
+            let map = PartitionMap::clone(&maps.borrow_and_update());
+            Ok(Some((map, (local, maps))))
+        };
+        stream::try_unfold((self.called_from(Origin { is_counted: true, ..self.origin.clone() }), maps), next).boxed()
+    }
+}

@@ -1,0 +1,93 @@
+//! `kontiki.v1.Leases`: renews and lists leases.
+
+use std::time::Duration;
+
+use kontiki_client::{Client, Endpoint as _};
+use kontiki_proto::v1::leases_server::Leases;
+use kontiki_proto::{convert, error, v1};
+use kontiki_types::lease::{LeaseId, Listing};
+use kontiki_types::{CallError, Error, Version, limits};
+use tonic::{Request, Response, Status};
+
+use super::{forwarding, origin, time_for};
+use crate::local::Local;
+
+/// `kontiki.v1.Leases`.
+pub(crate) struct LeasesService {
+    local: Local,
+    client: Client,
+}
+
+impl LeasesService {
+    /// Answers for `local`; requests without a route go through `client`.
+    pub(crate) fn new(local: Local, client: Client) -> Self {
+        Self { local, client }
+    }
+
+    fn caller<M>(&self, request: &Request<M>) -> (Local, Duration) {
+        (self.local.called_from(origin(request.extensions())), time_for(request))
+    }
+
+    /// Has the node's own client make a call, with the caller's time and rights.
+    async fn forward<T>(
+        &self,
+        local: &Local,
+        time: Duration,
+        call: impl AsyncFnOnce(Client) -> Result<T, Error>,
+    ) -> Result<T, Status> {
+        let _place = local.this().admission().forward().map_err(failed)?;
+        call(forwarding(&self.client, local).with_timeout(time)).await.map_err(|error| error::error_to_status(&error))
+    }
+
+    fn counted<T>(&self, method: &'static str, result: Result<T, Status>) -> Result<Response<T>, Status> {
+        let result = result.map(Response::new);
+        self.local.this().metrics().grpc(method, &result);
+        result
+    }
+}
+
+fn failed(error: impl Into<CallError>) -> Status {
+    error::to_status(&error.into())
+}
+
+#[tonic::async_trait]
+impl Leases for LeasesService {
+    async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
+        let ((local, time), asked) = (self.caller(&request), request.into_inner());
+        let ttls = async {
+            limits::at_most("leases of one renewal", asked.leases.len(), limits::LEASE_CALL_MAX).map_err(failed)?;
+            let leases: Vec<_> = asked.leases.into_iter().map(convert::lease::lease_ref).collect();
+            match asked.route.map(convert::route_from) {
+                Some(route) => local.renew(route, leases, asked.only_look, time).await.map_err(failed),
+                None => self.forward(&local, time, async move |client| client.renew_leases(&leases, asked.only_look).await).await,
+            }
+        };
+        self.counted("Leases/Renew", ttls.await.map(|ttl_ms| v1::RenewResponse { ttl_ms }))
+    }
+
+    async fn list(&self, request: Request<v1::ListLeasesRequest>) -> Result<Response<v1::ListLeasesResponse>, Status> {
+        let ((local, time), asked) = (self.caller(&request), request.into_inner());
+        let listing = asked.which.map_or(Listing::From(LeaseId(0)), Into::into);
+        let page = match asked.route.map(convert::route_from) {
+            Some(route) => local.leases(route, listing, time).await.map_err(failed),
+            None => self.forward(&local, time, async move |client| client.list_leases(listing).await).await,
+        };
+        self.counted(
+            "Leases/List",
+            page.map(|page| v1::ListLeasesResponse { leases: page.into_iter().map(Into::into).collect() }),
+        )
+    }
+
+    async fn lifetimes(&self, request: Request<v1::LifetimesRequest>) -> Result<Response<v1::LifetimesResponse>, Status> {
+        let ((local, time), v1::LifetimesRequest { start, end, version, route }) = (self.caller(&request), request.into_inner());
+        let page = match route.map(convert::route_from) {
+            Some(route) => {
+                local.lifetimes(route, convert::internal_range(&start, &end), Version(version), time).await.map_err(failed)
+            }
+            None => {
+                self.forward(&local, time, async move |client| client.lifetimes_page(&start, &end, Version(version)).await).await
+            }
+        };
+        self.counted("Leases/Lifetimes", page.map(Into::into))
+    }
+}

@@ -1,0 +1,49 @@
+//! `kontiki.v1.Watch`: streams of watches, and of the map.
+
+mod source;
+mod stream;
+
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _};
+use kontiki_client::Client;
+use kontiki_proto::v1::watch_server::Watch;
+use kontiki_proto::{convert, error, v1};
+use tonic::{Request, Response, Status, Streaming};
+
+use self::source::Sources;
+use super::origin;
+use crate::local::Local;
+
+/// `kontiki.v1.Watch`.
+pub(crate) struct WatchService {
+    local: Local,
+    client: Client,
+}
+
+impl WatchService {
+    /// Answers for `local`; watches without a route go through `client`.
+    pub(crate) fn new(local: Local, client: Client) -> Self {
+        Self { local, client }
+    }
+}
+
+#[tonic::async_trait]
+impl Watch for WatchService {
+    type StreamStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
+    type PartitionsStream = BoxStream<'static, Result<v1::PartitionsResponse, Status>>;
+
+    async fn stream(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<Response<Self::StreamStream>, Status> {
+        let sources = Sources::new(self.local.called_from(origin(request.extensions())), self.client.clone());
+        let result = Ok(Response::new(stream::responses(sources, request.into_inner().boxed())));
+        self.local.this().metrics().grpc("Watch/Stream", &result);
+        result
+    }
+
+    async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<Self::PartitionsStream>, Status> {
+        let (maps, this) = (self.local.called_from(origin(request.extensions())).maps_now(), self.local.this().clone());
+        let maps = maps.map_ok(move |map| convert::partitions_response(&map, &this.leaders()));
+        let result = Ok(Response::new(maps.map_err(|error| error::to_status(&error)).boxed()));
+        self.local.this().metrics().grpc("Watch/Partitions", &result);
+        result
+    }
+}

@@ -1,0 +1,86 @@
+//! Where the updates of one watch come from: with a route from this node's replica, else from the node's own client.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
+use kontiki_client::{Client, Delivery, Update, WatchOptions};
+use kontiki_proto::{convert, error, v1};
+use kontiki_types::CallError;
+use kontiki_types::access::OnBehalf;
+use kontiki_types::watch::{Event, Mark};
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::local::Local;
+use crate::services::forwarding;
+use crate::watch::Turns;
+
+/// How long a watch may take to begin at a replica.
+const BEGINS_WITHIN: Duration = Duration::from_secs(2);
+/// The places among the node's watches that one without a route takes: other nodes may send it their credit.
+const UNROUTED_PLACES: u32 = 16;
+/// The same for one that is in order, and so may hold 16 MiB.
+const ORDERED_PLACES: u32 = 4096;
+
+/// One update of one watch.
+pub(super) struct Told {
+    pub(super) events: Arc<Vec<Event>>,
+    pub(super) mark: Mark,
+    pub(super) complete_at: Option<Instant>,
+    pub(super) restarts: bool,
+    /// Whether it is from a replica: it then fits in one message, which equal watches may share.
+    pub(super) is_routed: bool,
+}
+
+/// The updates of one watch.
+pub(super) type Source = BoxStream<'static, Result<Told, Status>>;
+
+/// Makes the sources of one stream.
+pub(super) struct Sources {
+    pub(super) local: Local,
+    client: Client,
+    turns: Turns,
+}
+
+impl Sources {
+    pub(super) fn new(local: Local, client: Client) -> Self {
+        Self { local, client, turns: Turns::default() }
+    }
+
+    /// A watch that cannot be made is a source of its error.
+    pub(super) fn open(&self, create: &v1::CreateWatch) -> Source {
+        self.try_open(create).unwrap_or_else(|error| stream::iter([Err(error::to_status(&error))]).boxed())
+    }
+
+    fn try_open(&self, create: &v1::CreateWatch) -> Result<Source, CallError> {
+        let mut local = self.local.clone();
+        if !create.caller.is_empty() {
+            local = local.called_from(local.origin().naming(Arc::new(OnBehalf::decode(&create.caller)?)));
+        }
+        let Some(route) = create.route.map(convert::route_from) else { return self.unrouted(&local, create) };
+        let cluster = local.this().identity().cluster;
+        let asked = convert::watch::subscription(create, cluster)?;
+        let deliveries =
+            stream::once(Box::pin(local.watch_in_turns(route, asked, self.turns.clone(), BEGINS_WITHIN))).try_flatten();
+        let told = move |Delivery { events, reached, complete_at, .. }| Told {
+            events,
+            mark: Mark::new(cluster, reached, None),
+            complete_at,
+            restarts: false,
+            is_routed: true,
+        };
+        Ok(deliveries.map_ok(told).map_err(|error| error::to_status(&error)).boxed())
+    }
+
+    fn unrouted(&self, local: &Local, create: &v1::CreateWatch) -> Result<Source, CallError> {
+        let options = WatchOptions::from_request(create)?;
+        let place = local.this().feeds().admit(if create.in_order { ORDERED_PLACES } else { UNROUTED_PLACES })?;
+        let told = move |Update { events, mark, age, restarts, .. }| {
+            let (_held, complete_at) = (&place, age.and_then(|age| Instant::now().checked_sub(age)));
+            Told { events: Arc::new(events), mark, complete_at, restarts, is_routed: false }
+        };
+        Ok(forwarding(&self.client, local).watch(options).map_ok(told).map_err(|error| error::error_to_status(&error)).boxed())
+    }
+}

@@ -1,0 +1,216 @@
+//! One stream of watches. It runs only while its connection takes messages, and asks a watch for an update only while that
+//! has credit: a slow reader holds up neither apply nor the other watches of its stream.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{AbortHandle, Abortable, BoxFuture};
+use futures::stream::{self, BoxStream, FuturesUnordered};
+use futures::{FutureExt as _, StreamExt as _};
+use kontiki_proto::v1::watch_request::Request as Asked;
+use kontiki_proto::{error, v1};
+use kontiki_types::limits::{self, STREAM_WATCHES_MAX, UPDATE_BYTES_MAX};
+use kontiki_types::watch::Event;
+use kontiki_types::{CallError, Reject};
+use tokio::time::{Instant, sleep_until};
+use tonic::Status;
+
+use super::source::{Source, Sources, Told};
+
+/// How long a stream gathers after it has sent events: a message costs as much as dozens of them.
+const GATHERS_FOR: Duration = Duration::from_millis(5);
+/// What a message costs besides its events, so that a reader that stands still is not sent marks for ever.
+const MESSAGE_COST: u64 = 256;
+/// Bytes of different events after which a round ends.
+const ROUND_BYTES_MAX: usize = 2 * UPDATE_BYTES_MAX;
+
+type Pulled = (u64, Source, Result<Told, Status>);
+
+/// One running watch.
+struct Slot {
+    /// `None`: no bound.
+    credit: Option<i64>,
+    /// Ends its wait for the next update.
+    abort: Option<AbortHandle>,
+    /// Its source, while it has no credit.
+    parked: Option<Source>,
+}
+
+struct Watches {
+    sources: Sources,
+    /// `None` once the caller has closed its side.
+    requests: Option<BoxStream<'static, Result<v1::WatchRequest, Status>>>,
+    slots: BTreeMap<u64, Slot>,
+    pulling: FuturesUnordered<Abortable<BoxFuture<'static, Pulled>>>,
+    ready: VecDeque<v1::WatchResponse>,
+    gathers_until: Option<Instant>,
+    /// The caller's last stamp, and when it came.
+    stamp: (u64, Instant),
+}
+
+/// The responses to the requests of one stream.
+pub(super) fn responses(
+    sources: Sources,
+    requests: BoxStream<'static, Result<v1::WatchRequest, Status>>,
+) -> BoxStream<'static, Result<v1::WatchResponse, Status>> {
+    let (slots, pulling, ready) = Default::default();
+    let watches =
+        Watches { sources, requests: Some(requests), slots, pulling, ready, gathers_until: None, stamp: (0, Instant::now()) };
+    stream::try_unfold(watches, |mut watches| async { Ok(watches.next().await?.map(|response| (response, watches))) }).boxed()
+}
+
+impl Watches {
+    async fn next(&mut self) -> Result<Option<v1::WatchResponse>, Status> {
+        while self.ready.is_empty() && (self.requests.is_some() || !self.pulling.is_empty()) {
+            if let Some(until) = self.gathers_until.take() {
+                sleep_until(until).await;
+            }
+            let (this, requests) = (self.sources.local.this(), self.requests.as_mut());
+            tokio::select! {
+                biased;
+                () = this.stopping().cancelled() => {
+                    return Err(error::to_status(&CallError::unavailable(format!("{} is stopping; watch at another node", this.node()))));
+                }
+                Some(request) = async { Some(requests?.next().await) } => match request {
+                    Some(request) => self.take(request?).map_err(|reject| error::to_status(&reject.into()))?,
+                    None => self.requests = None,
+                },
+                Some(pulled) = self.pulling.next() => self.round(pulled.ok()),
+            }
+        }
+        Ok(self.ready.pop_front())
+    }
+
+    /// An error ends the stream.
+    fn take(&mut self, v1::WatchRequest { id, request, stamp_ms }: v1::WatchRequest) -> Result<(), Reject> {
+        if stamp_ms > 0 {
+            self.stamp = (stamp_ms, Instant::now());
+        }
+        match request {
+            Some(Asked::Create(_)) if self.slots.contains_key(&id) => {
+                return Err(Reject::invalid(format!("watch {id} runs already; give each watch of a stream a number of its own")));
+            }
+            Some(Asked::Create(create)) => {
+                match limits::at_most("watches of one stream", self.slots.len() + 1, STREAM_WATCHES_MAX) {
+                    Err(full) => self.fail(id, &error::to_status(&full.into())),
+                    Ok(()) => {
+                        let credit = (create.credit > 0).then(|| signed(create.credit));
+                        self.slots.insert(id, Slot { credit, abort: None, parked: None });
+                        self.pull(id, self.sources.open(&create));
+                    }
+                }
+            }
+            // A watch may have ended while these were on their way.
+            Some(Asked::Credit(more)) => {
+                let Some(slot) = self.slots.get_mut(&id) else { return Ok(()) };
+                slot.credit = slot.credit.map(|credit| credit.saturating_add(signed(more)));
+                slot.parked.take().into_iter().for_each(|source| self.pull(id, source));
+            }
+            Some(Asked::Cancel(_)) => self.slots.remove(&id).and_then(|slot| slot.abort).iter().for_each(AbortHandle::abort),
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Waits for the next update of a watch, or for its credit.
+    fn pull(&mut self, id: u64, mut source: Source) {
+        let Some(slot) = self.slots.get_mut(&id) else { return };
+        if slot.credit.is_some_and(|credit| credit <= 0) {
+            slot.parked = Some(source);
+            return;
+        }
+        let pulling = async move {
+            let told = source.next().await.unwrap_or_else(|| Err(Status::unavailable("the watch has ended")));
+            (id, source, told)
+        };
+        let (abort, registration) = AbortHandle::new_pair();
+        slot.abort = Some(abort);
+        self.pulling.push(Abortable::new(pulling.boxed(), registration));
+    }
+
+    fn fail(&mut self, id: u64, why: &Status) {
+        self.slots.remove(&id);
+        self.ready.push_back(v1::WatchResponse { ids: vec![id], failure: Some(error::to_failure(why)), ..Default::default() });
+    }
+
+    /// Takes all updates that are there, and makes one message of those that are equal.
+    fn round(&mut self, first: Option<Pulled>) {
+        let (mut messages, mut places) = (Vec::<(Told, usize, Vec<(u64, Source)>)>::new(), BTreeMap::new());
+        let (mut next, mut bytes) = (Some(first), 0);
+        while let Some(pulled) = next {
+            match pulled {
+                None => {}
+                Some((id, _, Err(why))) => self.fail(id, &why),
+                Some((id, source, Ok(told))) => {
+                    let place = places
+                        .get(&likeness(&told))
+                        .copied()
+                        .filter(|at: &usize| told.is_routed && messages[*at].0.mark == told.mark);
+                    if let Some(at) = place {
+                        messages[at].2.push((id, source));
+                    } else {
+                        let size = told.events.iter().map(Event::size_bytes).sum();
+                        bytes += size;
+                        places.insert(likeness(&told), messages.len());
+                        messages.push((told, size, vec![(id, source)]));
+                    }
+                }
+            }
+            next = if bytes < ROUND_BYTES_MAX { self.pulling.next().now_or_never().flatten().map(Result::ok) } else { None };
+        }
+        self.gathers_until = (1..UPDATE_BYTES_MAX / 2).contains(&bytes).then(|| Instant::now() + GATHERS_FOR);
+        for (told, size, watches) in messages {
+            let cost = size as u64 + MESSAGE_COST;
+            self.send(told, cost, watches.iter().map(|(id, _)| *id).collect());
+            for (id, source) in watches {
+                self.slots
+                    .entry(id)
+                    .and_modify(|slot| slot.credit = slot.credit.map(|credit| credit.saturating_sub(signed(cost))));
+                self.pull(id, source);
+            }
+        }
+    }
+
+    fn send(&mut self, told: Told, cost: u64, ids: Vec<u64>) {
+        let (mut events, mut restarts) = (Vec::with_capacity(told.events.len()), told.restarts);
+        let mut bytes = 0;
+        for event in Arc::unwrap_or_clone(told.events) {
+            if bytes >= UPDATE_BYTES_MAX && !told.is_routed {
+                let (events, restarts) = (std::mem::take(&mut events), std::mem::take(&mut restarts));
+                self.ready.push_back(v1::WatchResponse {
+                    ids: ids.clone(),
+                    events,
+                    restarts,
+                    continues: true,
+                    ..Default::default()
+                });
+                bytes = 0;
+            }
+            bytes += event.size_bytes();
+            events.push(event.into());
+        }
+        let now = Instant::now();
+        let age_ms = told.complete_at.map(|at| now.saturating_duration_since(at).as_micros().div_ceil(1000) as u64);
+        let stamp_ms = self.stamp.0.saturating_add((now - self.stamp.1).as_millis() as u64);
+        self.ready.push_back(v1::WatchResponse {
+            ids,
+            events,
+            mark: told.mark.to_bytes(),
+            age_ms,
+            restarts,
+            cost,
+            stamp_ms,
+            ..Default::default()
+        });
+    }
+}
+
+/// What updates have in common that can share a message, if their marks are the same too.
+fn likeness(told: &Told) -> (usize, Option<Instant>, kontiki_types::Version, bool) {
+    (Arc::as_ptr(&told.events).addr(), told.complete_at, told.mark.version(), told.is_routed)
+}
+
+fn signed(amount: u64) -> i64 {
+    i64::try_from(amount).unwrap_or(i64::MAX)
+}

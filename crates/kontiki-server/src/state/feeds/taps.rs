@@ -1,0 +1,161 @@
+//! The watched ranges of one feed. A range is filed under what its two ends have in common, which every key in it begins
+//! with. So a row costs one look-up for each length in use, however many keys and prefixes are watched.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use kontiki_types::watch::{Event, Filters, Frontier, Subscription};
+use kontiki_types::{Bytes, KeyRange, Version};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// When a range was last written, as far as its feed has looked.
+#[derive(Clone, Copy)]
+pub(crate) struct Hits {
+    /// It has no row above this version and below `first`.
+    before: Version,
+    first: Version,
+    /// It has no row above this version.
+    last: Version,
+}
+
+impl Hits {
+    /// The version up to which a watcher at `at` can go without missing a row; `Version::MAX` if it has all.
+    pub(crate) fn quiet_upto(self, at: Version) -> Version {
+        match at {
+            _ if at >= self.last => Version::MAX,
+            _ if at >= self.before => at.max(Version(self.first.0.saturating_sub(1))),
+            _ => at,
+        }
+    }
+}
+
+/// A page that a watcher has read, for as long as it is on its way.
+struct Shared {
+    from: Frontier,
+    events: Weak<Vec<Event>>,
+    reached: Frontier,
+}
+
+/// What equal watches share.
+pub(crate) struct Tap {
+    pub(crate) range: KeyRange,
+    pub(crate) filters: Filters,
+    pub(crate) until: Version,
+    pub(crate) wake: Notify,
+    hits: Mutex<Hits>,
+    shared: Mutex<Option<Shared>>,
+}
+
+impl Tap {
+    pub(super) fn hits(&self) -> Hits {
+        *self.hits.lock()
+    }
+
+    /// Notes rows from one version to another, in the round that began above `round`. Returns whether they are its first.
+    pub(super) fn hit(&self, round: Version, first: Version, last: Version) -> bool {
+        let mut hits = self.hits.lock();
+        let is_first = hits.last <= round;
+        *hits = if is_first { Hits { before: hits.last, first, last } } else { Hits { last, ..*hits } };
+        is_first
+    }
+
+    /// Offers a page to the equal watches that stand at the same place.
+    pub(crate) fn share(&self, from: Frontier, events: &Arc<Vec<Event>>, reached: Frontier) {
+        *self.shared.lock() = Some(Shared { from, events: Arc::downgrade(events), reached });
+    }
+
+    /// The page that another watcher has read from this place, and how far it reaches.
+    pub(crate) fn shared(&self, from: &Frontier) -> Option<(Arc<Vec<Event>>, Frontier)> {
+        let shared = self.shared.lock();
+        let page = shared.as_ref().filter(|page| page.from == *from)?;
+        Some((page.events.upgrade()?, page.reached.clone()))
+    }
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Taps {
+    /// Each with the number of its watches.
+    by_stem: BTreeMap<Bytes, Vec<(Arc<Tap>, usize)>>,
+    /// How many stems there are of each length.
+    lengths: BTreeMap<usize, usize>,
+}
+
+fn stem(range: &KeyRange) -> Bytes {
+    range.start.slice(..range.start.iter().zip(&range.end).take_while(|(one, other)| one == other).count())
+}
+
+impl Taps {
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_stem.is_empty()
+    }
+
+    /// A new tap knows nothing of the rows up to `closed`.
+    pub(super) fn add(&mut self, asked: &Subscription, closed: Version) -> Arc<Tap> {
+        let (Subscription { range, filters, until, .. }, stem) = (asked.clone(), stem(&asked.range));
+        let filed = self.by_stem.entry(stem.clone()).or_default();
+        if let Some((tap, watches)) =
+            filed.iter_mut().find(|(tap, _)| (&tap.range, tap.filters, tap.until) == (&range, filters, until))
+        {
+            *watches += 1;
+            return tap.clone();
+        }
+        *self.lengths.entry(stem.len()).or_default() += usize::from(filed.is_empty());
+        let hits = Mutex::new(Hits { before: closed, first: closed, last: closed });
+        let tap = Arc::new(Tap { range, filters, until, wake: Notify::new(), hits, shared: Mutex::default() });
+        filed.push((tap.clone(), 1));
+        tap
+    }
+
+    pub(super) fn remove(&mut self, tap: &Arc<Tap>) {
+        let stem = stem(&tap.range);
+        let Some(filed) = self.by_stem.get_mut(&stem) else { return };
+        filed.retain_mut(|(known, watches)| {
+            *watches -= usize::from(Arc::ptr_eq(known, tap));
+            *watches > 0
+        });
+        if filed.is_empty() {
+            self.by_stem.remove(&stem);
+            self.lengths.retain(|length, stems| {
+                *stems -= usize::from(*length == stem.len());
+                *stems > 0
+            });
+        }
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &Arc<Tap>> {
+        self.by_stem.values().flatten().map(|(tap, _)| tap)
+    }
+
+    /// The taps whose ranges hold a key.
+    pub(super) fn of_key<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a Arc<Tap>> {
+        let filed = self.lengths.range(..=key.len()).filter_map(|(length, _)| self.by_stem.get(&key[..*length]));
+        filed.flatten().map(|(tap, _)| tap).filter(|tap| tap.range.contains(key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_finds_the_ranges_that_hold_it_and_no_others() {
+        let keys = ["", "a", "a\0", "a/", "a/1", "a0", "ab", "b", "b\u{7f}"];
+        let ranges =
+            keys.iter().flat_map(|start| keys.iter().map(|end| KeyRange::new(*start, *end))).filter(|range| !range.is_empty());
+        let (mut taps, mut added) = (Taps::default(), Vec::new());
+        for range in ranges {
+            let asked = Subscription { range, after: Frontier::default(), until: Version::MAX, filters: Filters::default() };
+            added.extend([taps.add(&asked, Version::ZERO), taps.add(&asked, Version::ZERO)]);
+        }
+        while let Some(tap) = added.pop() {
+            taps.remove(&tap);
+            for key in keys.map(str::as_bytes) {
+                let holding = added.iter().filter(|tap| tap.range.contains(key)).count();
+                assert_eq!(taps.of_key(key).count(), holding.div_ceil(2), "{key:?}");
+            }
+        }
+        assert!(taps.is_empty() && taps.lengths.is_empty());
+    }
+}

@@ -1,0 +1,57 @@
+//! The metrics of leases and timed keys.
+
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::{Registry, Unit};
+
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+struct How {
+    how: &'static str,
+}
+
+pub(crate) struct LeaseMetrics {
+    pub(crate) leases: Gauge,
+    pub(crate) renewals: Counter,
+    pub(crate) stood: Counter<f64, AtomicU64>,
+    ended: Family<How, Counter>,
+    keys_expired: Counter,
+    late: Histogram,
+}
+
+impl Default for LeaseMetrics {
+    fn default() -> Self {
+        let (leases, renewals, stood, ended, keys_expired) = Default::default();
+        // 50 ms to 6 s.
+        Self { leases, renewals, stood, ended, keys_expired, late: Histogram::new(exponential_buckets(0.05, 2.0, 8)) }
+    }
+}
+
+impl LeaseMetrics {
+    pub(super) fn register(&self, registry: &mut Registry) {
+        registry.register("leases", "Leases that lie in the partitions that this node leads", self.leases.clone());
+        registry.register("lease_renewals", "Renewals answered, counted for each lease", self.renewals.clone());
+        let help = "Leases that this node has ended: expired, or followed in a partition that only held keys of them";
+        registry.register("lease_ended", help, self.ended.clone());
+        registry.register("keys_expired", "Timed keys that this node has ended", self.keys_expired.clone());
+        let help = "Led time from a deadline to the entry that has ended its lease, for the earliest of each entry";
+        registry.register_with_unit("lease_late", help, Unit::Seconds, self.late.clone());
+        let help = "Time in which this node has led without counting: it stood still, or had no majority";
+        registry.register_with_unit("led_time_stood", help, Unit::Seconds, self.stood.clone());
+    }
+
+    pub(crate) fn expired(&self, leases: u64, keys: u64, late: Option<Duration>) {
+        self.ended.get_or_create(&How { how: "expired" }).inc_by(leases);
+        self.keys_expired.inc_by(keys);
+        late.iter().for_each(|late| self.late.observe(late.as_secs_f64()));
+    }
+
+    pub(crate) fn followed(&self, guests: u64) {
+        self.ended.get_or_create(&How { how: "followed" }).inc_by(guests);
+    }
+}

@@ -1,0 +1,159 @@
+//! Moves the feed of one replica on, for as long as it is watched.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki_client::WriteBatch;
+use kontiki_raft::Group;
+use kontiki_types::limits::TAIL_BYTES_MAX;
+use kontiki_types::watch::Subscription;
+use kontiki_types::{CallError, ClockKind, Reject, Version, key};
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
+
+use crate::state::feeds::{Feed, Tap};
+use crate::state::this_node::ThisNode;
+
+/// How often every watcher is told its mark and its age.
+const TICK: Duration = Duration::from_millis(500);
+/// How long a feed outlives its last watch: waiters of locks come and go, and a client may be reconnecting.
+const LINGERS: Duration = Duration::from_secs(10);
+/// The clock of a watched partition is at most this part of the retention old.
+const MOVES_PER_RETENTION: u32 = 8;
+
+/// Taps the feed of a replica, which is started if there is none for these bounds.
+pub(super) fn tap(this: &ThisNode, group: &Group, bounds: u64, asked: &Subscription) -> (Arc<Feed>, Arc<Tap>) {
+    let mut all = this.feeds().all.lock();
+    if let Some(feed) = all.get(&group.partition()).filter(|feed| feed.bounds == bounds && !feed.has_ended()) {
+        return (feed.clone(), feed.tap(asked));
+    }
+    let reader = group.reader();
+    reader.keep_tail(TAIL_BYTES_MAX / (all.len() + 1));
+    // The pump closes nothing before it has seen that the replica has these bounds.
+    let feed = Arc::new(Feed::new(reader.clone(), bounds, Version::ZERO));
+    all.insert(group.partition(), feed.clone());
+    let mut pump = Pump { this: this.clone(), group: group.clone(), feed: feed.clone(), sample: None, moved: None };
+    if let Err(why) = pump.turn(true) {
+        feed.end(why);
+    }
+    let tap = feed.tap(asked);
+    drop(all);
+    tokio::spawn(pump.run());
+    (feed, tap)
+}
+
+/// A moment up to which the replica had applied everything, on its way to being vouched for.
+#[derive(Clone, Copy)]
+struct Sample {
+    at: Instant,
+    clock: Version,
+    /// Transactions held locks: they may have been acknowledged, at a version above the clock.
+    has_locks: bool,
+}
+
+struct Pump {
+    this: ThisNode,
+    group: Group,
+    feed: Arc<Feed>,
+    sample: Option<Sample>,
+    /// The clock, and when it was first seen there or last asked to move.
+    moved: Option<(Version, Instant)>,
+}
+
+impl Pump {
+    async fn run(mut self) {
+        let (mut applied, mut ticks) = (self.group.applied(), interval_at(Instant::now() + TICK, TICK));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        applied.mark_changed();
+        let stopping = self.this.stopping().clone();
+        let mut stopped = std::pin::pin!(stopping.cancelled());
+        loop {
+            let ticks = tokio::select! {
+                biased;
+                () = &mut stopped => return,
+                _ = ticks.tick() => true,
+                changed = applied.changed() => if changed.is_ok() { false } else { return },
+            };
+            if let Err(why) = self.turn(ticks) {
+                return self.feed.end(why);
+            }
+            if ticks && !self.keep_up() {
+                return;
+            }
+        }
+    }
+
+    fn turn(&mut self, ticks: bool) -> Result<(), CallError> {
+        let reader = &self.feed.reader;
+        if ticks && self.sample.is_none() {
+            let at = Instant::now();
+            self.sample = self.group.age().and_then(|age| at.checked_sub(age)).map(|at| {
+                let has_locks = !reader.locks().is_empty();
+                Sample { at, clock: reader.clock(), has_locks }
+            });
+        }
+        let closed = reader.closed();
+        let are_gone = |sample: &Sample| reader.locks().iter().all(|(_, held)| held.vote.version > sample.clock);
+        if let Some(sample) = self.sample.as_mut().filter(|sample| sample.has_locks && are_gone(sample)) {
+            (sample.clock, sample.has_locks) = (reader.clock(), false);
+        }
+        // Last: what was read above is of these bounds.
+        if reader.serving_bounds() != Some(self.feed.bounds) {
+            return Err(Reject::StaleEpoch { partition: self.group.partition(), descriptors: Vec::new() }.into());
+        }
+        let vouched = self.sample.take_if(|sample| !sample.has_locks && sample.clock <= closed);
+        self.feed.advance(closed, vouched.map(|sample| (sample.at, sample.clock)), ticks);
+        Ok(())
+    }
+
+    /// Does what is due at a tick. Returns whether the feed goes on.
+    fn keep_up(&mut self) -> bool {
+        let all = self.this.feeds().all.lock();
+        if self.feed.idle_for() >= LINGERS {
+            // Under the lock, so that no watch taps it any more.
+            self.feed.end(CallError::unavailable("nothing has watched the replica for a while"));
+            return false;
+        }
+        self.feed.reader.keep_tail(TAIL_BYTES_MAX / all.len().max(1));
+        if all.keys().next() == Some(&self.group.partition()) {
+            self.this.metrics().watch().look(all.values().map(|feed| &feed.reader));
+        }
+        drop(all);
+        self.move_clock();
+        true
+    }
+
+    /// Has the leader of an idle partition give a version. Marks would else stay where the last write has left them, and
+    /// the horizon would pass them right behind the next one.
+    fn move_clock(&mut self) {
+        let (clock, descriptor, now) = (self.feed.reader.clock(), self.group.descriptor(), Instant::now());
+        let every = self.this.feeds().retention / MOVES_PER_RETENTION;
+        let is_due = match self.moved {
+            None => Duration::from_millis(self.this.wall_ms().saturating_sub(clock.ms())) >= every,
+            Some((before, since)) if before == clock && now - since < every => return,
+            Some((before, _)) => before == clock,
+        };
+        self.moved = Some((clock, now));
+        let start = descriptor.range.start.get(key::NAMESPACE_PREFIX_BYTES..).filter(|start| !start.is_empty()).unwrap_or(&[0]);
+        if is_due
+            && descriptor.clock == ClockKind::Hybrid
+            && let Ok(client) = self.this.client(TICK)
+        {
+            // A condition that always holds. It is tried again if it fails.
+            let nothing = WriteBatch::new().if_version_below(start.to_vec(), Version::MAX);
+            tokio::spawn(async move { client.write(nothing).await.is_ok() });
+        }
+    }
+}
+
+/// Also if its runtime ends: an embedded watcher may have started it in one of its own.
+impl Drop for Pump {
+    fn drop(&mut self) {
+        let (partition, mut all) = (self.group.partition(), self.this.feeds().all.lock());
+        self.feed.end(CallError::unavailable(format!("the replica of {partition} on {} has stopped", self.this.node())));
+        if all.get(&partition).is_none_or(|feed| Arc::ptr_eq(feed, &self.feed)) {
+            all.remove(&partition);
+            self.feed.reader.keep_tail(0);
+            self.this.metrics().watch().look(all.values().map(|feed| &feed.reader));
+        }
+    }
+}

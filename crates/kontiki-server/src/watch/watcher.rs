@@ -1,0 +1,170 @@
+//! One watch at one replica. Its whole state is its frontier. It reads the tail where that reaches, and history elsewhere.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use kontiki_client::{Answers, Delivery};
+use kontiki_raft::Group;
+use kontiki_storage::mvcc::{Between, Events};
+use kontiki_types::command::Route;
+use kontiki_types::watch::{Event, Frontier, Subscription};
+use kontiki_types::{CallError, Reject, Version};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+use super::pump;
+use crate::state::feeds::{Feed, Now, Tap};
+use crate::state::this_node::ThisNode;
+
+static NO_EVENTS: LazyLock<Arc<Vec<Event>>> = LazyLock::new(Arc::default);
+
+/// Lets the watches of one caller read history one at a time: a caller that takes nothing holds one page.
+#[derive(Clone)]
+pub(crate) struct Turns(Arc<Semaphore>);
+
+impl Default for Turns {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(1)))
+    }
+}
+
+/// The deliveries of a watch, the first one at once. The caller has checked its rights and its route.
+pub(crate) fn watch(
+    this: &ThisNode,
+    group: &Group,
+    route: Route,
+    asked: Subscription,
+    turns: Turns,
+) -> Result<Answers<Delivery>, CallError> {
+    let place = this.feeds().admit(1)?;
+    let (feed, tap) = pump::tap(this, group, route.epoch.bounds, &asked);
+    this.metrics().watch().watches.inc();
+    let at = asked.after.within(&asked.range);
+    let watcher = Watcher { this: this.clone(), feed, tap, at, complete_at: None, ticks: None, turns, _place: place };
+    let deliveries = stream::try_unfold(watcher, |mut watcher| async {
+        let next = watcher.next().await.inspect_err(|error| watcher.this.metrics().watch().ended(error));
+        next.map(|delivery| Some((delivery, watcher)))
+    });
+    Ok(deliveries.boxed())
+}
+
+struct Watcher {
+    this: ThisNode,
+    feed: Arc<Feed>,
+    tap: Arc<Tap>,
+    at: Frontier,
+    complete_at: Option<Instant>,
+    /// The feed's ticks at the last delivery.
+    ticks: Option<u64>,
+    turns: Turns,
+    _place: OwnedSemaphorePermit,
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        self.feed.untap(&self.tap);
+        self.this.metrics().watch().watches.dec();
+    }
+}
+
+impl Watcher {
+    async fn next(&mut self) -> Result<Delivery, CallError> {
+        let tap = self.tap.clone();
+        loop {
+            let woken = tap.wake.notified();
+            let (now, hits) = self.feed.look(&tap);
+            let (upto, before) = (now.closed.min(tap.until), self.at.as_even());
+            if let Some(at) = before {
+                self.at = Frontier::even(hits.quiet_upto(at).min(upto).max(at));
+            }
+            match (&now.ended, self.missing(upto)) {
+                // The last mark is the best one to go on from.
+                (Some(_), _) if self.at.as_even() != before => return Ok(self.deliver(NO_EVENTS.clone(), &now)),
+                (Some(why), _) => return Err(CallError::clone(why)),
+                (None, Some(missing)) => {
+                    let events = self.read(missing).await?;
+                    if !events.is_empty()
+                        || self.ticks != Some(now.ticks)
+                        || self.at.as_even().is_none()
+                        || self.at.as_even() == Some(tap.until)
+                    {
+                        return Ok(self.deliver(events, &now));
+                    }
+                    tokio::task::consume_budget().await;
+                }
+                (None, None) if self.ticks != Some(now.ticks) => return Ok(self.deliver(NO_EVENTS.clone(), &now)),
+                (None, None) => woken.await,
+            }
+        }
+    }
+
+    /// What to read next, if anything up to a version. An uneven frontier is levelled first, so that it does not fray.
+    fn missing(&self, mut upto: Version) -> Option<Between> {
+        if self.at.as_even().is_none() {
+            upto = upto.min(self.at.highest());
+        }
+        let (range, after) = (self.at.lowest() < upto).then(|| self.at.pieces(&self.tap.range).find(|(_, at)| *at < upto))??;
+        Some(Between { range, after, upto, filters: self.tap.filters })
+    }
+
+    /// Reads one page, and moves the frontier behind it. The first delivery waits for no disk.
+    async fn read(&mut self, missing: Between) -> Result<Arc<Vec<Event>>, CallError> {
+        if let Some(events) = self.take_shared() {
+            return Ok(events);
+        }
+        let page = match self.feed.reader.events_in_memory(&missing)? {
+            Some(page) => page,
+            None if self.ticks.is_none() => return Ok(NO_EVENTS.clone()),
+            None => {
+                let turn = self.turns.0.clone().acquire_owned().await;
+                if let Some(events) = self.take_shared() {
+                    return Ok(events);
+                }
+                let page = Box::pin(self.read_engine(missing.clone())).await;
+                drop(turn);
+                page?
+            }
+        };
+        let reached = self.at.with(&self.tap.range, &missing.range, &page.reached);
+        let from = std::mem::replace(&mut self.at, reached);
+        let Some(last) = page.events.last() else { return Ok(NO_EVENTS.clone()) };
+        self.this.metrics().watch().lag(Duration::from_millis(self.this.wall_ms().saturating_sub(last.version.ms())));
+        let events = Arc::new(page.events);
+        self.tap.share(from, &events, self.at.clone());
+        Ok(events)
+    }
+
+    fn take_shared(&mut self) -> Option<Arc<Vec<Event>>> {
+        let (events, reached) = self.tap.shared(&self.at)?;
+        self.at = reached;
+        Some(events)
+    }
+
+    /// In a task of its own: a caller that stops taking must not keep a place that other watchers wait for.
+    async fn read_engine(&self, missing: Between) -> Result<Events, CallError> {
+        let (this, reader) = (self.this.clone(), self.feed.reader.clone());
+        let reading = tokio::spawn(async move {
+            let _place = this.feeds().pages.acquire().await;
+            this.metrics().watch().pages.inc();
+            this.blocking(move || reader.events(&missing)).await
+        });
+        match reading.await {
+            // The replica was replaced meanwhile; the watcher has named no such version.
+            Ok(Ok(Err(CallError::Reject(future @ Reject::VersionInFuture { .. })))) => {
+                Err(CallError::unavailable(future.to_string()))
+            }
+            Ok(Ok(page)) => page,
+            Ok(Err(_)) | Err(_) => Err(CallError::unavailable(format!("{} has stopped", self.this.node()))),
+        }
+    }
+
+    fn deliver(&mut self, events: Arc<Vec<Event>>, now: &Now) -> Delivery {
+        if let Some((at, _)) = now.vouched.filter(|(_, version)| *version <= self.at.lowest()) {
+            self.complete_at = Some(at);
+        }
+        self.ticks = Some(now.ticks);
+        self.this.metrics().watch().events.inc_by(events.len() as u64);
+        Delivery { events, reached: self.at.clone(), complete_at: self.complete_at, made_at: Instant::now() }
+    }
+}

@@ -1,0 +1,331 @@
+//! What ends by itself in one partition: its led time, its leases with their keys, and its timed keys.
+//!
+//! ```text
+//!   in memory and in the engine   the led time; leases, which lie here or are guests; leased keys
+//!   in the engine only            the deadline of each timed key: `timed`
+//! ```
+//!
+//! A *guest* is a lease that lies in another partition, or has ended, and has keys here. It has no deadline, and goes with
+//! its last key. Records of keys are found by key, as data is: a split moves none of them.
+
+mod deeds;
+mod reshape;
+mod timed;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kontiki_types::lease::{LeaseId, LeaseRef, LeaseStatus};
+use kontiki_types::{Descriptor, Fault, KeyRange, PartitionId, Version, encoding};
+use parking_lot::{Mutex, MutexGuard};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+pub use self::deeds::{Appended, Deeds};
+use self::timed::{Shift, Soon};
+use crate::engine::{Batch, Engine};
+use crate::schema::{self, Key};
+
+/// The table of a partition. Clones share it, and may see a change before the engine has it: its log entry is committed
+/// by then.
+#[derive(Clone, Debug)]
+pub struct Ends(Arc<Mutex<Table>>);
+
+/// Stored as it is.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+struct Led {
+    /// The highest reading that was applied.
+    ms: u64,
+    /// No timed key has a later deadline; 0 if there never was one.
+    latest: u64,
+}
+
+/// Stored as `(at, ttl_ms, deadline)`.
+#[derive(Clone, Debug)]
+struct Lease {
+    at: Bytes,
+    /// 0 for a guest.
+    ttl_ms: u64,
+    deadline: u64,
+    keys: BTreeSet<Bytes>,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct Table {
+    partition: PartitionId,
+    range: KeyRange,
+    /// `None` until something is to end here.
+    led: Option<Led>,
+    /// Changes with each entry that has a reading. Not stored.
+    read_at_index: u64,
+    leases: BTreeMap<LeaseId, Lease>,
+    by_deadline: BTreeSet<(u64, LeaseId)>,
+    guests: BTreeSet<LeaseId>,
+    /// Each is stored as its value here.
+    leased: BTreeMap<Bytes, (LeaseId, Version)>,
+    /// Bytes of the leased keys, and of those at which leases lie.
+    bytes: usize,
+    shifts: Vec<Shift>,
+    soon: Option<Soon>,
+}
+
+fn decode<T: DeserializeOwned>(key: &[u8], record: &[u8]) -> Result<T, Fault> {
+    encoding::decode(record).map_err(|error| Fault::corrupt(schema::place(key), error.to_string()))
+}
+
+/// Shows `take` each record of `[from, to)`, until it returns `false`.
+fn walk(
+    engine: &dyn Engine,
+    (from, to): (Vec<u8>, Vec<u8>),
+    mut take: impl FnMut(Key<Bytes>, &[u8], &[u8]) -> Result<bool, Fault>,
+) -> Result<(), Fault> {
+    if from >= to {
+        return Ok(());
+    }
+    let mut cursor = engine.cursor(&from, &to)?;
+    cursor.seek(&from)?;
+    while cursor.valid() && take(Key::decode(cursor.key())?, cursor.key(), cursor.value())? {
+        cursor.next()?;
+    }
+    Ok(())
+}
+
+impl Ends {
+    /// The table of a partition in which nothing ends.
+    pub(crate) fn new(of: &Descriptor) -> Self {
+        Self(Arc::new(Mutex::new(Table { partition: of.id, range: of.range.clone(), ..Table::default() })))
+    }
+
+    /// Reads the table back, as it was after the entry `index`.
+    pub(crate) fn load(engine: &dyn Engine, of: &Descriptor, index: u64) -> Result<Self, Fault> {
+        let ends = Self::new(of);
+        let mut table = ends.lock();
+        table.read_at_index = index;
+        let mut take = |key: Key<Bytes>, on_disk: &[u8], record: &[u8]| {
+            match key {
+                Key::Led { .. } => table.led = Some(decode(on_disk, record)?),
+                Key::Shifts { .. } => table.shifts = decode(on_disk, record)?,
+                Key::Lease { lease, .. } => {
+                    let (at, ttl_ms, deadline) = decode(on_disk, record)?;
+                    table.insert(lease, Lease { at, ttl_ms, deadline, keys: BTreeSet::new() });
+                }
+                Key::Leased { key } => {
+                    let (lease, version) = decode(on_disk, record)?;
+                    if !table.link(key, lease, version) {
+                        return Err(Fault::corrupt(schema::place(on_disk), format!("its lease {lease} is not here")));
+                    }
+                }
+                _ => return Err(Fault::corrupt(schema::place(on_disk), "it says nothing of ends, though it lies among them")),
+            }
+            Ok(true)
+        };
+        walk(engine, schema::ends(of.id), &mut take)?;
+        walk(engine, schema::leased(&of.range), &mut take)?;
+        drop(table);
+        Ok(ends)
+    }
+
+    /// The table. Apply waits while it is held.
+    pub fn lock(&self) -> MutexGuard<'_, Table> {
+        self.0.lock()
+    }
+}
+
+/// What leaders and callers ask.
+impl Table {
+    /// Whether anything was ever to end here.
+    pub fn is_used(&self) -> bool {
+        self.led.is_some()
+    }
+
+    /// The highest reading of the led time that was applied, in ms.
+    pub fn led_ms(&self) -> u64 {
+        self.led.unwrap_or_default().ms
+    }
+
+    /// A number that changes whenever a reading is applied.
+    pub fn read_at_index(&self) -> u64 {
+        self.read_at_index
+    }
+
+    /// Whether a deadline is still to come, so that the led time matters.
+    pub fn has_deadlines(&self) -> bool {
+        !self.by_deadline.is_empty() || self.led.is_some_and(|led| led.ms < led.latest)
+    }
+
+    /// How many leases lie here.
+    pub fn lease_count(&self) -> usize {
+        self.by_deadline.len()
+    }
+
+    /// The TTL of a lease, or 0 if it has ended. `None` if its key lies in another partition.
+    pub fn ttl_of(&self, lease: &LeaseRef) -> Option<u64> {
+        let known = self.leases.get(&lease.id).filter(|known| known.at == lease.at);
+        self.range.contains(&lease.at).then(|| known.map_or(0, |known| known.ttl_ms))
+    }
+
+    /// The key at which a lease or a guest lies.
+    pub fn place_of(&self, lease: LeaseId) -> Option<&Bytes> {
+        self.leases.get(&lease).map(|known| &known.at)
+    }
+
+    /// The keys that a lease has here, in order.
+    pub fn keys_of(&self, lease: LeaseId) -> impl ExactSizeIterator<Item = &Bytes> {
+        static NONE: BTreeSet<Bytes> = BTreeSet::new();
+        self.leases.get(&lease).map_or(&NONE, |known| &known.keys).iter()
+    }
+
+    /// The leases that are over at a reading, with their deadlines, the earliest first.
+    pub fn over(&self, led_ms: u64) -> impl Iterator<Item = (u64, LeaseId)> {
+        self.by_deadline.iter().copied().take_while(move |(deadline, _)| *deadline <= led_ms)
+    }
+
+    /// The guests.
+    pub fn guests(&self) -> impl Iterator<Item = LeaseRef> {
+        self.guests.iter().filter_map(|id| Some(LeaseRef { id: *id, at: self.place_of(*id)?.clone() }))
+    }
+
+    /// Leases and guests from a number on, as they are at a reading. Their keys are internal.
+    pub fn statuses(&self, from: LeaseId, led_ms: u64) -> impl Iterator<Item = LeaseStatus> {
+        self.leases.range(from..).map(move |(id, lease)| {
+            let mut status = LeaseStatus::new(*id, lease.at.clone());
+            (status.ttl_ms, status.key_count) = (lease.ttl_ms, lease.keys.len() as u64);
+            status.left_ms = lease.deadline.saturating_sub(led_ms).min(lease.ttl_ms);
+            status
+        })
+    }
+
+    /// The lease of a key, and the key's version.
+    pub(crate) fn lease_of(&self, key: &[u8]) -> Option<(LeaseId, Version)> {
+        self.leased.get(key).copied()
+    }
+
+    /// Whether a lease lies here, and is over.
+    pub(crate) fn is_over(&self, lease: LeaseId) -> bool {
+        self.leases.get(&lease).is_some_and(|known| known.ttl_ms > 0 && known.deadline <= self.led_ms())
+    }
+
+    /// Whether it is a guest without a key above a version.
+    pub(crate) fn is_guest_since(&self, lease: LeaseId, version: Version) -> bool {
+        self.guests.contains(&lease) && self.keys_of(lease).filter_map(|key| self.lease_of(key)).all(|(_, own)| own <= version)
+    }
+}
+
+/// What apply does.
+impl Table {
+    /// Follows a change of the partition's range.
+    pub(crate) fn set_range(&mut self, range: &KeyRange) {
+        self.range = range.clone();
+    }
+
+    /// Takes the reading of the entry `index`.
+    pub(crate) fn read(&mut self, led_ms: u64, index: u64, batch: &mut Batch) {
+        self.read_at_index = index;
+        self.change_led(batch, |led| led.ms = led.ms.max(led_ms));
+        self.drop_old_shifts(batch);
+    }
+
+    fn change_led(&mut self, batch: &mut Batch, change: impl FnOnce(&mut Led)) {
+        let led = self.led.get_or_insert_default();
+        change(led);
+        batch.put(&Key::<&[u8]>::Led { partition: self.partition }.encode(), &encoding::encode(led));
+    }
+
+    /// Makes a lease, or gives it this TTL from now on.
+    pub(crate) fn grant(&mut self, id: LeaseId, at: &Bytes, ttl_ms: u64, batch: &mut Batch) {
+        let known = self.remove(id).unwrap_or_else(|| guest(at));
+        let deadline = known.deadline.max(self.led_ms().saturating_add(ttl_ms));
+        self.store(id, Lease { ttl_ms, deadline, ..known }, batch);
+    }
+
+    /// Gives a lease its TTL again, and returns that; 0 if it does not lie here.
+    pub(crate) fn renew(&mut self, id: LeaseId, batch: &mut Batch) -> u64 {
+        let Some((at, ttl_ms)) =
+            self.leases.get(&id).filter(|known| known.ttl_ms > 0).map(|known| (known.at.clone(), known.ttl_ms))
+        else {
+            return 0;
+        };
+        self.grant(id, &at, ttl_ms, batch);
+        ttl_ms
+    }
+
+    /// Takes the deadline from a lease. It stays as a guest for as long as it has keys.
+    pub(crate) fn end(&mut self, id: LeaseId, batch: &mut Batch) {
+        if let Some(known) = self.remove(id) {
+            self.store(id, Lease { ttl_ms: 0, deadline: 0, ..known }, batch);
+        }
+    }
+
+    /// Lets a key that has no lease end with this one, which becomes a guest if it is not here.
+    pub(crate) fn attach(&mut self, key: &[u8], version: Version, (id, at): (LeaseId, &Bytes), batch: &mut Batch) {
+        let key = Bytes::copy_from_slice(key);
+        batch.put(&Key::Leased { key: &key }.encode(), &encoding::encode(&(id, version)));
+        let is_new = !self.leases.contains_key(&id);
+        if is_new {
+            self.insert(id, guest(at));
+        }
+        self.link(key, id, version);
+        if is_new {
+            self.end(id, batch);
+        }
+    }
+
+    /// Takes a key off its lease, if it has one.
+    pub(crate) fn detach(&mut self, key: &[u8], batch: &mut Batch) {
+        let Some((id, _)) = self.leased.remove(key) else { return };
+        batch.delete(&Key::Leased { key }.encode());
+        self.bytes -= key.len();
+        let Some(lease) = self.leases.get_mut(&id) else { return };
+        lease.keys.remove(key);
+        if lease.ttl_ms == 0 && lease.keys.is_empty() {
+            self.end(id, batch);
+        }
+    }
+
+    /// Keeps a lease that is not in the table, in memory and in the engine. A guest without keys is dropped.
+    fn store(&mut self, id: LeaseId, lease: Lease, batch: &mut Batch) {
+        let key = Key::<&[u8]>::Lease { partition: self.partition, lease: id }.encode();
+        if lease.ttl_ms == 0 && lease.keys.is_empty() {
+            return batch.delete(&key);
+        }
+        batch.put(&key, &encoding::encode(&(&lease.at, lease.ttl_ms, lease.deadline)));
+        self.insert(id, lease);
+        if !self.is_used() {
+            self.change_led(batch, |_| {});
+        }
+    }
+
+    fn insert(&mut self, id: LeaseId, lease: Lease) {
+        self.bytes += lease.at.len();
+        if lease.ttl_ms == 0 {
+            self.guests.insert(id);
+        } else {
+            self.by_deadline.insert((lease.deadline, id));
+        }
+        self.leases.insert(id, lease);
+    }
+
+    fn remove(&mut self, id: LeaseId) -> Option<Lease> {
+        let lease = self.leases.remove(&id)?;
+        self.bytes -= lease.at.len();
+        self.guests.remove(&id);
+        self.by_deadline.remove(&(lease.deadline, id));
+        Some(lease)
+    }
+
+    /// Returns whether the lease is here.
+    fn link(&mut self, key: Bytes, id: LeaseId, version: Version) -> bool {
+        let Some(lease) = self.leases.get_mut(&id) else { return false };
+        lease.keys.insert(key.clone());
+        self.bytes += key.len();
+        self.leased.insert(key, (id, version));
+        true
+    }
+}
+
+/// Copies the key: a slice would keep its whole log entry.
+fn guest(at: &[u8]) -> Lease {
+    Lease { at: Bytes::copy_from_slice(at), ttl_ms: 0, deadline: 0, keys: BTreeSet::new() }
+}

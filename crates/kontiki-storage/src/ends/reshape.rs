@@ -1,0 +1,71 @@
+//! Ends in splits and merges. A lease goes where its key goes, and the other side keeps a guest if it has keys of it. A
+//! child starts with its parent's led time. A merge keeps that of the left side, and moves the right side's deadlines.
+
+use kontiki_types::{Descriptor, Version};
+
+use super::timed::Shift;
+use super::{Ends, Lease, Table};
+use crate::engine::Batch;
+
+impl Table {
+    /// Gives a child what is its own, and returns its table.
+    pub(crate) fn split(&mut self, parent: &Descriptor, child: &Descriptor, batch: &mut Batch) -> Ends {
+        let ends = Ends::new(child);
+        (self.range, self.soon) = (parent.range.clone(), None);
+        let Some(led) = self.led else { return ends };
+        let mut born = ends.lock();
+        born.change_led(batch, |own| *own = led);
+        born.shifts.clone_from(&self.shifts);
+        let (leases, leased) = (std::mem::take(&mut self.leases), std::mem::take(&mut self.leased));
+        (self.by_deadline, self.guests, self.bytes) = Default::default();
+        for half in [&mut *self, &mut *born] {
+            let range = half.range.clone();
+            half.shifts.retain(|shift| shift.range.overlaps(&range));
+            half.store_shifts(batch);
+            for (id, Lease { at, ttl_ms, deadline, keys }) in &leases {
+                let (ttl_ms, deadline) = if range.contains(at) { (*ttl_ms, *deadline) } else { (0, 0) };
+                let keys = keys.iter().filter(|key| range.contains(key)).cloned().collect();
+                half.store(*id, Lease { at: at.clone(), ttl_ms, deadline, keys }, batch);
+            }
+            half.leased = leased.iter().filter(|(key, _)| range.contains(key)).map(|(key, own)| (key.clone(), *own)).collect();
+            half.bytes += half.leased.keys().map(|key| key.len()).sum::<usize>();
+        }
+        drop(born);
+        ends
+    }
+
+    /// Takes over the table of an absorbed partition, whose clock was at `clock`. The leader has recorded this side's
+    /// reading after the other's: else the deadlines would move too far forward.
+    pub(crate) fn unite(&mut self, other: Self, clock: Version, batch: &mut Batch) {
+        self.soon = None;
+        let Some(theirs) = other.led else { return };
+        let by_ms = (i128::from(self.led_ms()) - i128::from(theirs.ms)).clamp(i64::MIN.into(), i64::MAX.into()) as i64;
+        // A deadline that has passed must not become 0, which says that there never was a timed key.
+        let latest = if theirs.latest == 0 { 0 } else { theirs.latest.saturating_add_signed(by_ms).max(1) };
+        self.change_led(batch, |led| led.latest = led.latest.max(latest));
+        if latest > 0 {
+            self.shifts.iter_mut().for_each(|shift| shift.range = shift.range.intersect(&self.range));
+            let inherited = other.shifts.iter().map(|shift| Shift {
+                range: shift.range.intersect(&other.range),
+                latest: shift.latest.saturating_add_signed(by_ms),
+                ..*shift
+            });
+            self.shifts.extend(inherited.chain([Shift { range: other.range.clone(), upto: clock, by_ms, latest }]));
+            self.store_shifts(batch);
+        }
+        for (id, mut lease) in other.leases {
+            if lease.ttl_ms > 0 {
+                lease.deadline = lease.deadline.saturating_add_signed(by_ms);
+            }
+            if let Some(mut own) = self.remove(id) {
+                if own.ttl_ms > 0 {
+                    std::mem::swap(&mut own, &mut lease);
+                }
+                lease.keys.append(&mut own.keys);
+            }
+            self.store(id, lease, batch);
+        }
+        self.bytes += other.leased.keys().map(|key| key.len()).sum::<usize>();
+        self.leased.extend(other.leased);
+    }
+}

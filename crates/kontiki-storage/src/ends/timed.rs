@@ -1,0 +1,157 @@
+//! Timed keys. Each has a record `(version, deadline)` in the engine, which a plain put leaves behind: a put reads nothing.
+//! The record goes at its deadline, and takes its key along if that still has the version.
+//!
+//! A leader walks over the records once a minute, and keeps in memory those that end *soon*. Apply adds to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use kontiki_types::limits::SCAN_ROWS_MAX;
+use kontiki_types::{Fault, KeyRange, Version, encoding};
+use serde::{Deserialize, Serialize};
+
+use super::{Ends, Table, decode, walk};
+use crate::engine::{Batch, Engine};
+use crate::schema::{self, Key};
+
+/// Bytes of the keys of one partition that end soon, in memory. A walk finds the others when there is room.
+const SOON_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// What one of them takes besides its bytes.
+const SOON_KEY_BYTES: usize = 128;
+/// A shift is kept this long after the last deadline that it moves, in ms: all its keys are gone by then.
+const SHIFT_KEPT_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// Turns the deadlines of an absorbed partition into the led time of this one. A merge rewrites no record of a timed key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Shift {
+    pub(super) range: KeyRange,
+    /// Only for records up to this version.
+    pub(super) upto: Version,
+    pub(super) by_ms: i64,
+    /// No deadline that it moves is later.
+    pub(super) latest: u64,
+}
+
+/// The timed keys whose deadlines are at most `until`. No part of the replicated state.
+#[derive(Debug, Default)]
+pub(super) struct Soon {
+    until: u64,
+    by_key: BTreeMap<Bytes, u64>,
+    by_deadline: BTreeSet<(u64, Bytes)>,
+    bytes: usize,
+}
+
+impl Soon {
+    fn set(&mut self, key: &[u8], deadline: u64) {
+        self.remove(key);
+        if deadline <= self.until {
+            let key = Bytes::copy_from_slice(key);
+            self.bytes += key.len() + SOON_KEY_BYTES;
+            self.by_key.insert(key.clone(), deadline);
+            self.by_deadline.insert((deadline, key));
+        }
+        while let Some((deadline, key)) = self.by_deadline.last().filter(|_| self.bytes > SOON_BYTES_MAX).cloned() {
+            self.until = deadline.saturating_sub(1);
+            self.remove(&key);
+        }
+    }
+
+    fn remove(&mut self, key: &[u8]) {
+        if let Some((key, deadline)) = self.by_key.remove_entry(key) {
+            self.bytes -= key.len() + SOON_KEY_BYTES;
+            self.by_deadline.remove(&(deadline, key));
+        }
+    }
+}
+
+impl Table {
+    /// Whether a leader has to walk: not all timed keys that end up to a reading are in memory, and there is room.
+    pub fn needs_walk(&self, upto_ms: u64) -> bool {
+        self.led.is_some_and(|led| led.latest > 0)
+            && self.soon.as_ref().is_none_or(|soon| soon.until < upto_ms && soon.bytes <= SOON_BYTES_MAX / 2)
+    }
+
+    /// Keeps the timed keys in memory that end up to a reading, from now on. The caller walks for those of before.
+    pub fn keep_soon(&mut self, until_ms: u64) {
+        self.soon.get_or_insert_default().until = until_ms;
+    }
+
+    /// Keeps none in memory any more.
+    pub fn forget_soon(&mut self) {
+        self.soon = None;
+    }
+
+    /// The timed keys in memory that are over at a reading, with their deadlines, the earliest first.
+    pub fn timed_over(&self, led_ms: u64) -> impl Iterator<Item = &(u64, Bytes)> {
+        self.soon.iter().flat_map(|soon| &soon.by_deadline).take_while(move |(deadline, _)| *deadline <= led_ms)
+    }
+
+    /// Gives a key a deadline, and returns its record.
+    pub(crate) fn time(&mut self, key: &[u8], version: Version, ttl_ms: u64, batch: &mut Batch) -> (Version, u64) {
+        let deadline = self.led_ms().saturating_add(ttl_ms);
+        if self.led.is_none_or(|led| led.latest < deadline) {
+            self.change_led(batch, |led| led.latest = deadline);
+        }
+        batch.put(&Key::Timed { key }.encode(), &encoding::encode(&(version, deadline)));
+        self.note_soon(key, Some(deadline));
+        (version, deadline)
+    }
+
+    /// Notes the deadline of a key, or that it has none.
+    pub(crate) fn note_soon(&mut self, key: &[u8], deadline: Option<u64>) {
+        match (&mut self.soon, deadline) {
+            (Some(soon), Some(deadline)) => soon.set(key, deadline),
+            (Some(soon), None) => soon.remove(key),
+            (None, _) => {}
+        }
+    }
+
+    /// The deadline of a record, in the led time of this partition.
+    pub(crate) fn deadline_of(&self, key: &[u8], (version, deadline): (Version, u64)) -> u64 {
+        let shifts = self.shifts.iter().filter(|shift| version <= shift.upto && shift.range.contains(key));
+        deadline.saturating_add_signed(shifts.fold(0, |sum, shift| shift.by_ms.saturating_add(sum)))
+    }
+
+    pub(super) fn drop_old_shifts(&mut self, batch: &mut Batch) {
+        let (before, now) = (self.shifts.len(), self.led_ms());
+        self.shifts.retain(|shift| now <= shift.latest.saturating_add(SHIFT_KEPT_MS));
+        if self.shifts.len() < before {
+            self.store_shifts(batch);
+        }
+    }
+
+    pub(super) fn store_shifts(&self, batch: &mut Batch) {
+        let key = Key::<&[u8]>::Shifts { partition: self.partition }.encode();
+        if self.shifts.is_empty() { batch.delete(&key) } else { batch.put(&key, &encoding::encode(&self.shifts)) }
+    }
+}
+
+impl Ends {
+    /// The stored record of a timed key.
+    pub(crate) fn timed(engine: &dyn Engine, key: &[u8]) -> Result<Option<(Version, u64)>, Fault> {
+        let key = Key::Timed { key }.encode();
+        engine.get(&key)?.map(|record| decode(&key, &record)).transpose()
+    }
+
+    /// Reads one page of the records from a key on, and keeps those that end soon. Returns where the next page starts.
+    pub(crate) fn walk_timed(&self, engine: &dyn Engine, from: &Bytes) -> Result<Option<Bytes>, Fault> {
+        let range = self.lock().range.intersect(&KeyRange::new(from.clone(), Bytes::new()));
+        let (mut left, mut resume) = (SCAN_ROWS_MAX, None);
+        walk(engine, schema::timed(&range), |key, on_disk, record| {
+            let Key::Timed { key } = key else { return Ok(true) };
+            if left == 0 {
+                resume = Some(key);
+                return Ok(false);
+            }
+            let (record, mut table) = (decode(on_disk, record)?, self.lock());
+            // What apply has noted is newer than what this cursor sees.
+            if table.range.contains(&key) && table.soon.as_ref().is_some_and(|soon| !soon.by_key.contains_key(&key)) {
+                let deadline = table.deadline_of(&key, record);
+                table.note_soon(&key, Some(deadline));
+            }
+            left -= 1;
+            Ok(true)
+        })?;
+        Ok(resume)
+    }
+}

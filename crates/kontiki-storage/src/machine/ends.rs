@@ -1,0 +1,95 @@
+//! Applies what a leader proposes about leases and timed keys.
+//!
+//! **Invariant:** a step names no deadline. Apply compares each one with the led time again: a renewal or a put may have
+//! come first, and the leader may have been none any more.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use kontiki_types::lease::{EndStep, LeaseId};
+use kontiki_types::txn::StepReply;
+use kontiki_types::{Epoch, Fault, Version};
+
+use super::apply::{ApplyContext, Stop};
+use crate::ends::Ends;
+use crate::mvcc::Flags;
+use crate::schema::Key;
+
+impl ApplyContext<'_, '_> {
+    /// Runs one step.
+    pub(super) fn end_step(&mut self, stamp_ms: u64, epoch: Epoch, step: &EndStep) -> Result<StepReply, Stop> {
+        self.check_epoch(epoch)?;
+        match step {
+            EndStep::Time => Ok(StepReply::Done),
+            EndStep::Renew { leases } => Ok(StepReply::Renewed(leases.iter().map(|lease| self.renew(*lease)).collect())),
+            EndStep::Expire { leases, keys } => {
+                let version = self.next_version(stamp_ms)?;
+                let mut ended = (0, 0);
+                for lease in leases {
+                    let is_over = self.state.ends.lock().is_over(*lease);
+                    ended.0 += u64::from(is_over && self.end_lease(*lease, version));
+                }
+                for key in keys {
+                    ended.1 += u64::from(self.expire_key(key, version)?);
+                }
+                Ok(StepReply::Ended { leases: ended.0, keys: ended.1 })
+            }
+            EndStep::Gone { leases, asked_at } => {
+                let version = self.next_version(stamp_ms)?;
+                let mut ended = 0;
+                for lease in leases {
+                    let is_meant = self.state.ends.lock().is_guest_since(*lease, *asked_at);
+                    ended += u64::from(is_meant && self.end_lease(*lease, version));
+                }
+                Ok(StepReply::Ended { leases: ended, keys: 0 })
+            }
+        }
+    }
+
+    fn renew(&mut self, lease: LeaseId) -> u64 {
+        match self.state.ends.lock().renew(lease, &mut self.batch) {
+            // A grant that is acknowledged, and not resolved here yet, starts its time later than this renewal would.
+            0 => self.state.locks.granting(lease).unwrap_or(0),
+            ttl_ms => ttl_ms,
+        }
+    }
+
+    /// Ends a lease with its keys, unless a transaction holds one of them.
+    fn end_lease(&mut self, lease: LeaseId, version: Version) -> bool {
+        let keys: Vec<Bytes> = self.state.ends.lock().keys_of(lease).cloned().collect();
+        if self.check_keys_free(keys.iter()).is_err() {
+            return false;
+        }
+        keys.iter().for_each(|key| self.expire(key, version));
+        self.state.ends.lock().end(lease, &mut self.batch);
+        true
+    }
+
+    /// Drops the record of a timed key that is over. Returns whether the key has gone with it.
+    fn expire_key(&mut self, key: &Bytes, version: Version) -> Result<bool, Fault> {
+        let record = match self.timed.get(key) {
+            _ if !self.state.descriptor.range.contains(key) => None,
+            Some(pending) => *pending,
+            None => Ends::timed(self.engine, key)?,
+        };
+        let mut table = self.state.ends.lock();
+        let deadline = record.map(|record| table.deadline_of(key, record));
+        let waits =
+            deadline.is_some_and(|deadline| deadline > table.led_ms()) || self.check_keys_free([key].into_iter()).is_err();
+        table.note_soon(key, deadline.filter(|_| waits));
+        drop(table);
+        let Some((timed_at, _)) = record.filter(|_| !waits) else { return Ok(false) };
+        self.batch.delete(&Key::Timed { key }.encode());
+        self.timed.insert(key.clone(), None);
+        let is_same = self.newest(key)?.is_some_and(|(newest, _)| newest == timed_at);
+        if is_same {
+            self.expire(key, version);
+        }
+        Ok(is_same)
+    }
+
+    fn expire(&mut self, key: &Bytes, version: Version) {
+        self.state.clock = version;
+        self.record(Cow::Owned(key.to_vec()), version, None, Flags::Expired);
+    }
+}

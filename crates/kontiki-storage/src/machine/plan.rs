@@ -1,0 +1,168 @@
+//! Plans operations without doing them, and does a plan later: the two halves of a transaction's step. A plain write takes
+//! this way too if a key of it ends, because such a write can be refused for its last operation.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use kontiki_types::lease::{LeaseId, LeaseRef, Life, append_prefix, appended_key};
+use kontiki_types::limits::{self, DELETE_RANGE_KEYS_MAX};
+use kontiki_types::txn::Indexed;
+use kontiki_types::{KeyRange, Op, OpResult, Reject, Version, key};
+
+use super::apply::{ApplyContext, Stop};
+use crate::ends::{Appended, Deeds};
+use crate::locks::Rows;
+use crate::mvcc::Flags;
+
+/// What operations will do.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) rows: Rows,
+    pub(super) deeds: Deeds,
+    pub(super) results: Indexed<OpResult>,
+}
+
+impl Plan {
+    fn set(&mut self, key: &Bytes, value: Option<&Bytes>, life: Option<&Life<Bytes>>) {
+        self.rows.insert(key.clone(), value.cloned());
+        match life {
+            Some(life) => self.deeds.lives.insert(key.clone(), life.clone()),
+            None => self.deeds.lives.remove(key),
+        };
+    }
+}
+
+impl ApplyContext<'_, '_> {
+    /// What operations would do now, at `version` or a higher one.
+    pub(super) fn plan(&self, ops: &Indexed<Op<Bytes>>, version: Version) -> Result<Plan, Stop> {
+        let mut plan = Plan::default();
+        for (_, op) in ops {
+            if let Op::Grant { lease, at, ttl_ms } = op {
+                plan.deeds.grants.insert(*lease, (at.clone(), (*ttl_ms).max(1)));
+            }
+        }
+        for (index, op) in ops {
+            let mut result = OpResult::Put;
+            match op {
+                Op::Put { key, value } | Op::PutFor { key, value, .. } => plan.set(key, Some(value), op.life()),
+                Op::Delete { key } => {
+                    let existed = match plan.rows.get(key) {
+                        Some(planned) => planned.is_some(),
+                        None => self.newest(key)?.is_some(),
+                    };
+                    if existed {
+                        plan.set(key, None, None);
+                    }
+                    result = OpResult::Deleted { existed };
+                }
+                Op::DeleteRange { .. } => result = self.plan_delete_range(&op.span(), &mut plan)?,
+                Op::Append { slot, value, .. } => {
+                    let index = u16::try_from(*index).map_err(|_| Reject::invalid("an append is beyond operation 65535"))?;
+                    self.check_appended(slot, appended_key(append_prefix(slot), version, index))?;
+                    plan.deeds.appends.push(Appended {
+                        slot: slot.clone(),
+                        index,
+                        value: value.clone(),
+                        life: op.life().cloned(),
+                    });
+                }
+                Op::Grant { .. } => {}
+                Op::End { lease, at } => result = self.plan_end(LeaseRef { id: *lease, at: at.clone() }, &mut plan)?,
+            }
+            plan.results.push((*index, result));
+        }
+        if !plan.deeds.is_empty() {
+            self.check_leases(&plan.deeds)?;
+        }
+        Ok(plan)
+    }
+
+    fn plan_delete_range(&self, range: &KeyRange, plan: &mut Plan) -> Result<OpResult, Stop> {
+        let mut keys = self.live_keys(range, DELETE_RANGE_KEYS_MAX + 1)?;
+        limits::at_most("keys counted so far in a range that a transaction deletes", keys.len(), DELETE_RANGE_KEYS_MAX)?;
+        keys.retain(|key| !plan.rows.contains_key(key));
+        keys.extend(plan.rows.iter().filter(|(key, value)| value.is_some() && range.contains(key)).map(|(key, _)| key.clone()));
+        keys.iter().for_each(|key| plan.set(key, None, None));
+        Ok(OpResult::DeletedRange { count: keys.len() as u64, resume: None })
+    }
+
+    fn plan_end(&self, lease: LeaseRef, plan: &mut Plan) -> Result<OpResult, Stop> {
+        let table = self.state.ends.lock();
+        let is_granted = plan.deeds.grants.get(&lease.id).is_some_and(|(at, _)| *at == lease.at);
+        let existed = is_granted || table.ttl_of(&lease).is_some_and(|ttl_ms| ttl_ms > 0);
+        if existed {
+            self.check_keys_free(table.keys_of(lease.id))?;
+            for key in table.keys_of(lease.id) {
+                plan.rows.entry(key.clone()).or_insert(None);
+            }
+            plan.deeds.ends.insert(lease.id, lease.at);
+        }
+        Ok(OpResult::Deleted { existed })
+    }
+
+    /// Checks that no transaction holds any of the keys.
+    pub(super) fn check_keys_free<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) -> Result<(), Stop> {
+        let holder = self.state.locks.holder(std::iter::empty(), keys.map(|key| KeyRange::of_key(key)));
+        holder.map_or(Ok(()), |txn| Err(Stop::Locked(txn)))
+    }
+
+    fn check_appended(&self, slot: &Bytes, key: Bytes) -> Result<(), Reject> {
+        let own = &self.state.descriptor.range;
+        if own.contains(&key) && key <= slot {
+            return Ok(());
+        }
+        let (prefix, bound) = (key::display_internal(append_prefix(slot)), key::display_internal(&own.start));
+        Err(Reject::invalid(format!(
+            "a partition begins at `{bound}`, behind the key that an append to `{prefix}` would make; merge there, or take another prefix"
+        )))
+    }
+
+    /// Checks that the leases which lie in this partition are there.
+    fn check_leases(&self, deeds: &Deeds) -> Result<(), Stop> {
+        let table = self.state.ends.lock();
+        table.check(deeds)?;
+        let is_gone = |id: LeaseId, at: &Bytes| {
+            !deeds.grants.contains_key(&id) && table.ttl_of(&LeaseRef { id, at: at.clone() }) == Some(0)
+        };
+        let Some((_, _, at)) = deeds.leased().find(|(_, id, at)| is_gone(*id, at)) else { return Ok(()) };
+        // A transaction that grants it may be acknowledged, and not resolved here yet.
+        self.check_keys_free([at].into_iter())?;
+        Err(Reject::lease_ended(at.clone()).into())
+    }
+
+    /// Does what was planned.
+    pub(super) fn carry_out(&mut self, rows: &Rows, deeds: &Deeds, version: Version) {
+        for (id, (at, ttl_ms)) in &deeds.grants {
+            self.state.ends.lock().grant(*id, at, *ttl_ms, &mut self.batch);
+        }
+        self.state.has_ends |= !deeds.grants.is_empty();
+        for (key, value) in rows {
+            let is_of_ended = || self.state.ends.lock().lease_of(key).is_some_and(|(id, _)| deeds.ends.contains_key(&id));
+            match value {
+                Some(value) => self.put_ending(key, version, value, deeds.lives.get(key)),
+                None if !deeds.ends.is_empty() && is_of_ended() => {
+                    self.record(Cow::Owned(key.to_vec()), version, None, Flags::Expired)
+                }
+                None => self.record(Cow::Owned(key.to_vec()), version, None, Flags::None),
+            }
+        }
+        for Appended { slot, index, value, life } in &deeds.appends {
+            self.put_ending(&appended_key(append_prefix(slot), version, *index), version, value, life.as_ref());
+        }
+        deeds.ends.keys().for_each(|id| self.state.ends.lock().end(*id, &mut self.batch));
+    }
+
+    fn put_ending(&mut self, key: &Bytes, version: Version, value: &Bytes, life: Option<&Life<Bytes>>) {
+        let flags = life.map_or(Flags::None, |life| Flags::Ends(life.lifetime()));
+        self.record(Cow::Owned(key.to_vec()), version, Some(Cow::Owned(value.to_vec())), flags);
+        match life {
+            None => return,
+            Some(Life::Ms(ttl_ms)) => {
+                let record = self.state.ends.lock().time(key, version, *ttl_ms, &mut self.batch);
+                self.timed.insert(key.clone(), Some(record));
+            }
+            Some(Life::Lease { lease, at }) => self.state.ends.lock().attach(key, version, (*lease, at), &mut self.batch),
+        }
+        self.state.has_ends = true;
+    }
+}

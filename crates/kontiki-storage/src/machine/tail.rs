@@ -1,0 +1,99 @@
+//! The newest rows of a replica, in memory, for as long as it is watched. All watchers share them.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use bytes::Bytes;
+use kontiki_types::Version;
+use kontiki_types::watch::Event;
+
+use crate::engine::{Batch, Change};
+use crate::mvcc::{self, Flags, Kind};
+use crate::schema;
+
+/// What a row takes in memory beyond what it counts for in limits.
+const ROW_BYTES: usize = 192;
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Tail {
+    /// By version, each in key order. Keys are internal.
+    rows: BTreeMap<Version, Vec<Event>>,
+    /// It has every row above this version.
+    since: Version,
+    /// No row comes at or below this version any more.
+    pub(super) closed: Version,
+    pub(super) bytes: usize,
+    pub(super) bytes_max: usize,
+}
+
+impl Tail {
+    /// An empty one, of a replica with this clock.
+    pub(super) fn new(clock: Version, closed: Version, bytes_max: usize) -> Self {
+        Self { rows: BTreeMap::new(), since: clock, closed, bytes: 0, bytes_max }
+    }
+
+    /// Takes the rows of a batch. They share one buffer.
+    pub(super) fn follow(&mut self, batch: &Batch, closed: Version) {
+        let (mut bytes, mut ends) = (Vec::new(), Vec::new());
+        let records = || batch.changes().filter_map(data_of).filter(|(_, version, ..)| *version > self.since);
+        bytes.reserve_exact(records().map(|(part, .., record)| part.len() + record.len()).sum());
+        for (part, version, on_disk, record) in records() {
+            let start = bytes.len();
+            // This machine has just made these records.
+            let (Some(()), Ok(kind)) = (schema::put_data_key(&mut bytes, part), mvcc::kind(on_disk, record)) else { continue };
+            let key = start..bytes.len();
+            bytes.extend_from_slice(mvcc::value(record));
+            ends.push((
+                version,
+                key.clone(),
+                (kind == Kind::Put).then_some(key.end..bytes.len()),
+                mvcc::flags(record) == Flags::Expired,
+            ));
+        }
+        let bytes = Bytes::from(bytes);
+        for of_one in ends.chunk_by(|one, next| one.0 == next.0) {
+            let version = of_one[0].0;
+            let rows = self.rows.entry(version).or_default();
+            self.bytes -= size(rows);
+            rows.reserve_exact(of_one.len());
+            for (_, key, value, expired) in of_one {
+                let mut event = Event::new(bytes.slice(key.clone()), value.clone().map(|value| bytes.slice(value)), version);
+                event.expired = *expired;
+                rows.push(event);
+            }
+            // Of two records of one key and version the later counts, as in the engine.
+            rows.reverse();
+            rows.sort_by(|one, other| one.key.cmp(&other.key));
+            rows.dedup_by(|one, other| one.key == other.key);
+            self.bytes += size(rows);
+        }
+        self.closed = closed;
+        self.trim();
+    }
+
+    /// Drops the oldest versions until it has its size.
+    pub(super) fn trim(&mut self) {
+        while let Some(oldest) = self.rows.first_entry().filter(|_| self.bytes > self.bytes_max) {
+            self.since = *oldest.key();
+            self.bytes -= size(&oldest.remove());
+        }
+    }
+
+    /// The rows above one version up to another, by version; `None` if it does not reach back so far.
+    pub(super) fn between(&self, after: Version, upto: Version) -> Option<impl Iterator<Item = (&Version, &Vec<Event>)>> {
+        (after >= self.since).then(|| self.rows.range((Bound::Excluded(after), Bound::Included(upto.max(after)))))
+    }
+}
+
+/// The key part, the version, the key on disk and the record of a row.
+type Record<'a> = (&'a [u8], Version, &'a [u8], &'a [u8]);
+
+fn data_of(change: Change<'_>) -> Option<Record<'_>> {
+    let Change::Put { key, value } = change else { return None };
+    schema::split_data(key).map(|(part, version)| (part, version, key, value))
+}
+
+fn size(rows: &[Event]) -> usize {
+    rows.iter().map(|row| row.size_bytes() + ROW_BYTES).sum()
+}

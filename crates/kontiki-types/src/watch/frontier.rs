@@ -1,0 +1,129 @@
+//! How far a watch has come: for each key, the version up to which its writes were delivered.
+//!
+//! Partitions close their versions apart, and history is read key by key, so the version differs along the keys. One
+//! form says all of that, and names no partition: a split or a merge changes nothing in it.
+
+use std::iter;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::{KeyRange, Version};
+
+/// See the module. Keys are internal keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Frontier {
+    /// The version of the keys before the first step.
+    first: Version,
+    /// Where the version changes, in key order, and to what.
+    steps: Vec<(Bytes, Version)>,
+}
+
+impl Frontier {
+    /// The same version for all keys.
+    pub fn even(version: Version) -> Self {
+        Self { first: version, steps: Vec::new() }
+    }
+
+    /// Joins pieces that follow each other. The first one holds for all keys before it, the last for all after it.
+    pub fn of(pieces: impl IntoIterator<Item = (KeyRange, Version)>) -> Self {
+        let mut pieces = pieces.into_iter().filter(|(range, _)| !range.is_empty());
+        let mut joined = Self::even(pieces.next().map(|(_, version)| version).unwrap_or_default());
+        for (range, version) in pieces {
+            if version != joined.steps.last().map_or(joined.first, |(_, last)| *last) {
+                joined.steps.push((range.start, version));
+            }
+        }
+        joined
+    }
+
+    /// The version, if it is the same for all keys.
+    pub fn as_even(&self) -> Option<Version> {
+        self.steps.is_empty().then_some(self.first)
+    }
+
+    /// The version of a key.
+    pub fn at(&self, key: &[u8]) -> Version {
+        let after = self.steps.partition_point(|(start, _)| start.as_ref() <= key);
+        after.checked_sub(1).map_or(self.first, |step| self.steps[step].1)
+    }
+
+    /// The version that all keys have reached.
+    pub fn lowest(&self) -> Version {
+        self.steps.iter().fold(self.first, |lowest, (_, version)| lowest.min(*version))
+    }
+
+    /// The version that no key has passed.
+    pub fn highest(&self) -> Version {
+        self.steps.iter().fold(self.first, |highest, (_, version)| highest.max(*version))
+    }
+
+    /// Cuts a range where the version changes.
+    pub fn pieces<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = (KeyRange, Version)> + 'a {
+        let inside = &self.steps[self.steps.partition_point(|(start, _)| *start <= range.start)..];
+        let inside = inside.iter().take_while(|(start, _)| range.contains(start));
+        let starts = iter::once((&range.start, self.at(&range.start))).chain(inside.clone().map(|(start, to)| (start, *to)));
+        let ends = inside.map(|(start, _)| start).chain([&range.end]);
+        starts.zip(ends).map(|((start, version), end)| (KeyRange::new(start.clone(), end.clone()), version))
+    }
+
+    /// The same versions for the keys of a range, without the steps outside of it.
+    pub fn within(&self, range: &KeyRange) -> Self {
+        Self::of(self.pieces(range))
+    }
+
+    /// Within `range`, after `part` of it has come as far as `reached`.
+    pub fn with(&self, range: &KeyRange, part: &KeyRange, reached: &Self) -> Self {
+        let (before, after) =
+            (KeyRange::new(range.start.clone(), part.start.clone()), KeyRange::new(part.end.clone(), range.end.clone()));
+        // An empty end means no bound, so these two are not told by `is_empty`.
+        let (has_before, has_after) = (part.start != range.start, part.end != range.end);
+        let before = self.pieces(&before).filter(|_| has_before);
+        Self::of(before.chain(reached.pieces(part)).chain(self.pieces(&after).filter(|_| has_after)))
+    }
+
+    /// Within `range`, with no version above `most`.
+    pub fn at_most(&self, range: &KeyRange, most: Version) -> Self {
+        Self::of(self.pieces(range).map(|(piece, version)| (piece, version.min(most))))
+    }
+
+    /// Whether its steps are in key order, as those of bytes from outside may not be.
+    pub(super) fn is_in_order(&self) -> bool {
+        self.steps.is_sorted_by(|(one, _), (next, _)| one < next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const KEYS: u8 = 8;
+
+    /// The last bound is none.
+    fn range(from: u8, to: u8) -> KeyRange {
+        KeyRange::new(vec![from], if to == KEYS { vec![] } else { vec![to] })
+    }
+
+    proptest! {
+        #[test]
+        fn it_is_a_table_of_versions_by_key(changes in prop::collection::vec((0..KEYS, 0..KEYS, 0..4_u64), 0..12), most in 0..4_u64) {
+            let (whole, mut table) = (range(0, KEYS), [Version::ZERO; KEYS as usize]);
+            let mut frontier = Frontier::default();
+            for (one, other, version) in changes {
+                let (from, to) = (one.min(other), one.max(other) + 1);
+                frontier = frontier.with(&whole, &range(from, to), &Frontier::even(Version(version)));
+                table[from as usize..to as usize].fill(Version(version));
+                let inside = frontier.within(&range(from, to));
+                prop_assert_eq!(inside.as_even(), Some(Version(version)));
+            }
+            let capped = frontier.at_most(&whole, Version(most));
+            for (key, version) in (0..).zip(table) {
+                prop_assert_eq!((frontier.at(&[key]), capped.at(&[key, 7])), (version, version.min(Version(most))));
+            }
+            prop_assert_eq!((Some(&frontier.lowest()), Some(&frontier.highest())), (table.iter().min(), table.iter().max()));
+            prop_assert_eq!(frontier.steps.len(), table.windows(2).filter(|two| two[0] != two[1]).count());
+        }
+    }
+}

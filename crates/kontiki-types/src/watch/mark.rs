@@ -1,0 +1,123 @@
+//! The mark of a watch, and the bytes and the text in which callers keep it.
+
+use std::fmt;
+use std::str::FromStr;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::Frontier;
+use crate::{ClusterId, NamespaceId, Reject, Version, encoding, key};
+
+/// Says that everything up to here was delivered. A watch of the same keys goes on from it, with any client and at any
+/// node. Its bytes and its text stay readable in later versions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mark {
+    cluster: ClusterId,
+    frontier: Frontier,
+    /// The first key whose first row is still to come. The frontier is even then: it is the version of the rows.
+    rows_from: Option<Bytes>,
+}
+
+impl Mark {
+    /// A mark of its parts, with internal keys.
+    #[doc(hidden)]
+    pub fn new(cluster: ClusterId, frontier: Frontier, rows_from: Option<Bytes>) -> Self {
+        Self { cluster, frontier, rows_from }
+    }
+
+    /// The parts of [`Mark::new`].
+    #[doc(hidden)]
+    pub fn into_parts(self) -> (ClusterId, Frontier, Option<Bytes>) {
+        (self.cluster, self.frontier, self.rows_from)
+    }
+
+    /// The version up to which the writes of all watched keys were delivered; zero while first rows are still to come.
+    pub fn version(&self) -> Version {
+        if self.rows_from.is_some() { Version::ZERO } else { self.frontier.lowest() }
+    }
+
+    /// The same for one watched user key. Its partition may be ahead of others.
+    pub fn version_of(&self, key: &[u8]) -> Version {
+        let key = key::internal(NamespaceId::DEFAULT, key);
+        if self.rows_from.as_ref().is_some_and(|from| key >= from) { Version::ZERO } else { self.frontier.at(&key) }
+    }
+
+    /// The bytes to keep.
+    pub fn to_bytes(&self) -> Bytes {
+        encoding::encode(self).into()
+    }
+
+    /// Reads what [`Mark::to_bytes`] gave.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, Reject> {
+        let mark: Self = encoding::decode(bytes).map_err(|error| no_mark(&error))?;
+        if !mark.frontier.is_in_order() || (mark.rows_from.is_some() && mark.frontier.as_even().is_none()) {
+            return Err(no_mark(&"its parts do not fit together"));
+        }
+        Ok(mark)
+    }
+}
+
+fn no_mark(why: &dyn fmt::Display) -> Reject {
+    Reject::invalid(format!("this is no mark ({why}); give the whole mark of an update, unchanged"))
+}
+
+/// Hexadecimal digits.
+impl fmt::Display for Mark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_bytes().iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+impl FromStr for Mark {
+    type Err = Reject;
+
+    fn from_str(text: &str) -> Result<Self, Reject> {
+        let digit = |digit: &u8| char::from(*digit).to_digit(16);
+        let byte = |two: &[u8]| u8::try_from(digit(two.first()?)? << 4 | digit(two.get(1)?)?).ok();
+        let bytes: Option<Vec<u8>> = text.trim().as_bytes().chunks(2).map(byte).collect();
+        Self::from_bytes(&bytes.ok_or_else(|| no_mark(&"it is not made of pairs of hexadecimal digits"))?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::KeyRange;
+
+    const TEXT: &str = "01070707070707070707070707070707070501050000000166fb2c0100";
+
+    fn mark() -> Mark {
+        let cut = key::internal(NamespaceId::DEFAULT, b"f");
+        let pieces = [(KeyRange::new("", cut.clone()), Version(5)), (KeyRange::new(cut, ""), Version(300))];
+        Mark::new(ClusterId([7; 16]), Frontier::of(pieces), None)
+    }
+
+    #[test]
+    fn golden_text() {
+        assert_eq!(mark().to_string(), TEXT);
+        assert_eq!(format!(" {}\r\n", TEXT.to_uppercase()).parse(), Ok(mark()));
+        assert_eq!([mark().version(), mark().version_of(b"e"), mark().version_of(b"f")], [5, 5, 300].map(Version));
+    }
+
+    #[test]
+    fn a_part_of_a_mark_is_none() {
+        for length in 0..TEXT.len() {
+            assert!(TEXT[..length].parse::<Mark>().is_err(), "{length}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_a_usable_mark_or_an_error(edits in prop::collection::vec((0..29_usize, any::<u8>()), 0..6), text in ".*") {
+            let mut bytes = mark().to_bytes().to_vec();
+            edits.into_iter().for_each(|(at, byte)| bytes[at] = byte);
+            for read in [Mark::from_bytes(&bytes), text.parse()].into_iter().flatten() {
+                prop_assert!(read.frontier.within(&KeyRange::all()).is_in_order());
+                prop_assert_eq!(read.to_string().parse(), Ok(read));
+            }
+        }
+    }
+}
