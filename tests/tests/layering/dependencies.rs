@@ -25,9 +25,13 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("kontiki", &["kontiki-server", "kontiki-client", "kontiki-testing", "kontiki-types"]),
-    ("kontiki-cli", &["kontiki", "kontiki-client"]),
+    ("kontiki-recipes", &["kontiki-client", "kontiki-types"]),
+    ("kontiki-cli", &["kontiki", "kontiki-client", "kontiki-recipes"]),
     ("kontiki-etcd", &["kontiki-client", "kontiki-types"]),
-    ("kontiki-chaos", &["kontiki-checker", "kontiki-client", "kontiki-tests", "kontiki-types", "kontiki-workload"]),
+    (
+        "kontiki-chaos",
+        &["kontiki-checker", "kontiki-client", "kontiki-recipes", "kontiki-tests", "kontiki-types", "kontiki-workload"],
+    ),
     ("kontiki-checker", &[]),
     ("kontiki-testing", &["kontiki-tls", "kontiki-server", "kontiki-client", "kontiki-raft", "kontiki-storage", "kontiki-types"]),
     (
@@ -36,6 +40,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "kontiki-checker",
             "kontiki-client",
             "kontiki-raft",
+            "kontiki-recipes",
             "kontiki-server",
             "kontiki-storage",
             "kontiki-testing",
@@ -43,7 +48,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "kontiki-workload",
         ],
     ),
-    ("kontiki-workload", &["kontiki-checker", "kontiki-client", "kontiki-types"]),
+    ("kontiki-workload", &["kontiki-checker", "kontiki-client", "kontiki-recipes", "kontiki-types"]),
     (
         "kontiki-tests",
         &[
@@ -55,12 +60,13 @@ const LAYERS: &[(&str, &[&str])] = &[
             "kontiki-placement",
             "kontiki-proto",
             "kontiki-raft",
+            "kontiki-recipes",
             "kontiki-server",
             "kontiki-storage",
             "kontiki-types",
         ],
     ),
-    ("kontiki-bench", &["kontiki", "kontiki-client", "kontiki-tls"]),
+    ("kontiki-bench", &["kontiki", "kontiki-client", "kontiki-recipes", "kontiki-tls"]),
     ("kontiki-micro", &["kontiki-bench", "kontiki-client", "kontiki-storage", "kontiki-testing", "kontiki-types"]),
 ];
 

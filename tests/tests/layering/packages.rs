@@ -8,6 +8,7 @@ use serde::Deserialize;
 /// Packages that must not be reachable from a crate by normal and build dependencies, with the reason.
 const UNREACHABLE: &[(&str, &[&str], &str)] = &[
     ("kontiki-client", &["rocksdb", "librocksdb-sys", "openraft"], "a remote user must not compile RocksDB"),
+    ("kontiki-recipes", &["rocksdb", "librocksdb-sys", "openraft"], "a remote user must not compile RocksDB"),
     ("kontiki-types", &["tokio", "tonic", "openraft", "rand"], "the core does no I/O"),
     ("kontiki-placement", &["tokio", "tonic", "openraft", "rand"], "the core does no I/O"),
     ("kontiki-storage", &["tokio", "tonic", "openraft", "rand"], "the core does no I/O"),

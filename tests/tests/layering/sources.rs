@@ -30,6 +30,7 @@ const SEAMS: &[&str] = &[
     "crates/kontiki-client/src/dial.rs",
     "crates/kontiki-client/src/options.rs", // draws the seed of a client that was given none
     "crates/kontiki-proto/tests/generated.rs",
+    "crates/kontiki-recipes/examples/",
     "crates/kontiki-server/src/base/env/",
     "crates/kontiki-server/src/base/env.rs",
     "crates/kontiki-storage/src/disk/",

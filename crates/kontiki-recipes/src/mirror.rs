@@ -1,0 +1,52 @@
+//! A copy of a few rows, kept by a watch.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kontiki_client::{Client, Update, Watch, WatchOptions};
+use kontiki_types::{Error, ErrorKind, Version};
+
+/// Values and versions by key.
+pub(crate) type Rows = BTreeMap<Bytes, (Bytes, Version)>;
+
+/// See the module.
+pub(crate) struct Mirror {
+    watch: Watch,
+    pub(crate) rows: Rows,
+    /// Whether the rows have changed since `next` last returned.
+    has_changed: bool,
+}
+
+impl Mirror {
+    pub(crate) fn new(client: &Client, keys: WatchOptions) -> Self {
+        Self { watch: client.watch(keys.rows_first().newest_only()), rows: Rows::new(), has_changed: true }
+    }
+
+    /// Waits for an update after which the copy is whole. Returns its age, and whether it has changed. Dropping the future
+    /// loses nothing.
+    pub(crate) async fn next(&mut self) -> Result<(Duration, bool), Error> {
+        loop {
+            let update = next_update(&mut self.watch).await?;
+            if update.restarts {
+                self.rows.clear();
+            }
+            self.has_changed |= update.restarts || !update.events.is_empty();
+            for event in update.events {
+                // Events share the buffers of whole messages.
+                match event.value {
+                    Some(value) => self.rows.insert(event.key.to_vec().into(), (value.to_vec().into(), event.version)),
+                    None => self.rows.remove(&event.key),
+                };
+            }
+            if let Some(age) = update.age {
+                return Ok((age, std::mem::take(&mut self.has_changed)));
+            }
+        }
+    }
+}
+
+/// The next update of a watch that has not failed yet.
+pub(crate) async fn next_update(watch: &mut Watch) -> Result<Update, Error> {
+    watch.next().await.unwrap_or_else(|| Err(Error::new(ErrorKind::Internal, "a watch has ended without an error")))
+}

@@ -1,0 +1,92 @@
+//! The oldest jobs of one claimed lane, in memory, and which of them may run. Makes no calls.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use kontiki_types::Version;
+
+use super::stored::Stored;
+
+/// A lane is read on while fewer jobs of it are in memory, and at most this many at once.
+pub(super) const WINDOW_JOBS: u32 = 512;
+/// The same for their bytes.
+pub(super) const WINDOW_BYTES: u32 = 512 * 1024;
+
+/// See the module.
+pub(super) struct Lane {
+    /// The version of the claim.
+    pub(super) claim: Version,
+    /// Where the next read begins; `None` while one is under way.
+    unread: Option<Bytes>,
+    /// Whether there may be jobs from there on.
+    pub(super) has_more: bool,
+    /// By order key. The first of each is ready, runs, or pauses after a failure.
+    waiting: BTreeMap<Bytes, VecDeque<Stored>>,
+    /// The order keys whose first job may run, by its number.
+    ready: BTreeMap<u128, Bytes>,
+    pub(super) running: usize,
+    jobs: usize,
+    bytes: usize,
+}
+
+impl Lane {
+    pub(super) fn new(claim: Version, prefix: Bytes) -> Self {
+        let (waiting, ready) = (BTreeMap::new(), BTreeMap::new());
+        Self { claim, unread: Some(prefix), has_more: true, waiting, ready, running: 0, jobs: 0, bytes: 0 }
+    }
+
+    /// The key from which to read, if a read is due.
+    pub(super) fn begin_read(&mut self) -> Option<Bytes> {
+        let is_due = self.has_more && self.jobs < WINDOW_JOBS as usize && self.bytes < WINDOW_BYTES as usize;
+        self.unread.take_if(|_| is_due).inspect(|_| self.has_more = false)
+    }
+
+    pub(super) fn end_read(&mut self, jobs: Vec<Stored>, unread: Bytes, has_more: bool) {
+        self.unread = Some(unread);
+        self.has_more |= has_more;
+        for stored in jobs {
+            self.jobs += 1;
+            self.bytes += stored.size_bytes();
+            let turn = self.waiting.entry(stored.job.order_key.clone()).or_default();
+            if turn.is_empty() {
+                self.ready.insert(stored.job.number, stored.job.order_key.clone());
+            }
+            turn.push_back(stored);
+        }
+    }
+
+    /// The number of the oldest job that may run.
+    pub(super) fn oldest_ready(&self) -> Option<u128> {
+        self.ready.first_key_value().map(|(number, _)| *number)
+    }
+
+    /// Takes that job.
+    pub(super) fn begin_run(&mut self) -> Option<Stored> {
+        let stored = self.waiting.get(&self.ready.pop_first()?.1)?.front()?.clone();
+        self.running += 1;
+        Some(stored)
+    }
+
+    /// Notes that the first job of an order key has run. If it is `kept`, it pauses until [`Lane::wake`].
+    pub(super) fn end_run(&mut self, order_key: &Bytes, kept: Option<Stored>) {
+        self.running -= 1;
+        let Some(turn) = self.waiting.get_mut(order_key) else { return };
+        self.bytes -= turn.pop_front().map_or(0, |stored| stored.size_bytes());
+        if let Some(kept) = kept {
+            self.bytes += kept.size_bytes();
+            return turn.push_front(kept);
+        }
+        self.jobs -= 1;
+        if turn.is_empty() {
+            self.waiting.remove(order_key);
+        }
+        self.wake(order_key);
+    }
+
+    /// Lets the first job of an order key run.
+    pub(super) fn wake(&mut self, order_key: &Bytes) {
+        if let Some(first) = self.waiting.get(order_key).and_then(VecDeque::front) {
+            self.ready.insert(first.job.number, order_key.clone());
+        }
+    }
+}

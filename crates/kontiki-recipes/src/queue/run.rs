@@ -1,0 +1,76 @@
+//! One attempt at a job, and the write that ends it or counts its failure.
+//!
+//! **Invariant:** every write depends on the claim and on the version of the job. So it can be repeated, and only one ends it.
+
+use std::time::Duration;
+
+use kontiki_client::{Client, WriteBatch};
+use kontiki_types::{Error, ErrorKind, Version};
+
+use super::stored::{Keys, Stored};
+use crate::calls::insist;
+
+const PAUSE_FIRST: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// How long a job pauses after so many failures.
+pub(super) fn pause(failures: u32) -> Duration {
+    PAUSE_MAX.min(PAUSE_FIRST * 2u32.pow(failures.saturating_sub(1).min(16)))
+}
+
+/// The error of a worker that does not hold its lanes any more.
+pub(super) fn dismissed(why: &str) -> Error {
+    Error::new(ErrorKind::LeaseEnded, format!("the worker has lost its lanes: {why}"))
+}
+
+/// See the module.
+pub(super) struct Run {
+    pub(super) client: Client,
+    pub(super) keys: Keys,
+    pub(super) attempts: u32,
+    pub(super) lane: usize,
+    pub(super) claim: Version,
+    pub(super) stored: Stored,
+}
+
+impl Run {
+    /// Writes the result of the attempt. Returns the job if it is still in its lane.
+    pub(super) async fn settle(&self, result: Result<WriteBatch, String>) -> Result<Option<Stored>, Error> {
+        let Stored { key, job, .. } = &self.stored;
+        let error = match result {
+            Ok(batch) => match self.write(WriteBatch::new().delete(key.clone()).and(batch)).await {
+                Ok(()) => return Ok(None),
+                Err(refusal) => refusal.to_string(),
+            },
+            Err(error) => error,
+        };
+        let (value, is_dead) = (self.stored.failed(&error), job.failures.saturating_add(1) >= self.attempts);
+        let count = if is_dead {
+            WriteBatch::new().delete(key.clone()).put(self.keys.dead_letter(job.number), value)
+        } else {
+            WriteBatch::new().put(key.clone(), value)
+        };
+        match self.write(count).await {
+            Ok(()) => tracing::warn!(number = %job.number, is_dead, error, "a job has failed"),
+            // An earlier write whose answer was lost has been applied, or the claim is gone.
+            Err(refusal) if refusal.kind() == ErrorKind::ConditionFailed => {}
+            Err(refusal) => return Err(refusal),
+        }
+        self.read_again().await
+    }
+
+    async fn write(&self, changes: WriteBatch) -> Result<(), Error> {
+        let guard = WriteBatch::new().if_version(self.keys.claim(self.lane), self.claim);
+        let guarded = guard.if_version(self.stored.key.clone(), self.stored.version).and(changes);
+        insist(|| self.client.write(guarded.clone())).await.map(drop)
+    }
+
+    async fn read_again(&self) -> Result<Option<Stored>, Error> {
+        let row = insist(|| self.client.get(self.stored.key.clone())).await?;
+        let claim = insist(|| self.client.get(self.keys.claim(self.lane))).await?;
+        if claim.is_none_or(|claim| claim.version != self.claim) {
+            return Err(dismissed("a claim has ended while its job ran"));
+        }
+        row.map(|row| Stored::read(self.lane, &row)).transpose()
+    }
+}

@@ -1,0 +1,203 @@
+//! One stay of a worker in the crew, under one lease. All waiting is in [`Worker::stay`], all deciding in [`Desk`].
+//!
+//! ```text
+//!   watch of the crew --> claims of lanes        watch of the jobs --> read of a lane --> run --> end, or pause
+//! ```
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::FuturesUnordered;
+use futures::{StreamExt as _, TryStreamExt as _};
+use kontiki_client::{Client, Lease, ScanOptions, WatchOptions, WriteBatch};
+use kontiki_types::{Error, ErrorKind, Version, key};
+use tokio::time::sleep;
+
+use super::crew::{Claim, Seat, seats};
+use super::lane::{Lane, WINDOW_BYTES, WINDOW_JOBS};
+use super::run::{Run, dismissed, pause};
+use super::stored::{Job, JobError, Keys, LANES, Stored};
+use crate::calls::{insist, passes};
+use crate::mirror::{Mirror, next_update};
+use crate::tenancy::Tenancy;
+
+/// The time after a write of claims in which the watch of the crew usually shows it.
+const CLAIMS_SHOW_AFTER: Duration = Duration::from_millis(100);
+
+/// A lane and the version of its claim. News of an earlier claim is dropped.
+type Claimed = (usize, Version);
+
+/// See the module.
+pub(super) struct Worker {
+    pub(super) client: Client,
+    pub(super) keys: Keys,
+    pub(super) ttl: Duration,
+    pub(super) attempts: u32,
+    pub(super) concurrency: usize,
+}
+
+impl Worker {
+    /// Joins the crew, and works until something fails.
+    pub(super) async fn stay(&self, handler: &impl AsyncFn(Job) -> Result<WriteBatch, JobError>) -> Result<Infallible, Error> {
+        let lease = self.client.new_lease(self.keys.crew(), self.ttl);
+        let join = WriteBatch::new().put_with(&lease, self.keys.worker(&lease.id().to_string()), "");
+        let (_tenancy, _) = Tenancy::begin(&self.client, lease.clone(), join).await?;
+        // Begins before any lane is read, so that no job falls between the two.
+        let mut pushes = self.client.watch(WatchOptions::prefix(self.keys.jobs()).keys_only().without_deletes().newest_only());
+        next_update(&mut pushes).await?;
+        let mut crew = Mirror::new(&self.client, WatchOptions::prefix(self.keys.crew()));
+        let (mut desk, mut in_doubt) = (Desk::new(self.keys.clone(), lease.clone()), pin!(lease.in_doubt()));
+        let (mut claims, mut reads) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let (mut runs, mut pauses) = (FuturesUnordered::new(), FuturesUnordered::new());
+        loop {
+            desk.take_and_leave_lanes()?;
+            if claims.is_empty() {
+                claims.extend(desk.claims_to_write().map(|batch| self.claim(batch)));
+            }
+            for (claimed, from) in desk.begin_reads() {
+                reads.push(self.read(claimed, from));
+            }
+            while runs.len() < self.concurrency
+                && let Some(((lane, claim), stored)) = desk.begin_run()
+            {
+                let run =
+                    Run { client: self.client.clone(), keys: self.keys.clone(), attempts: self.attempts, lane, claim, stored };
+                runs.push(async move {
+                    let result = handler(run.stored.job.clone()).await.map_err(|error| error.to_string());
+                    (run.settle(result).await, run)
+                });
+            }
+            tokio::select! {
+                biased;
+                () = &mut in_doubt => return Err(dismissed("no renewal was answered for a TTL")),
+                update = crew.next() => if update?.1 {
+                    desk.seats = seats(&self.keys, &desk.id, &crew.rows).ok_or_else(|| dismissed("it is not in the crew"))?;
+                },
+                Some(written) = claims.next() => written?,
+                Some(read) = reads.next() => {
+                    let (claimed, Read { jobs, unread, has_more }) = read?;
+                    desk.change(claimed, |lane| lane.end_read(jobs, unread, has_more));
+                }
+                Some((claimed, order_key)) = pauses.next() => desk.change(claimed, |lane| lane.wake(&order_key)),
+                Some((kept, run)) = runs.next() => {
+                    let (kept, claimed, order_key) = (kept?, (run.lane, run.claim), run.stored.job.order_key);
+                    pauses.extend(kept.as_ref().map(|kept| after(pause(kept.job.failures), (claimed, order_key.clone()))));
+                    desk.change(claimed, |lane| lane.end_run(&order_key, kept));
+                }
+                update = next_update(&mut pushes) => update?.events.iter().for_each(|event| desk.pushed(&event.key)),
+            }
+        }
+    }
+
+    /// Writes claims. The watch of the crew tells what came of it.
+    async fn claim(&self, batch: WriteBatch) -> Result<(), Error> {
+        match self.client.write(batch).await {
+            Err(error) if !passes(&error) && error.kind() != ErrorKind::ConditionFailed => Err(error),
+            _ => after(CLAIMS_SHOW_AFTER, Ok(())).await,
+        }
+    }
+
+    /// Reads one page of a lane.
+    async fn read(&self, claimed: Claimed, from: Bytes) -> Result<(Claimed, Read), Error> {
+        let rest = ScanOptions::range(from.clone(), key::prefix_end(&self.keys.lane(claimed.0)));
+        let rest = rest.limit(WINDOW_JOBS.into()).page(WINDOW_JOBS, WINDOW_BYTES);
+        let page = insist(|| {
+            let mut pages = self.client.scan_pages(rest.clone());
+            async move { pages.try_next().await }
+        });
+        let (rows, resume) = page.await?.map(|page| (page.rows, page.resume)).unwrap_or_default();
+        let has_more = resume.is_some() || rows.len() == WINDOW_JOBS as usize;
+        let unread = resume.or_else(|| rows.last().map(|last| key::successor(&last.key))).unwrap_or(from);
+        let jobs = rows.iter().map(|row| Stored::read(claimed.0, row)).collect::<Result<_, _>>()?;
+        Ok((claimed, Read { jobs, unread, has_more }))
+    }
+}
+
+async fn after<T>(pause: Duration, value: T) -> T {
+    sleep(pause).await;
+    value
+}
+
+/// One page of a lane.
+struct Read {
+    jobs: Vec<Stored>,
+    unread: Bytes,
+    has_more: bool,
+}
+
+/// What a worker holds, and what it does next. Makes no calls.
+struct Desk {
+    keys: Keys,
+    lease: Lease,
+    id: String,
+    /// Empty until the crew is known.
+    seats: Vec<Seat>,
+    lanes: BTreeMap<usize, Lane>,
+    /// For each lane, the last claim that it has left. It never works under that one again.
+    left: [Version; LANES],
+}
+
+impl Desk {
+    fn new(keys: Keys, lease: Lease) -> Self {
+        Self { keys, id: lease.id().to_string(), lease, seats: Vec::new(), lanes: BTreeMap::new(), left: [Version::ZERO; LANES] }
+    }
+
+    /// Takes the lanes that it has claimed, and leaves those that are due to others once none of their jobs runs.
+    fn take_and_leave_lanes(&mut self) -> Result<(), Error> {
+        for (at, seat) in self.seats.iter().enumerate() {
+            match (self.lanes.get(&at), seat.claim) {
+                (None, Claim::Own(claim)) if claim > self.left[at] && seat.is_due => {
+                    self.lanes.insert(at, Lane::new(claim, self.keys.lane(at)));
+                }
+                (None, Claim::Own(claim)) => self.left[at] = claim,
+                (Some(lane), claim) if claim != Claim::Own(lane.claim) => return Err(dismissed("a claim has ended")),
+                (Some(lane), _) if !seat.is_due && lane.running == 0 => {
+                    self.left[at] = lane.claim;
+                    self.lanes.remove(&at);
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Claims the free lanes of its share, and frees those that it has left.
+    fn claims_to_write(&self) -> Option<WriteBatch> {
+        let batch = self.seats.iter().enumerate().fold(WriteBatch::new(), |batch, (at, seat)| match seat.claim {
+            Claim::Free if seat.is_due => {
+                batch.if_absent(self.keys.claim(at)).put_with(&self.lease, self.keys.claim(at), self.id.clone())
+            }
+            Claim::Own(claim) if claim == self.left[at] => {
+                batch.if_version(self.keys.claim(at), claim).delete(self.keys.claim(at))
+            }
+            _ => batch,
+        });
+        (!batch.is_empty()).then_some(batch)
+    }
+
+    fn begin_reads(&mut self) -> Vec<(Claimed, Bytes)> {
+        self.lanes.iter_mut().filter_map(|(at, lane)| Some(((*at, lane.claim), lane.begin_read()?))).collect()
+    }
+
+    /// Takes the oldest job that may run, of the lanes that it keeps.
+    fn begin_run(&mut self) -> Option<(Claimed, Stored)> {
+        let kept = self.lanes.iter_mut().filter(|(at, _)| self.seats[**at].is_due);
+        let (_, at, lane) = kept.filter_map(|(at, lane)| Some((lane.oldest_ready()?, *at, lane))).min_by_key(|ready| ready.0)?;
+        Some(((at, lane.claim), lane.begin_run()?))
+    }
+
+    fn pushed(&mut self, key: &[u8]) {
+        if let Some(lane) = self.keys.lane_at(key).and_then(|at| self.lanes.get_mut(&at)) {
+            lane.has_more = true;
+        }
+    }
+
+    fn change(&mut self, (at, claim): Claimed, change: impl FnOnce(&mut Lane)) {
+        if let Some(lane) = self.lanes.get_mut(&at).filter(|lane| lane.claim == claim) {
+            change(lane);
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! A registry of services: instances say where they are, under a lease, and callers follow that.
+//!
+//! ```text
+//!   channel      the less busy of two connected instances
+//!   connection   HTTP/2 to one instance: dialled, pinged, dialled again
+//!   instance     the key `svc/NAME/ID`, and its JSON
+//! ```
+
+mod channel;
+mod connection;
+mod instance;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kontiki_client::{Client, Dial, TcpDial, WatchOptions, WriteBatch};
+use kontiki_types::Error;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+pub use self::channel::Channel;
+pub use self::instance::Instance;
+use self::instance::{instances, prefix};
+use crate::calls::{AGAIN_AFTER, passes};
+use crate::live::Live;
+use crate::tenancy::Tenancy;
+
+/// The pause after the store has refused to register an instance again. A right may be granted later.
+const REFUSED_AGAIN_AFTER: Duration = Duration::from_secs(5);
+
+/// The registry of a cluster.
+///
+/// ```no_run
+/// # async fn example(client: kontiki_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// use kontiki_recipes::{Instance, Registry};
+/// use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+///
+/// let _here = Registry::new(&client).register("search", Instance::at("10.0.0.7:9000").zone("a")).await?; // Until dropped.
+///
+/// let search = Registry::new(&client).zone("a").channel("search").await?; // In any process.
+/// HealthClient::new(search).check(HealthCheckRequest::default()).await?; // Any client that tonic has generated.
+/// println!("{:?}", Registry::new(&client).resolve("search").await?.now());
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+#[must_use = "a registry does nothing until it is asked"]
+pub struct Registry {
+    client: Client,
+    ttl: Duration,
+    zone: Option<String>,
+    dial: Arc<dyn Dial>,
+}
+
+impl std::fmt::Debug for Registry {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Registry").field("ttl", &self.ttl).field("zone", &self.zone).finish_non_exhaustive()
+    }
+}
+
+impl Registry {
+    /// The registry below `svc/`. The name of a service has 1 to 1024 bytes, and no `/`.
+    pub fn new(client: &Client) -> Self {
+        Self { client: client.clone(), ttl: Duration::from_secs(5), zone: None, dial: Arc::new(TcpDial) }
+    }
+
+    /// Sets how long an instance that is not heard stays registered: 500 ms or more, 5 s by default.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        Self { ttl, ..self }
+    }
+
+    /// Lets channels call other zones only while no instance of this one is connected.
+    pub fn zone(self, zone: impl Into<String>) -> Self {
+        Self { zone: Some(zone.into()), ..self }
+    }
+
+    /// Sets how channels connect: by TLS, or in a simulated network. By default by TCP, in plaintext.
+    pub fn dial(self, dial: Arc<dyn Dial>) -> Self {
+        Self { dial, ..self }
+    }
+
+    /// Registers an instance until the registration is dropped or the process dies. If its lease ends meanwhile, because it was
+    /// not heard, it is registered again.
+    pub async fn register(&self, service: &str, instance: Instance) -> Result<Registration, Error> {
+        let entry = Entry { client: self.client.clone(), prefix: prefix(service)?, json: instance.to_json()?, ttl: self.ttl };
+        let mut tenancy = entry.put().await?;
+        let (leave, mut left) = oneshot::channel();
+        let task = tokio::spawn(async move {
+            loop {
+                tenancy = tokio::select! {
+                    biased;
+                    _ = &mut left => return tenancy.end().await,
+                    next = entry.put_after(&tenancy) => next,
+                };
+            }
+        });
+        Ok(Registration { leave, task })
+    }
+
+    /// Follows the instances of a service, sorted by address. Of several at one address the newest counts.
+    pub async fn resolve(&self, service: &str) -> Result<Live<Vec<Instance>>, Error> {
+        Live::begin(&self.client, WatchOptions::prefix(prefix(service)?), |rows, _| Ok(instances(rows))).await
+    }
+
+    /// A channel for tonic's clients that balances over the instances of a service.
+    pub async fn channel(&self, service: &str) -> Result<Channel, Error> {
+        Ok(Channel::over(service, self.resolve(service).await?, self.zone.clone(), Arc::clone(&self.dial)))
+    }
+}
+
+/// What an instance writes.
+struct Entry {
+    client: Client,
+    prefix: Bytes,
+    json: Bytes,
+    ttl: Duration,
+}
+
+impl Entry {
+    /// Each lease has a key of its own, so that a write which arrives late cannot take the key of a newer one.
+    async fn put(&self) -> Result<Tenancy, Error> {
+        let lease = self.client.new_lease(self.prefix.clone(), self.ttl);
+        let put =
+            WriteBatch::new().put_with(&lease, [&self.prefix, lease.id().to_string().as_bytes()].concat(), self.json.clone());
+        Ok(Tenancy::begin(&self.client, lease, put).await?.0)
+    }
+
+    async fn put_after(&self, old: &Tenancy) -> Tenancy {
+        old.lease.ended().await;
+        loop {
+            match self.put().await {
+                Ok(tenancy) => return tenancy,
+                Err(error) => {
+                    tracing::warn!(%error, "an instance whose lease has ended is not registered again yet");
+                    sleep(if passes(&error) { AGAIN_AFTER } else { REFUSED_AGAIN_AFTER }).await;
+                }
+            }
+        }
+    }
+}
+
+/// An instance that is registered. Dropping it deregisters in the background, if the runtime lives on.
+#[derive(Debug)]
+#[must_use = "dropping a registration deregisters the instance"]
+pub struct Registration {
+    leave: oneshot::Sender<()>,
+    task: JoinHandle<Result<(), Error>>,
+}
+
+impl Registration {
+    /// Removes the instance now. After an error it goes by its TTL.
+    pub async fn deregister(self) -> Result<(), Error> {
+        drop(self.leave);
+        let stopped =
+            |error| Error::with_source(kontiki_types::ErrorKind::Stopped, "the registration's runtime has ended", error);
+        self.task.await.map_err(stopped)?
+    }
+}

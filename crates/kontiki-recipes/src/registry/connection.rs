@@ -1,0 +1,117 @@
+//! The connection to one instance. It counts as connected from the instance's first bytes, not from the handshake of TCP: a
+//! kernel accepts for a process that stands still.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use http::uri::{Authority, Scheme};
+use http::{Request, Response, Uri};
+use hyper::body::Incoming;
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use kontiki_client::Dial;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::io::InspectReader;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::instance::Instance;
+
+/// An instance is pinged after this much silence, and left after as much again.
+const PING_AFTER: Duration = Duration::from_millis(500);
+const CONNECT_WITHIN: Duration = Duration::from_secs(3);
+/// The pause between two connections doubles from the first to the longest.
+const PAUSE_FIRST: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// The open connections of a channel.
+pub(super) type Pool = watch::Sender<Vec<Arc<Connection>>>;
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) zone: Option<String>,
+    authority: Authority,
+    sender: SendRequest<Body>,
+    /// Calls that wait for the head of their answer.
+    calls: AtomicUsize,
+}
+
+/// How a call has failed.
+pub(super) enum Unanswered {
+    /// The instance has seen nothing of it.
+    NotSent(Box<Request<Body>>),
+    Failed(Status),
+}
+
+impl Connection {
+    pub(super) fn is_open(&self) -> bool {
+        !self.sender.is_closed()
+    }
+
+    pub(super) fn calls(&self) -> usize {
+        self.calls.load(Relaxed)
+    }
+
+    pub(super) async fn send(&self, mut request: Request<Body>) -> Result<Response<Incoming>, Unanswered> {
+        let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+        let uri = Uri::builder().scheme(Scheme::HTTP).authority(self.authority.clone()).path_and_query(path).build();
+        *request.uri_mut() = uri.map_err(|error| Unanswered::Failed(Status::invalid_argument(error.to_string())))?;
+        self.calls.fetch_add(1, Relaxed);
+        let _counted = scopeguard::guard((), |()| {
+            self.calls.fetch_sub(1, Relaxed);
+        });
+        self.sender.clone().try_send_request(request).await.map_err(|mut failure| match failure.take_message() {
+            Some(request) => Unanswered::NotSent(Box::new(request)),
+            None => {
+                let cause = failure.into_error();
+                let mut status =
+                    Status::unavailable(format!("{} has not answered, and may have run the call: {cause}", self.authority));
+                status.set_source(Arc::new(cause));
+                Unanswered::Failed(status)
+            }
+        })
+    }
+}
+
+/// Keeps a connection to an instance in the pool whenever it answers. Calls under way outlive this future.
+pub(super) async fn keep(instance: Instance, dial: Arc<dyn Dial>, pool: Pool) {
+    let mut pause = PAUSE_FIRST;
+    loop {
+        let began = Instant::now();
+        if let Err(error) = serve(&instance, &*dial, &pool).await {
+            tracing::debug!(address = instance.address, %error, "an instance is not connected");
+        }
+        pause = if began.elapsed() > PAUSE_MAX { PAUSE_FIRST } else { PAUSE_MAX.min(2 * pause) };
+        sleep(pause).await;
+    }
+}
+
+/// One connection, from the dial to its end.
+async fn serve(instance: &Instance, dial: &dyn Dial, pool: &Pool) -> Result<(), Failure> {
+    let heard = Arc::new(Notify::new());
+    let mut unheard = Some(Arc::clone(&heard));
+    let io = timeout(CONNECT_WITHIN, dial.dial(instance.address.clone())).await??;
+    let io = InspectReader::new(io, move |bytes: &[u8]| {
+        if let Some(heard) = unheard.take_if(|_| !bytes.is_empty()) {
+            heard.notify_one();
+        }
+    });
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder.timer(TokioTimer::new()).keep_alive_interval(PING_AFTER).keep_alive_timeout(PING_AFTER).keep_alive_while_idle(true);
+    let (sender, mut driver) = timeout(CONNECT_WITHIN, builder.handshake(TokioIo::new(io))).await??;
+    tokio::select! {
+        biased;
+        ended = &mut driver => return Ok(ended?),
+        () = heard.notified() => {}
+    }
+    let (zone, authority) = (instance.zone.clone(), instance.authority()?);
+    let connection = Arc::new(Connection { zone, authority, sender, calls: AtomicUsize::new(0) });
+    pool.send_modify(|open| open.push(Arc::clone(&connection)));
+    let _pooled = scopeguard::guard((), |()| pool.send_modify(|open| open.retain(|other| !Arc::ptr_eq(other, &connection))));
+    Ok(driver.await?)
+}

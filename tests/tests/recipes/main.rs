@@ -1,0 +1,45 @@
+//! The recipes on a simulated cluster, as an application uses them.
+
+mod election;
+mod lock;
+mod queue;
+mod registry;
+mod watched;
+
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use kontiki::testing::Outcome;
+use kontiki::{Client, Error, ErrorKind, Row, ScanOptions};
+use tokio::time::{Instant, sleep};
+
+kontiki::testing::deterministic!();
+
+const SECOND: Duration = Duration::from_secs(1);
+const TTL: Duration = Duration::from_secs(2);
+
+async fn rows(client: &Client, prefix: &'static str) -> Result<Vec<Row>, Error> {
+    client.scan(ScanOptions::prefix(prefix)).try_collect().await
+}
+
+/// Waits until a prefix has so many rows, and returns how long that took.
+async fn until_rows(client: &Client, prefix: &'static str, count: usize) -> Outcome<Duration> {
+    let began = Instant::now();
+    loop {
+        match rows(client, prefix).await?.len() {
+            found if found == count => return Ok(began.elapsed()),
+            found if began.elapsed() > 60 * SECOND => return Err(format!("{prefix} has {found} rows, not {count}").into()),
+            _ => sleep(SECOND / 50).await,
+        }
+    }
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+#[track_caller]
+fn assert_invalid<T: std::fmt::Debug>(result: Result<T, Error>, says: &str) {
+    let error = result.expect_err(says);
+    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains(says), "{error:?}");
+}

@@ -1,0 +1,175 @@
+//! Queues: each job once, each order key in turn, workers that come and go, jobs that fail.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use kontiki::testing::Cluster;
+use kontiki::{Node, Row, WriteBatch};
+use kontiki_recipes::Queue;
+use tokio::time::{Instant, sleep};
+
+use crate::{SECOND, TTL, assert_invalid, rows, text, until_rows};
+
+const JOBS: &str = "mail/.queue/jobs/";
+
+/// Works on a node. Each end of a job appends `ORDER_KEY BODY NODE` to `sent/`.
+async fn worker(node: Arc<Node>) {
+    let name = node.id();
+    let mail = Queue::new(&node.client(), "mail").ttl(TTL);
+    let worked = mail.work(4, async move |job| {
+        sleep(SECOND / 5).await;
+        Ok(WriteBatch::new().append("sent/", format!("{} {} {name}", text(&job.order_key), text(&job.body))))
+    });
+    worked.await.expect("a worker outlasts all faults");
+}
+
+/// Checks that each order key has its jobs from 0 on, once and in turn. Returns who has worked.
+fn assert_in_turn(sent: &[Row], each: usize) -> BTreeSet<String> {
+    let (mut by_key, mut workers) = (BTreeMap::<_, Vec<usize>>::new(), BTreeSet::new());
+    for row in sent {
+        let words: Vec<_> = text(&row.value).split(' ').map(str::to_owned).collect();
+        by_key.entry(words[0].clone()).or_default().push(words[1].parse().expect("a number"));
+        workers.insert(words[2].clone());
+    }
+    assert!(by_key.values().all(|jobs| jobs.iter().copied().eq(0..each)), "{by_key:?}");
+    workers
+}
+
+#[test]
+fn each_job_ends_once_and_in_turn_while_workers_die_stand_still_and_come_back() {
+    Cluster::builder().boundaries(["mail/.queue/jobs/32", "n"]).service(worker).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        for job in 0..30 * 12 {
+            mail.push(format!("key-{}", job % 30), (job / 30).to_string()).await?;
+        }
+        cluster.power_cut(1).await?;
+        sleep(3 * TTL).await;
+        cluster.restart(1).await?;
+        sleep(SECOND).await;
+        assert!(!rows(&client, JOBS).await?.is_empty(), "the faults meet jobs");
+        cluster.freeze(2, 3 * TTL).await?;
+        until_rows(&client, JOBS, 0).await?;
+        sleep(4 * TTL).await;
+        let sent = rows(&client, "sent/").await?;
+        assert_eq!((sent.len(), assert_in_turn(&sent, 12).len()), (360, 3));
+
+        let mut shares = BTreeMap::<_, usize>::new();
+        rows(&client, "mail/.queue/crew/lane/").await?.into_iter().for_each(|claim| *shares.entry(claim.value).or_default() += 1);
+        assert!(shares.len() == 3 && shares.values().all(|lanes| (21..=22).contains(lanes)), "{shares:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_worker_that_is_dropped_hands_its_running_job_over_at_once() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?;
+        let (mail, began) = (Queue::new(&client, "mail").ttl(120 * SECOND), tokio::sync::Notify::new());
+        let number = mail.push("key", "body").await?;
+        let stuck = mail.work(1, async |_| {
+            began.notify_one();
+            pending().await
+        });
+        tokio::select! { biased; worked = stuck => worked?, () = began.notified() => {} }
+        let next = mail.work(1, async |job| Ok(WriteBatch::new().put("sent/", job.number.to_string())));
+        let took =
+            tokio::select! { biased; worked = next => panic!("{worked:?}"), took = until_rows(&client, "sent/", 1) => took? };
+        assert!(took < SECOND, "{took:?}");
+        assert_eq!(rows(&client, "sent/").await?[0].value, number.to_string());
+        Ok(())
+    });
+}
+
+#[test]
+fn the_result_of_a_worker_whose_claim_has_ended_is_refused() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?;
+        let (mail, attempts) = (Queue::new(&client, "mail"), AtomicUsize::new(0));
+        mail.push("key", "body").await?;
+        let work = mail.work(1, async |_| {
+            let attempt = attempts.fetch_add(1, Relaxed);
+            if attempt == 0 {
+                // The end of the lease is on its way when the job ends, and the worker has not heard of it.
+                let (lease, client) = (client.leases().await?.remove(0), client.clone());
+                tokio::spawn(async move { client.end_lease(lease.id, lease.at).await });
+                sleep(3 * SECOND / 1000).await;
+            }
+            Ok(WriteBatch::new().append("sent/", attempt.to_string()))
+        });
+        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = until_rows(&client, JOBS, 0) => done? };
+        assert_eq!(rows(&client, "sent/").await?.iter().map(|row| text(&row.value)).collect::<Vec<_>>(), ["1"]);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_failing_job_pauses_holds_up_only_its_key_and_becomes_a_dead_letter() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?;
+        let (mail, ran) = (Queue::new(&client, "mail").attempts(3), RefCell::new(Vec::new()));
+        let bad = mail.push("key", "bad").await?;
+        mail.push("key", "behind").await?;
+        mail.push("other", "refused").await?;
+        // So many order keys that some share the lane of the failing one.
+        let beside = (0..300).map(|key| mail.pushing(key.to_string(), "beside"));
+        client.write(beside.collect::<Result<Vec<_>, _>>()?.into_iter().fold(WriteBatch::new(), WriteBatch::and)).await?;
+        let began = Instant::now();
+        let work = mail.work(32, async |job| {
+            ran.borrow_mut().push((text(&job.body), job.failures, began.elapsed().as_secs()));
+            match &job.body[..] {
+                b"bad" => Err("no such mailbox".into()),
+                b"refused" => Ok(WriteBatch::new().if_exists("absent").put("sent/refused", "")),
+                _ => Ok(WriteBatch::new().put(format!("sent/{}", job.number), "")),
+            }
+        });
+        let done = async { until_rows(&client, JOBS, 0).await };
+        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = done => done? };
+        let ran = ran.take();
+        let of = |body: &str| ran.iter().filter(|run| run.0 == body).map(|run| (run.1, run.2)).collect::<Vec<_>>();
+        assert_eq!((of("bad"), of("behind"), of("beside")), (vec![(0, 0), (1, 1), (2, 3)], vec![(0, 3)], vec![(0, 0); 300]));
+        assert_eq!(rows(&client, "sent/").await?.len(), 301, "numbers differ, and a refused batch writes nothing");
+        let dead = mail.dead_letters(10).await?;
+        assert_eq!((dead.len(), dead[0].job.number, dead[0].job.failures, &*dead[0].error), (2, bad, 3, "no such mailbox"));
+        assert!(dead[1].error.contains("`absent`"), "{dead:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_backlog_longer_than_what_is_kept_in_memory_runs_in_turn() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let (mail, ran) = (Queue::new(&client, "mail"), RefCell::new(Vec::new()));
+        let size = |job: usize| if job < 5 { 200_000 } else { job };
+        let jobs = (0..600).map(|job| mail.pushing("key", vec![0; size(job)])).collect::<Result<Vec<_>, _>>()?;
+        client.write(jobs.into_iter().fold(WriteBatch::new(), WriteBatch::and)).await?;
+        let work = mail.work(8, async |job| {
+            ran.borrow_mut().push(job.body.len());
+            Ok(WriteBatch::new().put(if job.body.len() == 599 { "sent/last" } else { "other" }, ""))
+        });
+        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = until_rows(&client, "sent/", 1) => done? };
+        assert!(ran.take().into_iter().eq((0..600).map(size)));
+        Ok(())
+    });
+}
+
+#[test]
+fn wrong_settings_sizes_and_rows_are_refused() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let (mail, run) = (Queue::new(&client, "mail"), async |_| Ok(WriteBatch::new()));
+        assert_invalid(mail.work(0, run).await, "concurrency 0");
+        assert_invalid(mail.clone().attempts(0).work(1, run).await, "0 attempts");
+        assert_invalid(mail.clone().ttl(SECOND / 10).work(1, run).await, "the TTL is 100 ms");
+        assert_invalid(mail.push([0; 1025], "").await, "order key is 1025, the limit is 1024");
+        assert_invalid(mail.push("", vec![0; 1 << 20]).await, "body is 1048576, the limit is 1044480");
+        assert_invalid(Queue::new(&client, "").push("", "").await, "is empty");
+        client.put("mail/.queue/jobs/07/by-hand", "text").await?;
+        assert_invalid(mail.work(1, run).await, "`mail/.queue/jobs/07/by-hand` is no job");
+        Ok(())
+    });
+}
