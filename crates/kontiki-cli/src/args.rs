@@ -2,6 +2,7 @@
 //! `high`, so a mistake in the last argument is found before the first byte is sent.
 
 pub mod access;
+pub mod coordination;
 pub mod high;
 pub mod low;
 pub mod partition;

@@ -21,7 +21,7 @@ use std::path::Path;
 
 pub use chain::{Backup, Chain};
 pub use manifest::{Base, Manifest, Progress};
-pub use part::{Header, Part, PartWriter};
+pub use part::{Entry, Header, Part, PartWriter};
 
 use crate::failure::Failure;
 

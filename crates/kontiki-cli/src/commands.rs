@@ -7,7 +7,9 @@ mod cluster;
 mod export;
 mod import;
 mod keys;
+mod lease;
 mod lines;
+mod lock;
 mod man_pages;
 mod node;
 mod partition;
@@ -17,6 +19,7 @@ mod server;
 mod txn;
 mod unheeded;
 mod user;
+mod watch;
 
 use std::time::Duration;
 
@@ -50,10 +53,13 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::Completions(shell) => completions(shell),
         Task::ManPages(dir) => man_pages::write(&dir),
         Task::Get { key, raw, level } => keys::get(&connect().await?, output, key, raw, level).await,
-        Task::Put { key, value, conditions } => keys::put(&connect().await?, output, key, value, conditions).await,
+        Task::Put { key, value, ttl, conditions } => keys::put(&connect().await?, output, key, value, ttl, conditions).await,
         Task::Delete { key, conditions } => keys::delete(&connect().await?, output, key, conditions).await,
         Task::DeleteRange(span) => keys::delete_range(&connect().await?, output, span).await,
         Task::Scan(scan) => keys::scan(&connect().await?, output, scan).await,
+        Task::Watch { options, keys_only } => watch::run(&connect().await?, output, options, keys_only).await,
+        Task::Lock(name, asked) => lock::run(&connect().await?, output, name, asked).await,
+        Task::Lease(command) => lease::run(&connect().await?, output, command).await,
         Task::Import(import) => {
             // A mistake in the file is told at once, also when no node answers.
             let opened = import::open(import).await?;

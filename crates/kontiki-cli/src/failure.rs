@@ -22,6 +22,12 @@ pub enum Exit {
     Denied = 6,
     /// A defect of Kontiki.
     Internal = 70,
+    /// A lock or a lease was lost (`EX_TEMPFAIL`).
+    Lost = 75,
+    /// The command of `lock` cannot be run, as shells have it.
+    CannotRun = 126,
+    /// The command of `lock` is not there, as shells have it.
+    NoCommand = 127,
     /// Stopped by a signal (128 + SIGINT, as shells have it).
     Interrupted = 130,
 }
@@ -102,6 +108,7 @@ pub fn exit_of(kind: ErrorKind) -> Exit {
         ErrorKind::Ambiguous | ErrorKind::Session => Exit::Ambiguous,
         ErrorKind::Storage => Exit::Storage,
         ErrorKind::Denied => Exit::Denied,
+        ErrorKind::LeaseEnded => Exit::Lost,
         // ErrorKind may grow; what is not known here is told as it is and counts as a defect.
         _ => Exit::Internal,
     }
@@ -138,6 +145,7 @@ mod tests {
             (ErrorKind::Denied, 6),
             (ErrorKind::Config, 2),
             (ErrorKind::Internal, 70),
+            (ErrorKind::LeaseEnded, 75),
         ];
         for (kind, code) in table {
             assert_eq!(exit_of(kind) as u8, code, "{kind:?}");

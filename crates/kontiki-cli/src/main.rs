@@ -21,6 +21,7 @@ mod checkpoint;
 mod commands;
 mod encoding;
 mod failure;
+mod lasting;
 mod log;
 mod output;
 mod paths;
@@ -64,7 +65,11 @@ fn run(args: HighArgs) -> Result<(), Stop> {
 
 /// The exit code, after what went wrong was told.
 fn exit_code(format: OutputFormat, ended: Result<(), Stop>) -> ExitCode {
-    let Err(Stop::Failed(failure)) = ended else { return ExitCode::SUCCESS };
+    let failure = match ended {
+        Ok(()) | Err(Stop::ReaderGone) => return ExitCode::SUCCESS,
+        Err(Stop::Exited(code)) => return ExitCode::from(code),
+        Err(Stop::Failed(failure)) => failure,
+    };
     log::say(&match format {
         OutputFormat::Json => failure.to_json(),
         OutputFormat::Table => format!("kontiki: {failure}"),

@@ -24,11 +24,13 @@ pub struct Output {
     pub encoding: Encoding,
 }
 
-/// Why printing stopped.
+/// Why a command stopped.
 #[derive(Debug)]
 pub enum Stop {
     /// The reader went away: end quietly, there is none to tell.
     ReaderGone,
+    /// The command that `lock` has run has ended with this code, and has said what there is to say.
+    Exited(u8),
     /// Anything else.
     Failed(Failure),
 }

@@ -29,6 +29,7 @@ use tokio::time::sleep;
 
 use crate::backup::sync_folder;
 use crate::failure::Failure;
+use crate::lasting::Kept;
 use crate::log::say;
 use crate::settings::Cut;
 
@@ -102,9 +103,6 @@ pub struct Rebuild {
     merges: bool,
 }
 
-/// A row: key and value.
-pub type Pair = (Bytes, Bytes);
-
 impl Rebuild {
     /// Starts a node in the directory.
     pub async fn begin(place: Place, plan: Plan) -> Result<Self, Failure> {
@@ -172,7 +170,7 @@ impl Rebuild {
     }
 
     /// Takes rows in key order, until the sender is gone or one fails; `took` is told how many are durable.
-    pub async fn fill(&self, rows: mpsc::Receiver<Result<Pair, Failure>>, took: impl FnMut(u64)) -> Result<u64, Failure> {
+    pub async fn fill(&self, rows: mpsc::Receiver<Result<Kept, Failure>>, took: impl FnMut(u64)) -> Result<u64, Failure> {
         let filled = async {
             let count = self.take(rows, took).await?;
             if self.merges {
@@ -214,20 +212,21 @@ impl Rebuild {
         }
     }
 
-    async fn take(&self, mut rows: mpsc::Receiver<Result<Pair, Failure>>, mut took: impl FnMut(u64)) -> Result<u64, Failure> {
+    async fn take(&self, mut rows: mpsc::Receiver<Result<Kept, Failure>>, mut took: impl FnMut(u64)) -> Result<u64, Failure> {
         let mut map = self.client.map();
         let (mut batch, mut home) = (Batch::default(), PartitionId::SYSTEM);
         let mut under_way = FuturesUnordered::new();
         let mut count = 0;
         while let Some(row) = rows.recv().await {
-            let (key, value) = row?;
-            let place = map.lookup(&key::internal(kontiki::NamespaceId::DEFAULT, &key)).map_or(home, |descriptor| descriptor.id);
-            if place != home || batch.is_full(&key, &value) {
+            let row = row?;
+            let place =
+                map.lookup(&key::internal(kontiki::NamespaceId::DEFAULT, &row.key)).map_or(home, |descriptor| descriptor.id);
+            if place != home || batch.is_full(&row.key, &row.value) {
                 under_way.push(self.write(std::mem::take(&mut batch)));
                 // The node splits what grows, and a batch over a cut is a slower transaction.
                 (home, map) = (place, self.client.map());
             }
-            batch.put(key, value);
+            batch.put(row);
             while under_way.len() > WRITES_AT_ONCE {
                 count += under_way.next().await.transpose()?.unwrap_or_default();
                 took(count);
@@ -271,10 +270,10 @@ impl Batch {
         self.rows as usize >= BATCH_ROWS || (self.rows > 0 && self.bytes + key.len() + value.len() > BATCH_BYTES)
     }
 
-    fn put(&mut self, key: Bytes, value: Bytes) {
-        self.bytes += key.len() + value.len();
+    fn put(&mut self, row: Kept) {
+        self.bytes += row.key.len() + row.value.len();
         self.rows += 1;
-        self.puts = std::mem::take(&mut self.puts).put(key, value);
+        self.puts = row.put(std::mem::take(&mut self.puts));
     }
 }
 
@@ -333,7 +332,7 @@ fn move_up(data: &Path) -> Result<(), Failure> {
 }
 
 /// Sends what an iterator that reads files gives, from a thread that may wait for the disk.
-pub fn send(rows: impl Iterator<Item = Result<Pair, Failure>>, to: &mpsc::Sender<Result<Pair, Failure>>) {
+pub fn send(rows: impl Iterator<Item = Result<Kept, Failure>>, to: &mpsc::Sender<Result<Kept, Failure>>) {
     for row in rows {
         let failed = row.is_err();
         if to.blocking_send(row).is_err() || failed {

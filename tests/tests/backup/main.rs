@@ -1,9 +1,10 @@
 //! Backup, restore and recover, through the real program: what is restored is what the cluster held at the backup's version, whatever was
 //! written meanwhile; damage is found; the new cluster refuses who knew the old one. What the clients of a loaded cluster saw is held against
-//! what becomes of it (`cut`, `recover`); `reshapes` adds splits and merges.
+//! what becomes of it (`cut`, `recover`); `reshapes` adds splits and merges, and `ends` keys that end.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test: it damages, copies and compares files")]
 
 mod cut;
+mod ends;
 mod recover;
 mod reshapes;
 

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki::{NodeId, PartitionId, ReadLevel, Version, key};
+use kontiki::{NodeId, PartitionId, ReadLevel, Version, WatchOptions, key};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
+use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
 use super::low::{
     BackupArgs, BackupCommand, Command, ConditionArgs, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, NodeCommand,
     OutputFormat, PutArgs, RangeArgs, RecoverArgs, TxnCommand, VerifyArgs,
@@ -72,6 +73,8 @@ pub enum Task {
         key: Bytes,
         /// The value, or where it is.
         value: Source,
+        /// When it ends.
+        ttl: Option<Duration>,
         /// Conditions on that key.
         conditions: Vec<Condition>,
     },
@@ -86,6 +89,17 @@ pub enum Task {
     DeleteRange(KeySpan),
     /// List rows.
     Scan(Scan),
+    /// Print writes.
+    Watch {
+        /// Which.
+        options: WatchOptions,
+        /// Without values.
+        keys_only: bool,
+    },
+    /// Run a command under the lock of this name.
+    Lock(Bytes, LockArgs),
+    /// Show or end leases.
+    Lease(LeaseCommand),
     /// Put the rows of a file.
     Import(Import),
     /// Write rows to a file.
@@ -332,6 +346,9 @@ fn task(command: Command, encoding: Encoding) -> Result<Task, Failure> {
             count: args.count,
             level: args.level.level,
         }),
+        Command::Watch(args) => watch(args, encoding)?,
+        Command::Lock(args) => Task::Lock(encoding.decode("name", &args.name)?, args),
+        Command::Lease(command) => Task::Lease(command),
         Command::Import(args) => import(args),
         Command::Export(args) => export(args, encoding)?,
         Command::Backup(args) => backup(args)?,
@@ -389,7 +406,7 @@ fn put(args: PutArgs, encoding: Encoding) -> Result<Task, Failure> {
         (None, Some(path)) => Source::File(path),
         (None, None) => return Err(Failure::usage("no value; give one, or --value-file")),
     };
-    Ok(Task::Put { key: key_of(&args.key, encoding)?, value, conditions: conditions(args.conditions, encoding)? })
+    Ok(Task::Put { key: key_of(&args.key, encoding)?, value, ttl: args.ttl, conditions: conditions(args.conditions, encoding)? })
 }
 
 fn delete(args: DeleteArgs, encoding: Encoding) -> Result<Task, Failure> {
@@ -444,6 +461,17 @@ fn span(args: &RangeArgs, encoding: Encoding) -> Result<KeySpan, Failure> {
     Ok(span)
 }
 
+fn watch(args: WatchArgs, encoding: Encoding) -> Result<Task, Failure> {
+    let options = match &args.key {
+        Some(typed) => WatchOptions::key(key_of(typed, encoding)?),
+        None => span(&args.range, encoding).map(|span| WatchOptions::range(span.start, span.end))?,
+    };
+    let options = args.after.into_iter().fold(options, WatchOptions::after);
+    let options = if args.rows { options.rows_first() } else { options };
+    let options = if args.in_order { options.in_order() } else { options };
+    Ok(Task::Watch { options: if args.keys_only { options.keys_only() } else { options }, keys_only: args.keys_only })
+}
+
 fn import(args: ImportArgs) -> Task {
     let file = (args.file != Path::new("-")).then_some(args.file);
     let beside = || {
@@ -488,7 +516,8 @@ mod tests {
 
     #[test]
     fn keys_and_values_are_bytes_after_the_check() {
-        let Task::Put { key, value, conditions } = task_of("put -e hex 6b 00ff --if-value 01 --if-version 7").expect("checks")
+        let Task::Put { key, value, conditions, .. } =
+            task_of("put -e hex 6b 00ff --if-value 01 --if-version 7").expect("checks")
         else {
             panic!("not a put");
         };

@@ -7,6 +7,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use kontiki::{NodeId, PartitionId, ReadLevel, limits};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
+use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
 use super::partition::PartitionCommand;
 use super::server::ServerArgs;
 use crate::encoding::Encoding;
@@ -27,6 +28,7 @@ Exit codes:
   5    a file or the data directory failed, or an address is in use
   6    denied: the cluster does not know the caller, a right is missing, or no node is trusted
   70   a bug in Kontiki
+  75   a lock or a lease was lost
   130  stopped by a signal
 
 Keys and values:
@@ -81,7 +83,7 @@ pub struct Global {
         value_name = "TIME"
     )]
     pub timeout: Duration,
-    /// Output format: a table for people, or JSON for programs (one document, or one per line for scan; errors too)
+    /// Output format: a table for people, or JSON for programs (one document, or one per line for scan and watch; errors too)
     #[arg(
         long,
         short,
@@ -139,6 +141,13 @@ pub enum Command {
     Delete(DeleteArgs),
     /// List keys and values in key order, from one snapshot of all partitions
     Scan(ScanArgs),
+    /// Print the writes of a key, a prefix or a range as they happen
+    Watch(WatchArgs),
+    /// Run a command while holding a lock: kontiki lock NAME -- COMMAND
+    Lock(LockArgs),
+    /// List, show or end leases
+    #[command(subcommand)]
+    Lease(LeaseCommand),
     /// Write the rows of a JSON Lines file; run it again after an interruption to resume
     Import(ImportArgs),
     /// Write rows as JSON Lines, in key order, from one snapshot
@@ -303,6 +312,9 @@ pub struct PutArgs {
     /// Read the value from a file, byte for byte; - is standard input
     #[arg(long, value_name = "FILE", value_parser = paths::parser())]
     pub value_file: Option<PathBuf>,
+    /// Let the key end after this time, unless it is written again before: 500ms to 366d
+    #[arg(long, value_name = "TIME", value_parser = super::coordination::ttl)]
+    pub ttl: Option<Duration>,
     #[command(flatten)]
     pub conditions: ConditionArgs,
 }
@@ -354,7 +366,7 @@ pub struct ScanArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Each line is one row, such as {\"key\":\"a\",\"value\":\"b\"}. Bytes that are not text are given as key_hex, key_base64, \
-value_hex or value_base64. Of two lines with one key, the later wins. Progress is kept in the checkpoint file: after an \
+value_hex or value_base64; a row with ttl_ms ends after that time. Of two lines with one key, the later wins. Progress is kept in the checkpoint file: after an \
 interruption the same command resumes from there, and removes the file once all rows are written.")]
 pub struct ImportArgs {
     /// The file; - is standard input
@@ -378,7 +390,7 @@ pub struct ImportArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 An interrupted export prints the key to resume after: run it again with that --after KEY, and --append for a file. The rest \
-then comes from a newer snapshot.")]
+then comes from a newer snapshot. Keys that end with a lease are left out; those with a TTL get the field ttl_ms.")]
 pub struct ExportArgs {
     /// The file to write; standard output if not given, or -
     #[arg(value_parser = paths::parser())]
@@ -402,7 +414,7 @@ pub struct ExportArgs {
     subcommand_negates_reqs = true,
     after_help = "\
 Run the same command again to resume an interrupted backup. A directory is a complete backup once it holds the file MANIFEST. Keep \
-the base of an incremental backup: restoring needs it."
+the base of an incremental backup: restoring needs it. Keys that end with a lease are left out; a TTL begins again at the restore."
 )]
 pub struct BackupArgs {
     /// Directory to write to: new, empty, or that of an interrupted backup

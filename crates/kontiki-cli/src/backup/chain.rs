@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kontiki::{Change, Version};
+use kontiki::Version;
 
 use super::part::PartReader;
-use super::{Base, Manifest, PARTS};
+use super::{Base, Entry, Manifest, PARTS};
 use crate::failure::Failure;
+use crate::lasting::Kept;
 
 /// No chain is longer: each link costs an open file, and every one must be kept.
 const LINKS_MAX: usize = 1000;
@@ -62,7 +63,7 @@ pub struct Entries<'a> {
 }
 
 impl Entries<'_> {
-    fn step(&mut self) -> Result<Option<Change>, Failure> {
+    fn step(&mut self) -> Result<Option<Entry>, Failure> {
         let manifest = &self.backup.manifest;
         loop {
             if let Some(change) = self.part.as_mut().and_then(Iterator::next) {
@@ -83,7 +84,7 @@ impl Entries<'_> {
 }
 
 impl Iterator for Entries<'_> {
-    type Item = Result<Change, Failure>;
+    type Item = Result<Entry, Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.failed {
@@ -158,7 +159,7 @@ pub struct Rows<'a> {
 
 impl Rows<'_> {
     /// The newest entry of the smallest key that is left.
-    fn step(&mut self) -> Option<Result<Change, Failure>> {
+    fn step(&mut self) -> Option<Result<Entry, Failure>> {
         let mut smallest: Option<Bytes> = None;
         for source in &mut self.sources {
             match source.peek() {
@@ -175,13 +176,15 @@ impl Rows<'_> {
 }
 
 impl Iterator for Rows<'_> {
-    /// A key, its value, and the version that set it.
-    type Item = Result<(Bytes, Bytes, Version), Failure>;
+    /// A row, and the version that set it.
+    type Item = Result<(Kept, Version), Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
         while !self.failed {
             match self.step()? {
-                Ok(Change { key, value: Some(value), version }) => return Some(Ok((key, value, version))),
+                Ok(Entry { key, value: Some(value), version, ttl_ms }) => {
+                    return Some(Ok((Kept { key, value, ttl_ms }, version)));
+                }
                 Ok(_) => {}
                 Err(failure) => {
                     self.failed = true;

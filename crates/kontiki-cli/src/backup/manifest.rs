@@ -15,8 +15,10 @@ use crate::failure::Failure;
 const DEFAULT_NAME: &str = "kontiki";
 const MANIFEST: &str = "MANIFEST";
 const PROGRESS: &str = "PROGRESS";
-/// The newest format that is known.
-const FORMAT: u32 = 2;
+/// The newest format that is known. Only a backup with timed keys has it.
+const FORMAT: u32 = 3;
+/// The format of whatever has a `cluster_name`.
+const FORMAT_WITH_NAME: u32 = 2;
 /// The format of whatever has no `cluster_name`: programs that know only this one can read it.
 const FORMAT_WITHOUT_NAME: u32 = 1;
 
@@ -69,7 +71,7 @@ impl Manifest {
     #[must_use]
     pub fn of_cluster_called(mut self, name: String) -> Self {
         if name != DEFAULT_NAME && !name.is_empty() {
-            (self.format, self.cluster_name) = (FORMAT, Some(name));
+            (self.format, self.cluster_name) = (FORMAT_WITH_NAME, Some(name));
         }
         self
     }
@@ -144,6 +146,9 @@ impl Progress {
 
     /// Notes a part that is durable, and the key after it; empty: it was the last.
     pub fn done(&mut self, part: Part, next: Bytes) {
+        if part.timed > 0 {
+            (self.format, self.manifest.format) = (FORMAT, FORMAT);
+        }
         self.manifest.parts.push(part);
         self.next = if next.is_empty() { Vec::new() } else { vec![next] };
     }

@@ -6,6 +6,7 @@
 //!   end      ffffffff entries:8 crc32:4                                                   so that a cut file is told
 //!
 //!   body     entries: kind:1 key length:4 value length:4 version:8 key value              kind 1: put, 2: removed
+//!            kind 3: a put that ends; its TTL in ms, 8 bytes, stands before the key
 //! ```
 //!
 //! Numbers are little endian. Each checksum is the CRC-32 of all bytes of its piece before it (of a block: of its
@@ -15,8 +16,8 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
-use kontiki::{Change, ClusterId, Version, limits};
+use bytes::{Buf as _, Bytes};
+use kontiki::{ClusterId, Version, limits};
 use serde::{Deserialize, Serialize};
 
 use super::{failed, sync_folder};
@@ -26,14 +27,30 @@ const MAGIC: &[u8; 8] = b"KONTIKIB";
 const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 52;
 const ENTRY_HEAD_BYTES: usize = 17;
+const TTL_BYTES: usize = 8;
 /// In place of a block's length.
 const END: u32 = u32::MAX;
 /// A block is ended after this many bytes.
 const BLOCK_BYTES: usize = 256 * 1024;
 /// No block is larger: one more entry than it needed.
-const BLOCK_BYTES_MAX: usize = BLOCK_BYTES + ENTRY_HEAD_BYTES + limits::KEY_BYTES_MAX + limits::VALUE_BYTES_MAX;
+const BLOCK_BYTES_MAX: usize = BLOCK_BYTES + ENTRY_HEAD_BYTES + TTL_BYTES + limits::KEY_BYTES_MAX + limits::VALUE_BYTES_MAX;
 const PUT: u8 = 1;
 const REMOVED: u8 = 2;
+/// Only in backups whose manifest has format 3.
+const TIMED: u8 = 3;
+
+/// What a backup says of one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// The user key.
+    pub key: Bytes,
+    /// Its value; `None` if it was removed.
+    pub value: Option<Bytes>,
+    /// The version of that write.
+    pub version: Version,
+    /// The time that the value was given; `None`: it never ends.
+    pub ttl_ms: Option<u64>,
+}
 
 /// What every part of one backup says of itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,10 +91,17 @@ pub struct Part {
     pub bytes: u64,
     /// Keys with a value.
     pub rows: u64,
+    /// Those of them that have a TTL.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub timed: u64,
     /// Keys that were removed.
     pub removed: u64,
     /// CRC-32 of the whole file.
     pub crc32: u32,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 /// The name of a part's file.
@@ -101,7 +125,7 @@ impl PartWriter {
         let file = name_of(header.number);
         let (path, temporary) = (folder.join(&file), folder.join(format!("{file}.new")));
         let opened = File::create(&temporary).map_err(|error| failed("writing", &temporary, &error))?;
-        let part = Part { file, bytes: 0, rows: 0, removed: 0, crc32: 0 };
+        let part = Part { file, bytes: 0, rows: 0, timed: 0, removed: 0, crc32: 0 };
         let file = BufWriter::with_capacity(BLOCK_BYTES, opened);
         let mut writer = Self { file, path, temporary, sum: crc32fast::Hasher::new(), block: Vec::new(), part };
         writer.write(&header.encode())?;
@@ -109,16 +133,21 @@ impl PartWriter {
     }
 
     /// Adds the next key. Keys come in order.
-    pub fn push(&mut self, change: &Change) -> Result<(), Failure> {
+    pub fn push(&mut self, change: &Entry) -> Result<(), Failure> {
         let (kind, value) = match &change.value {
+            Some(value) if change.ttl_ms.is_some() => (TIMED, value.as_ref()),
             Some(value) => (PUT, value.as_ref()),
             None => (REMOVED, &[][..]),
         };
-        *(if kind == PUT { &mut self.part.rows } else { &mut self.part.removed }) += 1;
+        *(if kind != REMOVED { &mut self.part.rows } else { &mut self.part.removed }) += 1;
         self.block.push(kind);
         self.block.extend((change.key.len() as u32).to_le_bytes());
         self.block.extend((value.len() as u32).to_le_bytes());
         self.block.extend(change.version.0.to_le_bytes());
+        if let (TIMED, Some(ttl_ms)) = (kind, change.ttl_ms) {
+            self.part.timed += 1;
+            self.block.extend(ttl_ms.to_le_bytes());
+        }
         self.block.extend_from_slice(&change.key);
         self.block.extend_from_slice(value);
         if self.block.len() >= BLOCK_BYTES { self.end_block() } else { Ok(()) }
@@ -283,7 +312,7 @@ impl PartReader {
         Ok(())
     }
 
-    fn entry(&mut self) -> Result<Change, Failure> {
+    fn entry(&mut self) -> Result<Entry, Failure> {
         let parsed =
             parse(&mut self.block).filter(|change| change.version > self.header.after && change.version <= self.header.version);
         let change = parsed.ok_or_else(|| self.damaged(&format!("an entry before byte {} makes no sense", self.bytes)))?;
@@ -291,7 +320,7 @@ impl PartReader {
         Ok(change)
     }
 
-    fn step(&mut self) -> Result<Option<Change>, Failure> {
+    fn step(&mut self) -> Result<Option<Entry>, Failure> {
         while self.block.is_empty() {
             if !self.next_block()? {
                 return Ok(None);
@@ -302,7 +331,7 @@ impl PartReader {
 }
 
 /// Takes the next entry off a block.
-fn parse(block: &mut Bytes) -> Option<Change> {
+fn parse(block: &mut Bytes) -> Option<Entry> {
     if block.len() < ENTRY_HEAD_BYTES {
         return None;
     }
@@ -310,19 +339,23 @@ fn parse(block: &mut Bytes) -> Option<Change> {
     let number = |at: usize| head.get(at..at + 4)?.try_into().ok().map(u32::from_le_bytes);
     let (key_bytes, value_bytes) = (number(1)? as usize, number(5)? as usize);
     let version = Version(u64::from_le_bytes(head.get(9..17)?.try_into().ok()?));
+    let mut ttl_ms = None;
+    if head[0] == TIMED {
+        ttl_ms = Some(block.try_get_u64_le().ok().filter(|ttl_ms| limits::check_ttl(*ttl_ms).is_ok())?);
+    }
     if key_bytes == 0 || key_bytes > limits::KEY_BYTES_MAX || block.len() < key_bytes.checked_add(value_bytes)? {
         return None;
     }
     let (key, value) = (block.split_to(key_bytes), block.split_to(value_bytes));
     match head[0] {
-        PUT => Some(Change { key, value: Some(value), version }),
-        REMOVED if value.is_empty() => Some(Change { key, value: None, version }),
+        PUT | TIMED => Some(Entry { key, value: Some(value), version, ttl_ms }),
+        REMOVED if value.is_empty() => Some(Entry { key, value: None, version, ttl_ms }),
         _ => None,
     }
 }
 
 impl Iterator for PartReader {
-    type Item = Result<Change, Failure>;
+    type Item = Result<Entry, Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.done {

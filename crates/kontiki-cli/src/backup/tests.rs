@@ -3,22 +3,23 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use kontiki::{Change, ClusterId, Version};
+use kontiki::{ClusterId, Version};
 
 use super::*;
+use crate::lasting::Kept;
 
 const CLUSTER: ClusterId = ClusterId([0xc1; 16]);
 
-fn put(key: &'static str, value: &'static str, version: u64) -> Change {
-    Change { key: key.into(), value: Some(value.into()), version: Version(version) }
+fn put(key: &'static str, value: &'static str, version: u64) -> Entry {
+    Entry { key: key.into(), value: Some(value.into()), version: Version(version), ttl_ms: None }
 }
 
-fn removed(key: &'static str, version: u64) -> Change {
-    Change { key: key.into(), value: None, version: Version(version) }
+fn removed(key: &'static str, version: u64) -> Entry {
+    Entry { key: key.into(), value: None, version: Version(version), ttl_ms: None }
 }
 
 /// A complete backup, one part for each slice.
-fn made(dir: &Path, version: u64, base: Option<&Backup>, parts: &[&[Change]]) -> Backup {
+fn made(dir: &Path, version: u64, base: Option<&Backup>, parts: &[&[Entry]]) -> Backup {
     let base = base.map(|base| base.as_base_of(dir).expect("a base"));
     let mut progress = Progress::start(Manifest::new(CLUSTER, Version(version), base, vec![Bytes::from_static(b"m")]));
     std::fs::create_dir_all(dir.join(PARTS)).expect("made");
@@ -33,8 +34,9 @@ fn made(dir: &Path, version: u64, base: Option<&Backup>, parts: &[&[Change]]) ->
 
 fn rows(dir: &Path, bases: &[PathBuf]) -> Result<Vec<String>, Failure> {
     let chain = Chain::open(dir, bases)?;
-    let told = |(key, value, version): (Bytes, Bytes, Version)| {
-        format!("{}={}@{version}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value))
+    let told = |(Kept { key, value, ttl_ms }, version)| {
+        let ttl = ttl_ms.map(|ttl_ms| format!(" for {ttl_ms}")).unwrap_or_default();
+        format!("{}={}@{version}{ttl}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value))
     };
     chain.rows().map(|row| row.map(told)).collect()
 }
@@ -54,6 +56,23 @@ fn golden_bytes_of_a_part() {
     assert_eq!(bytes[56..60], crc32fast::hash(&bytes[60..81]).to_le_bytes());
     assert_eq!(hex::encode(&bytes[81..93]), "ffffffff0100000000000000");
     assert_eq!(bytes[93..], crc32fast::hash(&bytes[81..93]).to_le_bytes());
+}
+
+#[test]
+fn only_a_backup_with_timed_keys_has_the_third_format() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let at = |name: &str| folder.path().join(name);
+    let timed = |key, version, ttl_ms| Entry { ttl_ms: Some(ttl_ms), ..put(key, "one", version) };
+    let full = made(&at("full"), 9, None, &[&[timed("a", 7, 500), timed("b", 8, 60_000)], &[put("c", "one", 9)]]);
+    let body = ["03", "01000000", "03000000", "0700000000000000", "f401000000000000", "61", "6f6e65"].concat();
+    assert_eq!(hex::encode(&std::fs::read(at("full/parts/000001")).expect("readable")[60..89]), body);
+    made(&at("next"), 20, Some(&full), &[&[put("a", "two", 11)]]);
+    assert_eq!(rows(&at("next"), &[]).expect("whole"), ["a=two@11", "b=one@8 for 60000", "c=one@9"]);
+    let [full, next] = ["full/MANIFEST", "next/MANIFEST"].map(|name| std::fs::read_to_string(at(name)).expect("readable"));
+    assert!(full.contains("\"format\": 3,") && full.contains("\"timed\": 2,"), "{full}");
+    assert!(next.contains("\"format\": 1,") && !next.contains("timed"), "{next}");
+    made(&at("short"), 9, None, &[&[timed("a", 7, 499)]]);
+    assert!(rows(&at("short"), &[]).expect_err("no key has this TTL").message.contains("makes no sense"));
 }
 
 #[test]
@@ -108,10 +127,10 @@ fn what_is_no_backup_or_newer_is_named() {
     assert!(Backup::open(folder.path()).expect_err("empty").message.contains("is not a backup"));
     Progress::start(Manifest::new(CLUSTER, Version(1), None, vec![])).save(folder.path()).expect("saves");
     assert!(Backup::open(folder.path()).expect_err("begun").message.contains("was interrupted"));
-    let json = "{ \"format\": 3, \"what\": \"of later\" }\n";
+    let json = "{ \"format\": 4, \"what\": \"of later\" }\n";
     let sealed = format!("{json}crc32 {:08x}\n", crc32fast::hash(json.as_bytes()));
     std::fs::write(folder.path().join("MANIFEST"), sealed).expect("writable");
-    assert!(Backup::open(folder.path()).expect_err("newer").message.contains("has format 3, this program knows 2"));
+    assert!(Backup::open(folder.path()).expect_err("newer").message.contains("has format 4, this program knows 3"));
 }
 
 #[test]
@@ -148,11 +167,14 @@ fn progress_goes_on_where_it_was() {
     let mut progress = Progress::start(Manifest::new(CLUSTER, Version(5), None, vec![]));
     progress.save(folder.path()).expect("saves");
     assert_eq!(Progress::load(folder.path()).expect("there").expect("some").next(), Some(Bytes::new()));
-    progress.done(Part { file: "000001".into(), bytes: 1, rows: 1, removed: 0, crc32: 7 }, Bytes::from_static(b"\x00k\xff"));
+    progress.done(
+        Part { file: "000001".into(), bytes: 1, rows: 1, timed: 0, removed: 0, crc32: 7 },
+        Bytes::from_static(b"\x00k\xff"),
+    );
     progress.save(folder.path()).expect("saves");
     let found = Progress::load(folder.path()).expect("there").expect("some");
     assert_eq!((found.next(), &found), (Some(Bytes::from_static(b"\x00k\xff")), &progress));
-    progress.done(Part { file: "000002".into(), bytes: 1, rows: 1, removed: 0, crc32: 7 }, Bytes::new());
+    progress.done(Part { file: "000002".into(), bytes: 1, rows: 1, timed: 0, removed: 0, crc32: 7 }, Bytes::new());
     assert_eq!(progress.next(), None, "all is done: nothing is read twice");
     Progress::remove(folder.path()).expect("removed");
     Progress::remove(folder.path()).expect("twice does no harm");

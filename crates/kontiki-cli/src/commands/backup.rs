@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use kontiki::env::create_dir;
-use kontiki::{Change, ChangesOptions, Error, ErrorKind, Level, PartitionId, PartitionSettings, ReadLevel, key};
+use kontiki::{Change, ChangesOptions, Error, ErrorKind, Level, Lifetime, PartitionId, PartitionSettings, ReadLevel, key};
 use kontiki_client::{Client, ScanOptions};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -18,8 +18,9 @@ use tokio::sync::mpsc;
 use super::import::bar;
 use super::partition::set_with;
 use crate::args::BackupTo;
-use crate::backup::{Backup, Chain, Manifest, PART_BYTES, PARTS, PartWriter, Progress};
+use crate::backup::{Backup, Chain, Entry, Manifest, PART_BYTES, PARTS, PartWriter, Progress};
 use crate::failure::Failure;
+use crate::lasting::lifetimes;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
 use crate::values::{show_bytes, show_rows};
@@ -29,7 +30,7 @@ const PAGES_WAITING_MAX: usize = 4;
 
 /// One page on its way to the disk: its entries, and the key at which the next page starts (empty: there is none).
 struct Page {
-    changes: Vec<Change>,
+    changes: Vec<Entry>,
     next: Bytes,
 }
 
@@ -154,16 +155,30 @@ async fn name_of(client: &Client) -> Result<String, Failure> {
 
 /// The pages that are left, each with the key after it.
 fn pages(client: &Client, manifest: &Manifest, from: Bytes) -> futures::stream::BoxStream<'static, Result<Page, Error>> {
-    if manifest.base.is_some() {
-        let changes = client.changes(ChangesOptions::after(manifest.after()).at(manifest.version).range(from, ""));
-        return changes.map_ok(|page| Page { changes: page.changes, next: page.resume.unwrap_or_default() }).boxed();
-    }
-    let scan = ScanOptions::range(from, "").level(ReadLevel::Snapshot(manifest.version));
-    let put = |row: kontiki::Row| Change { key: row.key, value: Some(row.value), version: row.version };
-    let pages = client.scan_pages(scan);
-    pages
-        .map_ok(move |page| Page { changes: page.rows.into_iter().map(put).collect(), next: page.resume.unwrap_or_default() })
-        .boxed()
+    let (client, version, is_incremental) = (client.clone(), manifest.version, manifest.base.is_some());
+    let read = if is_incremental {
+        let changes = client.changes(ChangesOptions::after(manifest.after()).at(version).range(from, ""));
+        changes.map_ok(|page| (page.changes, page.resume)).boxed()
+    } else {
+        let put = |row: kontiki::Row| Change { key: row.key, value: Some(row.value), version: row.version };
+        let pages = client.scan_pages(ScanOptions::range(from, "").level(ReadLevel::Snapshot(version)));
+        pages.map_ok(move |page| (page.rows.into_iter().map(put).collect(), page.resume)).boxed()
+    };
+    let pages = read.map_ok(move |(changes, resume): (Vec<Change>, Option<Bytes>)| {
+        let client = client.clone();
+        async move {
+            let ends = lifetimes(&client, changes.iter().map(|change| change.key.clone()).collect(), version).await?;
+            let entry = |Change { key, value, version }| match ends.get(&key) {
+                None => Some(Entry { key, value, version, ttl_ms: None }),
+                Some(Lifetime::Timed { ttl_ms }) => Some(Entry { key, value, version, ttl_ms: Some(*ttl_ms) }),
+                // The base may hold an older value, which must not come back.
+                Some(Lifetime::Leased(_)) => is_incremental.then_some(Entry { key, value: None, version, ttl_ms: None }),
+            };
+            Ok(Page { changes: changes.into_iter().filter_map(entry).collect(), next: resume.unwrap_or_default() })
+        }
+    });
+    // The next page is read meanwhile.
+    pages.try_buffered(2).boxed()
 }
 
 async fn read(mut pages: impl Stream<Item = Result<Page, Error>> + Unpin, sender: mpsc::Sender<Page>) -> Result<(), Failure> {

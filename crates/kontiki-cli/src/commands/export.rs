@@ -4,8 +4,8 @@
 use std::io::IsTerminal as _;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
-use kontiki::Row;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use kontiki::{Lifetime, Row};
 use kontiki_client::{Client, ScanOptions};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
 
@@ -13,6 +13,7 @@ use super::import::bar;
 use crate::args::{Export, Target};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
+use crate::lasting::lifetimes;
 use crate::log::say;
 use crate::output::{Output, Stop};
 use crate::text::for_shell;
@@ -70,8 +71,12 @@ impl Sink {
         failure.with_advice("its last line may be cut: make room, remove it and export again").into()
     }
 
-    async fn write(&mut self, output: Output, row: Row) -> Result<(), Stop> {
-        let line = format!("{}\n", output.row(&row, true));
+    async fn write(&mut self, output: Output, row: Row, ttl_ms: Option<u64>) -> Result<(), Stop> {
+        let mut object = output.row(&row, true);
+        if let Some(ttl_ms) = ttl_ms {
+            object["ttl_ms"] = ttl_ms.into();
+        }
+        let line = format!("{object}\n");
         let written = self.writer.write_all(line.as_bytes()).await;
         written.map_err(|error| self.failed(&error))?;
         self.rows += 1;
@@ -98,20 +103,35 @@ impl Sink {
 /// Exports, to the end or to the first failure.
 pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), Stop> {
     let mut sink = Sink::open(&export.target).await?;
-    let mut rows = client.scan(ScanOptions::range(export.span.start, export.span.end).level(export.level));
+    let pages = client.scan_pages(ScanOptions::range(export.span.start, export.span.end).level(export.level));
+    let mut pages = std::pin::pin!(pages.and_then(async |page| {
+        let lifetimes = lifetimes(client, page.rows.iter().map(|row| row.key.clone()).collect(), page.version).await?;
+        Ok((page, lifetimes))
+    }));
     // Rows scroll by on a terminal: a bar would only be in their way.
     let bar = if sink.stdout && std::io::stdout().is_terminal() { indicatif::ProgressBar::hidden() } else { bar(None) };
+    let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c().fuse());
+    let (mut version, mut leased) = (None, 0);
     let ended = loop {
-        tokio::select! {
-            row = rows.next() => match row {
+        let (page, lifetimes) = tokio::select! {
+            page = pages.next() => match page {
                 None => break Ok(()),
-                Some(Ok(row)) => {
-                    let written = sink.write(output, row).await;
-                    written.inspect_err(|_| bar.finish_and_clear())?;
-                }
+                Some(Ok(page)) => page,
                 Some(Err(error)) => break Err(Failure::from(error)),
             },
-            Ok(()) = tokio::signal::ctrl_c() => break Err(Failure::interrupted("interrupted")),
+            Ok(()) = &mut interrupted => break Err(Failure::interrupted("interrupted")),
+        };
+        version = Some(page.version);
+        for row in page.rows {
+            let written = match lifetimes.get(&row.key) {
+                None => sink.write(output, row, None).await,
+                Some(Lifetime::Timed { ttl_ms }) => sink.write(output, row, Some(*ttl_ms)).await,
+                Some(Lifetime::Leased(_)) => {
+                    leased += 1;
+                    Ok(())
+                }
+            };
+            written.inspect_err(|_| bar.finish_and_clear())?;
         }
         bar.set_position(sink.bytes);
         bar.set_message(show_rows(sink.rows));
@@ -126,13 +146,14 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
         return Err(failure.with_advice(sink.advice(output.encoding)).into());
     }
     // On standard output the rows are the result; what is said about them goes beside it.
-    let version = rows.version().map_or_else(String::new, |version| format!(" at version {version}"));
-    let summary = format!("exported {}{version}", show_rows(sink.rows));
+    let at = version.map_or_else(String::new, |version| format!(" at version {version}"));
+    let without = if leased > 0 { format!(", without {} under leases", show_rows(leased)) } else { String::new() };
+    let summary = format!("exported {}{at}{without}", show_rows(sink.rows));
     if sink.stdout {
         say(&format!("kontiki: {summary}"));
         return Ok(());
     }
-    let version = || rows.version().map(|version| version.to_string());
+    let version = || version.map(|version| version.to_string());
     output.confirm(|| summary.clone(), || serde_json::json!({ "rows": sink.rows, "version": version() }))
 }
 
@@ -154,12 +175,12 @@ mod tests {
         let output = Output { format: OutputFormat::Table, encoding: Encoding::Text };
         let row = |key: &'static str| Row { key: key.into(), value: "v".into(), version: Version(7) };
         let mut first = Sink::open(&sink(&path)).await.expect("is new");
-        first.write(output, row("a")).await.map_err(|_| "failed").expect("writes");
+        first.write(output, row("a"), None).await.map_err(|_| "failed").expect("writes");
         first.flush().await.map_err(|_| "failed").expect("flushes");
         let error = Sink::open(&sink(&path)).await.err().expect("is there");
         assert!(error.message.contains("is there already") && error.exit as u8 == 5, "{error}");
         let mut second = Sink::open(&Target::Append(path.clone())).await.expect("appends");
-        second.write(output, row("b")).await.map_err(|_| "failed").expect("writes");
+        second.write(output, row("b"), None).await.map_err(|_| "failed").expect("writes");
         second.flush().await.map_err(|_| "failed").expect("flushes");
         let text = std::fs::read_to_string(&path).expect("reads");
         assert_eq!(

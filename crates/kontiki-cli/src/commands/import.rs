@@ -13,11 +13,10 @@ use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
 use indicatif::{ProgressBar, ProgressStyle};
-use kontiki::{Error, ErrorKind};
+use kontiki::{Error, ErrorKind, WriteBatch};
 use kontiki_client::Client;
 use serde_json::json;
 use tokio::task::JoinHandle;
@@ -27,6 +26,7 @@ use super::lines::{Line, Lines};
 use crate::args::Import;
 use crate::checkpoint::Checkpoint;
 use crate::failure::Failure;
+use crate::lasting::Kept;
 use crate::log::say;
 use crate::output::{Output, Stop};
 use crate::values::show_rows;
@@ -153,13 +153,13 @@ async fn interrupted() {
 }
 
 /// Puts one row, again and again while the cluster does not answer. A blind put may be repeated: also an ambiguous one.
-fn putter(client: Client, patience: Duration) -> impl Fn(Bytes, Bytes) -> futures::future::BoxFuture<'static, Result<(), Error>> {
-    move |key, value| {
+fn putter(client: Client, patience: Duration) -> impl Fn(Kept) -> futures::future::BoxFuture<'static, Result<(), Error>> {
+    move |row| {
         let client = client.clone();
         Box::pin(async move {
             let until = Instant::now() + patience;
             loop {
-                let error = match client.put(key.clone(), value.clone()).await {
+                let error = match client.write(row.clone().put(WriteBatch::new())).await {
                     Ok(_) => return Ok(()),
                     Err(error) => error,
                 };
@@ -186,7 +186,7 @@ async fn pump<F>(
     stop: impl Future<Output = ()>,
 ) -> Result<(), Failure>
 where
-    F: Fn(Bytes, Bytes) -> futures::future::BoxFuture<'static, Result<(), Error>>,
+    F: Fn(Kept) -> futures::future::BoxFuture<'static, Result<(), Error>>,
 {
     let mut stop = std::pin::pin!(stop);
     let mut flights: FuturesOrdered<Flight> = FuturesOrdered::new();
@@ -198,7 +198,7 @@ where
     while reading || held.is_some() || !flights.is_empty() {
         if let Some(line) = held.take_if(|line| flights.len() < window && !keys.contains(&line.key)) {
             keys.insert(line.key.clone());
-            let putting = put(line.key.clone(), line.value.clone());
+            let putting = put(Kept { key: line.key.clone(), value: line.value.clone(), ttl_ms: line.ttl_ms });
             flights.push_back(tokio::spawn(async move { (line, putting.await) }));
             continue;
         }

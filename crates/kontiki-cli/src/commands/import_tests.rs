@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
 
@@ -22,9 +23,9 @@ impl Store {
         Self { puts: Arc::default(), under_way: Arc::default(), most_under_way: Arc::default(), permits }
     }
 
-    fn put(&self) -> impl Fn(Bytes, Bytes) -> BoxFuture<'static, Result<(), Error>> {
+    fn put(&self) -> impl Fn(Kept) -> BoxFuture<'static, Result<(), Error>> {
         let store = self.clone();
-        move |key, value| {
+        move |Kept { key, value, .. }| {
             let store = store.clone();
             Box::pin(async move {
                 {
@@ -184,8 +185,8 @@ async fn a_checkpoint_on_disk_is_never_ahead_of_the_puts() {
     // The first put of the window is held back: rows behind it are done, but not acknowledged in order.
     let (store, mut progress) = (Store::new(100), files.progress());
     let put = store.put();
-    let first_waits = move |key: Bytes, value: Bytes| -> BoxFuture<'static, Result<(), Error>> {
-        if key == "k0" { Box::pin(std::future::pending()) } else { put(key, value) }
+    let first_waits = move |row: Kept| -> BoxFuture<'static, Result<(), Error>> {
+        if row.key == "k0" { Box::pin(std::future::pending()) } else { put(row) }
     };
     let seen = store.puts.clone();
     let mut lines = files.lines().await;

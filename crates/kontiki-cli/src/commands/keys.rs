@@ -1,6 +1,7 @@
 //! `get`, `put`, `delete`, `scan`: one call each.
 
 use std::error::Error as _;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -38,14 +39,26 @@ pub async fn get(client: &Client, output: Output, key: Bytes, raw: bool, level: 
 }
 
 /// Sets a key.
-pub async fn put(client: &Client, output: Output, key: Bytes, value: Source, conditions: Vec<Condition>) -> Result<(), Stop> {
+pub async fn put(
+    client: &Client,
+    output: Output,
+    key: Bytes,
+    value: Source,
+    ttl: Option<Duration>,
+    conditions: Vec<Condition>,
+) -> Result<(), Stop> {
     let value = read_value(value).await?;
     let options: Vec<_> = conditions.iter().map(Condition::option).collect();
-    let batch = add(WriteBatch::new(), &key, conditions).put(key.clone(), value);
+    let batch = add(WriteBatch::new(), &key, conditions);
+    let batch = match ttl {
+        Some(ttl) => batch.put_for(ttl, key.clone(), value),
+        None => batch.put(key.clone(), value),
+    };
+    let ends = ttl.map(|ttl| format!(", for {}", humantime::format_duration(ttl))).unwrap_or_default();
     let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
     let version = seen.value.version;
     output.confirm(
-        || format!("put `{}` at version {version}", output.encoding.show(&key)),
+        || format!("put `{}` at version {version}{ends}", output.encoding.show(&key)),
         || {
             let mut object = Map::new();
             output.encoding.add_field(&mut object, "key", &key);

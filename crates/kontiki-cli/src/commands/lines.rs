@@ -10,6 +10,7 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, BufReader
 use crate::checkpoint::{Checkpoint, Fingerprint};
 use crate::encoding::take_field;
 use crate::failure::Failure;
+use crate::lasting::Kept;
 use crate::text::utf16::{AsUtf8, Order};
 use crate::text::without_mark;
 
@@ -26,6 +27,8 @@ pub struct Line {
     pub key: Bytes,
     /// The value.
     pub value: Bytes,
+    /// The time after which it ends.
+    pub ttl_ms: Option<u64>,
     /// The checkpoint once this row, and all before it, are acknowledged.
     pub after: Checkpoint,
 }
@@ -137,8 +140,8 @@ impl Lines {
                 continue;
             }
             self.place.rows += 1;
-            let (key, value) = parse(text.trim_ascii()).map_err(|reason| self.wrong(number, &reason))?;
-            return Ok(Some(Line { key, value, after: self.place }));
+            let Kept { key, value, ttl_ms } = parse(text.trim_ascii()).map_err(|reason| self.wrong(number, &reason))?;
+            return Ok(Some(Line { key, value, ttl_ms, after: self.place }));
         }
     }
 
@@ -149,8 +152,8 @@ impl Lines {
     }
 }
 
-/// A row: key and value, nothing else but the version that `export` adds.
-fn parse(line: &[u8]) -> Result<(Bytes, Bytes), String> {
+/// A row: key, value and perhaps a TTL; nothing else but the version that `export` adds.
+fn parse(line: &[u8]) -> Result<Kept, String> {
     let mut object: Map<String, Value> = serde_json::from_slice(line).map_err(|error| {
         if let Err(error) = std::str::from_utf8(line) {
             return format!("it is not UTF-8 text (at byte {}); save the file as UTF-8", error.valid_up_to() + 1);
@@ -169,9 +172,14 @@ fn parse(line: &[u8]) -> Result<(Bytes, Bytes), String> {
     }
     let value = take_field(&mut object, "value")?;
     object.remove("version");
+    let ttl_ms = object.remove("ttl_ms").filter(|given| !given.is_null()).map(|given| {
+        let (least, most) = (kontiki::limits::TTL_MS_MIN, kontiki::limits::TTL_MS_MAX);
+        let ttl_ms = given.as_u64().filter(|ttl_ms| (least..=most).contains(ttl_ms));
+        ttl_ms.ok_or_else(|| format!("its `ttl_ms` is no whole number from {least} to {most}"))
+    });
     match object.keys().next() {
         Some(unknown) => Err(format!("`{unknown}` means nothing here")),
-        None => Ok((key, value)),
+        None => Ok(Kept { key, value, ttl_ms: ttl_ms.transpose()? }),
     }
 }
 

@@ -48,8 +48,7 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
     };
     let rebuild = Rebuild::begin(Place::claim(&asked.data)?, plan).await.map_err(incomplete)?;
     let (sender, receiver) = mpsc::channel(ROWS_WAITING_MAX);
-    let reading =
-        tokio::task::spawn_blocking(move || send(chain.rows().map(|row| row.map(|(key, value, _)| (key, value))), &sender));
+    let reading = tokio::task::spawn_blocking(move || send(chain.rows().map(|row| row.map(|(row, _)| row)), &sender));
     let bar = bar(None);
     let filled = rebuild.fill(receiver, |rows| bar.set_message(show_rows(rows))).await;
     bar.finish_and_clear();

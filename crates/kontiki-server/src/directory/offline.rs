@@ -14,6 +14,7 @@ use kontiki_storage::machine::MachineReader;
 use kontiki_storage::system;
 pub use kontiki_storage::system::partitioning::Partitioning;
 use kontiki_types::access::Rules;
+use kontiki_types::lease::Lifetime;
 use kontiki_types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX};
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::reshape::Seal;
@@ -149,7 +150,7 @@ impl Replayed {
     pub fn rows_in(self, keys: &KeyRange) -> Rows {
         let range = self.reader.descriptor().range.intersect(keys).intersect(&KeyRange::namespace(NamespaceId::DEFAULT));
         let (at, left) = (self.reader.clock(), (!range.is_empty()).then_some(range));
-        Rows { reader: self.reader, at, left, page: VecDeque::new() }
+        Rows { reader: self.reader, at, left, page: VecDeque::new(), ends: BTreeMap::new() }
     }
 }
 
@@ -159,9 +160,19 @@ pub struct Rows {
     at: Version,
     left: Option<KeyRange>,
     page: VecDeque<Row>,
+    /// The rows of the page that end, by user key.
+    ends: BTreeMap<Bytes, Lifetime>,
 }
 
 impl Rows {
+    /// Adds how each row ends, if it does. A copy without that would keep such rows for ever.
+    pub fn with_lifetimes(mut self) -> impl Iterator<Item = Result<(Bytes, Bytes, Option<Lifetime>), Error>> {
+        std::iter::from_fn(move || {
+            let row = self.next()?;
+            Some(row.map(|(key, value)| (self.ends.remove(&key), key, value)).map(|(end, key, value)| (key, value, end)))
+        })
+    }
+
     fn next_page(&mut self, range: KeyRange) -> Result<(), Error> {
         let end = range.end.clone();
         let scan = Scan { range, reverse: false, keys_only: false, rows_max: SCAN_ROWS_MAX, bytes_max: SCAN_PAGE_BYTES_MAX };
@@ -169,6 +180,14 @@ impl Rows {
         else {
             return Err(Error::new(ErrorKind::Internal, "a scan was not answered with a page"));
         };
+        self.ends.clear();
+        let mut left =
+            rows.first().zip(rows.last()).map(|(first, last)| KeyRange::new(first.key.clone(), key::successor(&last.key)));
+        while let Some(keys) = left {
+            let (ends, next) = self.reader.lifetimes(&keys, self.at).map_err(not_refused)?;
+            self.ends.extend(ends);
+            left = next.map(|user| KeyRange::new(key::internal(NamespaceId::DEFAULT, &user), keys.end));
+        }
         self.page = rows.into();
         self.left = resume.map(|start| KeyRange { start, end });
         Ok(())

@@ -19,8 +19,8 @@ use kontiki::{ClusterId, Descriptor, Error, NodeId, PartitionId, Version, env};
 use super::choice::{self, Held, Piece};
 use super::copy::{copy, of_source};
 use crate::failure::Failure;
+use crate::lasting::Kept;
 use crate::log::say;
-use crate::rebuild::Pair;
 
 /// Everything that was found.
 pub struct Survey {
@@ -159,16 +159,18 @@ impl Survey {
         self.held.iter().map(|held| held.clock).chain(decided).max().unwrap_or_default()
     }
 
-    /// All rows of users, in key order.
-    pub fn rows(&self) -> impl Iterator<Item = Result<Pair, Failure>> {
+    /// All rows of users but those of leases, in key order.
+    pub fn rows(&self) -> impl Iterator<Item = Result<Kept, Failure>> {
         let taken =
             self.pieces.iter().filter(|piece| !piece.is_system()).filter_map(|piece| Some((piece.source.as_ref()?, &piece.keys)));
         taken.flat_map(|(source, keys)| {
             let (rows, failed) = match self.survivors[&source.node].resolve(source.now.id, &self.decisions) {
-                Ok(resolved) => (Some(resolved.rows_in(keys)), None),
+                Ok(resolved) => (Some(resolved.rows_in(keys).with_lifetimes()), None),
                 Err(error) => (None, Some(Err(error))),
             };
-            failed.into_iter().chain(rows.into_iter().flatten()).map(|row| row.map_err(Failure::from))
+            failed.into_iter().chain(rows.into_iter().flatten()).filter_map(|row| {
+                row.map(|(key, value, lifetime)| Kept::of(key, value, lifetime)).map_err(Failure::from).transpose()
+            })
         })
     }
 }

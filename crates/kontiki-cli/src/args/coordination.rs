@@ -1,0 +1,104 @@
+//! The arguments of `watch`, `lock` and `lease`.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use kontiki::{LeaseId, Mark, Reject, limits};
+
+use super::low::RangeArgs;
+use crate::text::bare;
+use crate::values::amounts;
+
+/// Arguments of `watch`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Without a key or a range, watches all keys. Prints a line for each write: its version, put, deleted or expired, the key and the value. \
+Ctrl-C prints the mark to go on from. With --output json, a line of the type mark follows the writes that it covers.")]
+pub struct WatchArgs {
+    /// Only this key
+    #[arg(conflicts_with_all = ["prefix", "start", "end"])]
+    pub key: Option<String>,
+    #[command(flatten)]
+    pub range: RangeArgs,
+    /// Print all rows first, and again if the watch falls behind the history that the cluster keeps
+    #[arg(long)]
+    pub rows: bool,
+    /// Go on behind the mark of an earlier watch of the same keys
+    #[arg(long, value_name = "MARK", value_parser = mark)]
+    pub after: Option<Mark>,
+    /// Print no values
+    #[arg(long)]
+    pub keys_only: bool,
+    /// Print in the order of versions over all partitions, not only for each key
+    #[arg(long)]
+    pub in_order: bool,
+}
+
+/// Arguments of `lock`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Exits as the command does, which finds the fencing number in KONTIKI_LOCK_NUMBER; the number rises from holder to holder. If the lock may \
+be lost, the command gets SIGTERM, after --kill-after SIGKILL, and the exit code is 75. Unless standard input is a terminal, the signals \
+also reach the processes that the command has started. If kontiki itself is killed, the command runs on without the lock.")]
+pub struct LockArgs {
+    /// The name of the lock; its keys lie below NAME/.lock/
+    pub name: String,
+    /// The command and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub command: Vec<OsString>,
+    /// How long the lock is relied on while the cluster does not answer
+    #[arg(long, default_value = "10s", value_parser = ttl, value_name = "TIME")]
+    pub ttl: Duration,
+    /// Time between SIGTERM and SIGKILL; a lost lock is kept from the next holder for as long
+    #[arg(long, default_value = "5s", value_parser = amounts::duration, value_name = "TIME")]
+    pub kill_after: Duration,
+    /// Give up after waiting this long, with exit code 1 [default: no limit]
+    #[arg(long, value_parser = amounts::duration, value_name = "TIME")]
+    pub wait: Option<Duration>,
+    /// Give up at once if the lock is held, with exit code 1
+    #[arg(long, conflicts_with = "wait")]
+    pub no_wait: bool,
+}
+
+/// What `lease` does.
+#[derive(Debug, Subcommand)]
+pub enum LeaseCommand {
+    /// List the leases: where each lies, its TTL, the time left and the number of its keys
+    List,
+    /// Show one lease with its keys
+    Show {
+        /// The lease, as lease list shows it
+        #[arg(value_parser = lease)]
+        id: LeaseId,
+    },
+    /// End a lease now, and delete its keys; its holder hears of it with its next renewal
+    End {
+        /// The lease, as lease list shows it
+        #[arg(value_parser = lease)]
+        id: LeaseId,
+    },
+}
+
+/// A refusal without the words that are meant for a request.
+fn reason(reject: Reject) -> String {
+    match reject {
+        Reject::Invalid { reason } => reason,
+        other => other.to_string(),
+    }
+}
+
+fn mark(typed: &str) -> Result<Mark, String> {
+    bare(typed).parse().map_err(reason)
+}
+
+fn lease(typed: &str) -> Result<LeaseId, String> {
+    bare(typed).parse().map_err(reason)
+}
+
+/// The TTL of a key or a lease.
+pub fn ttl(typed: &str) -> Result<Duration, String> {
+    let ttl = amounts::duration(typed)?;
+    limits::check_ttl(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)).map_err(reason)?;
+    Ok(ttl)
+}

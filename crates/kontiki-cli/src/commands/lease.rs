@@ -1,0 +1,83 @@
+//! `lease`: lists, shows and ends leases.
+
+use kontiki::{Client, LeaseId, LeaseStatus};
+use serde_json::{Map, Value, json};
+
+use crate::args::coordination::LeaseCommand;
+use crate::failure::Failure;
+use crate::output::{self, Output, Stop};
+
+/// Does what was asked.
+pub async fn run(client: &Client, output: Output, command: LeaseCommand) -> Result<(), Stop> {
+    match command {
+        LeaseCommand::List => {
+            let leases = client.leases().await?;
+            output.print(
+                || if leases.is_empty() { "there is no lease".to_owned() } else { table(output, &leases) },
+                || json!({ "leases": leases.iter().map(|lease| object(output, lease)).collect::<Value>() }),
+            )
+        }
+        LeaseCommand::Show { id } => show(output, &status(client, id).await?),
+        LeaseCommand::End { id } => {
+            let lease = status(client, id).await?;
+            if !client.end_lease(id, lease.at.clone()).await? {
+                return Err(missing(id).into());
+            }
+            let (count, at) = (lease.key_count, output.cell(&lease.at));
+            let keys = if count == 1 { "key" } else { "keys" };
+            output.confirm(|| format!("ended the lease {id} at `{at}`, with {count} {keys}"), || object(output, &lease))
+        }
+    }
+}
+
+fn missing(id: LeaseId) -> Failure {
+    Failure::not_found(format!("the lease {id} is not there, or lies at a key that you may not read; see `kontiki lease list`"))
+}
+
+async fn status(client: &Client, id: LeaseId) -> Result<LeaseStatus, Failure> {
+    client.lease_status(id).await?.ok_or_else(|| missing(id))
+}
+
+fn show(output: Output, lease: &LeaseStatus) -> Result<(), Stop> {
+    let human = || {
+        let mut lines = vec![table(output, std::slice::from_ref(lease))];
+        lines.extend(lease.keys.first().map(|_| "\nKEY".to_owned()));
+        lines.extend(lease.keys.iter().map(|key| output.cell(key)));
+        let more = lease.key_count.saturating_sub(lease.keys.len() as u64);
+        lines.extend((more > 0).then(|| format!("and {more} more")));
+        lines.join("\n")
+    };
+    let key = |key: &bytes::Bytes| {
+        let mut fields = Map::new();
+        output.encoding.add_field(&mut fields, "key", key);
+        Value::Object(fields)
+    };
+    output.print(human, || {
+        let mut object = object(output, lease);
+        object["keys"] = lease.keys.iter().map(key).collect();
+        object
+    })
+}
+
+fn table(output: Output, leases: &[LeaseStatus]) -> String {
+    let seconds = |ms: u64| format!("{:.1} s", ms as f64 / 1000.0);
+    let row = |lease: &LeaseStatus| {
+        vec![
+            lease.id.to_string(),
+            output.cell(&lease.at),
+            seconds(lease.ttl_ms),
+            seconds(lease.left_ms),
+            lease.key_count.to_string(),
+        ]
+    };
+    output::table(Some(&["LEASE", "AT", "TTL", "LEFT", "KEYS"]), leases.iter().map(row))
+}
+
+fn object(output: Output, lease: &LeaseStatus) -> Value {
+    let mut object =
+        json!({ "id": lease.id.to_string(), "ttl_ms": lease.ttl_ms, "left_ms": lease.left_ms, "key_count": lease.key_count });
+    if let Some(fields) = object.as_object_mut() {
+        output.encoding.add_field(fields, "at", &lease.at);
+    }
+    object
+}

@@ -1,0 +1,120 @@
+//! `watch`: prints writes as they happen, until it is interrupted.
+
+use std::time::Duration;
+
+use kontiki::{Client, ErrorKind, Event, Mark, Update, WatchOptions};
+use serde_json::{Map, Value, json};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::Instant;
+
+use crate::args::OutputFormat;
+use crate::failure::Failure;
+use crate::log::say;
+use crate::output::{self, Output, Stop};
+
+/// How often JSON gets a mark while nothing is written: a kept mark must stay younger than the history.
+const QUIET_MARK_EVERY: Duration = Duration::from_secs(5);
+/// The age from which people are told that silence means nothing.
+const STALE: Duration = Duration::from_secs(5);
+
+/// What was printed so far.
+struct Printer {
+    output: Output,
+    keys_only: bool,
+    /// When the last mark was printed.
+    marked_at: Option<Instant>,
+    is_stale: bool,
+}
+
+impl Printer {
+    fn print(&mut self, update: &Update) -> Result<(), Stop> {
+        let mut lines = Vec::new();
+        if self.output.format == OutputFormat::Json {
+            lines.extend(update.restarts.then(|| json!({ "type": "restart" }).to_string()));
+            lines.extend(update.events.iter().map(|event| self.object(event).to_string()));
+            if !lines.is_empty() || self.marked_at.is_none_or(|at| at.elapsed() >= QUIET_MARK_EVERY) {
+                let age_ms = update.age.map(|age| age.as_millis() as u64);
+                lines.push(json!({ "type": "mark", "mark": update.mark.to_string(), "age_ms": age_ms }).to_string());
+                self.marked_at = Some(Instant::now());
+            }
+        } else {
+            self.remark(update);
+            lines.extend(update.events.iter().map(|event| self.line(event)));
+            self.marked_at = Some(Instant::now());
+        }
+        if lines.is_empty() { Ok(()) } else { output::line(&lines.join("\n")) }
+    }
+
+    /// Tells people what the lines cannot.
+    fn remark(&mut self, update: &Update) {
+        if update.restarts && self.marked_at.is_some() {
+            say("kontiki: the history behind this watch is gone; all rows follow");
+        }
+        let is_stale = update.age.is_some_and(|age| age >= STALE);
+        match (std::mem::replace(&mut self.is_stale, is_stale), is_stale) {
+            (false, true) => {
+                say(&format!("kontiki: this watch is more than {STALE:?} behind the cluster; it goes on, and loses nothing"))
+            }
+            (true, false) => say("kontiki: this watch has caught up"),
+            _ => {}
+        }
+    }
+
+    fn line(&self, event: &Event) -> String {
+        let head = format!("{}  {:7}  {}", event.version, kind(event), self.output.encoding.show(&event.key));
+        match &event.value {
+            Some(value) if !self.keys_only && !value.is_empty() => format!("{head}  {}", self.output.cell(value)),
+            _ => head,
+        }
+    }
+
+    fn object(&self, event: &Event) -> Value {
+        let mut object = Map::new();
+        object.insert("type".to_owned(), kind(event).into());
+        object.insert("version".to_owned(), output::version(event.version));
+        self.output.encoding.add_field(&mut object, "key", &event.key);
+        if let Some(value) = event.value.as_ref().filter(|_| !self.keys_only) {
+            self.output.encoding.add_field(&mut object, "value", value);
+        }
+        Value::Object(object)
+    }
+}
+
+fn kind(event: &Event) -> &'static str {
+    match (&event.value, event.expired) {
+        (Some(_), _) => "put",
+        (None, false) => "deleted",
+        (None, true) => "expired",
+    }
+}
+
+/// Prints until the watch fails or is interrupted.
+pub async fn run(client: &Client, output: Output, options: WatchOptions, keys_only: bool) -> Result<(), Stop> {
+    let mut interrupts = signal(SignalKind::interrupt()).map_err(|error| Failure::file("listening for signals", &error))?;
+    let mut printer = Printer { output, keys_only, marked_at: None, is_stale: false };
+    let (mut watch, mut mark) = (client.watch(options), None::<Mark>);
+    let failure = loop {
+        let update = tokio::select! {
+            biased;
+            _ = interrupts.recv() => break Failure::interrupted("interrupted"),
+            update = watch.next() => update,
+        };
+        match update {
+            Some(Ok(update)) => {
+                printer.print(&update)?;
+                mark = Some(update.mark);
+            }
+            Some(Err(error)) if matches!(error.kind(), ErrorKind::Version | ErrorKind::HistoryChanged) => {
+                let message =
+                    format!("the watch cannot go on behind its mark: begin anew with --rows, without --after ({error})");
+                return Err(Failure { message, ..Failure::from(error) }.into());
+            }
+            Some(Err(error)) => break error.into(),
+            None => break Failure::internal("the watch has ended without a reason"),
+        }
+    };
+    Err(match mark {
+        Some(mark) => failure.with_advice(format!("to go on, add --after {mark}")).into(),
+        None => failure.into(),
+    })
+}

@@ -1,0 +1,74 @@
+//! No copy of a store turns a key that ends into one that does not: timed keys keep their TTL, leased ones are left out.
+
+use std::path::Path;
+use std::time::Duration;
+
+use kontiki::{Bytes, Client, Lifetime, Node, ReadLevel, WriteBatch};
+use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
+use kontiki_tests::program;
+
+use crate::{json, state, text};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// The rows of a data directory as `key=value`, with the TTL of those that have one.
+async fn held(data: &Path) -> Vec<String> {
+    let node = Node::builder(data).start().await.expect("it opens");
+    let rows = rows(&node.client().with_timeout(DEADLINE)).await;
+    node.stop().await;
+    rows
+}
+
+async fn rows(client: &Client) -> Vec<String> {
+    let version = client.snapshot_version().await.expect("a version");
+    let ends = client.lifetimes("", "", version).await.expect("lifetimes");
+    let told = |(key, value): (Bytes, Bytes)| {
+        let end = match ends.iter().find(|(ending, _)| *ending == key) {
+            Some((_, Lifetime::Timed { ttl_ms })) => format!(" for {}h", ttl_ms / 3_600_000),
+            Some((_, Lifetime::Leased(_))) => " leased".to_owned(),
+            None => String::new(),
+        };
+        format!("{}={}{end}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value))
+    };
+    state(client, ReadLevel::Snapshot(version)).await.into_iter().map(told).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_exports_and_recoveries_keep_ttls_and_leave_leased_keys_out() {
+    let mut cluster = Cluster::of(|folder| vec![Server::alone_with(folder, &Cuts::At(vec!["m".to_owned()]))]);
+    cluster.start_all();
+    cluster.all_ready().await;
+    let (client, addrs, folder) =
+        (cluster.client().await.with_timeout(DEADLINE), cluster.addrs(), tempfile::tempdir().expect("a folder"));
+    let at = |name: &str| text(&folder.path().join(name));
+    let lease = client.new_lease("b", HOUR);
+    let first = WriteBatch::new().put("a", "1").put("b", "1").put_for(HOUR, "c", "1").put_with(&lease, "d", "1");
+    client.write(first.put_for(HOUR, "x", "1").put_with(&lease, "y", "1")).await.expect("written");
+    json(program::run_at(&addrs, &["-o", "json", "backup", "--to", &at("full")]).await);
+    // Each kind of key becomes another.
+    let second = WriteBatch::new().put_with(&lease, "a", "2").put_for(HOUR * 2, "b", "2").put("c", "2").put("d", "2");
+    client.write(second.put_with(&lease, "z", "2")).await.expect("written");
+    json(program::run_at(&addrs, &["-o", "json", "backup", "--to", &at("next"), "--base", &at("full")]).await);
+    let exported = program::run_at(&addrs, &["export", &at("rows.jsonl")]).await.expect_ok();
+    assert!(exported.contains("exported 4 rows") && exported.contains("without 3 rows under leases"), "{exported}");
+    cluster.kill_all().await;
+
+    let now = ["b=2 for 2h", "c=2", "d=2", "x=1 for 1h"];
+    for (from, expected) in [("full", ["a=1", "b=1", "c=1 for 1h", "x=1 for 1h"]), ("next", now)] {
+        let data = at(&format!("{from}-restored"));
+        program::run(["restore", "--from", &at(from), "--data", &data]).await.expect_ok();
+        assert_eq!(held(Path::new(&data)).await, expected, "{from}");
+    }
+    program::run(["recover", "--force", "--from", &text(cluster.node(1).data()), "--to", &at("recovered")]).await.expect_ok();
+    assert_eq!(held(Path::new(&at("recovered"))).await, now);
+
+    let node = Node::builder(at("imported")).start().await.expect("it starts");
+    let addrs = [node.addr().to_owned()];
+    program::run_at(&addrs, &["import", &at("rows.jsonl")]).await.expect_ok();
+    assert_eq!(rows(&node.client()).await, now);
+    std::fs::write(at("bad.jsonl"), r#"{"key":"k","value":"v","ttl_ms":60}"#).expect("writable");
+    program::run_at(&addrs, &["import", &at("bad.jsonl")])
+        .await
+        .expect_failure(2, &["line 1", "`ttl_ms` is no whole number from 500"]);
+    node.stop().await;
+}
