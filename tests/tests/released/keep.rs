@@ -47,11 +47,20 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     cluster.all_ready().await;
     let client = cluster.client().await.with_timeout(DEADLINE);
     left::begin(&client).await;
+    // The level of a new cluster rises within a moment.
+    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    let has_ends = client.refresh_map().await.expect("a map").level >= Level::LEASES;
+    if has_ends {
+        left::ends(&client, left::HALVES[0]).await;
+    }
     restart(&mut cluster).await;
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("full"), None).await;
     }
-    let mut left = left::end(&client, cluster.addrs(), now_ms()).await;
+    if has_ends {
+        left::ends(&client, left::HALVES[1]).await;
+    }
+    let mut left = Left { has_ends, ..left::end(&client, cluster.addrs(), now_ms()).await };
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("incremental"), Some(&folder.join("full"))).await;
     }

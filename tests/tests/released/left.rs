@@ -3,9 +3,11 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions, WriteBatch};
+use kontiki_types::lease::Lifetime;
 use kontiki_types::partitioning::{SettingsChange, SplitLimit};
 use kontiki_types::{Bytes, ErrorKind, PartitionId, RequestId, SessionId, Version, key};
 use serde::{Deserialize, Serialize};
@@ -14,6 +16,10 @@ use serde::{Deserialize, Serialize};
 pub(crate) const CUTS: [&str; 3] = ["b", "c", "d"];
 /// A key in each partition.
 const PLACES: [&str; 4] = ["a", "b", "c", "d"];
+
+/// What [`ends`] is given: the first half is flushed, the second lies in the log.
+pub(crate) const HALVES: [&str; 2] = ["flushed", "logged"];
+const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// One store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +37,9 @@ pub(crate) struct Left {
     /// Whether [`reshape`] has followed.
     #[serde(default)]
     pub(crate) is_reshaped: bool,
+    /// Whether [`ends`] was a part of both halves.
+    #[serde(default)]
+    pub(crate) has_ends: bool,
 }
 
 /// A request that was answered, and is repeated.
@@ -99,7 +108,7 @@ pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Le
         client.delete(format!("{place}/claim")).await.expect("delete");
     }
     let cluster = client.cluster().expect("it is known").to_string();
-    Left { cluster, addrs, made_ms, rows: rows(client).await, requests, is_reshaped: false }
+    Left { cluster, addrs, made_ms, rows: rows(client).await, requests, is_reshaped: false, has_ends: false }
 }
 
 /// From level 6 on: a merge, then a split that only the log holds, and settings. No row changes. Requests that were
@@ -120,9 +129,41 @@ async fn is_reshaped(client: &Client) {
     assert_eq!(cuts, ["a/d", "b", "c"]);
 }
 
+/// From level 7 on, in each half: a timed key, an append, a lease with keys in two partitions, and one that has ended.
+pub(crate) async fn ends(client: &Client, half: &str) {
+    let [lease, ended] = [(); 2].map(|()| client.new_lease("a/lease", YEAR));
+    let leased = ["a", "c"]
+        .iter()
+        .fold(WriteBatch::new(), |batch, place| batch.put_with(&lease, format!("{place}/leased/{half}"), "leased"));
+    let batch =
+        leased.put_for(YEAR, format!("b/timed/{half}"), "timed").append("b/log/", "appended").put_with(&ended, "a/ended", "");
+    client.write(batch).await.expect("written");
+    ended.end().await.expect("ended");
+}
+
+/// Looks for the rows of [`ends`] that end. A copy has the timed ones only.
+pub(crate) async fn has_ends(client: &Client, is_copy: bool) {
+    let version = client.snapshot_version().await.expect("a version");
+    let mut expected =
+        Vec::from(HALVES.map(|half| (format!("b/timed/{half}").into(), Lifetime::Timed { ttl_ms: YEAR.as_millis() as u64 })));
+    let leases = client.leases().await.expect("listed");
+    assert_eq!(leases.len(), if is_copy { 0 } else { HALVES.len() });
+    for lease in leases {
+        let status = client.lease_status(lease.id).await.expect("asked").expect("it is there");
+        assert_eq!((&status.at[..], status.keys.len()), (&b"a/lease"[..], 2));
+        assert!(Duration::from_millis(status.left_ms) > YEAR - Duration::from_secs(3600), "{status:?}");
+        expected.extend(status.keys.into_iter().map(|key| (key, Lifetime::Leased(lease.id))));
+    }
+    expected.sort_by(|a: &(Bytes, _), b| a.0.cmp(&b.0));
+    assert_eq!(client.lifetimes("", "", version).await.expect("lifetimes"), expected);
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 /// Everything in a store.
 pub(crate) async fn rows(client: &Client) -> Vec<(String, String, u64)> {
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let rows = client.scan(ScanOptions::all()).map_ok(|row| (hex(&row.key), hex(&row.value), row.version.0));
     rows.try_collect().await.expect("it can be read")
 }
@@ -139,11 +180,18 @@ impl Left {
         if self.is_reshaped {
             is_reshaped(client).await;
         }
+        if self.has_ends {
+            has_ends(client, false).await;
+        }
     }
 
-    /// Keys and values, without their versions: what a copy has.
+    /// Keys and values, without their versions and without leased keys: what a copy has.
     pub(crate) fn pairs(&self) -> Vec<(String, String)> {
-        self.rows.iter().map(|(key, value, _)| (key.clone(), value.clone())).collect()
+        self.rows
+            .iter()
+            .filter(|(_, value, _)| *value != hex(b"leased"))
+            .map(|(key, value, _)| (key.clone(), value.clone()))
+            .collect()
     }
 }
 

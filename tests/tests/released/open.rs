@@ -168,5 +168,8 @@ async fn holds_the_rows(data: &Path, left: &Left) {
     node.ready(DEADLINE).await.expect("ready");
     let rows = left::rows(&node.client().with_timeout(DEADLINE)).await;
     assert_eq!(rows.into_iter().map(|(key, value, _)| (key, value)).collect::<Vec<_>>(), left.pairs());
+    if left.has_ends {
+        left::has_ends(&node.client().with_timeout(DEADLINE), true).await;
+    }
     node.stop().await;
 }

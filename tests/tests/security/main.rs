@@ -4,6 +4,7 @@
 //!   matrix    each operation on keys x each kind of caller x each way to a replica
 //!   methods   each method of the proto files x each kind of caller
 //!   rules     when changes take effect; audit rows; nodes that are cut off
+//!   watches   watches and leases: whose keys they show, and what a revocation ends
 //!   files     the program, with certificates of openssl; a change of secret; a flood
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test with real files, sockets and processes")]
@@ -15,6 +16,7 @@ mod methods;
 mod partitions;
 mod rules;
 mod transactions;
+mod watches;
 
 use std::sync::Arc;
 use std::time::Duration;

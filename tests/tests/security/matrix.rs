@@ -7,15 +7,18 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki::access::{AccessChange, Caller, OnBehalf, Right, UserKey};
 use kontiki::{
     Bytes, CallError, ChangesOptions, Client, Denial, Error, ErrorKind, KeyRange, NamespaceId, PartitionId, ReadLevel,
-    ScanOptions, Version, key,
+    ScanOptions, Version, WatchOptions, key,
 };
 use kontiki_proto::v1::kv_client::KvClient;
+use kontiki_proto::v1::leases_client::LeasesClient;
 use kontiki_proto::v1::stream_answer::Response;
 use kontiki_proto::v1::stream_call::Request as Question;
+use kontiki_proto::v1::watch_client::WatchClient;
 use kontiki_proto::{CALLER_METADATA, NODE_METADATA, convert, v1};
 use kontiki_tests::processes::DEADLINE;
 use kontiki_tls::Credentials;
 use kontiki_types::command::Route;
+use kontiki_types::lease::{LeaseId, LeaseRef, Life, append_slot};
 use kontiki_types::{Condition, Op, Write};
 use tokio::time::{Instant, sleep};
 use tonic::metadata::MetadataValue;
@@ -40,6 +43,9 @@ enum Call {
     Write(Part, &'static str),
     Clock,
     Session,
+    Watch(&'static str, &'static str),
+    Lifetimes(&'static str, &'static str),
+    Renew(&'static str),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -49,6 +55,12 @@ enum Part {
     Exists,
     Version,
     Value,
+    Timed,
+    Append,
+    Grant,
+    End,
+    /// A put of `b/2` under a lease that lies at the key.
+    Leased,
 }
 
 /// `.` served, `U` unauthenticated, `P` permission denied.
@@ -78,6 +90,20 @@ const MATRIX: &[(Call, &str)] = &[
     (Call::Write(Part::Value, "a"), "UUUPPPPP."),
     (Call::Clock, "UUUP....."),
     (Call::Session, "UUUP....."),
+    (Call::Watch("b/m", "b0"), "UUUPP.P.."),
+    (Call::Watch("b/m", ""), "UUUPPPPP."),
+    (Call::Lifetimes("b/m", "b0"), "UUUPP.P.."),
+    (Call::Lifetimes("b/m", ""), "UUUPPPPP."),
+    (Call::Renew("b/1"), "UUUPPP..."),
+    (Call::Renew("a"), "UUUPPPPP."),
+    (Call::Write(Part::Timed, "a"), "UUUPPPPP."),
+    (Call::Write(Part::Append, "b/2"), "UUUPPP..."),
+    (Call::Write(Part::Append, "a"), "UUUPPPPP."),
+    (Call::Write(Part::Grant, "b/2"), "UUUPPP..."),
+    (Call::Write(Part::Grant, "a"), "UUUPPPPP."),
+    (Call::Write(Part::End, "a"), "UUUPPPPP."),
+    (Call::Write(Part::Leased, "b/3"), "UUUPPP..."),
+    (Call::Write(Part::Leased, "a"), "UUUPPPPP."),
 ];
 
 fn internal(user: &str) -> Bytes {
@@ -93,6 +119,13 @@ fn write(part: Part, other: &str) -> Write<Bytes> {
         Part::Exists => conditions.push(Condition::Exists { key }),
         Part::Version => conditions.push(Condition::VersionIs { key, version: Version(1) }),
         Part::Value => conditions.push(Condition::ValueIs { key, value }),
+        Part::Timed => ops.push(Op::PutFor { key, value, life: Box::new(Life::Ms(600_000)) }),
+        Part::Append => ops.push(Op::Append { slot: append_slot(&key), value, life: None }),
+        Part::Grant => ops.push(Op::Grant { lease: LeaseId(other.as_bytes()[0].into()), at: key, ttl_ms: 600_000 }),
+        Part::End => ops.push(Op::End { lease: LeaseId(2), at: key }),
+        Part::Leased => {
+            ops.push(Op::PutFor { key: internal("b/2"), value, life: Box::new(Life::Lease { lease: LeaseId(3), at: key }) });
+        }
     }
     Write { epoch: Default::default(), request: None, conditions, ops }
 }
@@ -109,8 +142,17 @@ async fn by_client(client: &Client, call: Call, at: Version) -> char {
         Call::Write(part, key) => client.write(write(part, key).into()).await.map(drop),
         Call::Clock => client.advance_clock("b/1", at).await.map(drop),
         Call::Session => client.open_session("b/1").await.map(drop),
+        Call::Watch(start, end) => {
+            let watch = client.watch(WatchOptions::range(start, end).after_version(at));
+            watch.try_any(async |update| update.age.is_some()).await.map(drop)
+        }
+        Call::Lifetimes(start, end) => client.lifetimes(start, end, at).await.map(drop),
+        Call::Renew(at) => client.renew_leases(&[LeaseRef { id: LeaseId(4), at: internal(at) }], false).await.map(drop),
     };
-    let Some(error) = done.err().filter(|error| error.kind() != ErrorKind::ConditionFailed) else { return '.' };
+    let Some(error) = done.err().filter(|error| !matches!(error.kind(), ErrorKind::ConditionFailed | ErrorKind::LeaseEnded))
+    else {
+        return '.';
+    };
     match error.source().and_then(|source| source.downcast_ref()) {
         Some(CallError::Denied(denied)) if denied.reason == Denial::Unauthenticated => 'U',
         Some(CallError::Denied(denied)) if denied.reason == Denial::PermissionDenied => 'P',
@@ -132,7 +174,7 @@ enum Way {
 }
 
 struct Wire {
-    kv: KvClient<Channel>,
+    channel: Channel,
     route: Option<v1::Route>,
     relay_to: Option<u64>,
     in_stream: bool,
@@ -149,15 +191,36 @@ impl Wire {
 
     async fn streamed(&self, question: Question, on_behalf: Bytes) -> Result<(), Status> {
         let calls = vec![v1::StreamCall { id: 1, timeout_ms: 0, request: Some(question), on_behalf }];
-        let mut answers = self.kv.clone().stream(self.request(stream::iter([v1::StreamRequest { calls }]))).await?.into_inner();
+        let mut answers = KvClient::new(self.channel.clone())
+            .stream(self.request(stream::iter([v1::StreamRequest { calls }])))
+            .await?
+            .into_inner();
         match answers.next().await.unwrap()?.answers.remove(0).response.unwrap() {
             Response::Failure(failure) => Err(Status::new(failure.code.into(), failure.message)),
             _ => Ok(()),
         }
     }
 
+    /// Watches until it has caught up.
+    async fn watched(&self, start: &'static str, end: &'static str, at: Version) -> Result<(), Status> {
+        let from = Some(v1::create_watch::From::AfterVersion(at.0));
+        let create = v1::CreateWatch { start: start.into(), end: end.into(), from, route: self.route, ..Default::default() };
+        let asked = v1::WatchRequest { id: 1, request: Some(v1::watch_request::Request::Create(create)), stamp_ms: 0 };
+        let mut responses =
+            WatchClient::new(self.channel.clone()).stream(self.request(stream::iter([asked]))).await?.into_inner();
+        loop {
+            match responses.next().await.unwrap()? {
+                v1::WatchResponse { failure: Some(failure), .. } => {
+                    return Err(Status::new(failure.code.into(), failure.message));
+                }
+                v1::WatchResponse { age_ms: Some(_), .. } => return Ok(()),
+                _ => {}
+            }
+        }
+    }
+
     async fn send(&self, call: Call, at: Version) -> Result<(), Status> {
-        let (mut kv, route) = (self.kv.clone(), self.route);
+        let (mut kv, route) = (KvClient::new(self.channel.clone()), self.route);
         let any = Route { partition: PartitionId(2), epoch: Default::default() };
         let question = match call {
             Call::Get(key) => Question::Get(v1::GetRequest { key: key.into(), route, ..Default::default() }),
@@ -184,6 +247,15 @@ impl Wire {
                 let delete = v1::DeleteRangeRequest { start: start.into(), end: end.into(), route, ..Default::default() };
                 return kv.delete_range(self.request(delete)).await.map(drop);
             }
+            Call::Watch(start, end) => return self.watched(start, end, at).await,
+            Call::Lifetimes(start, end) => {
+                let asked = v1::LifetimesRequest { start: start.into(), end: end.into(), version: at.0, route };
+                return LeasesClient::new(self.channel.clone()).lifetimes(self.request(asked)).await.map(drop);
+            }
+            Call::Renew(at) => {
+                let asked = v1::RenewRequest { leases: vec![v1::LeaseRef { id: 4, at: at.into() }], only_look: false, route };
+                return LeasesClient::new(self.channel.clone()).renew(self.request(asked)).await.map(drop);
+            }
             Call::Session => {
                 return kv.open_session(self.request(v1::OpenSessionRequest { key: "b/1".into(), route })).await.map(drop);
             }
@@ -206,6 +278,7 @@ impl Wire {
             let Err(status) = self.send(call, at).await else { return '.' };
             match status.code() {
                 Code::FailedPrecondition if status.message().starts_with("condition") => return '.',
+                Code::FailedPrecondition if status.message().starts_with("the lease") => return '.',
                 Code::Unauthenticated => return 'U',
                 Code::PermissionDenied => return 'P',
                 // As any client does: this is no decision.
@@ -260,6 +333,7 @@ async fn each_caller_gets_the_same_answer_on_every_way() {
             }
             let home = match call {
                 Call::Put(key) | Call::Scan(key, _) | Call::Changes(key, _) | Call::DeleteRange(key, _) => key,
+                Call::Watch(key, _) | Call::Lifetimes(key, _) => key,
                 _ => "b/1",
             };
             let home = map.lookup(&internal(home)).unwrap();
@@ -269,7 +343,7 @@ async fn each_caller_gets_the_same_answer_on_every_way() {
             {
                 let called = if matches!(way, Way::Routed | Way::Unrouted) { node - 1 } else { node % 2 };
                 let wire = Wire {
-                    kv: KvClient::new(channels[called as usize].clone()),
+                    channel: channels[called as usize].clone(),
                     route: matches!(way, Way::Routed | Way::Relayed).then_some(route),
                     relay_to: (way == Way::Relayed).then_some(node),
                     in_stream,
@@ -288,15 +362,11 @@ async fn naming_another_caller_adds_no_right() {
     for callers in [vec![Caller::Certified(vec!["root".into()])], vec![Caller::ActingAs("root".into())], vec![]] {
         let named = OnBehalf { callers, rules_version: 0 }.encode();
         for (node, relay_to) in [(0, None), (1, None), (1, Some(1))] {
-            let mut wire = Wire {
-                kv: KvClient::new(channel(&cluster.nodes[node], &with_token(&token))),
-                route: None,
-                relay_to,
-                in_stream: true,
-            };
+            let wire =
+                Wire { channel: channel(&cluster.nodes[node], &with_token(&token)), route: None, relay_to, in_stream: true };
             let mut request = wire.request(get.clone());
             request.metadata_mut().insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&named));
-            assert_eq!(wire.kv.get(request).await.unwrap_err().code(), Code::PermissionDenied);
+            assert_eq!(KvClient::new(wire.channel.clone()).get(request).await.unwrap_err().code(), Code::PermissionDenied);
             assert_eq!(
                 wire.streamed(Question::Get(get.clone()), named.clone().into()).await.unwrap_err().code(),
                 Code::PermissionDenied

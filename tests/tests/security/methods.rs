@@ -23,7 +23,7 @@ fn expected(service: &str, method: &str) -> &'static str {
     match (service, method) {
         ("Peer", _) | ("Cluster", "Join") | ("Kv" | "Partitioning", "Step") => "UUPPPP.",
         ("Kv", "Transactions") => "UUPP...",
-        ("Kv", _) | ("Cluster", "Partitions") => "UU.....",
+        ("Kv" | "Watch" | "Leases", _) | ("Cluster", "Partitions") => "UU.....",
         // An empty change is invalid before it is judged.
         ("Access", "Users" | "Change" | "AwaitRules" | "CheckWrite") => "UU.....",
         // An empty message changes no setting.
