@@ -342,8 +342,12 @@ fn golden_header() {
         horizon: Version(5),
         position: Some(Bytes::from_static(b"p")),
         membership: None,
+        has_ends: false,
     };
     assert_eq!(hex::encode(header.encode()), "010201620179010100010101010207090101700005");
+    let with_ends = Header { has_ends: true, ..header.clone() };
+    assert_eq!(hex::encode(with_ends.encode()), "01020162017901010001010101020709010170000501");
+    assert_eq!(Header::decode(&with_ends.encode()).expect("decodes"), with_ends);
     assert_eq!(Header::decode(&header.encode()).expect("decodes"), header);
     for cut in 0..header.encode().len() {
         assert!(Header::decode(&header.encode()[..cut]).is_err(), "cut at {cut}");

@@ -315,9 +315,13 @@ impl MachineRunner {
                 schema::Key::Tombstone { partition } => writeln!(out, "tombstone {partition}")?,
                 schema::Key::Seal { partition } => writeln!(out, "seal {partition}")?,
                 schema::Key::Inheritance { partition } => writeln!(out, "inheritance {partition}")?,
-                schema::Key::Prepared { .. } | schema::Key::Decided { .. } => {
-                    writeln!(out, "{} {}", hex::encode(cursor.key()), hex::encode(cursor.value()))?
-                }
+                schema::Key::Prepared { .. }
+                | schema::Key::Decided { .. }
+                | schema::Key::Led { .. }
+                | schema::Key::Lease { .. }
+                | schema::Key::Shifts { .. }
+                | schema::Key::Timed { .. }
+                | schema::Key::Leased { .. } => writeln!(out, "{} {}", hex::encode(cursor.key()), hex::encode(cursor.value()))?,
                 schema::Key::Session { partition, session } => {
                     let name = self.sessions.iter().find(|(_, id)| **id == session).map_or("?", |(name, _)| name);
                     writeln!(out, "session {partition} {name}: {} bytes", cursor.value().len())?;

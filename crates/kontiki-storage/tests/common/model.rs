@@ -129,7 +129,9 @@ impl Model {
                 self.horizon = self.horizon.max(self.clock.min(*to));
                 Reply::Horizon(self.horizon)
             }
-            Some(Command::SetDescriptor { .. } | Command::Steps { .. } | Command::Reshape(_)) => unreachable!("never planned"),
+            Some(Command::SetDescriptor { .. } | Command::Steps { .. } | Command::Led { .. } | Command::Reshape(_)) => {
+                unreachable!("never planned")
+            }
         }
     }
 
@@ -207,6 +209,7 @@ impl Model {
                 }
                 OpResult::DeletedRange { count: gone.len() as u64, resume: None }
             }
+            Op::PutFor { .. } | Op::Append { .. } | Op::Grant { .. } | Op::End { .. } => unreachable!("never planned"),
         }
     }
 }

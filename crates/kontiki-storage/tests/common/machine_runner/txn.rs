@@ -87,6 +87,7 @@ pub(super) fn show_step(reply: &StepReply) -> String {
         StepReply::Written(reply) => written(reply),
         StepReply::Rejected(reject) => show_reject(reject),
         StepReply::Locked(txn) => format!("locked by {}", name(*txn)),
+        StepReply::Renewed(_) | StepReply::Ended { .. } => format!("{reply:?}"),
         StepReply::Voted(Vote { version, unmet, results }) => {
             let results = results.iter().flatten().map(|(_, result)| result.clone()).collect();
             let unmet = unmet.as_ref().map(|unmet| format!(" (condition {} fails)", unmet.index));
