@@ -178,11 +178,11 @@ impl Cluster {
     ///
     /// # Errors
     /// If no node answers in time.
-    pub async fn client(&self, machine: u64, options: ClientOptions) -> Result<Client, String> {
+    pub fn client(&self, machine: u64, options: ClientOptions) -> impl Future<Output = Result<Client, String>> + use<> {
         let from = DialFrom(self.client_address(machine));
         let options = ClientOptions { secret: self.common.secret.clone(), ..options };
-        let client = Client::connect_by(Arc::new(from), self.addrs(), options).await;
-        client.map_err(|error| format!("no client: {error}"))
+        let addrs = self.addrs();
+        async move { Client::connect_by(Arc::new(from), addrs, options).await.map_err(|error| format!("no client: {error}")) }
     }
 
     /// The leader of each partition, as numbers of nodes.

@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use counts::Counts;
 
+use crate::witness::Testimony;
 use crate::workload::STALE_MS_MAX;
 
 /// Violations that are explained in full; more are counted.
@@ -112,6 +113,8 @@ pub struct Noticed {
     pub wrongs: Vec<String>,
     /// The transactions on lists.
     pub transactions: Vec<Transaction>,
+    /// What the witnesses have seen.
+    pub testimonies: Vec<Testimony>,
     /// Nodes that did not come back, keys that could not be read, and the like.
     pub troubles: Vec<String>,
     /// Processes that ended by themselves or panicked.
@@ -157,6 +160,7 @@ pub fn judge(history: &[Operation], noticed: &Noticed) -> Judgement {
         let check = Check::of("Transactions are strictly serializable", judged, anomaly.into_iter().collect());
         checks.push(if serial == Ok(0) { Check { verdict: Verdict::Undecided, ..check } } else { check });
     }
+    checks.extend(noticed.testimonies.iter().map(|it| Check::of(&it.promise, it.judged.clone(), plain(&it.wrongs))));
     Judgement { checks, counts }
 }
 
@@ -263,6 +267,10 @@ mod tests {
             Noticed { wrongs: vec!["twice".into()], ..Noticed::default() },
             Noticed { troubles: vec!["gone".into()], ..Noticed::default() },
             Noticed { ended: vec!["panicked".into()], ..Noticed::default() },
+            Noticed {
+                testimonies: vec![Testimony { promise: "once".into(), judged: String::new(), wrongs: vec!["a gap".into()] }],
+                ..Noticed::default()
+            },
         ]
         .iter()
         .enumerate()

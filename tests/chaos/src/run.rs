@@ -29,6 +29,7 @@ use crate::preload::{self, Suffering};
 use crate::record::Record;
 use crate::report;
 use crate::reshaper::Reshaper;
+use crate::witness::{Testimony, Witnesses};
 use crate::workload::{Clients, Load, read_everything};
 
 /// Clients work for this long before the first fault.
@@ -103,6 +104,9 @@ pub struct Outcome {
     /// The transactions on lists.
     #[serde(default)]
     pub transactions: Vec<Transaction>,
+    /// What watchers, and holders of leases and locks, have seen.
+    #[serde(default)]
+    pub testimonies: Vec<Testimony>,
     /// What does not work although it should.
     pub troubles: Vec<String>,
     /// Processes that ended by themselves or panicked.
@@ -116,6 +120,7 @@ impl Outcome {
     pub fn noticed(&self) -> Noticed {
         Noticed {
             transactions: self.transactions.clone(),
+            testimonies: self.testimonies.clone(),
             wrongs: self.wrongs.clone(),
             troubles: self.troubles.clone(),
             ended: self.ended.clone(),
@@ -175,6 +180,7 @@ pub async fn run(
     }
     let record = Record::begin_now();
     let clients = Clients::start(&*operator.cluster().await, &order.load, order.seed, &record).await?;
+    let witnesses = Witnesses::start(&*operator.cluster().await, &order.load, order.seed, &record).await?;
     tell(format!("{} nodes serve; {} callers begin", order.nodes, order.load.callers));
     sleep(WARM_UP).await;
     let running = Running {
@@ -212,9 +218,8 @@ pub async fn run(
     }
     running.serves(&order.load, healed_us).await;
     let stopped_us = record.now_us();
-    if let Err(why) = clients.stop(STOP_WITHIN).await {
-        running.troubles.lock().push(why);
-    }
+    let (stopped, testimonies) = tokio::join!(clients.stop(STOP_WITHIN), witnesses.stop(HEALED_WITHIN));
+    running.troubles.lock().extend(stopped.err());
     tell(format!("{:6.1} s  clients have stopped; everything is read", seconds(record.now_us())));
     if let Err(why) = read_everything(operator.client(), &order.load, &record, READ_WITHIN).await {
         running.troubles.lock().push(why);
@@ -233,6 +238,7 @@ pub async fn run(
         ended_us: record.now_us(),
         wrongs: record.wrongs(),
         transactions: record.with(|recorder, _| recorder.transactions().to_vec()),
+        testimonies,
         troubles,
         ended,
         notes,

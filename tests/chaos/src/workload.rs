@@ -67,6 +67,12 @@ pub enum Kind {
     Session,
     /// Lists, accounts and write skew over several partitions: strictly serializable
     Txn,
+    /// Three watchers of all keys, beside the callers: every write once, and a copy equals a scan
+    Watch,
+    /// Three holders of leased and timed keys, beside the callers: these end, and never early
+    Lease,
+    /// Three candidates for a lock, beside the callers, that are paused: no guarded write of an earlier holder
+    Lock,
 }
 
 impl Kind {
@@ -79,7 +85,7 @@ impl Kind {
 /// The load of a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Load {
-    /// Workloads: callers take them in turn.
+    /// Workloads: callers take them in turn, but for those of witnesses.
     pub kinds: Vec<Kind>,
     /// Callers.
     pub callers: u64,
@@ -93,7 +99,7 @@ pub struct Load {
 
 impl Load {
     /// One letter per partition.
-    fn letters(&self) -> Vec<char> {
+    pub(crate) fn letters(&self) -> Vec<char> {
         (0..self.partitions).map(|at| (b'a' + at as u8) as char).collect()
     }
 
@@ -152,13 +158,17 @@ impl Clients {
         let scene = Arc::new(scene);
         let machines = cluster.client_addresses().len() as u64;
         let mut running = JoinSet::new();
+        // Witnesses are no callers. If only they are asked for, registers give them something to see.
+        let mut kinds: Vec<_> =
+            load.kinds.iter().copied().filter(|kind| !matches!(kind, Kind::Watch | Kind::Lease | Kind::Lock)).collect();
+        kinds.extend(kinds.is_empty().then_some(Kind::Register));
         for number in 0..load.callers {
-            let kind = load.kinds[(number as usize) % load.kinds.len()];
+            let kind = kinds[(number as usize) % kinds.len()];
             let client = cluster.client(1 + number % machines, options(seed ^ number << 40)).await?;
             let caller = Caller::new(&scene, client);
             match kind {
                 // Every second one only reads: with no reason to ask another node, it notices a deposed leader.
-                Kind::Register if number / load.kinds.len() as u64 % 2 == 1 => running.spawn(register::run_reader(caller)),
+                Kind::Register if number / kinds.len() as u64 % 2 == 1 => running.spawn(register::run_reader(caller)),
                 Kind::Register => running.spawn(register::run(caller)),
                 Kind::Counter => running.spawn(counter::run(caller)),
                 Kind::Exact => running.spawn(loops::counters_alone(caller)),
@@ -166,6 +176,7 @@ impl Clients {
                 Kind::Scan => running.spawn(loops::scans(caller)),
                 Kind::Txn => running.spawn(txn::run(caller)),
                 Kind::Session => running.spawn(session::run(caller)),
+                Kind::Watch | Kind::Lease | Kind::Lock => continue,
             };
         }
         Ok(Self { scene, running })
@@ -188,7 +199,7 @@ impl Clients {
     }
 }
 
-fn options(seed: u64) -> ClientOptions {
+pub(crate) fn options(seed: u64) -> ClientOptions {
     ClientOptions {
         timeout: PATIENCE,
         attempt_timeout: Duration::from_millis(1_500),

@@ -73,6 +73,10 @@ fn a_short_run_finds_nothing_wrong_and_leaves_a_report() {
     assert!(read("history.edn").lines().count() > calls);
     assert!(read("run.json").contains("\"windows\": [\n"), "faults were made");
     assert!(page.contains("the operator made") && !page.contains("made 1 splits"), "bounds were changed under faults: {out}");
+    for counted in ["scans compared with a copy", "acknowledged puts looked for", "keys seen to end", "guarded writes"] {
+        let is_none = [' ', '>'].iter().any(|before| page.contains(&format!("{before}0 {counted}")));
+        assert!(page.contains(counted) && !is_none, "no {counted}: {out}");
+    }
     assert_eq!(left(folder.path()), Vec::<String>::new());
     // The record says the same again.
     let again = Command::new(env!("CARGO_BIN_EXE_kontiki-chaos")).arg("judge").arg(&report).output().expect("it runs");

@@ -56,7 +56,12 @@ pub struct FaultArgs {
 #[derive(Debug, clap::Args)]
 pub struct ClusterArgs {
     /// What clients do
-    #[arg(long, value_delimiter = ',', default_value = "register,counter,exact,set,scan,session,txn", value_name = "KIND")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "register,counter,exact,set,scan,session,txn,watch,lease,lock",
+        value_name = "KIND"
+    )]
     pub workload: Vec<workload::Kind>,
     /// Decides what is drawn; without it, a new one
     #[arg(long, value_name = "N")]

@@ -1,0 +1,149 @@
+//! Witnesses: clients of watches, leases and locks. What they see does not fit a history of calls, so each judges as it
+//! goes, and leaves a testimony. They run beside the callers, from the same machines.
+//!
+//! ```text
+//!   watchers ── copy   follow every key; compared with scans, and with the puts that were acknowledged
+//!   ends               keys under leases, and timed keys: never gone early, all gone in the end
+//!   locks              holders that stand still; guarded writes never go back to an earlier holder
+//! ```
+//!
+//! **Invariant:** while faults last, no witness takes lateness for a wrong. When it is asked to stop, everything is
+//! repaired, and it finishes at least one turn.
+
+mod copy;
+mod ends;
+mod locks;
+mod watchers;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+use crate::cluster::Cluster;
+use crate::dice::Dice;
+use crate::record::Record;
+use crate::workload::{Kind, Load, options};
+
+/// Witnesses of each kind.
+const EACH: u64 = 3;
+/// After an error a witness breathes.
+const AFTER_ERROR: Duration = Duration::from_millis(100);
+/// Wrongs of one kind that are kept: one broken promise may show in every event.
+const WRONGS_MAX: usize = 100;
+
+/// What the witnesses of one promise have seen.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Testimony {
+    /// The promise.
+    pub promise: String,
+    /// What they have looked at.
+    pub judged: String,
+    /// What is wrong.
+    pub wrongs: Vec<String>,
+}
+
+/// What the witnesses of one kind share.
+#[derive(Debug)]
+struct Case {
+    record: Record,
+    letters: Vec<char>,
+    stopping: AtomicBool,
+    counts: Mutex<BTreeMap<&'static str, u64>>,
+    wrongs: Mutex<Vec<String>>,
+}
+
+impl Case {
+    fn stops(&self) -> bool {
+        self.stopping.load(Ordering::Relaxed)
+    }
+
+    fn count(&self, what: &'static str, more: usize) {
+        *self.counts.lock().entry(what).or_default() += more as u64;
+    }
+
+    fn wrong(&self, what: impl std::fmt::Display) {
+        let mut wrongs = self.wrongs.lock();
+        if wrongs.len() < WRONGS_MAX {
+            wrongs.push(format!("at {:.1} s, {what}", self.record.now_us() as f64 / 1e6));
+        }
+    }
+}
+
+/// The witnesses of one promise.
+#[derive(Debug)]
+struct Group {
+    promise: &'static str,
+    /// What is counted, in the order in which it is told.
+    counted: &'static [&'static str],
+    /// What a witness that does not end is waiting for.
+    awaited: &'static str,
+    case: Arc<Case>,
+    running: JoinSet<()>,
+}
+
+/// The witnesses of a run.
+#[derive(Debug)]
+pub struct Witnesses(Vec<Group>);
+
+impl Witnesses {
+    /// Starts those that the load names.
+    ///
+    /// # Errors
+    /// If a client cannot connect.
+    pub async fn start(cluster: &Cluster, load: &Load, seed: u64, record: &Record) -> Result<Self, String> {
+        let (machines, mut groups) = (cluster.client_addresses().len() as u64, Vec::new());
+        for kind in &load.kinds {
+            let (promise, counted, awaited) = match kind {
+                Kind::Watch => (watchers::PROMISE, watchers::COUNTED, "a watcher has not reached the version of a scan"),
+                Kind::Lease => {
+                    (ends::PROMISE, ends::COUNTED, "a key that is to end is still there, or cannot be written or read")
+                }
+                Kind::Lock => (locks::PROMISE, locks::COUNTED, "a candidate has not got the lock, or cannot write under it"),
+                _ => continue,
+            };
+            if groups.iter().any(|group: &Group| group.promise == promise) {
+                continue;
+            }
+            let (stopping, counts, wrongs) = Default::default();
+            let case = Arc::new(Case { record: record.clone(), letters: load.letters(), stopping, counts, wrongs });
+            let mut running = JoinSet::new();
+            for number in 0..EACH {
+                let (case, mut dice) = (Arc::clone(&case), Dice::of(seed, &format!("{} {number}", kind.name())));
+                let client = cluster.client(1 + number % machines, options(dice.below(u64::MAX)));
+                match kind {
+                    Kind::Watch => running.spawn(watchers::follow(case, client.await?, number, dice)),
+                    Kind::Lease => running.spawn(ends::hold(case, client.await?, number, dice)),
+                    _ => running.spawn(locks::contend(case, client, number, dice).await?),
+                };
+            }
+            groups.push(Group { promise, counted, awaited, case, running });
+        }
+        Ok(Self(groups))
+    }
+
+    /// Lets them finish. One that does not, in time, has seen a wrong.
+    pub async fn stop(self, within: Duration) -> Vec<Testimony> {
+        self.0.iter().for_each(|group| group.case.stopping.store(true, Ordering::Relaxed));
+        let (until, mut testimonies) = (Instant::now() + within, Vec::new());
+        for Group { promise, counted, awaited, case, mut running } in self.0 {
+            let all = async {
+                while let Some(ended) = running.join_next().await {
+                    ended.unwrap_or_else(|error| case.wrong(format!("a witness has ended with a panic: {error}")));
+                }
+            };
+            if timeout_at(until, all).await.is_err() {
+                case.wrong(format!("{awaited}, {within:?} after everything was repaired"));
+            }
+            let count = |what: &&str| format!("{} {what}", case.counts.lock().get(what).unwrap_or(&0));
+            let judged = counted.iter().map(count).collect::<Vec<_>>().join(", ");
+            testimonies.push(Testimony { promise: promise.to_owned(), judged, wrongs: case.wrongs.lock().clone() });
+        }
+        testimonies
+    }
+}
