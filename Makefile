@@ -6,7 +6,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup check fix proto build test upgrade sim sweep meta planted chaos chaos-all demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-splits bench-micro bench-guard doc deny package install-test
+.PHONY: help setup check fix proto build test upgrade sim sweep meta planted chaos chaos-all demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-splits bench-micro bench-guard doc deny package install-test
 
 # ccache stands in for the C++ compiler by coming first in PATH; where it is not installed the folder is not there and nothing
 # changes. CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
@@ -95,9 +95,10 @@ demo: setup ## Three nodes, a real import, a killed leader, and proof that nothi
 cluster: setup ## Start three nodes on loopback (scripts/local-cluster says how to stop them)
 	scripts/local-cluster up
 
-bench: setup ## Kontiki beside etcd, in turns, held against the targets: tables, JSON and a page (release profile; 15 minutes, or 4 with ARGS="--rounds 1"; more: bench compare --help)
+bench: setup ## Kontiki beside etcd, in turns, held against the targets: tables, JSON and a page (release profile; 20 minutes, or 4 with ARGS="--rounds 1"; without ARGS also bench-watch; more: bench compare --help)
 	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
 	"$${CARGO_TARGET_DIR:-target}/release/bench" compare $(ARGS)
+	$(if $(ARGS),,"$${CARGO_TARGET_DIR:-target}/release/bench" watch)
 
 bench-quick: setup ## Puts and gets per second, latency and CPU per operation, in a few minutes (release profile)
 	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
@@ -114,6 +115,10 @@ bench-tls: setup ## What TLS and rights cost, as ratios to an open cluster (rele
 bench-txn: setup ## Transactions: latency beside a put's, transfers beside etcd's (release profile; two minutes)
 	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
 	"$${CARGO_TARGET_DIR:-target}/release/bench" txn $(ARGS)
+
+bench-watch: setup ## Watchers, leases and locks beside etcd, held against the targets (release profile; four minutes, 7 GB; more: bench watch --help)
+	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
+	"$${CARGO_TARGET_DIR:-target}/release/bench" watch $(ARGS)
 
 bench-splits: setup ## Splits: standstill of the keys, an import of 10 GB without cuts, a Zipfian load (release profile; twenty minutes, 40 GB; more: bench splits --help)
 	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins

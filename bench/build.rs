@@ -10,7 +10,7 @@ use std::error::Error;
 use std::path::PathBuf;
 
 /// What is compiled, and whether servers are wanted too: `floor.rs` answers as etcd does.
-const FILES: [(&str, bool); 2] = [("kontiki/v1/kv.proto", false), ("etcd.proto", true)];
+const FILES: [(&str, bool); 3] = [("kontiki/v1/kv.proto", false), ("etcd.proto", true), ("etcd_lock.proto", false)];
 
 fn main() -> Result<(), Box<dyn Error>> {
     // Asked when it runs, not when it is compiled: a script compiled in one checkout may be run for another that shares its cache.

@@ -27,6 +27,7 @@ pub mod kontiki_v1 {
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated; documented in the proto files")]
 pub mod etcd_v3 {
     tonic::include_proto!("etcdserverpb");
+    tonic::include_proto!("v3lockpb");
 }
 
 use etcd_v3::kv_client::KvClient as EtcdClient;
@@ -72,7 +73,7 @@ impl Connection {
                 let request = kontiki_v1::PutRequest { key, value, ..Default::default() };
                 client.put(request).await.map(drop).map_err(refused)
             }
-            Self::Etcd(client) => client.put(etcd_v3::PutRequest { key, value }).await.map(drop).map_err(refused),
+            Self::Etcd(client) => client.put(etcd_v3::PutRequest { key, value, lease: 0 }).await.map(drop).map_err(refused),
         }
     }
 

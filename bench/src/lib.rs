@@ -5,6 +5,7 @@
 //!   quick     puts and gets in two minutes, killed leaders (stall)
 //!   nodes     the cost of nodes that are wiped, join, leave, stop and start
 //!   splits    standstills at a split, an import into an uncut cluster, a skewed load
+//!   watch     watchers, leases and locks beside etcd
 //!     │
 //!     ├── load                           callers in closed and open loops: latency, throughput
 //!     │     operation, keys, workload    their calls, keys and values
@@ -48,6 +49,7 @@ pub mod stall;
 pub mod tls;
 pub mod txn;
 pub mod usage;
+pub mod watch;
 pub mod workload;
 
 pub use failure::Failure;

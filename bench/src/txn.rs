@@ -88,7 +88,7 @@ impl Bank {
                 for (row, amount) in read.responses.into_iter().filter_map(|one| one.response_range?.kvs.pop()).zip([-1, 1]) {
                     write.compare.push(Compare { target: 2, key: row.key.clone(), mod_revision: Some(row.mod_revision) });
                     write.success.push(RequestOp {
-                        request_put: Some(PutRequest { key: row.key, value: plus(&row.value, amount) }),
+                        request_put: Some(PutRequest { key: row.key, value: plus(&row.value, amount), lease: 0 }),
                         request_range: None,
                     });
                 }

@@ -57,6 +57,11 @@ pub fn resident_bytes(pid: u32) -> Result<u64, Failure> {
     Ok(1024 * read(pid, "status", |text| number_after(text, "VmRSS:"))?)
 }
 
+/// Resident memory of a process without the files that it has mapped, which the kernel takes back when it needs room.
+pub fn anonymous_bytes(pid: u32) -> Result<u64, Failure> {
+    Ok(1024 * read(pid, "status", |text| number_after(text, "RssAnon:"))?)
+}
+
 fn read<T>(pid: u32, file: &str, parse: impl FnOnce(&str) -> Option<T>) -> Result<T, Failure> {
     let path = format!("/proc/{pid}/{file}");
     let text = std::fs::read_to_string(&path).map_err(Failure::doing(format!("reading {path}")))?;

@@ -10,10 +10,11 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use kontiki_bench::compare::{self, Cell, Choices, Way};
 use kontiki_bench::etcd::{self, Etcd};
 use kontiki_bench::keys::Distribution;
+use kontiki_bench::machine::Machine;
 use kontiki_bench::nodes::{self, Experiment};
 use kontiki_bench::operation::Operation;
 use kontiki_bench::quick::{self, Plan};
-use kontiki_bench::{Failure, figure, floor, processes, splits, tls, txn};
+use kontiki_bench::{Failure, figure, floor, processes, splits, tls, txn, watch};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// As in `kontiki`: a node may run in this process.
@@ -66,6 +67,19 @@ enum Command {
         common: Common,
         /// Give the run up after this many seconds
         #[arg(long, default_value_t = 7200)]
+        give_up_after: u64,
+    },
+    /// Watchers, leases and locks beside etcd in turns, each figure held against its target. About four minutes, 7 GB
+    Watch {
+        #[command(flatten)]
+        plan: watch::Plan,
+        /// The program etcd [default: the one on the path]
+        #[arg(long, value_name = "PATH")]
+        etcd: Option<PathBuf>,
+        #[command(flatten)]
+        common: Common,
+        /// Give the run up after this many seconds
+        #[arg(long, default_value_t = 3600)]
         give_up_after: u64,
     },
     /// A process of `compare`: the least that a replicated put can cost
@@ -329,6 +343,9 @@ fn main() -> ExitCode {
                 bounded(3600, run_txn(*rounds, *partitions, etcd.clone(), common)).await
             }
             Command::Splits { plan, common, give_up_after } => bounded(*give_up_after, run_splits(plan, common)).await,
+            Command::Watch { plan, etcd, common, give_up_after } => {
+                bounded(*give_up_after, run_watch(plan, etcd.clone(), common)).await
+            }
             Command::Quick(quick) => bounded(quick.give_up_after, run(quick)).await,
             Command::Nodes(nodes) => bounded(nodes.give_up_after, run_nodes(nodes)).await,
         }
@@ -439,6 +456,16 @@ async fn run_splits(plan: &splits::Plan, common: &Common) -> Result<(), Failure>
     let figures = splits::Run { plan, server, directory, say: &|line| eprintln!("{line}") }.measure().await?;
     println!("{}", figure::table(&figures));
     Ok(())
+}
+
+async fn run_watch(plan: &watch::Plan, etcd: Option<PathBuf>, common: &Common) -> Result<(), Failure> {
+    let (server, directory) =
+        (processes::server_binary(common.server.clone())?, common.dir.clone().map_or_else(beside_this_program, Ok)?);
+    eprint!("{}", Machine::look(&directory, &server)?.text());
+    let run = watch::Run { plan, server, directory, etcd: Etcd::find(etcd), say: &|line| eprintln!("{line}") };
+    let (figures, ended) = run.measure().await;
+    println!("{}", figure::table(&figures));
+    ended
 }
 
 async fn run_nodes(asked: &Nodes) -> Result<(), Failure> {

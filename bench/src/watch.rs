@@ -1,0 +1,173 @@
+//! `bench watch`: watchers, leases and locks beside etcd. The systems take turns, each on a new cluster of three nodes, and
+//! only one runs at a time.
+//!
+//! ```text
+//!   events, leases   the parts: the same code measures both systems
+//!   audience         watchers, and what they have heard
+//!   writers          callers that put, as fast as they can or at a rate
+//!   store            a cluster of either system, and links to it
+//!   score            the turns of a figure, held against its target
+//! ```
+
+mod audience;
+mod events;
+mod leases;
+mod score;
+mod store;
+#[cfg(test)]
+mod tests;
+mod writers;
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+
+use self::score::Sample;
+use self::store::Store;
+use crate::Failure;
+use crate::etcd::{Etcd, HOW_TO_INSTALL};
+use crate::figure::Figure;
+
+type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+
+/// What to measure.
+#[derive(Clone, Debug, Args)]
+pub struct Plan {
+    /// Only these [default: all]
+    #[arg(long, value_enum, value_delimiter = ',')]
+    pub part: Vec<Part>,
+    /// Turns of each system; memory and leases have one
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub rounds: u32,
+    /// Counted time of each cell; a quarter as much comes before it
+    #[arg(long, value_name = "MS", default_value_t = 2000, value_parser = clap::value_parser!(u64).range(100..=600_000))]
+    pub window: u64,
+    /// Connections of watchers; each has one watcher, then ten
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(2..=250))]
+    pub connections: u32,
+    /// lag: puts a second
+    #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub rate: u32,
+    /// memory: megabytes that are written
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=5000))]
+    pub megabytes: u64,
+    /// memory: writing ends after so many seconds at the latest
+    #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    pub write_within: u64,
+    /// leases: how many
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=60_000))]
+    pub leases: u32,
+    /// leases: their TTL
+    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(2..=600))]
+    pub ttl: u32,
+}
+
+impl Plan {
+    fn window(&self) -> Duration {
+        Duration::from_millis(self.window)
+    }
+}
+
+/// One experiment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Part {
+    /// Events a second to few and to many watchers, and the puts beside them
+    Events,
+    /// The time from a put to its event at a steady rate, and the servers' processor time
+    Lag,
+    /// The longest time without an event when the leader is killed
+    Silence,
+    /// Taking and releasing a lock that nobody else wants
+    Lock,
+    /// Ending many leases at once, and keeping them alive
+    Leases,
+    /// The servers' memory while a tenth of the watchers read nothing
+    Memory,
+}
+
+impl Part {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Events => "events",
+            Self::Lag => "lag",
+            Self::Silence => "silence",
+            Self::Lock => "lock",
+            Self::Leases => "leases",
+            Self::Memory => "memory",
+        }
+    }
+}
+
+/// A run.
+pub struct Run<'a> {
+    /// What to measure.
+    pub plan: &'a Plan,
+    /// The program `kontiki`.
+    pub server: PathBuf,
+    /// Where the data lies.
+    pub directory: PathBuf,
+    /// What to compare with.
+    pub etcd: Option<Etcd>,
+    /// Is given each measurement and each figure as soon as it is known.
+    pub say: &'a dyn Fn(&str),
+}
+
+impl Run<'_> {
+    /// Measures. A part that fails has no figures and does not stop the others; the error names it.
+    pub async fn measure(&self) -> (Vec<Figure>, Result<(), Failure>) {
+        if self.etcd.is_none() {
+            (self.say)(HOW_TO_INSTALL);
+        }
+        let (mut all, mut failed) = (Vec::new(), Vec::new());
+        for part in Part::value_variants().iter().filter(|part| self.plan.part.is_empty() || self.plan.part.contains(part)) {
+            match self.part(*part).await {
+                Ok(figures) => {
+                    figures.iter().for_each(|figure| (self.say)(&format!("{}; {}", figure.line(), figure.note)));
+                    all.extend(figures);
+                }
+                Err(failure) => {
+                    (self.say)(&failure.to_string());
+                    failed.push(failure.to_string());
+                }
+            }
+        }
+        (all, if failed.is_empty() { Ok(()) } else { Err(Failure::new(failed.join("\n"))) })
+    }
+
+    async fn part(&self, part: Part) -> Result<Vec<Figure>, Failure> {
+        let rounds = if matches!(part, Part::Leases | Part::Memory) { 1 } else { self.plan.rounds };
+        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        for _ in 0..rounds {
+            ours.push(self.turn(part, None).await?);
+            if let Some(etcd) = &self.etcd {
+                theirs.push(self.turn(part, Some(etcd)).await?);
+            }
+        }
+        Ok(score::figures(part.name(), &ours, &theirs))
+    }
+
+    async fn turn(&self, part: Part, etcd: Option<&Etcd>) -> Result<Vec<Sample>, Failure> {
+        let (plan, start) = (self.plan, async || Store::start(&self.server, etcd, &self.directory).await);
+        let measured = async {
+            let store = &mut start().await?;
+            match part {
+                Part::Events => events::throughput(plan, store).await,
+                Part::Lag => events::lag(plan, store).await,
+                Part::Silence => events::silence(store).await,
+                Part::Lock => leases::lock(plan, store).await,
+                Part::Leases => leases::many(plan, store).await,
+                Part::Memory => events::memory(plan, store, true).await,
+            }
+        };
+        let what = format!("{}, {}", part.name(), if etcd.is_some() { "etcd" } else { "Kontiki" });
+        let mut samples = measured.await.map_err(Failure::doing(&what))?;
+        if part == Part::Memory && etcd.is_none() {
+            let unwatched = async { events::memory(plan, &mut start().await?, false).await };
+            samples.extend(unwatched.await.map_err(Failure::doing(&what))?);
+        }
+        samples.iter().for_each(|sample| (self.say)(&format!("  {what}: {sample}")));
+        Ok(samples)
+    }
+}

@@ -1,0 +1,136 @@
+//! Watchers of either system. Those of one link share a stream, as the watchers of one process do.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use hdrhistogram::Histogram;
+use kontiki_client::{Update, WatchOptions};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::Outcome;
+use super::store::Link;
+use super::writers::{stamp, stamp_of};
+use crate::connection::etcd_v3::watch_client::WatchClient;
+use crate::connection::etcd_v3::{WatchCreateRequest, WatchRequest};
+
+/// The stamps of the events of each message.
+pub(super) type Feed = BoxStream<'static, Outcome<Vec<u64>>>;
+
+/// The first key behind those of a prefix of ASCII.
+pub(super) fn end_of(prefix: &str) -> Bytes {
+    [prefix.as_bytes(), &[u8::MAX]].concat().into()
+}
+
+/// Begins a watch of each prefix, and returns when the servers have all of them.
+pub(super) async fn feeds(link: &Link, prefixes: Vec<String>) -> Outcome<Vec<Feed>> {
+    match link {
+        Link::Kontiki(client) => {
+            let begin = async |prefix: String| {
+                let mut watch = client.watch(WatchOptions::prefix(prefix));
+                while watch.next().await.ok_or("a watch has ended")??.age.is_none() {}
+                let stamps = |update: Update| update.events.iter().filter_map(|it| it.value.as_deref()).map(stamp_of).collect();
+                Outcome::Ok(watch.map_ok(stamps).err_into().boxed())
+            };
+            futures::future::try_join_all(prefixes.into_iter().map(begin)).await
+        }
+        Link::Etcd(channel) => {
+            let create = |prefix: &String| WatchRequest {
+                create_request: Some(WatchCreateRequest { key: prefix.clone().into(), range_end: end_of(prefix) }),
+            };
+            let requests = stream::iter(prefixes.iter().map(create).collect::<Vec<_>>()).chain(stream::pending());
+            let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+            let mut answers = client.watch(requests).await?.into_inner();
+            for _ in &prefixes {
+                answers.message().await?.filter(|answer| answer.created).ok_or("etcd has not begun a watch")?;
+            }
+            let stamps = answers.map(|answer| match answer? {
+                answer if answer.canceled => Err(format!("etcd has ended a watch: {}", answer.cancel_reason).into()),
+                answer => Ok(answer.events.iter().filter_map(|it| it.kv.as_ref()).map(|row| stamp_of(&row.value)).collect()),
+            });
+            Ok(vec![stamps.boxed()])
+        }
+    }
+}
+
+/// What watchers have heard. Times are in us.
+pub(super) struct Heard {
+    pub(super) events: u64,
+    /// From when each put was due until its event was heard.
+    pub(super) lags: Histogram<u64>,
+    /// The longest time between two events of one link.
+    pub(super) silence: u64,
+    /// The stamp of the newest event; of several links, the lowest.
+    pub(super) newest: u64,
+    last_at: Option<u64>,
+}
+
+impl Heard {
+    fn new() -> Outcome<Self> {
+        Ok(Self { events: 0, lags: Histogram::new(2)?, silence: 0, newest: 0, last_at: None })
+    }
+
+    /// Adds what the same watchers have heard since.
+    pub(super) fn add(&mut self, later: &Self) -> Outcome<()> {
+        (self.events, self.silence, self.newest) = (self.events + later.events, self.silence.max(later.silence), later.newest);
+        Ok(self.lags.add(&later.lags)?)
+    }
+
+    fn note(&mut self, stamps: &[u64], times_lag: bool) -> Outcome<()> {
+        let Some(newest) = stamps.last() else { return Ok(()) };
+        let now = stamp(Instant::now());
+        self.events += stamps.len() as u64;
+        self.silence = self.silence.max(self.last_at.replace(now).map_or(0, |last| now.saturating_sub(last)));
+        self.newest = self.newest.max(*newest);
+        Ok(stamps.iter().filter(|_| times_lag).try_for_each(|due| self.lags.record(now.saturating_sub(*due)))?)
+    }
+}
+
+fn lock(heard: &Mutex<Heard>) -> MutexGuard<'_, Heard> {
+    heard.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Watchers that read until they are dropped.
+pub(super) struct Audience {
+    readers: JoinSet<Outcome<()>>,
+    /// One for each link.
+    heard: Vec<Arc<Mutex<Heard>>>,
+}
+
+impl Audience {
+    /// `each` watchers on every link; `prefix` gives what each watches, by its number.
+    pub(super) async fn gather(links: &[Link], each: u64, prefix: impl Fn(u64) -> String, times_lag: bool) -> Outcome<Self> {
+        let (mut readers, mut all) = (JoinSet::new(), Vec::new());
+        let begin = |(at, link)| feeds(link, (at * each..(at + 1) * each).map(&prefix).collect());
+        for feeds in futures::future::try_join_all((0..).zip(links).map(begin)).await? {
+            let heard = Arc::new(Mutex::new(Heard::new()?));
+            for mut feed in feeds {
+                let heard = Arc::clone(&heard);
+                readers.spawn(async move {
+                    loop {
+                        let stamps = feed.next().await.ok_or("a watch has ended")??;
+                        lock(&heard).note(&stamps, times_lag)?;
+                    }
+                });
+            }
+            all.push(heard);
+        }
+        Ok(Self { readers, heard: all })
+    }
+
+    /// What all have heard since the last call, unless a watch has failed.
+    pub(super) fn take(&mut self) -> Outcome<Heard> {
+        self.readers.try_join_next().transpose()?.transpose()?;
+        let mut all = Heard { newest: u64::MAX, ..Heard::new()? };
+        for mut heard in self.heard.iter().map(|heard| lock(heard)) {
+            all.events += std::mem::take(&mut heard.events);
+            all.silence = all.silence.max(std::mem::take(&mut heard.silence));
+            all.newest = all.newest.min(heard.newest);
+            all.lags.add(&heard.lags)?;
+            heard.lags.reset();
+        }
+        Ok(all)
+    }
+}

@@ -1,0 +1,164 @@
+//! The parts about watchers. Each cell writes keys of its own, so that it hears nothing of the one before.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::audience::{Audience, Heard, feeds};
+use super::score::{Sample, Target};
+use super::store::{At, Store};
+use super::writers::{Rows, Writers, stamp};
+use super::{Outcome, Plan};
+use crate::figure::Limit::{self, AtLeast, AtMost};
+use crate::usage::{Usage, anonymous_bytes};
+use crate::workload::VALUE_BYTES;
+
+/// Watchers of a link that is shared.
+const SHARING: u64 = 10;
+/// Between two puts while a leader is killed, and between two looks: how exactly the silence is known.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// Watchers that hear nothing by then never will.
+const HEARD_WITHIN: Duration = Duration::from_secs(30);
+/// Values while memory is measured: small ones would take minutes.
+const LARGE_BYTES: usize = 16 * 1024;
+/// Writing ends when the three nodes have this much memory together, before the kernel kills one.
+const MEMORY_BYTES_MAX: u64 = 4_000_000_000;
+
+/// What happened in the counted time of a cell.
+struct Cell {
+    watchers: String,
+    heard: Heard,
+    puts_per_second: f64,
+    events_per_second: f64,
+    cpu: Duration,
+}
+
+/// Who listens, and how fast is written.
+struct Load {
+    letter: char,
+    links: u32,
+    each: u64,
+    rate: Option<u32>,
+}
+
+async fn cell(plan: &Plan, store: &mut Store, Load { letter, links, each, rate }: Load) -> Outcome<Cell> {
+    let watchers = match (links, each) {
+        (1, 1) => "1 watcher".to_owned(),
+        (_, 1) => format!("{links} watchers"),
+        _ => format!("{} watchers on {links} connections", u64::from(links) * each),
+    };
+    let listening = store.links(links as usize, At::All).await?;
+    let mut audience = Audience::gather(&listening, each, |_| letter.into(), rate.is_some() && each == 1).await?;
+    let mut writers = Writers::start(&store.for_callers().await?, Rows { letter, shares: 1, value_bytes: VALUE_BYTES }, rate);
+    sleep(plan.window() / 4).await;
+    audience.take()?;
+    let (began, puts, used) = (Instant::now(), writers.done()?, Usage::of(&store.pids())?);
+    sleep(plan.window()).await;
+    // A short window on a busy machine grows until it has something to count.
+    let mut heard = audience.take()?;
+    while writers.done()? == puts || (links > 0 && heard.events == 0) {
+        if began.elapsed() > plan.window() + HEARD_WITHIN {
+            return Err(format!("no put or no event with {watchers} within {HEARD_WITHIN:?}").into());
+        }
+        sleep(LOOK_EVERY).await;
+        heard.add(&audience.take()?)?;
+    }
+    let per_second = |count: u64| count as f64 / began.elapsed().as_secs_f64();
+    let (puts_per_second, events_per_second) = (per_second(writers.done()? - puts), per_second(heard.events));
+    Ok(Cell { watchers, heard, puts_per_second, events_per_second, cpu: Usage::of(&store.pids())?.since(used).cpu })
+}
+
+pub(super) async fn throughput(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
+    let alone = cell(plan, store, Load { letter: 'a', links: 0, each: 0, rate: None }).await?.puts_per_second;
+    let mut samples = vec![Sample::new("puts without watchers", alone, "/s", Target::Own(Limit::None))];
+    for (letter, links, each, times) in
+        [('b', 1, 1, 3.0), ('c', plan.connections, 1, 2.0), ('d', plan.connections, SHARING, 10.0)]
+    {
+        let Cell { watchers, puts_per_second, events_per_second, .. } =
+            cell(plan, store, Load { letter, links, each, rate: None }).await?;
+        samples.push(Sample::new(format!("events to {watchers}"), events_per_second, "/s", Target::TimesEtcd(AtLeast(times))));
+        if each == SHARING {
+            let name = format!("puts beside {watchers}");
+            samples.push(Sample::new(name, puts_per_second / alone, "of those without", Target::Own(AtLeast(0.9))));
+        }
+    }
+    Ok(samples)
+}
+
+pub(super) async fn lag(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
+    let mut samples = Vec::new();
+    for (letter, each, times) in [('a', 1, 0.7), ('b', SHARING, 0.2)] {
+        let load = Load { letter, links: plan.connections, each, rate: Some(plan.rate) };
+        let Cell { watchers, heard, events_per_second, cpu, .. } = cell(plan, store, load).await?;
+        for (name, quantile) in [("median", 0.5), ("99 %", 0.99)].into_iter().filter(|_| each == 1) {
+            let ms = heard.lags.value_at_quantile(quantile) as f64 / 1e3;
+            samples.push(Sample::new(format!("{name} to {watchers}"), ms, "ms", Target::TimesEtcd(AtMost(0.3))));
+        }
+        let us = cpu.as_secs_f64() * 1e6 / heard.events as f64;
+        samples.push(Sample::new(
+            format!("processor time of an event to {watchers}"),
+            us,
+            "us",
+            Target::TimesEtcd(AtMost(times)),
+        ));
+        let share = 100.0 * events_per_second / (f64::from(plan.rate) * f64::from(plan.connections) * each as f64);
+        samples.push(Sample::new(format!("events that {watchers} heard"), share, "% of those due", Target::Own(Limit::None)));
+    }
+    Ok(samples)
+}
+
+/// etcd's callers and watchers are at the nodes that survive. Those of Kontiki may have to move.
+pub(super) async fn silence(store: &mut Store) -> Outcome<Vec<Sample>> {
+    let (rows, listening) = (Rows { letter: 'a', shares: 1, value_bytes: VALUE_BYTES }, store.links(6, At::Followers).await?);
+    let mut audience = Audience::gather(&listening, 1, |_| rows.letter.into(), false).await?;
+    let _writers = Writers::regardless(store.links(2, At::Followers).await?, rows, LOOK_EVERY);
+    silence_until_news(&mut audience).await?;
+    store.kill_leader().await?;
+    let ms = silence_until_news(&mut audience).await? as f64 / 1e3;
+    Ok(vec![Sample::new("longest, when the leader is killed", ms, "ms", Target::TimesEtcd(AtMost(0.3)))])
+}
+
+/// Waits until every link has heard of a put that is due after now. Returns the longest silence until then, in us.
+async fn silence_until_news(audience: &mut Audience) -> Outcome<u64> {
+    let (began, mut heard) = (Instant::now(), audience.take()?);
+    while heard.newest <= stamp(began) {
+        if began.elapsed() > HEARD_WITHIN {
+            return Err(format!("a watcher has heard nothing new for {HEARD_WITHIN:?}").into());
+        }
+        sleep(LOOK_EVERY).await;
+        heard.add(&audience.take()?)?;
+    }
+    Ok(heard.silence)
+}
+
+/// A tenth of the watchers watch all keys and read nothing; the others share the keys and read.
+pub(super) async fn memory(plan: &Plan, store: &mut Store, is_watched: bool) -> Outcome<Vec<Sample>> {
+    let pids = store.pids();
+    let look = || pids.iter().map(|pid| anonymous_bytes(*pid)).collect::<Result<Vec<_>, _>>();
+    let (idle, deaf) = (look()?, plan.connections.div_ceil(10));
+    let rows = Rows { letter: 'a', shares: u64::from(plan.connections - deaf) * SHARING, value_bytes: LARGE_BYTES };
+    let links = store.links(if is_watched { plan.connections as usize } else { 0 }, At::All).await?;
+    let (deaf, reading) = links.split_at_checked(deaf as usize).unwrap_or_default();
+    let _unread =
+        futures::future::try_join_all(deaf.iter().map(|link| feeds(link, vec![rows.letter.into(); SHARING as usize]))).await?;
+    let mut audience = Audience::gather(reading, SHARING, |number| rows.share(number), false).await?;
+    let mut writers = Writers::start(&store.for_callers().await?, rows, None);
+    let (until, mut most, mut growth, mut written) = (Instant::now() + Duration::from_secs(plan.write_within), 0, 0, 0);
+    while written < plan.megabytes * 1_000_000 && Instant::now() < until && most < MEMORY_BYTES_MAX {
+        sleep(LOOK_EVERY * 5).await;
+        written = writers.done()? * LARGE_BYTES as u64;
+        let now = look()?;
+        most = most.max(now.iter().sum());
+        growth = now.iter().zip(&idle).fold(growth, |growth, (now, idle)| growth.max(now.saturating_sub(*idle)));
+    }
+    audience.take()?;
+    let sample = |name: &str, bytes: u64, target| Sample::new(name, bytes as f64 / 1e6, "MB", target);
+    if !is_watched {
+        return Ok(vec![sample("growth of a node without watchers", growth, Target::Own(Limit::None))]);
+    }
+    Ok(vec![
+        sample("written", written, Target::Own(Limit::None)),
+        sample("peak of three nodes", most, Target::TimesEtcd(AtMost(0.2))),
+        sample("growth of a node", growth, Target::Own(AtMost(150.0))),
+    ])
+}

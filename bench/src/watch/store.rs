@@ -1,0 +1,132 @@
+//! A new cluster of either system, and links to it. Kontiki has one partition, and is called through its client library.
+
+use std::path::Path;
+
+use kontiki::{Client, ClientOptions};
+use tempfile::TempDir;
+use tonic::transport::Channel;
+
+use super::Outcome;
+use crate::connection::etcd_v3::kv_client::KvClient;
+use crate::connection::{Connection, channel};
+use crate::etcd::{Etcd, EtcdServers};
+use crate::leaders;
+use crate::processes::{self, ClusterSettings, Members, Servers};
+
+/// Connections that the callers of etcd share. Those of Kontiki share one client.
+const ETCD_CONNECTIONS: usize = 12;
+
+/// What one process of an application would have.
+#[derive(Clone)]
+pub(super) enum Link {
+    Kontiki(Client),
+    Etcd(Channel),
+}
+
+impl Link {
+    pub(super) fn connection(&self) -> Connection {
+        match self.clone() {
+            Self::Kontiki(client) => Connection::Library(client),
+            Self::Etcd(channel) => Connection::Etcd(KvClient::new(channel)),
+        }
+    }
+}
+
+/// The nodes of etcd that links go to, in turn. A client of Kontiki chooses by itself.
+#[derive(Clone, Copy)]
+pub(super) enum At {
+    All,
+    Leader,
+    Followers,
+}
+
+enum Nodes {
+    Kontiki(Servers),
+    Etcd(EtcdServers),
+}
+
+/// Three nodes that serve. They are killed, and their data is removed, when this is dropped.
+pub(super) struct Store {
+    nodes: Nodes,
+    _directory: TempDir,
+}
+
+impl Store {
+    /// Starts etcd if it is given, else Kontiki.
+    pub(super) async fn start(server: &Path, etcd: Option<&Etcd>, directory: &Path) -> Outcome<Self> {
+        let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(directory)?;
+        if let Some(etcd) = etcd {
+            let mut nodes = etcd.start(directory.path())?;
+            nodes.leader().await?;
+            return Ok(Self { nodes: Nodes::Etcd(nodes), _directory: directory });
+        }
+        let settings = ClusterSettings {
+            binary: server.to_owned(),
+            directory: directory.path().into(),
+            name: "watch".to_owned(),
+            members: Members::on_loopback(3)?,
+            partitions: 1,
+            http: None,
+            flags: vec![],
+        };
+        let mut servers = Servers::start(settings, &[1, 2, 3])?;
+        let client = connect(&mut servers).await?;
+        processes::wait_until_served(&mut servers, &client, 3).await?;
+        Ok(Self { nodes: Nodes::Kontiki(servers), _directory: directory })
+    }
+
+    /// New links, each with connections of its own.
+    pub(super) async fn links(&mut self, count: usize, at: At) -> Outcome<Vec<Link>> {
+        let mut links = Vec::new();
+        match &mut self.nodes {
+            Nodes::Kontiki(servers) => {
+                for _ in 0..count {
+                    links.push(Link::Kontiki(connect(servers).await?));
+                }
+            }
+            Nodes::Etcd(nodes) => {
+                let leader = nodes.leader().await?;
+                let chosen = nodes.members().all().iter().filter(|(node, _)| match at {
+                    At::All => true,
+                    At::Leader => *node == leader,
+                    At::Followers => *node != leader,
+                });
+                for (_, addr) in chosen.cycle().take(count) {
+                    links.push(Link::Etcd(channel(addr).await?));
+                }
+            }
+        }
+        Ok(links)
+    }
+
+    /// The links that many callers share.
+    pub(super) async fn for_callers(&mut self) -> Outcome<Vec<Link>> {
+        self.links(if matches!(self.nodes, Nodes::Etcd(_)) { ETCD_CONNECTIONS } else { 1 }, At::Leader).await
+    }
+
+    pub(super) fn pids(&self) -> Vec<u32> {
+        match &self.nodes {
+            Nodes::Kontiki(servers) => servers.pids(),
+            Nodes::Etcd(nodes) => nodes.pids(),
+        }
+    }
+
+    /// Ends the node that leads with SIGKILL.
+    pub(super) async fn kill_leader(&mut self) -> Outcome<()> {
+        match &mut self.nodes {
+            Nodes::Kontiki(servers) => {
+                let leading = leaders::of_user_partitions(&connect(servers).await?).await?;
+                Ok(servers.kill(*leading.first().ok_or("no node leads the user partition")?)?)
+            }
+            Nodes::Etcd(nodes) => {
+                let leader = nodes.leader().await?;
+                Ok(nodes.kill(leader)?)
+            }
+        }
+    }
+}
+
+async fn connect(servers: &mut Servers) -> Outcome<Client> {
+    let addrs = servers.settings().members.addrs();
+    Ok(processes::connect(servers, &addrs, &ClientOptions::default()).await?)
+}
