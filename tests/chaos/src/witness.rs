@@ -68,8 +68,8 @@ impl Case {
     }
 
     fn wrong(&self, what: impl std::fmt::Display) {
-        let mut wrongs = self.wrongs.lock();
-        if wrongs.len() < WRONGS_MAX {
+        let (mut wrongs, what) = (self.wrongs.lock(), what.to_string());
+        if wrongs.len() < WRONGS_MAX && !wrongs.iter().any(|known| known.ends_with(&what)) {
             wrongs.push(format!("at {:.1} s, {what}", self.record.now_us() as f64 / 1e6));
         }
     }

@@ -68,7 +68,7 @@ impl Turn<'_> {
                 match row {
                     Some(_) => left.push((key, is_leased)),
                     None if is_young => {
-                        case.wrong(format!("`{key}` is gone {:?} after it was sent with a TTL of {ttl:?}", sent.elapsed()))
+                        case.wrong(format!("`{key}` is gone {:.2?} after it was sent with a TTL of {ttl:?}", sent.elapsed()))
                     }
                     None if is_held => case.wrong(format!("`{key}` is gone, while its holder relies on a renewal for {ttl:?}")),
                     None => case.count(ENDED, 1),
