@@ -129,6 +129,7 @@ async fn load(client: Client, writes: Writes, mut source: Source, next: Arc<Atom
                 .fold(WriteBatch::new(), |batch, row| batch.put(format!("{prefix}/{row:03}"), source.bytes(VALUE_BYTES)))
         };
         while let Err(error) = client.write(batch()).await {
+            eprintln!("a write has failed: {error}");
             if failed.fetch_add(1, Ordering::Relaxed) >= FAILURES_MAX {
                 return Err(format!("over {FAILURES_MAX} writes have failed, the last with: {error}").into());
             }

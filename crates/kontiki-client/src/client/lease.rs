@@ -2,7 +2,8 @@
 
 pub(super) mod renewer;
 
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,6 +36,10 @@ struct Held {
     /// How much longer the store waits.
     delay: Duration,
     standing: watch::Sender<Standing>,
+    /// When a grant was first sent under a request id of the caller's own: a repeat is answered for that one.
+    first_sent: OnceLock<Instant>,
+    /// Whether its last renewal was refused. It is then renewed alone, so that it takes no other lease with it.
+    was_refused: AtomicBool,
 }
 
 impl Held {
@@ -115,9 +120,15 @@ impl Lease {
         (*self.0.standing.borrow() == Standing::Ungranted).then(|| ms(self.0.ttl.saturating_add(self.0.delay)))
     }
 
+    /// Notes that a write which may grant it is sent, and that its caller may repeat it.
+    pub(super) fn note_repeatable(&self, sent: Instant) {
+        self.0.first_sent.get_or_init(|| sent);
+    }
+
     /// Notes that a write which has granted it was sent at an instant.
     pub(super) fn note_granted(&self, sent: Instant) {
         if self.to_grant().is_some() {
+            let sent = self.0.first_sent.get().map_or(sent, |first| sent.min(*first));
             self.0.confirm(sent);
             self.0.client.shared.renewer.add(&self.0, sent);
         }
@@ -146,7 +157,15 @@ impl Client {
     /// As [`Client::new_lease`], but the store ends it `delay` later than its holder believes.
     pub fn new_delayed_lease(&self, at: impl Into<Bytes>, ttl: Duration, delay: Duration) -> Lease {
         let name = LeaseRef { id: LeaseId(self.router().draw_lease()), at: key::internal(self.namespace, &at.into()) };
-        Lease(Arc::new(Held { client: self.clone(), name, ttl, delay, standing: watch::Sender::new(Standing::Ungranted) }))
+        Lease(Arc::new(Held {
+            client: self.clone(),
+            name,
+            ttl,
+            delay,
+            standing: watch::Sender::new(Standing::Ungranted),
+            first_sent: OnceLock::new(),
+            was_refused: AtomicBool::new(false),
+        }))
     }
 
     /// Ends any lease, with its keys. Returns whether it was there.

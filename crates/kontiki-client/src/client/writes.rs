@@ -103,6 +103,9 @@ impl Client {
             return Err(Reject::lease_ended(ended.at()).into());
         }
         let sent = Instant::now();
+        if request.is_some() {
+            branches.iter().flat_map(|(_, leases)| leases).for_each(|lease| lease.note_repeatable(sent));
+        }
         let mut written = self.commit(txn).await?;
         if let Some((changes, leases)) = branches.get(written.value.0 as usize) {
             written.value.1.results.truncate(*changes);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures::future::try_join_all;
 use futures::{FutureExt as _, TryFutureExt as _};
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, page_of};
-use kontiki_types::{CallError, KeyRange, Level, PartitionId, PartitionMap, Reject, Version, limits};
+use kontiki_types::{CallError, KeyRange, Level, PartitionId, PartitionMap, ReadLevel, Reject, Version, limits};
 use tokio::time::Instant;
 
 use super::read::shape;
@@ -119,7 +119,14 @@ impl Router {
         let send = |target: &Target, cut: KeyRange, time| {
             target.endpoint.lifetimes(target.route, cut.clone(), at, time).map_ok(|page| (page, cut)).boxed()
         };
-        Ok(self.perform(&mut call, Aim::Leader, place, send).await.map_err(Failure::into_call)?.1)
+        match self.perform(&mut call, Aim::LeaderFirst, place, send).await.map_err(Failure::into_call) {
+            // A read at the version moves the clock of an idle partition there.
+            Err(CallError::Reject(Reject::VersionInFuture { .. })) => {
+                self.clock_at(&range.start, &ReadLevel::Snapshot(at), call.part()).await?;
+                Ok(self.perform(&mut call, Aim::LeaderFirst, place, send).await.map_err(Failure::into_call)?.1)
+            }
+            answer => Ok(answer?.1),
+        }
     }
 }
 

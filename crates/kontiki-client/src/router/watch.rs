@@ -1,10 +1,11 @@
 //! Follows a range of one partition at any of its replicas, and moves on when that one fails, is silent, or falls behind.
+//! It begins with the local one, else with the leader: a follower hears of a commit up to 20 ms later.
 
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use kontiki_types::watch::Subscription;
-use kontiki_types::{CallError, PartitionId, PartitionMap, Reject};
+use kontiki_types::{CallError, PartitionId, PartitionMap, ReadLevel, Reject, Version};
 use tokio::time::{Instant, timeout};
 
 use super::{Aim, Call, Failure, Place, Router, Target};
@@ -83,6 +84,18 @@ impl Router {
         }
     }
 
+    /// Refuses a version that no partition has reached: a watch behind it would skip the writes to come.
+    pub(crate) async fn check_reached(&self, key: &[u8], version: Version, call: Call) -> Result<(), CallError> {
+        if self.is_named(version) {
+            return Ok(());
+        }
+        match self.clock_at(key, &ReadLevel::Snapshot(version), call).await {
+            // The watch says that itself, or begins anew.
+            Ok(_) | Err(CallError::Reject(Reject::VersionTooOld { .. })) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     async fn subscribe(&self, asked: &Subscription, call: &mut Call) -> Result<(Target, Answers<Delivery>), Failure> {
         let place = |map: &PartitionMap| match map.cut(&asked.range).as_deref() {
             None | Some([]) => Place::Nowhere,
@@ -90,9 +103,9 @@ impl Router {
             Some([(at, _), ..]) => Place::Across(Reject::StaleEpoch { partition: map.partitions[*at].id, descriptors: vec![] }),
         };
         loop {
-            let (target, ()) = self.target(call, Aim::Any, place).await?;
+            let (target, ()) = self.target(call, Aim::Near, place).await?;
             let send = |time| target.endpoint.watch(target.route, asked.clone(), time);
-            if let Ok(deliveries) = self.attempt(call, &target, Aim::Any, false, send).await? {
+            if let Ok(deliveries) = self.attempt(call, &target, Aim::Near, false, send).await? {
                 return Ok((target, deliveries));
             }
         }

@@ -31,6 +31,8 @@ pub(crate) struct Seen {
     pub(crate) applied_ms: u64,
     /// Changes whenever a reading is applied.
     pub(crate) applied_at: u64,
+    /// A sealed partition takes no renewal.
+    pub(crate) is_sealed: bool,
 }
 
 /// The count of one replica.
@@ -71,7 +73,7 @@ impl LedTime {
             count.heard_at = Some(now);
         }
         let passed = count.turned_at.replace(now).map_or(Duration::ZERO, |before| now - before);
-        let silence = seen.leads.map(|(_, ago)| ago).or(count.heard_at.map(|at| now - at));
+        let silence = seen.leads.map(|(_, ago)| ago).or(count.heard_at.map(|at| now - at)).filter(|_| !seen.is_sealed);
         let counted = if silence.is_some_and(|silence| silence <= self.patience) { passed.min(TURN_MAX) } else { Duration::ZERO };
         let leads = seen.leads.map(|(leader, _)| leader);
         let has_led = leads.is_some() && leads == count.leads;
@@ -98,18 +100,21 @@ mod tests {
 
     fn turn(time: &LedTime, leads: Option<(u64, Duration)>, (applied_ms, applied_at): (u64, u64)) -> Option<u64> {
         let leads = leads.map(|(term, ago)| (LeaderId { term, node_id: 1 }, ago));
-        time.turn(|| Seen { leads, applied_ms, applied_at }).map(|reading| reading.ms)
+        time.turn(|| Seen { leads, applied_ms, applied_at, is_sealed: false }).map(|reading| reading.ms)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_counts_neither_its_pauses_nor_the_time_without_a_majority() {
+    async fn a_leader_counts_no_time_in_which_it_takes_no_renewal() {
         let time = LedTime::new(6 * TURN);
         assert_eq!(turn(&time, Some((1, Duration::ZERO)), (5000, 1)), Some(5000));
         for (passes, confirmed, expected) in [(TURN, TURN, 5100), (50 * TURN, TURN, 5300), (TURN, 7 * TURN, 5300)] {
             advance(passes).await;
             assert_eq!(turn(&time, Some((1, confirmed)), (5000, expected)), Some(expected));
         }
-        assert_eq!(time.take_stood(), 49 * TURN);
+        advance(TURN).await;
+        let leads = Some((LeaderId { term: 1, node_id: 1 }, TURN));
+        let sealed = time.turn(|| Seen { leads, applied_ms: 5000, applied_at: 5300, is_sealed: true });
+        assert_eq!((sealed.map(|reading| reading.ms), time.take_stood()), (Some(5300), 50 * TURN));
     }
 
     #[tokio::test(start_paused = true)]

@@ -14,13 +14,14 @@
 //! **Invariant:** only the log moves a horizon. This loop decides when, and where it is worth rewriting files; it never
 //! decides what may be read.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Weak;
 use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_storage::engine::Part;
 use kontiki_storage::schema;
-use kontiki_types::{CallError, ClockKind, Command, Fault, Reply, Version};
+use kontiki_types::{CallError, ClockKind, Command, Fault, PartitionId, Reply, Version};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -82,6 +83,8 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 struct Keeper {
     /// For clocks that count writes: where they stood a while ago.
     ages: Ages,
+    /// For the others: where they stood at each round of the last retention.
+    clocks: BTreeMap<PartitionId, VecDeque<(Instant, Version)>>,
     /// How many parts the last rounds have looked at, of all that there are.
     next_part: usize,
 }
@@ -96,6 +99,7 @@ impl Keeper {
             tracing::debug!("not every horizon was moved in time; it is tried again");
         }
         self.ages.keep_only(groups);
+        self.clocks.retain(|partition, _| groups.get(*partition).is_some());
         if let Err(fault) = self.reclaim(groups).await {
             tracing::warn!(%fault, "old versions were not removed from disk; it is tried again");
         }
@@ -109,10 +113,24 @@ impl Keeper {
         let age = Duration::from_millis(retention_ms);
         let counted = Version(self.ages.older_than(group.partition(), clock.0, Instant::now(), age));
         let target = match reader.descriptor().clock {
-            ClockKind::Hybrid => Version::from_ms(groups.wall_ms().saturating_sub(retention_ms)),
+            ClockKind::Hybrid => {
+                let stood = self.stood(group.partition(), clock, Instant::now(), age);
+                Version::from_ms(groups.wall_ms().saturating_sub(retention_ms)).min(stood)
+            }
             ClockKind::Counter => counted,
         };
         (group.is_leader() && reader.seal().is_none() && target.min(clock) > reader.horizon()).then_some(target)
+    }
+
+    /// Where a clock stood at least `age` ago, or when it was first seen to run. An idle partition gives its readers an old
+    /// version, which must outlast the next write by the retention.
+    fn stood(&mut self, partition: PartitionId, clock: Version, now: Instant, age: Duration) -> Version {
+        let seen = self.clocks.entry(partition).or_default();
+        seen.extend((clock > Version::ZERO).then_some((now, clock)));
+        while seen.get(1).is_some_and(|(at, _)| now.saturating_duration_since(*at) >= age) {
+            seen.pop_front();
+        }
+        seen.front().map_or(clock, |(_, stood)| *stood)
     }
 
     /// Rewrites what is mostly dead.
@@ -234,6 +252,18 @@ mod tests {
         assert!(cluster.group(0).is_leader() && lone.reader().horizon() == Version::ZERO);
         timeout(2 * ADVANCE_WITHIN, Keeper::default().round(cluster.groups(0))).await.expect("a round ends");
         assert!(lone.reader().horizon() > Version::ZERO, "it needs no other node");
+    }
+
+    #[test]
+    fn the_version_of_an_idle_partition_outlasts_the_next_write_by_the_retention() {
+        let (mut keeper, start) = (Keeper::default(), Instant::now());
+        let mut stood = |seconds, clock| {
+            keeper.stood(PartitionId(2), Version(clock), start + Duration::from_secs(seconds), Duration::from_secs(10)).0
+        };
+        assert_eq!(
+            [stood(0, 0), stood(1, 5), stood(100, 5), stood(101, 900), stood(110, 950), stood(111, 950)],
+            [0, 5, 5, 5, 5, 900]
+        );
     }
 
     #[test]

@@ -7,8 +7,8 @@ use kontiki_raft::Group;
 use kontiki_storage::ends::Table;
 use kontiki_types::lease::{EndStep, LeaseId, LeaseRef};
 use kontiki_types::limits::{ENTRY_BYTES_MAX, LEASE_KEYS_MAX};
-use kontiki_types::txn::StepReply;
-use kontiki_types::{Bytes, CallError};
+use kontiki_types::txn::{Spans, StepReply};
+use kontiki_types::{Bytes, CallError, KeyRange};
 use tokio::time::{sleep, timeout};
 
 use crate::state::this_node::ThisNode;
@@ -22,11 +22,24 @@ const APPLIED_WITHIN: Duration = Duration::from_millis(100);
 
 /// Returns how many leases and timed keys have ended.
 async fn step(group: &Group, step: EndStep) -> Result<(u64, u64), CallError> {
+    let _claim = if step == EndStep::Time { None } else { group.make_way(|| keys_of(group, &step)).await };
     let reply = timeout(STEP_WITHIN, group.end_step(group.descriptor().epoch, step)).await;
     match reply.map_err(|_| CallError::ambiguous(format!("no answer within {STEP_WITHIN:?}")))?? {
         StepReply::Ended { leases, keys } => Ok((leases, keys)),
         _ => Ok((0, 0)),
     }
+}
+
+/// The keys that a step may delete.
+fn keys_of(group: &Group, step: &EndStep) -> Spans {
+    let (leases, timed): (&[LeaseId], &[Bytes]) = match step {
+        EndStep::Expire { leases, keys } => (leases, keys),
+        EndStep::Gone { leases, .. } => (leases, &[]),
+        EndStep::Time | EndStep::Renew { .. } => (&[], &[]),
+    };
+    let ends = group.reader().ends();
+    let table = ends.lock();
+    leases.iter().flat_map(|lease| table.keys_of(*lease)).chain(timed).map(|key| KeyRange::of_key(key)).collect()
 }
 
 /// Puts the led time into the log.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kontiki_raft::{Group, Groups};
 use kontiki_types::access::Need;
-use kontiki_types::lease::EndStep;
+use kontiki_types::lease::{EndStep, LeaseId};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Reshape, ReshapeStep, Seal, Split, check_may_reshape};
 use kontiki_types::{CallError, PartitionId, Reject, Reply, Retry};
@@ -93,6 +93,13 @@ impl Local {
         if seal.into.partition != own.id || !self.this.replica(right).is_some_and(is_meant) {
             return Err(Reject::invalid(format!("{right} is no neighbour that is sealed for {}; seal it first", own.id)).into());
         }
+        if let Some(lease) = self.this.replica(right).and_then(|right| shared_number(left, &right)) {
+            let why = format!(
+                "{} and {right} have different leases with the number {lease}; end one, and draw numbers at random",
+                own.id
+            );
+            return Err(Reject::invalid(why).into());
+        }
         Ok(())
     }
 }
@@ -104,4 +111,12 @@ async fn record_time(group: &Group, absorbed: Option<Group>) -> Result<(), CallE
         group.end_step(group.descriptor().epoch, EndStep::Time).await?;
     }
     Ok(())
+}
+
+/// A number that two partitions use for different leases. A merge would make one lease of them.
+fn shared_number(left: &Group, right: &Group) -> Option<LeaseId> {
+    let theirs: Vec<_> = right.reader().ends().lock().statuses(LeaseId(0), 0).collect();
+    let ends = left.reader().ends();
+    let own = ends.lock();
+    theirs.into_iter().find(|lease| own.place_of(lease.id).is_some_and(|at| *at != lease.at)).map(|lease| lease.id)
 }

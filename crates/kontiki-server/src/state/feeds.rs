@@ -12,12 +12,15 @@ use kontiki_types::limits::WATCHES_MAX;
 use kontiki_types::watch::Subscription;
 use kontiki_types::{CallError, PartitionId, Retry, Version};
 use parking_lot::{Mutex, RwLock};
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 pub(crate) use self::taps::Tap;
 use self::taps::{Hits, Taps};
 
+/// Watches without a route: other nodes may send each its credit, which then waits here.
+const UNROUTED_MAX: usize = 16 * 1024;
 /// Pages of history that are read at once.
 const PAGES_MAX: usize = 4;
 
@@ -25,22 +28,34 @@ const PAGES_MAX: usize = 4;
 pub(crate) struct Feeds {
     pub(crate) all: Mutex<BTreeMap<PartitionId, Arc<Feed>>>,
     places: Arc<Semaphore>,
+    unrouted: Arc<Semaphore>,
     pub(crate) pages: Semaphore,
+    /// The node's own. An embedded watcher's runtime may stand still, and other watchers share what it starts.
+    pub(crate) runtime: Handle,
     /// How long old versions are kept.
     pub(crate) retention: Duration,
 }
 
 impl Feeds {
     pub(crate) fn new(retention: Duration) -> Self {
-        Self { all: Mutex::default(), places: Arc::new(Semaphore::new(WATCHES_MAX)), pages: Semaphore::new(PAGES_MAX), retention }
+        let [places, unrouted] = [WATCHES_MAX, UNROUTED_MAX].map(|most| Arc::new(Semaphore::new(most)));
+        Self { all: Mutex::default(), places, unrouted, pages: Semaphore::new(PAGES_MAX), runtime: Handle::current(), retention }
     }
 
-    /// Takes places among the watches of this node.
-    pub(crate) fn admit(&self, places: u32) -> Result<OwnedSemaphorePermit, Retry> {
-        let full =
-            |_| Retry::Overloaded { what: "the watches of this node".to_owned(), limit: WATCHES_MAX as u64, retry_after_ms: 500 };
-        self.places.clone().try_acquire_many_owned(places).map_err(full)
+    /// Takes places among the watches that the replicas of this node serve.
+    pub(crate) fn admit(&self, places: usize) -> Result<OwnedSemaphorePermit, Retry> {
+        take(&self.places, places, "the number of watches of this node", WATCHES_MAX)
     }
+
+    /// Takes places among the watches that this node follows for callers that name no route.
+    pub(crate) fn admit_unrouted(&self, places: usize) -> Result<OwnedSemaphorePermit, Retry> {
+        take(&self.unrouted, places, "the number of this node's watches without a route", UNROUTED_MAX)
+    }
+}
+
+fn take(of: &Arc<Semaphore>, places: usize, what: &str, limit: usize) -> Result<OwnedSemaphorePermit, Retry> {
+    let full = |_| Retry::Overloaded { what: what.to_owned(), limit: limit as u64, retry_after_ms: 500 };
+    of.clone().try_acquire_many_owned(u32::try_from(places).unwrap_or(u32::MAX)).map_err(full)
 }
 
 /// One watched replica, under one pair of bounds.

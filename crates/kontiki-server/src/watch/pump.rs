@@ -37,7 +37,7 @@ pub(super) fn tap(this: &ThisNode, group: &Group, bounds: u64, asked: &Subscript
     }
     let tap = feed.tap(asked);
     drop(all);
-    tokio::spawn(pump.run());
+    this.feeds().runtime.spawn(pump.run());
     (feed, tap)
 }
 
@@ -64,6 +64,7 @@ impl Pump {
         let (mut applied, mut ticks) = (self.group.applied(), interval_at(Instant::now() + TICK, TICK));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         applied.mark_changed();
+        self.move_clock();
         let stopping = self.this.stopping().clone();
         let mut stopped = std::pin::pin!(stopping.cancelled());
         loop {
@@ -123,7 +124,7 @@ impl Pump {
     }
 
     /// Has the leader of an idle partition give a version. Marks would else stay where the last write has left them, and
-    /// the horizon would pass them right behind the next one.
+    /// a merge could bring a horizon above them.
     fn move_clock(&mut self) {
         let (clock, descriptor, now) = (self.feed.reader.clock(), self.group.descriptor(), Instant::now());
         let every = self.this.feeds().retention / MOVES_PER_RETENTION;

@@ -9,13 +9,20 @@ use kontiki_raft::Group;
 use kontiki_storage::mvcc::{Between, Events};
 use kontiki_types::command::Route;
 use kontiki_types::watch::{Event, Frontier, Subscription};
-use kontiki_types::{CallError, Reject, Version};
+use kontiki_types::{CallError, Reject, Version, limits};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::pump;
 use crate::state::feeds::{Feed, Now, Tap};
 use crate::state::this_node::ThisNode;
+
+/// A mark has a few pieces for each partition that it has met, and each is levelled with a message of its own.
+const PIECES_MAX: usize = 4096;
+/// What a piece takes besides its key.
+const PIECE_BYTES: usize = 64;
+/// A watch takes one more of the node's places for so many bytes of its mark.
+const PLACE_BYTES: usize = 1024;
 
 static NO_EVENTS: LazyLock<Arc<Vec<Event>>> = LazyLock::new(Arc::default);
 
@@ -37,10 +44,13 @@ pub(crate) fn watch(
     asked: Subscription,
     turns: Turns,
 ) -> Result<Answers<Delivery>, CallError> {
-    let place = this.feeds().admit(1)?;
+    let at = asked.after.within(&asked.range);
+    let (pieces, bytes) =
+        at.pieces(&asked.range).fold((0, 0), |(pieces, bytes), (piece, _)| (pieces + 1, bytes + PIECE_BYTES + piece.start.len()));
+    limits::at_most("pieces of a mark in one partition", pieces, PIECES_MAX)?;
+    let place = this.feeds().admit(1 + bytes / PLACE_BYTES)?;
     let (feed, tap) = pump::tap(this, group, route.epoch.bounds, &asked);
     this.metrics().watch().watches.inc();
-    let at = asked.after.within(&asked.range);
     let watcher = Watcher { this: this.clone(), feed, tap, at, complete_at: None, ticks: None, turns, _place: place };
     let deliveries = stream::try_unfold(watcher, |mut watcher| async {
         let next = watcher.next().await.inspect_err(|error| watcher.this.metrics().watch().ended(error));
@@ -144,7 +154,7 @@ impl Watcher {
     /// In a task of its own: a caller that stops taking must not keep a place that other watchers wait for.
     async fn read_engine(&self, missing: Between) -> Result<Events, CallError> {
         let (this, reader) = (self.this.clone(), self.feed.reader.clone());
-        let reading = tokio::spawn(async move {
+        let reading = self.this.feeds().runtime.spawn(async move {
             let _place = this.feeds().pages.acquire().await;
             this.metrics().watch().pages.inc();
             this.blocking(move || reader.events(&missing)).await

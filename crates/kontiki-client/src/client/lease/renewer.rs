@@ -2,6 +2,7 @@
 //! application's runtime, so a process that stands still loses its leases.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -100,7 +101,8 @@ impl Renewer {
         };
         let mut by_caller: Vec<Vec<Arc<Held>>> = Vec::new();
         for lease in due.values().filter_map(Weak::upgrade).filter(|lease| *lease.standing.borrow() != Standing::Ended) {
-            match by_caller.iter_mut().find(|leases| leases[0].client.on_behalf == lease.client.on_behalf) {
+            let shares = |one: &Held| !one.was_refused.load(Relaxed) && one.client.on_behalf == lease.client.on_behalf;
+            match by_caller.iter_mut().find(|leases| shares(&lease) && shares(&leases[0])) {
                 Some(leases) => leases.push(lease),
                 None => by_caller.push(vec![lease]),
             }
@@ -119,6 +121,7 @@ impl Renewer {
         for (at, lease) in leases.iter().enumerate().filter_map(|(at, lease)| Some((at, lease.upgrade()?))) {
             match &answer {
                 Ok((sent, ttls)) if ttls.get(at) != Some(&0) => {
+                    lease.was_refused.store(false, Relaxed);
                     lease.confirm(*sent);
                     self.add(&lease, *sent);
                 }
@@ -126,7 +129,9 @@ impl Renewer {
                     lease.standing.send_replace(Standing::Ended);
                 }
                 // A right may be granted again while the lease lasts.
-                Err(Failure::Call(CallError::Reject(_) | CallError::Denied(_))) => self.add(&lease, Instant::now()),
+                Err(Failure::Call(CallError::Reject(_) | CallError::Denied(_))) if lease.was_refused.swap(true, Relaxed) => {
+                    self.add(&lease, Instant::now());
+                }
                 Err(_) => self.add_at(&lease, Instant::now()),
             }
         }

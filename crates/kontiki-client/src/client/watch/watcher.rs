@@ -18,9 +18,10 @@ use tokio::time::{Instant, sleep};
 use super::options::{Start, WatchOptions};
 use super::sorter::Sorter;
 use crate::client::Client;
+use crate::client::batch::WriteBatch;
 use crate::client::keys::user;
 use crate::endpoint::delivery::Delivery;
-use crate::router::{Failure, Follower};
+use crate::router::{Extent, Failure, Follower};
 
 /// The shortest time between two updates without events.
 const QUIET_EVERY: Duration = Duration::from_millis(400);
@@ -117,7 +118,10 @@ impl Watcher {
                 let now = self.now().await?;
                 self.start_at(Frontier::even(now), Phase::Events);
             }
-            Start::Version(version) => self.start_at(Frontier::even(version), Phase::Events),
+            Start::Version(version) => {
+                self.client.router().check_reached(&self.range.start, version, self.client.call()).await?;
+                self.start_at(Frontier::even(version), Phase::Events);
+            }
             Start::Mark(mark) => self.resume(mark)?,
         }
         Ok(self.tell(Vec::new(), false))
@@ -141,7 +145,16 @@ impl Watcher {
 
     /// A version above everything that is acknowledged, and below everything to come.
     async fn now(&mut self) -> Result<Version, CallError> {
-        self.client.router().common_version(&self.range, &ReadLevel::Linearizable, self.client.call()).await
+        let router = self.client.router();
+        let now = router.common_version(&self.range, &ReadLevel::Linearizable, self.client.call()).await?;
+        if now > Version::ZERO {
+            return Ok(now);
+        }
+        // A clock that has never run is not kept readable. A condition that always holds starts it.
+        let key = if self.options.start.is_empty() { Bytes::from_static(&[0]) } else { self.options.start.clone() };
+        let nothing = WriteBatch::new().if_version_below(key, Version::MAX).into_write(self.client.namespace);
+        router.write(nothing.into(), Version::ZERO, Extent::Any, self.client.call()).await.map_err(Failure::into_call)?;
+        router.common_version(&self.range, &ReadLevel::Linearizable, self.client.call()).await
     }
 
     async fn restart(&mut self) -> Result<(), CallError> {

@@ -1,17 +1,21 @@
 //! Reads the led time, and proposes what needs it: renewals, and the ends of leases and timed keys.
 
+use kontiki_storage::locks::Locks;
 use kontiki_types::lease::{EndStep, LeaseId};
-use kontiki_types::txn::{Step, StepReply};
+use kontiki_types::txn::{Spans, Step, StepReply};
 use kontiki_types::{CallError, Epoch, Reply, Version};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use super::{Group, unexpected};
+use crate::replica::claims::Claim;
 use crate::replica::leadership::SETTLED_WITHIN;
 use crate::replica::led_time::{Reading, Seen};
 
 /// Renewals wait for the next multiple of this, and so share their entries.
 const RENEWALS_EVERY: Duration = Duration::from_millis(50);
+/// How long all that is over waits for the part of it that transactions hold.
+const WAY_WITHIN: Duration = Duration::from_millis(100);
 /// Between two looks of a new leader whether it has applied its first entry. No single event tells that.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
@@ -32,9 +36,9 @@ impl Group {
             let leader = || self.inner.raft.metrics().borrow_watched().vote.leader_id;
             let (before, confirmed_ago) = (leader(), self.confirmed_ago());
             let leads = confirmed_ago.filter(|_| leader() == before).map(|ago| (before, ago));
-            let ends = self.inner.reader.ends();
+            let (ends, is_sealed) = (self.inner.reader.ends(), self.inner.reader.seal().is_some());
             let table = ends.lock();
-            Seen { leads, applied_ms: table.led_ms(), applied_at: table.read_at_index() }
+            Seen { leads, applied_ms: table.led_ms(), applied_at: table.read_at_index(), is_sealed }
         })
     }
 
@@ -58,6 +62,20 @@ impl Group {
     pub async fn end_step(&self, epoch: Epoch, step: EndStep) -> Result<StepReply, CallError> {
         self.leads().await?;
         self.propose_step(Step::Ends(epoch, Box::new(step)), Version::ZERO, Duration::ZERO).await
+    }
+
+    /// Lets new transactions give way on keys that are to end, and waits a moment for those that hold some: overlapping
+    /// readers could else keep a dead holder's key for ever.
+    pub async fn make_way(&self, keys: impl FnOnce() -> Spans) -> Option<Claim> {
+        if self.inner.reader.locks().is_empty() {
+            return None;
+        }
+        let keys = keys();
+        let claim = self.inner.claims.add(keys.clone());
+        let is_free = |locks: &Locks| locks.iter().all(|(_, held)| !held.intents.overlaps(&keys) && !held.reads.overlaps(&keys));
+        // What is still held waits for the next step.
+        let _ = self.await_locks(Instant::now() + WAY_WITHIN, is_free).await;
+        Some(claim)
     }
 
     /// Gives leases their TTLs again, and returns these; 0 for a lease that does not lie here.

@@ -19,10 +19,10 @@ use crate::watch::Turns;
 
 /// How long a watch may take to begin at a replica.
 const BEGINS_WITHIN: Duration = Duration::from_secs(2);
-/// The places among the node's watches that one without a route takes: other nodes may send it their credit.
-const UNROUTED_PLACES: u32 = 16;
-/// The same for one that is in order, and so may hold 16 MiB.
-const ORDERED_PLACES: u32 = 4096;
+/// The places among the node's watches without a route that one in order takes: it may hold 16 MiB.
+const ORDERED_PLACES: usize = 256;
+/// Such a watch takes one more place for so many bytes of its mark.
+const PLACE_BYTES: usize = 16 * 1024;
 
 /// One update of one watch.
 pub(super) struct Told {
@@ -76,7 +76,9 @@ impl Sources {
 
     fn unrouted(&self, local: &Local, create: &v1::CreateWatch) -> Result<Source, CallError> {
         let options = WatchOptions::from_request(create)?;
-        let place = local.this().feeds().admit(if create.in_order { ORDERED_PLACES } else { UNROUTED_PLACES })?;
+        let mark_bytes = if let Some(v1::create_watch::From::Mark(mark)) = &create.from { mark.len() } else { 0 };
+        let place =
+            local.this().feeds().admit_unrouted(mark_bytes / PLACE_BYTES + if create.in_order { ORDERED_PLACES } else { 1 })?;
         let told = move |Update { events, mark, age, restarts, .. }| {
             let (_held, complete_at) = (&place, age.and_then(|age| Instant::now().checked_sub(age)));
             Told { events: Arc::new(events), mark, complete_at, restarts, is_routed: false }

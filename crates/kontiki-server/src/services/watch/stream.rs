@@ -12,7 +12,7 @@ use kontiki_proto::v1::watch_request::Request as Asked;
 use kontiki_proto::{error, v1};
 use kontiki_types::limits::{self, STREAM_WATCHES_MAX, UPDATE_BYTES_MAX};
 use kontiki_types::watch::Event;
-use kontiki_types::{CallError, Reject};
+use kontiki_types::{Bytes, CallError, Reject, Version};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
@@ -20,7 +20,7 @@ use super::source::{Source, Sources, Told};
 
 /// How long a stream gathers after it has sent events: a message costs as much as dozens of them.
 const GATHERS_FOR: Duration = Duration::from_millis(5);
-/// What a message costs besides its events, so that a reader that stands still is not sent marks for ever.
+/// What a message costs besides its events and its mark, so that a reader that stands still is not sent marks for ever.
 const MESSAGE_COST: u64 = 256;
 /// Bytes of different events after which a round ends.
 const ROUND_BYTES_MAX: usize = 2 * UPDATE_BYTES_MAX;
@@ -161,8 +161,9 @@ impl Watches {
         }
         self.gathers_until = (1..UPDATE_BYTES_MAX / 2).contains(&bytes).then(|| Instant::now() + GATHERS_FOR);
         for (told, size, watches) in messages {
-            let cost = size as u64 + MESSAGE_COST;
-            self.send(told, cost, watches.iter().map(|(id, _)| *id).collect());
+            let mark = told.mark.to_bytes();
+            let cost = (size + mark.len()) as u64 + MESSAGE_COST;
+            self.send(told, mark, cost, watches.iter().map(|(id, _)| *id).collect());
             for (id, source) in watches {
                 self.slots
                     .entry(id)
@@ -172,7 +173,7 @@ impl Watches {
         }
     }
 
-    fn send(&mut self, told: Told, cost: u64, ids: Vec<u64>) {
+    fn send(&mut self, told: Told, mark: Bytes, cost: u64, ids: Vec<u64>) {
         let (mut events, mut restarts) = (Vec::with_capacity(told.events.len()), told.restarts);
         let mut bytes = 0;
         for event in Arc::unwrap_or_clone(told.events) {
@@ -193,21 +194,12 @@ impl Watches {
         let now = Instant::now();
         let age_ms = told.complete_at.map(|at| now.saturating_duration_since(at).as_micros().div_ceil(1000) as u64);
         let stamp_ms = self.stamp.0.saturating_add((now - self.stamp.1).as_millis() as u64);
-        self.ready.push_back(v1::WatchResponse {
-            ids,
-            events,
-            mark: told.mark.to_bytes(),
-            age_ms,
-            restarts,
-            cost,
-            stamp_ms,
-            ..Default::default()
-        });
+        self.ready.push_back(v1::WatchResponse { ids, events, mark, age_ms, restarts, cost, stamp_ms, ..Default::default() });
     }
 }
 
 /// What updates have in common that can share a message, if their marks are the same too.
-fn likeness(told: &Told) -> (usize, Option<Instant>, kontiki_types::Version, bool) {
+fn likeness(told: &Told) -> (usize, Option<Instant>, Version, bool) {
     (Arc::as_ptr(&told.events).addr(), told.complete_at, told.mark.version(), told.is_routed)
 }
 
