@@ -10,6 +10,9 @@
 //!      ├─ session               read your writes, monotonic reads, monotonic writes
 //!      ├─ age                   is a read as young as it was asked to be?
 //!      └─ availability          the longest time without a success, and how soon after a fault there was one
+//!   watch                       was each watcher told every write once, and is its age true?
+//!   ends                        do leases and timed keys end in time, and never early?
+//!   turns                       has a lock one holder, and does a queue do each job once, in turn?
 //! ```
 //!
 //! The end-to-end tests' `checks` (`tests/src/checks.rs`) judge from versions and from the final state. `linear` needs neither. It finds what
@@ -26,6 +29,7 @@
 pub mod age;
 pub mod availability;
 pub mod cut;
+pub mod ends;
 pub mod explain;
 pub mod history;
 pub mod linear;
@@ -33,3 +37,5 @@ pub mod model;
 pub mod serial;
 pub mod session;
 pub mod timeline;
+pub mod turns;
+pub mod watch;

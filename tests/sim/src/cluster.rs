@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use kontiki_checker::ends::Upsets;
 use kontiki_server::{Node, NodeOptions, SecurityOptions};
 use kontiki_testing::links::Trouble;
 use kontiki_testing::machines::{Machines, PORT};
@@ -19,7 +20,7 @@ use kontiki_types::{Bytes, NodeId, PartitionMap};
 
 use crate::faults::{Fault, Kind, Lost, Set, What, has};
 use crate::host::{Death, Host};
-use crate::plan::{PERIODS, Plan};
+use crate::plan::{Extra, PERIODS, Plan};
 use crate::story::Story;
 use crate::workload::{self, Order, Shared};
 
@@ -118,6 +119,11 @@ impl Cluster {
         self.shared.merged_at.lock().clone()
     }
 
+    /// Tells the judge of ends what a fault does to time.
+    pub(crate) fn note_upset(&self, note: impl FnOnce(&mut Upsets)) {
+        note(&mut self.shared.ledger().ends.upsets);
+    }
+
     /// Something has happened that must not.
     pub fn violated(&self, why: String) {
         self.shared.violated(why);
@@ -154,6 +160,7 @@ impl Cluster {
                     "{node} is killed and starts; its power fails at call {calls} to the log's disk, and comes back after {for_ms} ms"
                 )
             }
+            What::KillLeader { key, .. } => format!("the leader of {key} is killed, and starts again after {for_ms} ms"),
             What::Freeze { node } => format!("{} stands still for {for_ms} ms", name(*node)),
             What::Disk { node, pace } => {
                 format!("the disk of {} takes up to {} ms for {for_ms} ms", name(*node), pace.sync_ms_max)
@@ -225,6 +232,12 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
         host.measure_over(PERIODS);
     }
     let reading = Arc::clone(shared);
-    host.serve(Arc::new(move |node: Arc<Node>| workload::stale::run(Arc::clone(&reading), node.client()).boxed()));
+    let watches = plan.extras.contains(&Extra::Watchers);
+    host.serve(Arc::new(move |node: Arc<Node>| {
+        if watches {
+            tokio::spawn(workload::watchers::embedded(Arc::clone(&reading), node.client()));
+        }
+        workload::stale::run(Arc::clone(&reading), node.client()).boxed()
+    }));
     host
 }

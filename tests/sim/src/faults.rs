@@ -5,6 +5,7 @@
 //!   draw         the seed ── Vec<Fault>
 //!   ambush       faults that wait for a step of a split or a merge
 //!   troubles     effects of faults on the network
+//!   upsets       effects of faults on the time of leases
 //!   redundancy   whether one more disk may be lost
 //!   rot          which bit flips
 //!   this         begins and ends them
@@ -18,10 +19,11 @@ mod operator;
 mod redundancy;
 mod rot;
 mod troubles;
+mod upsets;
 
 use std::collections::BTreeMap;
 
-use kontiki_types::PartitionId;
+use kontiki_types::{NamespaceId, PartitionId, key};
 
 use crate::clock;
 use crate::cluster::Cluster;
@@ -57,6 +59,8 @@ pub enum What {
     Loss { side: Set, one_in: u64 },
     /// The processes of these nodes end.
     Crash { nodes: Set, death: Death, silent: bool },
+    /// Becomes a crash of the node that leads the partition of this key.
+    KillLeader { key: &'static str, silent: bool },
     /// The process is killed and starts; the power fails after this many changes to its log's disk.
     InterruptedStart { node: usize, calls: u64 },
     /// The machine stands still.
@@ -189,9 +193,15 @@ impl Faults {
     }
 
     /// Begins a fault, and returns whether it goes on.
-    fn launch(&mut self, cluster: &mut Cluster, number: usize, fault: Fault) -> bool {
+    fn launch(&mut self, cluster: &mut Cluster, number: usize, mut fault: Fault) -> bool {
         cluster.story().tell(format!("fault {number}: {}", cluster.describe(&fault)));
         let until_us = clock::now_us() + fault.for_ms * 1000;
+        upsets::note(cluster, &fault.what, until_us);
+        if let What::KillLeader { key, silent } = fault.what
+            && let Some(node) = leader_of(cluster, key)
+        {
+            fault.what = What::Crash { nodes: 1 << node, death: Death::Killed, silent };
+        }
         if let Err(why) = self.start(cluster, &fault.what, until_us) {
             cluster.story().tell(format!("fault {number} is passed over: {why}"));
             return false;
@@ -227,6 +237,10 @@ impl Faults {
         let nodes = cluster.hosts().len();
         let troubles: Vec<_> = self.going_on.iter().filter_map(|(_, _, fault)| troubles::of(&fault.what, nodes)).collect();
         cluster.settle_links(&troubles);
+        let stands = |node| {
+            self.going_on.iter().any(|(_, _, fault)| fault.what == What::Freeze { node } || fault.what == What::Pause { node })
+        };
+        upsets::note_outage(cluster, (0..nodes).all(stands));
     }
 
     /// Begins one.
@@ -240,6 +254,7 @@ impl Faults {
                     cluster.kill(node, death, silent);
                 }
             }
+            What::KillLeader { .. } => return Err("no node leads it".to_owned()),
             What::InterruptedStart { node, calls } => {
                 if !self.on[node] {
                     return Err("it is not there".to_owned());
@@ -354,7 +369,10 @@ impl Faults {
                 cluster.revive(node);
             }
             What::OldCopy { node } => self.put_back(cluster, number, node),
-            What::Pause { node } => cluster.hosts()[node].leap(fault.for_ms),
+            What::Pause { node } => {
+                cluster.note_upset(|upsets| upsets.leaps_us.push(clock::now_us()));
+                cluster.hosts()[node].leap(fault.for_ms);
+            }
             What::Disk { node, .. } => cluster.hosts()[node].set_pace(cluster.plan().pace),
             What::Full { node, .. } => cluster.hosts()[node].log.full(None),
             What::Drift { node, .. } => cluster.hosts()[node].wall.drift(0),
@@ -382,6 +400,17 @@ impl Faults {
         cluster.story().tell(format!("fault {number}: node-{} goes on with the copy", node + 1));
         cluster.revive(node);
     }
+}
+
+/// The machine that leads the partition of a user key, in the newest term.
+fn leader_of(cluster: &Cluster, user_key: &str) -> Option<usize> {
+    let key = key::internal(NamespaceId::DEFAULT, user_key.as_bytes());
+    let term = |node: usize| {
+        let groups = cluster.hosts()[node].running()?.groups()?.all();
+        let led = groups.into_iter().find(|group| group.is_leader() && group.descriptor().range.contains(&key))?;
+        Some((led.status().term, node))
+    };
+    (0..cluster.hosts().len()).filter_map(term).max().map(|(_, node)| node)
 }
 
 fn fail_next(cluster: &Cluster, node: usize, kind: Kind) {

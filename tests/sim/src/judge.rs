@@ -2,9 +2,10 @@
 
 use kontiki_checker::history::{Operation, Transaction};
 use kontiki_checker::linear::{self, Budget, Verdict};
-use kontiki_checker::{age, cut, explain, serial, session};
+use kontiki_checker::{age, cut, explain, serial, session, watch};
 
 use crate::workload::STALE_MS_MAX;
+use crate::workload::ledger::Ledger;
 
 /// Violations that are explained in full; more are counted.
 const EXPLAINED_MAX: usize = 2;
@@ -56,4 +57,23 @@ pub fn judge(history: &[Operation], transactions: &[Transaction]) -> Judgement {
     judgement.judged.push(format!("{} answers that may be old", ages.checked));
     judgement.violations.extend(ages.violations.iter().map(ToString::to_string));
     judgement
+}
+
+impl Judgement {
+    /// Judges what the callers of the extras have seen.
+    pub fn add_extras(&mut self, ledger: &Ledger) {
+        let verdicts = [
+            (watch::check(&ledger.watches, &ledger.written), format!("events told to {} watches", ledger.watches.len())),
+            (ledger.ends.check(), format!("keys of {} leases and timed puts seen to end", ledger.ends.lives.len())),
+            (ledger.turns.check_lock(&ledger.ends.upsets), "holders of the lock".to_owned()),
+            (ledger.turns.check_queue(), "jobs of the queue".to_owned()),
+        ];
+        for (verdict, what) in verdicts {
+            match verdict {
+                Ok(0) => {}
+                Ok(count) => self.judged.push(format!("{count} {what}")),
+                Err(why) => self.violations.push(why),
+            }
+        }
+    }
 }

@@ -28,6 +28,31 @@ pub const AFTER_HEAL_MS: u64 = 1_000;
 pub const PERIODS: Periods =
     Periods { tick: Duration::from_millis(200), window: Duration::from_secs(1), peak: Duration::from_secs(3) };
 
+/// A workload that only some seeds have, beside the clients of every run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Extra {
+    /// Watchers, and a writer for them.
+    Watchers,
+    /// Leases and timed keys.
+    Ends,
+    /// A lock and a queue.
+    Recipes,
+}
+
+impl Extra {
+    /// All of them.
+    pub const ALL: [Self; 3] = [Self::Watchers, Self::Ends, Self::Recipes];
+
+    /// Its name, on the command line and in stories.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Watchers => "watchers",
+            Self::Ends => "ends",
+            Self::Recipes => "recipes",
+        }
+    }
+}
+
 /// See the module.
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -45,6 +70,10 @@ pub struct Plan {
     pub partitions: usize,
     /// Callers that run transactions, beside the other clients.
     pub transactors: usize,
+    /// The other workloads.
+    pub extras: BTreeSet<Extra>,
+    /// The TTL of most leases.
+    pub ttl_ms: u64,
     /// Machines on which clients run.
     pub client_hosts: usize,
     /// Clients, spread over these machines.
@@ -92,6 +121,8 @@ pub struct Cuts {
     pub only: Option<BTreeSet<Kind>>,
     /// Without these kinds of fault.
     pub without: BTreeSet<Kind>,
+    /// Other than the seed's extras.
+    pub extras: Option<BTreeSet<Extra>>,
 }
 
 impl fmt::Display for Cuts {
@@ -115,6 +146,9 @@ impl fmt::Display for Cuts {
         if !self.without.is_empty() {
             write!(f, " --without {}", named(&self.without))?;
         }
+        if let Some(extras) = &self.extras {
+            write!(f, " --extras {}", listed(extras.iter().map(|extra| extra.name().to_owned()).collect()))?;
+        }
         Ok(())
     }
 }
@@ -131,7 +165,7 @@ impl Plan {
         let mut dice = Dice::of(seed, "kinds");
         let few = dice.chance(1, 3);
         let mut own: BTreeSet<_> = Kind::all().filter(|_| if few { dice.chance(1, 5) } else { dice.chance(1, 2) }).collect();
-        own.retain(|kind| !kind.reshapes());
+        own.retain(|kind| !kind.reshapes() && !kind.aims_at_leases());
         let mut dice = Dice::of(seed, "splits and merges");
         if dice.chance(5, 6) {
             let chances = [(Kind::Split, 3), (Kind::Merge, 3), (Kind::Ambush, 4), (Kind::Automatic, 1)];
@@ -145,6 +179,7 @@ impl Plan {
                 own.retain(|kind| kind.reshapes() || *kind == Kind::Stall || dice.chance(1, 4));
             }
         }
+        plan.draw_extras(cuts, &mut own);
         plan.kinds = cuts.only.clone().unwrap_or(own);
         plan.kinds.retain(|kind| !cuts.without.contains(kind));
         let mut dice = Dice::of(seed, "members");
@@ -167,6 +202,30 @@ impl Plan {
         plan
     }
 
+    /// Half of the seeds have extras. Those with leases may get the faults that aim at them.
+    fn draw_extras(&mut self, cuts: &Cuts, kinds: &mut BTreeSet<Kind>) {
+        let mut dice = Dice::of(self.seed, "extras");
+        let (has_any, first) = (dice.chance(1, 2), *dice.pick(&Extra::ALL));
+        let own = Extra::ALL.into_iter().filter(|extra| has_any && (dice.chance(1, 3) || *extra == first)).collect();
+        self.extras = cuts.extras.clone().unwrap_or(own);
+        let mut dice = Dice::of(self.seed, "leases");
+        self.ttl_ms = *dice.pick(&[1_500, 3_000]);
+        if self.extras.iter().any(|extra| *extra != Extra::Watchers) {
+            if dice.chance(1, 3) {
+                // Only among orderly handovers is it known how late a lease may end.
+                kinds.retain(|kind| {
+                    matches!(kind, Kind::Split | Kind::Merge | Kind::Transfer | Kind::ClockJump | Kind::ClockDrift)
+                });
+            }
+            kinds.extend(
+                [(Kind::LeaderKills, 2), (Kind::Standstill, 3)]
+                    .iter()
+                    .filter(|(_, of)| dice.chance(1, *of))
+                    .map(|(kind, _)| kind),
+            );
+        }
+    }
+
     fn sizes(seed: u64) -> Self {
         let mut dice = Dice::of(seed, "sizes");
         let clients = dice.between(4, 10) as usize;
@@ -181,6 +240,8 @@ impl Plan {
             spares: 0,
             is_closed: Dice::of(seed, "access").chance(1, 2),
             transactors: *Dice::of(seed, "transactions").pick(&[0, 2, 4, 6]),
+            extras: BTreeSet::new(),
+            ttl_ms: 0,
             dead_after_ms: 600_000,
             partitions: *dice.pick(&[1, 2, 3, 4, 8]),
             client_hosts: dice.between(1, 3) as usize,
@@ -230,7 +291,8 @@ impl Plan {
     /// No bound is merged away by itself sooner than this after it came. A pause
     /// moves the time of a process forward.
     pub fn bounds_stay_ms(&self) -> u64 {
-        if self.kinds.contains(&Kind::Pause) { 0 } else { (PERIODS.peak - PERIODS.tick).as_millis() as u64 }
+        let pauses = self.kinds.contains(&Kind::Pause) || self.kinds.contains(&Kind::Standstill);
+        if pauses { 0 } else { (PERIODS.peak - PERIODS.tick).as_millis() as u64 }
     }
 
     /// The keys of a letter at which the operator splits: between the objects of clients, and inside their sets and
@@ -238,7 +300,16 @@ impl Plan {
     pub fn cuts_of(&self, letter: char) -> Vec<String> {
         let numbered = (0..self.keys).flat_map(|number| ['c', 'l', 'r', 'r'].map(|kind| format!("{kind}/{number}")));
         let others = ["a/1", "d/2", "e/", "s/", "s/0/4"].map(str::to_owned);
-        numbered.chain(others).map(|key| format!("{letter}/{key}")).collect()
+        let of_extra = |extra: &Extra| match extra {
+            Extra::Watchers => ["w/", "w/1", "w/2"],
+            Extra::Ends => ["t/", "t/1", "t/1"],
+            Extra::Recipes => ["k/", "q/.queue/jobs/", "q/.queue/jobs/32/"],
+        };
+        numbered
+            .chain(others)
+            .chain(self.extras.iter().flat_map(of_extra).map(str::to_owned))
+            .map(|key| format!("{letter}/{key}"))
+            .collect()
     }
 
     /// Machines for nodes: those of the first members, and the spare ones.
@@ -279,6 +350,16 @@ impl fmt::Display for Plan {
         )?;
         if self.is_closed {
             writeln!(f, "the cluster is closed: nodes have a secret, clients have tokens")?;
+        }
+        if !self.extras.is_empty() {
+            let extras: Vec<&str> = self.extras.iter().map(|extra| extra.name()).collect();
+            writeln!(
+                f,
+                "extras: {}; a TTL of {} ms, a retention of {} ms",
+                extras.join(", "),
+                self.ttl_ms,
+                self.history.retention_ms
+            )?;
         }
         let kinds: Vec<&str> = self.kinds.iter().map(|kind| kind.name()).collect();
         write!(

@@ -156,7 +156,8 @@ impl Run {
 
     fn report(mut self, plan: &Plan, served_after_ms: Option<u64>) -> Report {
         let history = self.shared.history();
-        let judgement = judge::judge(&history, &self.shared.transactions());
+        let mut judgement = judge::judge(&history, &self.shared.transactions());
+        judgement.add_extras(&self.shared.ledger());
         let mut failures: Vec<String> = self.broken.take().into_iter().collect();
         failures.extend(judgement.violations);
         Report {

@@ -6,9 +6,11 @@
 //!           ── a Client   ── caller   session: calls of other callers must not help it
 //!           ── Clients    ── caller   heirs: aimed at each change of bounds, with old maps
 //!                               └── Shared: the history, the phase
-//!   node    ── its own Client ── caller   stale
+//!           ── callers of the seed's extras: watchers, ends, recipes ── Ledger
+//!   node    ── its own Client ── caller   stale, watchers
 //!   operator ── hands leaderships over; at the heal writes to every partition; at the end reads every key
 //!            ── reshape  splits and merges
+//!            ── ends     the witness of keys that end
 //!            ── access   in a closed cluster: grants and revokes, and tries what is forbidden
 //! ```
 //!
@@ -16,11 +18,15 @@
 //! (sets: each element is a key).
 
 mod access;
+mod ends;
 mod heirs;
+pub mod ledger;
 mod loops;
 pub mod operator;
+mod recipes;
 mod reshape;
 pub(crate) mod stale;
+pub(crate) mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -34,19 +40,24 @@ use kontiki_testing::machines::{Ended, PORT};
 use kontiki_types::{Bytes, NodeId, PartitionId, PartitionMap};
 pub use kontiki_workload::STALE_MS_MAX;
 use kontiki_workload::{counter, register, session, txn};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use self::ledger::Ledger;
 use crate::clock;
 use crate::dice::Dice;
 use crate::env::SimulatedDial;
-use crate::plan::Plan;
+use crate::plan::{Extra, Plan};
 use crate::story::Story;
 
 /// After an error a client breathes.
 const AFTER_ERROR_MS: u64 = 20;
+/// The longest call of a client, with all its attempts.
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+/// Callers of each role of an extra, spread over the machines.
+const EXTRA_CALLERS: usize = 3;
 
 /// Where a run is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,6 +122,9 @@ pub struct Shared {
     pub(crate) credentials: Option<access::Credentials>,
     is_prepared: AtomicBool,
     recorder: Mutex<Recorder>,
+    ledger: Mutex<Ledger>,
+    /// What a watcher has kept for another one.
+    kept: Mutex<Option<watchers::Place>>,
     phase: AtomicU8,
     busy: AtomicI64,
     processes: AtomicU64,
@@ -137,6 +151,8 @@ impl Shared {
             credentials: plan.is_closed.then(access::Credentials::new),
             is_prepared: AtomicBool::new(!plan.is_closed),
             recorder: Mutex::default(),
+            ledger: Mutex::default(),
+            kept: Mutex::default(),
             phase: AtomicU8::new(Phase::Starting as u8),
             busy: AtomicI64::new(0),
             processes: AtomicU64::new(1),
@@ -206,12 +222,18 @@ impl Shared {
         self.recorder.lock().transactions().to_vec()
     }
 
+    /// What the callers of the extras have seen, so far.
+    pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.ledger.lock()
+    }
+
     /// Links between machines are in trouble from now on, or in none.
     pub(crate) fn note_trouble(&self, trouble: bool) {
         self.trouble.send_replace(trouble);
     }
 
     pub(crate) fn note_bounds(&self, map: &PartitionMap) {
+        self.ledger().ends.upsets.handovers_us.push(clock::now_us());
         self.newest_map.send_replace(Arc::new(map.clone()));
     }
 
@@ -244,7 +266,7 @@ impl Shared {
         let addrs: Vec<String> =
             self.plan.node_names().into_iter().take(self.plan.nodes).map(|name| format!("{name}:{PORT}")).collect();
         let options = ClientOptions {
-            timeout: Duration::from_secs(4),
+            timeout: CALL_TIMEOUT,
             attempt_timeout: Duration::from_millis(1_500),
             keep_alive_interval: Duration::from_millis(500),
             seed: Some(seed),
@@ -285,6 +307,19 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
     }
     for _ in (0..shared.plan.transactors).filter(own) {
         running.spawn(txn::run(Caller::new(&shared, client.clone())));
+    }
+    for (number, extra) in
+        (0..EXTRA_CALLERS).filter(own).flat_map(|number| shared.plan.extras.iter().map(move |extra| (number, extra)))
+    {
+        let caller = || Caller::new(&shared, client.clone());
+        match extra {
+            Extra::Watchers if number == 0 => {
+                drop((running.spawn(watchers::write(caller())), running.spawn(watchers::run(caller()))))
+            }
+            Extra::Watchers => drop(running.spawn(watchers::run(caller()))),
+            Extra::Ends => drop(running.spawn(ends::run(caller()))),
+            Extra::Recipes => drop((running.spawn(recipes::contend(caller())), running.spawn_local(recipes::queue(caller())))),
+        }
     }
     if at == 0 && shared.plan.reshapes() {
         running.spawn(heirs::run(Arc::clone(&shared)));

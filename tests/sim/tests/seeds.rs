@@ -1,4 +1,4 @@
-//! The seeds of every test run: some that have found a bug, ten fixed ones, and new ones, whose numbers are printed.
+//! The seeds of every test run: some that have found a bug, eleven fixed ones, and new ones, whose numbers are printed.
 //! `make sweep` runs more.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that starts the program under test")]
 
@@ -32,7 +32,7 @@ const REGRESSIONS: &[(&str, &str)] = &[
     ("200", "the simulator itself: a node that was decommissioned and then emptied may take itself for a first member"),
 ];
 /// Seeds that together have every kind of fault.
-const FIXED: std::ops::Range<u64> = 100..110;
+const FIXED: std::ops::Range<u64> = 100..111;
 /// How long new seeds are drawn, and how many at most.
 const FRESH_SECONDS: u64 = 60;
 const FRESH_MAX: u64 = 1000;

@@ -4,7 +4,7 @@
 use kontiki_types::PartitionId;
 
 use super::ambush::{Ambush, Entry, Harm, Victims};
-use super::{Fault, Kind, Set, What};
+use super::{Fault, Kind, Set, What, has};
 use crate::dice::Dice;
 use crate::host::{Death, Pace};
 use crate::plan::Plan;
@@ -22,6 +22,10 @@ pub fn faults(plan: &Plan) -> Vec<Fault> {
             _ => [1_500, 4_000, 12_000],
         };
         let mean_gap_ms = *dice.pick(&gaps_ms);
+        if kind.aims_at_leases() {
+            faults.extend(if *kind == Kind::LeaderKills { leader_kills(plan, &mut dice) } else { standstills(plan, &mut dice) });
+            continue;
+        }
         if *kind == Kind::Automatic {
             faults.push(Fault { at_ms: 0, for_ms: 0, what: draw(*kind, plan, &mut dice).1 });
             continue;
@@ -34,6 +38,34 @@ pub fn faults(plan: &Plan) -> Vec<Fault> {
         }
     }
     faults.sort_by_key(|fault| fault.at_ms);
+    faults
+}
+
+/// One run of kills, for up to four TTLs.
+fn leader_kills(plan: &Plan, dice: &mut Dice) -> Vec<Fault> {
+    let from_ms = dice.below(plan.safety_ms / 2);
+    let times = (from_ms..plan.safety_ms).step_by(plan.ttl_ms as usize / 3).take(dice.between(3, 12) as usize);
+    let kill = |at_ms| {
+        let (for_ms, what) = draw(Kind::LeaderKills, plan, dice);
+        Fault { at_ms, for_ms, what }
+    };
+    times.map(kill).collect()
+}
+
+/// Once or twice, several nodes at the same time.
+fn standstills(plan: &Plan, dice: &mut Dice) -> Vec<Fault> {
+    let mut faults = Vec::new();
+    for _ in 0..dice.between(1, 2) {
+        let (at_ms, for_ms) = (dice.below(plan.safety_ms), plan.ttl_ms + dice.between(100, 1_500));
+        let nodes = if dice.chance(1, 2) { Set::MAX } else { dice.some_of(plan.machines()) };
+        let leaps = dice.chance(1, 2);
+        let what = |node| if leaps { What::Pause { node } } else { What::Freeze { node } };
+        faults.extend((0..plan.machines()).filter(|node| has(nodes, *node)).map(|node| Fault {
+            at_ms,
+            for_ms,
+            what: what(node),
+        }));
+    }
     faults
 }
 
@@ -55,7 +87,8 @@ fn draw(kind: Kind, plan: &Plan, dice: &mut Dice) -> (u64, What) {
         Kind::Crash => return (restart_ms(dice), crash(dice.some_of(plan.machines()), Death::PowerCut, dice)),
         Kind::Kill => return (restart_ms(dice), crash(dice.some_of(plan.machines()), Death::Killed, dice)),
         Kind::Blackout => return (restart_ms(dice), crash((1 << plan.machines()) - 1, Death::PowerCut, dice)),
-        Kind::Freeze => What::Freeze { node },
+        Kind::Freeze | Kind::Standstill => What::Freeze { node },
+        Kind::LeaderKills => return (dice.between(1, 200), What::KillLeader { key: "a/t/0", silent: dice.chance(1, 4) }),
         Kind::SlowDisk => {
             let ms = *dice.pick(&[20, 100, 500]);
             What::Disk { node, pace: Pace { sync_ms_max: ms, work_ms_max: ms } }

@@ -41,6 +41,8 @@ pub enum Kind {
     Merge,
     Ambush,
     Automatic,
+    LeaderKills,
+    Standstill,
 }
 
 impl Kind {
@@ -81,6 +83,8 @@ impl Kind {
         (Self::Merge, "merge", "two partitions are merged"),
         (Self::Ambush, "ambush", "a split or a merge, and a fault that waits for one of its log entries"),
         (Self::Automatic, "automatic", "partitions split and merge by themselves, at low limits"),
+        (Self::LeaderKills, "leader-kills", "the leader of a partition with leases is killed every third of a TTL"),
+        (Self::Standstill, "standstill", "some nodes or all of them stand still for longer than a TTL"),
     ];
 
     /// All kinds.
@@ -96,6 +100,11 @@ impl Kind {
     /// Whether bounds change by it.
     pub(crate) fn reshapes(self) -> bool {
         matches!(self, Self::Split | Self::Merge | Self::Ambush | Self::Automatic)
+    }
+
+    /// Whether it is timed by the TTL of leases.
+    pub(crate) fn aims_at_leases(self) -> bool {
+        matches!(self, Self::LeaderKills | Self::Standstill)
     }
 
     /// Whether it comes to something only where there are more machines than members.

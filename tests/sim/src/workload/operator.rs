@@ -12,8 +12,9 @@ use kontiki_workload::{Caller as _, object};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::{Caller, Order, Phase, Shared, access, reshape};
+use super::{Caller, Order, Phase, Shared, access, ends, recipes, reshape};
 use crate::clock;
+use crate::plan::Extra;
 
 /// One attempt of the operator's.
 const ATTEMPT: Duration = Duration::from_millis(1_000);
@@ -28,6 +29,9 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
     shared.phase(Phase::Preparing).await;
     let client = shared.connect_as(None, shared.plan.seed ^ 0x6f70).await;
     tokio::spawn(access::run(Arc::clone(&shared), client.clone()));
+    for prefix in ends::prefixes(&shared).into_iter().filter(|_| shared.plan.extras.contains(&Extra::Ends)) {
+        tokio::spawn(ends::witness(Arc::clone(&shared), client.clone(), prefix));
+    }
     let client = client.with_timeout(ATTEMPT);
     let mut reshaping = VecDeque::new();
     while !shared.is(Phase::Healed) {
@@ -50,6 +54,9 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
     shared.phase(Phase::Stopping).await;
     reshaping.iter().for_each(JoinHandle::abort);
     shared.phase(Phase::Reading).await;
+    if shared.plan.extras.contains(&Extra::Recipes) {
+        recipes::read_results(&shared, &client).await;
+    }
     read_every_key(&shared, client).await;
     std::future::pending().await
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::builder::RangedU64ValueParser;
 use clap::{Parser, Subcommand};
 use kontiki_sim::faults::Kind;
-use kontiki_sim::plan::Cuts;
+use kontiki_sim::plan::{Cuts, Extra};
 
 /// How many nodes a cluster may have.
 pub(crate) const NODES: std::ops::RangeInclusive<u64> = 2..=9;
@@ -85,6 +85,9 @@ pub(crate) struct Cut {
     /// Without these kinds of fault.
     #[arg(long, value_name = "KINDS")]
     without: Option<String>,
+    /// These workloads beside the usual clients, whatever the seed has: `watchers`, `ends`, `recipes`, or `none`.
+    #[arg(long, value_name = "NAMES")]
+    extras: Option<String>,
 }
 
 impl Cut {
@@ -104,8 +107,15 @@ impl Cut {
             keep: keep.transpose()?,
             only: self.only.as_deref().map(kinds).transpose()?,
             without: self.without.as_deref().map(kinds).transpose()?.unwrap_or_default(),
+            extras: self.extras.as_deref().map(extras).transpose()?,
         })
     }
+}
+
+fn extras(text: &str) -> Result<BTreeSet<Extra>, String> {
+    let wrong = |name| format!("there is no extra `{name}`; there are {}", Extra::ALL.map(Extra::name).join(", "));
+    let parse = |name| Extra::ALL.into_iter().find(|extra| extra.name() == name).ok_or_else(|| wrong(name));
+    text.split(',').filter(|name| !name.is_empty() && *name != "none").map(parse).collect()
 }
 
 fn kinds(text: &str) -> Result<BTreeSet<Kind>, String> {
@@ -164,7 +174,11 @@ mod tests {
     /// A sweep hands its cuts on to each run, and a failed run prints them.
     #[test]
     fn cuts_are_read_as_they_are_written() {
-        for typed in ["", " --nodes 3 --ms 4000 --keep 0,3 --only kill,wipe --without join", " --keep none --only none"] {
+        for typed in [
+            "",
+            " --nodes 3 --ms 4000 --keep 0,3 --only kill,wipe --without join --extras watchers,ends",
+            " --keep none --only none --extras none",
+        ] {
             let parsed = Args::try_parse_from(["sim", "run", "--seed", "7"].into_iter().chain(typed.split_whitespace()));
             let Command::Run(run) = parsed.unwrap_or_else(|error| panic!("{error}")).command else { panic!("not a run") };
             assert_eq!(run.cut.cuts().expect("good").to_string(), typed);

@@ -1,0 +1,101 @@
+//! Judges a lock and a queue: both give turns.
+//!
+//! | rule | |
+//! |---|---|
+//! | one holder | holders follow each other in the order of their numbers, and each is told of its loss before the next begins |
+//! | own place | a waiter that was removed from the line never holds |
+//! | fence | guarded writes, in the order of their versions, never go back to an earlier holder |
+//! | once | each job that was pushed has one result |
+//! | in turn | the results of one order key are in the order of its jobs |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use crate::ends::Upsets;
+
+/// All that is judged.
+#[derive(Clone, Debug, Default)]
+pub struct Turns {
+    /// For each number of the lock: from when it was acquired, for as long as its holder relied on it.
+    pub holders_us: BTreeMap<u64, Range<u64>>,
+    /// The numbers of the waiters that a holder has removed.
+    pub removed: BTreeSet<u64>,
+    /// The version of each guarded write, and the number of its holder.
+    pub guarded: BTreeSet<(u64, u64)>,
+    /// The jobs whose push was answered.
+    pub pushed: BTreeSet<u128>,
+    /// Order key and job of each result, in the order of their versions; `None` if they were not read.
+    pub results: Option<Vec<(String, u128)>>,
+}
+
+impl Turns {
+    /// Judges the lock, and returns how many have held it.
+    ///
+    /// # Errors
+    /// The first broken rule, in words.
+    pub fn check_lock(&self, upsets: &Upsets) -> Result<usize, String> {
+        if let Some(number) = self.removed.iter().find(|number| self.holders_us.contains_key(number)) {
+            return Err(format!("locks: {number} was removed from the line before its turn, and is given the lock"));
+        }
+        for ((one, first), (next, second)) in self.holders_us.iter().zip(self.holders_us.iter().skip(1)) {
+            if first.end > second.start + upsets.lead_us(&(first.start..second.start)) {
+                return Err(format!("locks: two holders: {one} during {first:?} us, {next} during {second:?} us"));
+            }
+        }
+        let mut writes = self.guarded.iter().zip(self.guarded.iter().skip(1));
+        if let Some(((_, newer), (version, older))) = writes.find(|((_, one), (_, next))| next < one) {
+            return Err(format!("locks: holder {older} writes at {version}, after holder {newer} has"));
+        }
+        Ok(self.holders_us.len())
+    }
+
+    /// Judges the queue, and returns how many jobs have ended.
+    ///
+    /// # Errors
+    /// The first broken rule, in words.
+    pub fn check_queue(&self) -> Result<usize, String> {
+        let Some(results) = &self.results else { return Ok(0) };
+        let (mut done, mut last) = (BTreeSet::new(), BTreeMap::new());
+        for (order_key, job) in results {
+            if !done.insert(*job) {
+                return Err(format!("queue: the result of job {job} is written twice"));
+            }
+            if let Some(later) = last.insert(order_key, job).filter(|last| *last > job) {
+                return Err(format!("queue: job {job} of {order_key} ends after job {later}"));
+            }
+        }
+        self.pushed
+            .difference(&done)
+            .next()
+            .map_or(Ok(done.len()), |job| Err(format!("queue: job {job} is gone, without a result")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What is said of sound turns after a change.
+    fn verdict(spoil: fn(&mut Turns)) -> String {
+        let mut turns = Turns {
+            holders_us: [(1, 0..10_000), (3, 20_000..30_000)].into(),
+            removed: [2].into(),
+            guarded: [(5, 1), (7, 3)].into(),
+            pushed: [1, 2].into(),
+            results: Some(vec![("k".to_owned(), 1), ("k".to_owned(), 2)]),
+        };
+        spoil(&mut turns);
+        turns.check_lock(&Upsets::default()).and(turns.check_queue()).err().unwrap_or_default()
+    }
+
+    #[test]
+    fn each_broken_rule_is_named() {
+        assert_eq!(verdict(|_| {}), "");
+        assert!(verdict(|turns| turns.removed.extend([3])).contains("removed"));
+        assert!(verdict(|turns| turns.holders_us.extend([(4, 25_000..40_000)])).contains("two holders"));
+        assert!(verdict(|turns| turns.guarded.extend([(8, 1)])).contains("after holder 3"));
+        assert!(verdict(|turns| turns.pushed.extend([3])).contains("without a result"));
+        assert!(verdict(|turns| turns.results.iter_mut().for_each(|all| all.extend_from_within(1..))).contains("twice"));
+        assert!(verdict(|turns| turns.results.iter_mut().for_each(|all| all.reverse())).contains("ends after"));
+    }
+}

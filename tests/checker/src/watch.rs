@@ -1,0 +1,255 @@
+//! Judges what watchers were told. A write is known if its writer was answered, or if any watcher was told of it.
+//!
+//! | rule | |
+//! |---|---|
+//! | once | an event is above the mark before it, and not above its own; the versions of a key rise; no mark goes back |
+//! | no gap | every known write between a watch's first mark and its last one was told, with its value |
+//! | in order | versions rise over all keys, and the mark is one version, so none is cut in two |
+//! | age | the mark covers every write that was answered longer ago than the age |
+//! | begin | a watch from now on is behind the writes answered before its call, and before those sent after its first update |
+//! | previous | the row before a write is the one that was told last |
+
+use std::collections::BTreeMap;
+
+/// Clocks of machines and of the history differ by a step.
+const STEP_US: u64 = 2_000;
+
+/// A put or a delete.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    /// Its key.
+    pub key: String,
+    /// Its version.
+    pub version: u64,
+    /// `None`: a delete.
+    pub value: Option<String>,
+}
+
+/// A change whose writer was answered.
+#[derive(Clone, Debug)]
+pub struct Written {
+    /// The change.
+    pub change: Change,
+    /// When it was sent.
+    pub sent_us: u64,
+    /// When it was answered.
+    pub answered_us: u64,
+}
+
+/// How far a watch has come.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Mark {
+    /// The version from each of these keys on, in key order.
+    pub steps: Vec<(String, u64)>,
+    /// The first key whose first row is still to come.
+    pub rows_from: Option<String>,
+}
+
+impl Mark {
+    fn at(&self, key: &str) -> u64 {
+        self.steps.iter().rev().find(|(from, _)| from.as_str() <= key).map_or(0, |(_, version)| *version)
+    }
+}
+
+/// What a watch has told at once.
+#[derive(Clone, Debug, Default)]
+pub struct Update {
+    /// When the watcher took it.
+    pub at_us: u64,
+    /// The events, each with the version of the row before it, if it names one.
+    pub events: Vec<(Change, Option<u64>)>,
+    /// Its mark.
+    pub mark: Mark,
+    /// Its age.
+    pub age_us: Option<u64>,
+    /// Whether all rows follow.
+    pub restarts: bool,
+}
+
+/// One watch, from its call to its end.
+#[derive(Clone, Debug, Default)]
+pub struct Watched {
+    /// Who has watched, and how, in words.
+    pub name: String,
+    /// Its first key.
+    pub start: String,
+    /// The key behind its last one; empty: none.
+    pub end: String,
+    /// When it was called.
+    pub called_us: u64,
+    /// The mark behind which it goes on; `None`: from now on.
+    pub after: Option<Mark>,
+    /// Whether versions must rise over all keys.
+    pub in_order: bool,
+    /// Whether it may miss values that were overwritten.
+    pub newest_only: bool,
+    /// Whether events name the row before them.
+    pub with_previous: bool,
+    /// What it was told.
+    pub updates: Vec<Update>,
+}
+
+/// The values of the known writes, by key and version.
+type Known<'a> = BTreeMap<(&'a str, u64), &'a Option<String>>;
+
+/// Judges all watches, and returns how many events they were told. `written` is in the order of the answers.
+///
+/// # Errors
+/// The first broken rule, in words.
+pub fn check(watches: &[Watched], written: &[Written]) -> Result<usize, String> {
+    let told = || watches.iter().flat_map(|watch| &watch.updates).flat_map(|update| &update.events).map(|(change, _)| change);
+    let mut known = Known::new();
+    for Change { key, version, value } in written.iter().map(|write| &write.change).chain(told()) {
+        if let Some(other) = known.insert((key, *version), value).filter(|other| *other != value) {
+            return Err(format!("watchers: {key} at {version} is told as {value:?}, and is known as {other:?}"));
+        }
+    }
+    for watch in watches {
+        let judged = watch.check_events(&known).and_then(|()| watch.check_times(written));
+        judged.map_err(|why| format!("watchers: {}: {why}", watch.name))?;
+    }
+    Ok(told().count())
+}
+
+/// The updates of a watch since it began, or began anew.
+struct Stretch<'a> {
+    first: &'a Mark,
+    last: &'a Mark,
+    /// The versions told of each key, and whether each is a put.
+    told: BTreeMap<&'a str, Vec<(u64, bool)>>,
+}
+
+impl<'a> Stretch<'a> {
+    fn new(first: &'a Mark) -> Self {
+        Self { first, last: first, told: BTreeMap::new() }
+    }
+}
+
+impl Watched {
+    fn covers(&self, key: &str) -> bool {
+        self.start.as_str() <= key && (self.end.is_empty() || key < self.end.as_str())
+    }
+
+    fn check_events(&self, known: &Known<'_>) -> Result<(), String> {
+        let Some(first) = self.updates.first() else { return Ok(()) };
+        let mut stretch = Stretch::new(self.after.as_ref().unwrap_or(&first.mark));
+        for update in &self.updates {
+            let checked = self.check_mark(stretch.last, &update.mark).and_then(|()| {
+                if update.restarts {
+                    self.check_whole(&std::mem::replace(&mut stretch, Stretch::new(&update.mark)), known)?;
+                }
+                self.take(&mut stretch, update)
+            });
+            checked.map_err(|why| format!("at {} ms: {why}", update.at_us / 1000))?;
+        }
+        self.check_whole(&stretch, known)
+    }
+
+    fn check_mark(&self, before: &Mark, now: &Mark) -> Result<(), String> {
+        if self.in_order && now.steps.len() > 1 {
+            return Err(format!("a mark in order has several versions: {now:?}"));
+        }
+        let back = before.steps.iter().chain(&now.steps).any(|(key, _)| now.at(key) < before.at(key));
+        if back { Err(format!("the mark goes back from {before:?} to {now:?}")) } else { Ok(()) }
+    }
+
+    fn take<'a>(&self, stretch: &mut Stretch<'a>, update: &'a Update) -> Result<(), String> {
+        let are_rows = update.restarts || stretch.last.rows_from.is_some();
+        if self.in_order && !are_rows && !update.events.is_sorted_by_key(|(change, _)| change.version) {
+            return Err("the versions of an update do not rise".to_owned());
+        }
+        for (Change { key, version, value }, previous) in &update.events {
+            let told = stretch.told.entry(key).or_default();
+            let (before, now) = (stretch.last.at(key), update.mark.at(key));
+            let last_row = told.last().map(|(version, is_put)| is_put.then_some(*version));
+            let wrong = [
+                (!self.covers(key), "is not watched"),
+                (told.last().is_some_and(|(last, _)| last >= version || are_rows), "comes twice, or behind a newer version"),
+                (!are_rows && *version <= before, "is at or below an earlier mark"),
+                (*version > now, "is above its own mark"),
+                (self.with_previous && last_row.is_some_and(|row| row != *previous), "names another row before it than was told"),
+            ];
+            if let Some((_, why)) = wrong.iter().find(|(is_so, _)| *is_so) {
+                return Err(format!("{key} at {version} {why}; the mark moves from {before} to {now}"));
+            }
+            told.push((*version, value.is_some()));
+        }
+        stretch.last = &update.mark;
+        Ok(())
+    }
+
+    fn check_whole(&self, stretch: &Stretch<'_>, known: &Known<'_>) -> Result<(), String> {
+        for (key, version) in known.keys().filter(|(key, _)| self.covers(key)) {
+            let (first, last) = (stretch.first.at(key), stretch.last.at(key));
+            let stands_for_it = |(told, _): &(u64, bool)| told == version || (self.newest_only && told > version);
+            if first < *version && *version <= last && !stretch.told.get(key).is_some_and(|told| told.iter().any(stands_for_it)) {
+                return Err(format!("a gap: {key} at {version} was not told between the marks {first} and {last}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_times(&self, written: &[Written]) -> Result<(), String> {
+        for Written { change: Change { key, version, .. }, sent_us, answered_us } in written {
+            let Some(first) = self.updates.first().filter(|_| self.covers(key)) else { continue };
+            let is_behind = first.mark.at(key) >= *version;
+            if self.after.is_none() && if is_behind { *sent_us > first.at_us } else { *answered_us < self.called_us } {
+                return Err(format!("it begins on the wrong side of {key} at {version}: {:?}", first.mark));
+            }
+            // No mark goes back, so the first update that vouches for the write decides.
+            let later = &self.updates[self.updates.partition_point(|update| update.at_us < *answered_us)..];
+            let vouches = |update: &&Update| update.age_us.is_some_and(|age| answered_us + STEP_US + age < update.at_us);
+            if let Some(update) = later.iter().find(vouches).filter(|update| update.mark.at(key) < *version) {
+                let [at, age, answered] = [update.at_us, update.age_us.unwrap_or(0), *answered_us].map(|us| us / 1000);
+                return Err(format!(
+                    "at {at} ms it states an age of {age} ms, and lacks {key} at {version}, answered at {answered} ms"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(key: &str, version: u64) -> Change {
+        Change { key: key.to_owned(), version, value: Some("v".to_owned()) }
+    }
+
+    fn update(at_ms: u64, mark: u64, events: &[(&str, u64, Option<u64>)]) -> Update {
+        let events = events.iter().map(|(key, version, previous)| (change(key, *version), *previous)).collect();
+        let mark = Mark { steps: vec![(String::new(), mark)], rows_from: None };
+        Update { at_us: at_ms * 1000, events, mark, age_us: Some(50_000), restarts: false }
+    }
+
+    /// What is said of a sound watch after a change.
+    fn verdict(spoil: fn(&mut Watched)) -> String {
+        let first = update(100, 5, &[("a", 3, None), ("b", 4, None)]);
+        let updates = vec![update(0, 1, &[]), first, update(200, 9, &[("a", 7, Some(3))])];
+        let mut watch = Watched { in_order: true, with_previous: true, updates, ..Watched::default() };
+        spoil(&mut watch);
+        let written = [(3, 10_000), (7, 90_000)].map(|(version, us)| Written {
+            change: change("a", version),
+            sent_us: us,
+            answered_us: us,
+        });
+        check(&[watch], &written).err().unwrap_or_default()
+    }
+
+    #[test]
+    fn each_broken_rule_is_named() {
+        assert_eq!(verdict(|_| {}), "");
+        assert!(verdict(|watch| watch.updates[2].events.clear()).contains("a gap"));
+        assert!(verdict(|watch| watch.updates[2].events[0].0.version = 3).contains("twice"));
+        assert!(verdict(|watch| watch.updates[2].events[0].0 = change("c", 5)).contains("earlier mark"));
+        assert!(verdict(|watch| watch.updates[2].events[0].0.version = 10).contains("own mark"));
+        assert!(verdict(|watch| watch.updates[2].events[0].0.value = None).contains("is known as"));
+        assert!(verdict(|watch| watch.updates[2].events[0].1 = None).contains("another row"));
+        assert!(verdict(|watch| watch.updates[1].events.reverse()).contains("do not rise"));
+        assert!(verdict(|watch| watch.updates.push(update(300, 8, &[]))).contains("goes back"));
+        assert!(verdict(|watch| watch.updates[1].age_us = Some(0)).contains("states an age"));
+        assert!(verdict(|watch| watch.called_us = 20_000).contains("wrong side"));
+    }
+}

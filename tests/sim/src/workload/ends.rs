@@ -1,0 +1,241 @@
+//! Holders of leases and timed keys (`a/t/1/7-3`), and the witness that reads those keys until all have ended.
+//!
+//! | a holder | then |
+//! |---|---|
+//! | writes a timed key | may write it again, for the same time |
+//! | writes a lease with its keys at once | renews it by hand, up to the last moment |
+//! | writes a lease, then key by key | lets its client renew it |
+//!
+//! It may put one key again without an end. At last it ends the lease, or leaves it alone.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use kontiki_checker::ends::{Life, Mortal, Sight};
+use kontiki_client::{Client, Lease, ScanOptions, WriteBatch};
+use kontiki_types::lease::{LeaseId, LeaseRef};
+use kontiki_types::{Error, ErrorKind, NamespaceId, key, limits};
+use kontiki_workload::Caller as _;
+use tokio::time::sleep;
+
+use super::ledger::text;
+use super::{Busy, CALL_TIMEOUT, Caller, Phase, Shared};
+use crate::clock;
+
+/// The value of a key that was put again without an end.
+const FREED: &str = "freed";
+/// Between two reads of the witness.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// One read of the witness.
+const LOOK_WITHIN: Duration = Duration::from_millis(700);
+/// Between two looks of a holder at what its client knows of a lease.
+const DOUBT_EVERY_MS: u64 = 20;
+
+/// The prefixes of the keys that end: in two of the first partitions, so that leases have guests.
+pub(super) fn prefixes(shared: &Shared) -> Vec<String> {
+    shared.plan.letters().iter().take(2).map(|letter| format!("{letter}/t/")).collect()
+}
+
+/// Reads a prefix until the clients have stopped, and every key in it has ended.
+pub(super) async fn witness(shared: Arc<Shared>, client: Client, prefix: String) {
+    shared.phase(Phase::Working).await;
+    let (_busy, client) = (Busy::new(&shared), client.with_timeout(LOOK_WITHIN));
+    loop {
+        let began_us = clock::now_us();
+        let rows = client.scan(ScanOptions::prefix(prefix.clone())).map_ok(|row| (text(&row.key), row.value == FREED));
+        if let Ok(keys) = rows.try_collect().await {
+            let sight = Sight { during_us: began_us..clock::now_us(), keys };
+            let is_over = shared.is(Phase::Stopping) && sight.keys.values().all(|is_freed| *is_freed);
+            shared.ledger().ends.sights.entry(prefix.clone()).or_default().push(sight);
+            if is_over {
+                return;
+            }
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Holds one lease or timed key after the other.
+pub(super) async fn run(mut caller: Caller) {
+    while caller.turn().await {
+        let ttl_ms = *caller.dice.pick(&[limits::TTL_MS_MIN, caller.shared.plan.ttl_ms, caller.shared.plan.ttl_ms]);
+        let (kind, at) = (caller.dice.below(3), new_key(&mut caller));
+        let guests = if kind == 0 { 0 } else { caller.dice.below(3) };
+        let keys: Vec<_> = [at.clone()].into_iter().chain((0..guests).map(|_| new_key(&mut caller))).collect();
+        let life = Life {
+            at,
+            ttl_us: ttl_ms * 1000,
+            keys: keys.iter().map(|key| (key.clone(), Mortal::default())).collect(),
+            ..Life::default()
+        };
+        let number = enter(&caller.shared, life);
+        let mut holder = Holder { caller: &mut caller, number, ttl_ms, keys };
+        let held = match kind {
+            0 => holder.timed().await,
+            1 => holder.by_hand().await,
+            _ => holder.by_client().await,
+        };
+        if let Err(error) = held {
+            match error.kind() {
+                ErrorKind::LeaseEnded => holder.note(|life, now_us| life.ended_us = life.ended_us.or(Some(now_us))),
+                ErrorKind::Invalid | ErrorKind::Internal | ErrorKind::Denied => {
+                    caller.violated(format!("ends: a holder gets: {error}"))
+                }
+                _ => {}
+            }
+        }
+        sleep(Duration::from_millis(caller.dice.between(0, 500))).await;
+    }
+}
+
+/// Enters a life into the ledger, and returns its place there.
+fn enter(shared: &Shared, life: Life) -> usize {
+    let lives = &mut shared.ledger().ends.lives;
+    lives.push(life);
+    lives.len() - 1
+}
+
+fn new_key(caller: &mut Caller) -> String {
+    let prefix = caller.dice.pick(&prefixes(&caller.shared)).clone();
+    format!("{prefix}{}/{}", caller.dice.below(2), caller.value())
+}
+
+/// One life. Its lease lies at the first of its keys.
+struct Holder<'a> {
+    caller: &'a mut Caller,
+    /// Its place in the ledger.
+    number: usize,
+    ttl_ms: u64,
+    keys: Vec<String>,
+}
+
+impl Holder<'_> {
+    fn note(&self, change: impl FnOnce(&mut Life, u64)) {
+        change(&mut self.caller.shared.ledger().ends.lives[self.number], clock::now_us());
+    }
+
+    fn ttl(&self) -> Duration {
+        Duration::from_millis(self.ttl_ms)
+    }
+
+    /// Notes that a call which gives the life its TTL again may be under way.
+    fn note_touched(&self) {
+        self.note(|life, now_us| life.touched_us = now_us + CALL_TIMEOUT.as_micros() as u64);
+    }
+
+    /// Makes such a call. `renews` tells from its answer whether it has done so.
+    async fn touch<T>(&self, call: impl Future<Output = Result<T, Error>>, renews: fn(&T) -> bool) -> Result<(), Error> {
+        let sent_us = clock::now_us();
+        self.note_touched();
+        if !renews(&call.await?) {
+            return Err(Error::new(ErrorKind::LeaseEnded, "the store has said so"));
+        }
+        self.note(|life, now_us| (life.promised_us, life.touched_us) = (sent_us, now_us));
+        Ok(())
+    }
+
+    fn note_key(&self, key: &str, change: fn(&mut Mortal, u64)) {
+        self.note(|life, now_us| life.keys.get_mut(key).into_iter().for_each(|mortal| change(mortal, now_us)));
+    }
+
+    fn note_written(&self, keys: &[String]) {
+        keys.iter().for_each(|key| self.note_key(key, |mortal, now_us| mortal.written_us = Some(now_us)));
+    }
+
+    /// Waits for a part of the TTL, or a little more than all of it. Returns whether the clients still work.
+    async fn linger(&mut self) -> bool {
+        sleep(Duration::from_millis(self.caller.dice.between(0, self.ttl_ms + 150))).await;
+        !self.caller.shared.is(Phase::Stopping)
+    }
+
+    async fn timed(&mut self) -> Result<(), Error> {
+        let (client, ttl, key) = (self.caller.client.clone(), self.ttl(), self.keys[0].clone());
+        let put = |key: String| client.write(WriteBatch::new().put_for(ttl, key, "timed"));
+        self.touch(put(key.clone()), |_| true).await?;
+        self.note_written(&self.keys);
+        if self.caller.chance(1, 2) && self.linger().await {
+            self.note(|life, now_us| life.keys.values_mut().for_each(|mortal| mortal.seen_us = 0..now_us));
+            // The key may have ended meanwhile, so this is another life. Which of the two a read shows is open until the answer.
+            let keys = [(key.clone(), Mortal { seen_us: 0..0, ..Mortal::default() })].into();
+            self.number =
+                enter(&self.caller.shared, Life { at: key.clone(), ttl_us: self.ttl_ms * 1000, keys, ..Life::default() });
+            self.touch(put(key.clone()), |_| true).await?;
+            self.note_key(&key, |mortal, now_us| (mortal.written_us, mortal.seen_us) = (Some(now_us), now_us..u64::MAX));
+        }
+        self.may_free().await
+    }
+
+    async fn by_hand(&mut self) -> Result<(), Error> {
+        let (client, at) = (self.caller.client.clone(), self.keys[0].clone());
+        let lease = client.new_lease(at.clone(), self.ttl());
+        let name = [LeaseRef { id: lease.id(), at: key::internal(NamespaceId::DEFAULT, at.as_bytes()) }];
+        let batch = self.keys.iter().fold(WriteBatch::new(), |batch, key| batch.put_with(&lease, key.clone(), "leased"));
+        drop(lease);
+        self.touch(client.write(batch), |_| true).await?;
+        self.note_written(&self.keys);
+        self.may_free().await?;
+        while self.caller.chance(2, 3) && self.linger().await {
+            self.touch(client.renew_leases(&name, false), |ttls| ttls != &[0]).await?;
+        }
+        self.may_end(name[0].id).await
+    }
+
+    async fn by_client(&mut self) -> Result<(), Error> {
+        let client = self.caller.client.clone();
+        let lease = client.new_lease(self.keys[0].clone(), self.ttl());
+        // The client may renew it at any time from now on.
+        self.note(|life, _| life.touched_us = u64::MAX / 2);
+        let sent_us = clock::now_us();
+        let held = self.keep(&lease, sent_us).await;
+        self.note_touched();
+        held?;
+        self.may_end(lease.id()).await
+    }
+
+    async fn keep(&mut self, lease: &Lease, sent_us: u64) -> Result<(), Error> {
+        // Either a guest's write grants the lease, or that of the key at which it lies.
+        let first = self.caller.dice.below(self.keys.len() as u64) as usize;
+        self.keys.rotate_left(first);
+        for key in self.keys.clone() {
+            self.caller.client.write(WriteBatch::new().put_with(lease, key.clone(), "leased")).await?;
+            self.note(|life, _| life.promised_us = sent_us);
+            self.note_written(&[key]);
+        }
+        self.may_free().await?;
+        for _ in 0..self.caller.dice.between(0, 2 * self.ttl_ms) / DOUBT_EVERY_MS {
+            if lease.has_ended() {
+                return Err(Error::new(ErrorKind::LeaseEnded, "the store has said so"));
+            }
+            if !lease.is_in_doubt() {
+                self.note(|life, now_us| life.promised_us = life.promised_us.max(now_us.saturating_sub(life.ttl_us / 100 * 99)));
+            }
+            if self.caller.shared.is(Phase::Stopping) {
+                break;
+            }
+            sleep(Duration::from_millis(DOUBT_EVERY_MS)).await;
+        }
+        Ok(())
+    }
+
+    /// At times puts a key again, without an end.
+    async fn may_free(&mut self) -> Result<(), Error> {
+        if self.caller.chance(1, 4) {
+            let key = self.caller.dice.pick(&self.keys).clone();
+            self.caller.client.put(key.clone(), FREED).await?;
+            self.note_key(&key, |mortal, now_us| mortal.freed_us = Some(now_us));
+        }
+        Ok(())
+    }
+
+    /// At times ends the lease.
+    async fn may_end(&mut self, lease: LeaseId) -> Result<(), Error> {
+        if self.caller.chance(1, 4) {
+            let at = self.caller.shared.ledger().ends.lives[self.number].at.clone();
+            self.note(|life, now_us| life.revoked_us = Some(now_us));
+            self.caller.client.end_lease(lease, at).await?;
+            self.note(|life, now_us| life.ended_us = Some(now_us));
+        }
+        Ok(())
+    }
+}

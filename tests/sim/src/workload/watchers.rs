@@ -1,0 +1,292 @@
+//! Watchers, and writers of keys for them (`b/w/3`). A watcher keeps a copy and compares it with scans at its mark. At
+//! times it stands still, or keeps its mark and copy for any other client, and goes on from what another one has kept.
+//! When the clients stop, each must catch up.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use kontiki_checker::watch::{self as judged, Change, Watched, Written};
+use kontiki_client::{Client, ScanOptions, Update, WatchOptions, WriteBatch};
+use kontiki_types::watch::Mark;
+use kontiki_types::{Bytes, Error, ErrorKind, KeyRange, NamespaceId, OpResult, ReadLevel, Version, key, limits};
+use kontiki_workload::Caller as _;
+use tokio::time::sleep;
+
+use super::ledger::text;
+use super::{Caller, Phase, Shared};
+use crate::clock;
+use crate::faults::Kind;
+
+/// Keys of each letter that the writers write.
+const KEYS: u64 = 4;
+/// An update comes each second; the rest is for the steps of the simulation.
+const UPDATE_WITHIN_US: u64 = 1_050_000;
+/// After the clients have stopped, a watcher has all their writes within this time.
+const CAUGHT_UP_WITHIN_US: u64 = 10_000_000;
+/// Between two comparisons of a copy with a scan.
+const COMPARE_EVERY_US: u64 = 700_000;
+
+/// The longest leap of a clock, and the second until a client's next stamp.
+const LEAP_MISLEADS_US: u64 = 7_000_000;
+
+/// Value and version of each key.
+type Copy = BTreeMap<Bytes, (Bytes, Version)>;
+
+/// What a watcher asks for, and how far it has come. Any client can go on with it.
+#[derive(Clone)]
+pub(super) struct Place {
+    start: String,
+    end: String,
+    rows_first: bool,
+    in_order: bool,
+    newest_only: bool,
+    with_previous: bool,
+    mark: Option<Mark>,
+    copy: Copy,
+}
+
+/// Puts and deletes, alone or several at one version.
+pub(super) async fn write(mut caller: Caller) {
+    while caller.turn().await {
+        let mut values = BTreeMap::new();
+        for _ in 0..*caller.dice.pick(&[1, 1, 1, 3]) {
+            let key = format!("{}/w/{}", caller.letter(), caller.dice.below(KEYS));
+            values.insert(key, caller.chance(3, 4).then(|| caller.value()));
+        }
+        let batch = values.iter().fold(WriteBatch::new(), |batch, (key, value)| match value {
+            Some(value) => batch.put(key.clone(), value.clone()),
+            None => batch.delete(key.clone()),
+        });
+        let sent_us = clock::now_us();
+        let Ok(reply) = caller.client.write(batch).await else {
+            caller.breathe().await;
+            continue;
+        };
+        let changes = values.into_iter().zip(reply.results).filter(|(_, result)| *result != OpResult::Deleted { existed: false });
+        let changes = changes.map(|((key, value), _)| Change { key, version: reply.version.0, value });
+        caller.shared.ledger().written.extend(changes.map(|change| Written { change, sent_us, answered_us: clock::now_us() }));
+    }
+}
+
+/// A watcher on a machine of clients.
+pub(super) async fn run(caller: Caller) {
+    Watcher { caller, is_embedded: false, stopped_us: None }.run().await;
+}
+
+/// A watcher inside a node. It asks the node's own replicas first; its node may be removed, and its clock may leap.
+pub(crate) async fn embedded(shared: Arc<Shared>, client: Client) {
+    shared.phase(Phase::Working).await;
+    Watcher { caller: Caller::new(&shared, client), is_embedded: true, stopped_us: None }.run().await;
+}
+
+struct Watcher {
+    caller: Caller,
+    is_embedded: bool,
+    /// When it has noticed that the clients stop.
+    stopped_us: Option<u64>,
+}
+
+impl Watcher {
+    async fn run(mut self) {
+        let mut place = self.draw();
+        while !self.is_done(None) {
+            match self.watch(&mut place).await {
+                Ok(true) => return,
+                Ok(false) => {
+                    // The place that comes back is another watcher's, or an older one of its own.
+                    let kept = self.caller.shared.kept.lock().replace(place.clone());
+                    place = match (self.caller.dice.below(4), kept) {
+                        (0 | 1, Some(kept)) => kept,
+                        (2, _) => place,
+                        _ => self.draw(),
+                    };
+                }
+                Err(error) => {
+                    if !self.may_end_with(&error, &place) {
+                        return self.caller.violated(format!("watchers: {} ends with: {error}", self.name(&place)));
+                    }
+                    self.caller.breathe().await;
+                    place = self.draw();
+                }
+            }
+        }
+    }
+
+    fn draw(&mut self) -> Place {
+        let (letter, dice) = (self.caller.letter(), &mut self.caller.dice);
+        let (start, end) = match dice.below(6) {
+            0 => (String::new(), String::new()),
+            1 => (format!("{letter}/w/1"), format!("{letter}/w/1\0")),
+            2 => (format!("{letter}/w/"), format!("{letter}/w0")),
+            3 => (format!("{letter}/"), format!("{letter}0")),
+            _ => (format!("{letter}/r/"), format!("{}/x", char::from(letter as u8 + 1))),
+        };
+        let (order, rows_first, with_previous) = (dice.below(4), dice.chance(2, 3), dice.chance(1, 4));
+        let (in_order, newest_only) = (order == 0, order == 1);
+        Place {
+            start,
+            end,
+            rows_first,
+            in_order,
+            newest_only,
+            with_previous: with_previous && !newest_only,
+            mark: None,
+            copy: Copy::new(),
+        }
+    }
+
+    fn name(&self, place: &Place) -> String {
+        let flags = [
+            (place.rows_first, ", rows first"),
+            (place.in_order, ", in order"),
+            (place.newest_only, ", newest only"),
+            (self.is_embedded, ", inside a node"),
+        ];
+        let flags: String = flags.iter().filter(|(is_so, _)| *is_so).map(|(_, words)| *words).collect();
+        format!("process {} on [{:?}, {:?}){flags}", self.caller.id, place.start, place.end)
+    }
+
+    fn may_end_with(&self, error: &Error, place: &Place) -> bool {
+        let plan = &self.caller.shared.plan;
+        let forgets = plan.history.retention_ms < limits::RETENTION_MS || plan.kinds.contains(&Kind::ClockJump);
+        match error.kind() {
+            ErrorKind::Version => forgets && !(place.rows_first && place.mark.is_some()),
+            ErrorKind::Unavailable | ErrorKind::Overloaded => place.mark.is_none() || self.is_embedded,
+            ErrorKind::Denied | ErrorKind::Stopped => self.is_embedded,
+            _ => false,
+        }
+    }
+
+    /// Whether the clients have stopped, and this watcher has caught up with them or is late.
+    fn is_done(&mut self, age: Option<Duration>) -> bool {
+        if !self.caller.shared.is(Phase::Stopping) {
+            return false;
+        }
+        let waited_us = clock::now_us() - *self.stopped_us.get_or_insert_with(clock::now_us);
+        let is_late = waited_us > CAUGHT_UP_WITHIN_US;
+        if is_late {
+            let id = self.caller.id;
+            self.caller
+                .violated(format!("watchers: process {id} has not caught up {} ms after the last write", waited_us / 1000));
+        }
+        is_late || self.is_embedded || age.is_some_and(|age| us(age) < waited_us)
+    }
+
+    /// One watch. Returns whether the watcher is done.
+    async fn watch(&mut self, place: &mut Place) -> Result<bool, Error> {
+        let shared = Arc::clone(&self.caller.shared);
+        let mut watch = self.caller.client.watch(place.options());
+        let (name, number) = (self.name(place), shared.ledger().watches.len());
+        shared.ledger().watches.push(place.record(name.clone()));
+        let mut compared_us = clock::now_us();
+        let until_us = compared_us + *self.caller.dice.pick(&[500_000, 3_000_000, 10_000_000]);
+        // A watch that goes on behind a mark can fail to begin too.
+        let kept = place.mark.take();
+        for count in 0.. {
+            let asked_us = clock::now_us();
+            let update = watch.next().await.unwrap_or_else(|| Err(Error::new(ErrorKind::Internal, "no error")))?;
+            let now_us = clock::now_us();
+            if count > 0 && !self.is_embedded && now_us - asked_us > UPDATE_WITHIN_US {
+                shared.violated(format!("watchers: {name} is told nothing for {} ms", (now_us - asked_us) / 1000));
+            }
+            if count == 0 && kept.is_none() && place.rows_first != update.restarts {
+                shared.violated(format!("watchers: the first update of {name} says restarts: {}", update.restarts));
+            }
+            let mut taken = place.take(&update);
+            taken.age_us = taken.age_us.filter(|age_us| !follows_leap(&shared, now_us.saturating_sub(*age_us)));
+            let has_rows = place.rows_first && taken.mark.rows_from.is_none();
+            shared.ledger().watches[number].updates.push(taken);
+            if has_rows && now_us > compared_us + COMPARE_EVERY_US {
+                compared_us = now_us;
+                tokio::spawn(place.clone().compare(Arc::clone(&shared), self.caller.client.clone(), name.clone()));
+            }
+            if self.is_done(update.age) {
+                return Ok(true);
+            }
+            if self.stopped_us.is_none() && now_us > until_us {
+                break;
+            }
+            if self.stopped_us.is_none() && self.caller.chance(1, 150) {
+                sleep(Duration::from_millis(self.caller.dice.between(100, 4_000))).await;
+            }
+        }
+        Ok(false)
+    }
+}
+
+impl Place {
+    fn options(&self) -> WatchOptions {
+        let when = |is_so, options, change: fn(WatchOptions) -> WatchOptions| if is_so { change(options) } else { options };
+        let options = when(self.rows_first, WatchOptions::range(self.start.clone(), self.end.clone()), WatchOptions::rows_first);
+        let options = when(self.in_order, options, WatchOptions::in_order);
+        let options = when(self.newest_only, options, WatchOptions::newest_only);
+        let options = when(self.with_previous, options, WatchOptions::with_previous);
+        self.mark.iter().cloned().fold(options, WatchOptions::after)
+    }
+
+    fn record(&self, name: String) -> Watched {
+        let Self { in_order, newest_only, with_previous, .. } = *self;
+        let (start, end, after) = (self.start.clone(), self.end.clone(), self.mark.as_ref().map(|mark| self.judged(mark)));
+        Watched { name, start, end, called_us: clock::now_us(), after, in_order, newest_only, with_previous, updates: Vec::new() }
+    }
+
+    /// The watched user keys, cut where the version of a mark changes.
+    fn pieces(&self, mark: &Mark) -> Vec<(Bytes, Bytes, Version)> {
+        let range = KeyRange::in_namespace(NamespaceId::DEFAULT, self.start.as_bytes(), self.end.as_bytes());
+        let frontier = mark.clone().into_parts().1;
+        frontier.pieces(&range).map(|(piece, version)| (user(&piece.start), user(&piece.end), version)).collect()
+    }
+
+    fn judged(&self, mark: &Mark) -> judged::Mark {
+        let steps = self.pieces(mark).into_iter().map(|(start, _, version)| (text(&start), version.0)).collect();
+        judged::Mark { steps, rows_from: mark.clone().into_parts().2.map(|from| text(&user(&from))) }
+    }
+
+    fn take(&mut self, update: &Update) -> judged::Update {
+        if update.restarts {
+            self.copy.clear();
+        }
+        let mut events = Vec::new();
+        for event in &update.events {
+            match &event.value {
+                Some(value) => self.copy.insert(event.key.clone(), (value.clone(), event.version)),
+                None => self.copy.remove(&event.key),
+            };
+            let change = Change { key: text(&event.key), version: event.version.0, value: event.value.as_deref().map(text) };
+            events.push((change, event.previous.as_ref().map(|row| row.version.0)));
+        }
+        self.mark = Some(update.mark.clone());
+        let (mark, age_us) = (self.judged(&update.mark), update.age.map(us));
+        judged::Update { at_us: clock::now_us(), events, mark, age_us, restarts: update.restarts }
+    }
+
+    /// Compares the copy with scans at the versions of its mark.
+    async fn compare(self, shared: Arc<Shared>, client: Client, name: String) {
+        for (start, end, version) in self.mark.iter().flat_map(|mark| self.pieces(mark)) {
+            let scan = client.scan(ScanOptions::range(start.clone(), end.clone()).level(ReadLevel::Snapshot(version)));
+            let Ok(rows) = scan.map_ok(|row| (row.key, (row.value, row.version))).try_collect::<Copy>().await else { continue };
+            let copied = self.copy.range(start..).map(|(key, _)| key).take_while(|key| end.is_empty() || **key < end);
+            if let Some(key) = copied.chain(rows.keys()).find(|key| rows.get(*key) != self.copy.get(*key)) {
+                let (copy, row, key) = (self.copy.get(key), rows.get(key), key::display(key));
+                return shared
+                    .violated(format!("watchers: {name}: at {version} its copy of {key} is {copy:?}, a scan shows {row:?}"));
+            }
+        }
+    }
+}
+
+/// Whether a node may have told a client of this moment by a clock that had just leapt ahead of real time.
+fn follows_leap(shared: &Shared, at_us: u64) -> bool {
+    shared.ledger().ends.upsets.leaps_us.iter().any(|leap_us| (*leap_us..leap_us + LEAP_MISLEADS_US).contains(&at_us))
+}
+
+/// The user key of a bound; empty for the end of the namespace.
+fn user(bound: &Bytes) -> Bytes {
+    key::split_internal(bound).map(|(_, user)| Bytes::copy_from_slice(user)).unwrap_or_default()
+}
+
+fn us(duration: Duration) -> u64 {
+    duration.as_micros() as u64
+}
