@@ -6,9 +6,10 @@ use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use kontiki::testing::Cluster;
+use kontiki::testing::{Cluster, Machine};
 use kontiki::{Node, Row, WriteBatch};
 use kontiki_recipes::Queue;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::{SECOND, TTL, assert_invalid, rows, text, until_rows};
@@ -68,7 +69,7 @@ fn each_job_ends_once_and_in_turn_while_workers_die_stand_still_and_come_back() 
 fn a_worker_that_is_dropped_hands_its_running_job_over_at_once() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let (mail, began) = (Queue::new(&client, "mail").ttl(120 * SECOND), tokio::sync::Notify::new());
+        let (mail, began) = (Queue::new(&client, "mail").ttl(120 * SECOND), Notify::new());
         let number = mail.push("key", "body").await?;
         let stuck = mail.work(1, async |_| {
             began.notify_one();
@@ -88,19 +89,28 @@ fn a_worker_that_is_dropped_hands_its_running_job_over_at_once() {
 fn the_result_of_a_worker_whose_claim_has_ended_is_refused() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let (mail, attempts) = (Queue::new(&client, "mail"), AtomicUsize::new(0));
+        let (mail, attempts, ended) = (Queue::new(&client, "mail"), AtomicUsize::new(0), Notify::new());
         mail.push("key", "body").await?;
         let work = mail.work(1, async |_| {
             let attempt = attempts.fetch_add(1, Relaxed);
             if attempt == 0 {
-                // The end of the lease is on its way when the job ends, and the worker has not heard of it.
-                let (lease, client) = (client.leases().await?.remove(0), client.clone());
-                tokio::spawn(async move { client.end_lease(lease.id, lease.at).await });
-                sleep(3 * SECOND / 1000).await;
+                cluster.hold([Machine::Test], cluster.nodes()).await?;
+                ended.notify_one();
             }
             Ok(WriteBatch::new().append("sent/", attempt.to_string()))
         });
-        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = until_rows(&client, JOBS, 0) => done? };
+        // The result waits in the network until the lease has ended.
+        let overtake = async {
+            ended.notified().await;
+            let end = cluster.on(1, |node| async move {
+                let lease = node.client().leases().await?.remove(0);
+                node.client().end_lease(lease.id, lease.at).await
+            });
+            assert!(end.await??);
+            cluster.heal().await;
+            until_rows(&client, JOBS, 0).await
+        };
+        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = overtake => done? };
         assert_eq!(rows(&client, "sent/").await?.iter().map(|row| text(&row.value)).collect::<Vec<_>>(), ["1"]);
         Ok(())
     });
@@ -126,8 +136,7 @@ fn a_failing_job_pauses_holds_up_only_its_key_and_becomes_a_dead_letter() {
                 _ => Ok(WriteBatch::new().put(format!("sent/{}", job.number), "")),
             }
         });
-        let done = async { until_rows(&client, JOBS, 0).await };
-        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = done => done? };
+        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = until_rows(&client, JOBS, 0) => done? };
         let ran = ran.take();
         let of = |body: &str| ran.iter().filter(|run| run.0 == body).map(|run| (run.1, run.2)).collect::<Vec<_>>();
         assert_eq!((of("bad"), of("behind"), of("beside")), (vec![(0, 0), (1, 1), (2, 3)], vec![(0, 3)], vec![(0, 0); 300]));

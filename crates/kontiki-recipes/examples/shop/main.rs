@@ -13,6 +13,7 @@
 mod page;
 mod till;
 
+use std::process::ExitCode;
 use std::time::Duration;
 
 use kontiki_client::{Client, WriteBatch};
@@ -102,7 +103,13 @@ async fn taken(client: &Client) -> Result<u64, Error> {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), JobError> {
+async fn main() -> ExitCode {
+    let Err(error) = run().await else { return ExitCode::SUCCESS };
+    eprintln!("shop: {error}");
+    ExitCode::FAILURE
+}
+
+async fn run() -> Result<(), JobError> {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let [name, grpc, http, store @ ..] = &words[..] else {
         return Err("usage: shop NAME GRPC_ADDRESS HTTP_ADDRESS STORE_ADDRESS...".into());
