@@ -14,3 +14,12 @@ struct Security;
 
 #[doc = include_str!("../../docs/transactions.md")]
 struct Transactions;
+
+#[doc = include_str!("../../docs/watch.md")]
+struct Watch;
+
+#[doc = include_str!("../../docs/leases.md")]
+struct Leases;
+
+#[doc = include_str!("../../docs/recipes.md")]
+struct Recipes;

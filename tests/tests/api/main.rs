@@ -5,6 +5,7 @@
 //!   case ── keys, together, conditions, scans, levels, ...        the suite: functions of a client and its part of the keys
 //!   txn_faults                                                    transactions with dead nodes and wrong clocks, simulated
 //!   reshapes, reshape_faults                                      splits and merges, in clusters of their own
+//!   watches, leases, watch_faults, lease_faults, watch_wire       news and keys that end, in clusters of their own
 //!   unrouted                                                      a way in that lets the nodes do the routing
 //!   wire ── raw                                                   codes, routes, malformed calls
 //!   streams                                                       many calls over one stream
@@ -19,6 +20,8 @@ mod case;
 mod changes;
 mod conditions;
 mod keys;
+mod lease_faults;
+mod leases;
 mod levels;
 mod limits;
 mod raw;
@@ -31,6 +34,9 @@ mod together;
 mod transactions;
 mod txn_faults;
 mod unrouted;
+mod watch_faults;
+mod watch_wire;
+mod watches;
 mod wire;
 
 use std::time::Duration;
@@ -201,6 +207,44 @@ async fn splits_and_merges_over_grpc() {
 fn splits_and_merges_in_simulation() {
     kontiki::testing::Cluster::builder().run(|cluster| async move {
         reshapes::all(&cluster.client().await?, async || cluster.client().await.expect("a client")).await;
+        Ok(())
+    });
+}
+
+fn case(client: Client, prefix: &'static str) -> Case {
+    Case { client: client.with_timeout(DEADLINE), prefix }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_and_leases_embedded() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let node = Node::builder(folder.path()).boundaries(boundaries(&["l/", "w/"])).start().await.expect("the node starts");
+    let (other, watched, leased) =
+        (Client::connect([node.addr()]).await.expect("it answers"), case(node.client(), "w/"), case(node.client(), "l/"));
+    tokio::join!(watches::all(&watched, &other), leases::all(&leased, &other));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_and_leases_over_grpc() {
+    let cluster = Cluster::start(3, Cuts::At(boundaries(&["l/", "plain/", "w/"]))).await;
+    let (client, other, addrs) = (cluster.client().await, cluster.client().await, cluster.addrs());
+    let [watched, leased, plain] = ["w/", "l/", "plain/"].map(|prefix| case(client.clone(), prefix));
+    tokio::join!(watches::all(&watched, &other), leases::all(&leased, &other), watch_wire::all(&plain, &addrs[1]));
+}
+
+#[test]
+fn watches_in_simulation() {
+    kontiki::testing::Cluster::builder().boundaries(boundaries(&["sim/"])).run(|cluster| async move {
+        watches::all(&case(cluster.client().await?, "sim/"), &cluster.client().await?).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn leases_in_simulation() {
+    kontiki::testing::Cluster::builder().boundaries(boundaries(&["sim/"])).run(|cluster| async move {
+        leases::all(&case(cluster.client().await?, "sim/"), &cluster.client().await?).await;
         Ok(())
     });
 }

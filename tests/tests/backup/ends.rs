@@ -72,3 +72,17 @@ async fn backups_exports_and_recoveries_keep_ttls_and_leave_leased_keys_out() {
         .expect_failure(2, &["line 1", "`ttl_ms` is no whole number from 500"]);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stale_export_knows_the_ends_without_a_majority() {
+    let mut cluster = Cluster::start(3, Cuts::Even(1)).await;
+    let client = cluster.client().await.with_timeout(DEADLINE);
+    client.write(WriteBatch::new().put_for(HOUR, "k", "v")).await.expect("written");
+    kontiki_tests::progress::caught_up(&client, 3, DEADLINE).await.expect("it has the write");
+    let (left, export) = (cluster.addrs().split_off(2), ["export", "--level", "stale:600000"]);
+    cluster.kill_together(&[1]).await;
+    program::run_at(&left, &export).await.expect_ok();
+    cluster.kill_together(&[2]).await;
+    let exported = program::run_at(&left, &export).await.expect_ok();
+    assert!(exported.contains(r#""ttl_ms":3600000"#), "{exported}");
+}

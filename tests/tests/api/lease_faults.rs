@@ -1,0 +1,160 @@
+//! When keys end, in simulated clusters whose bounds change and whose nodes are killed, replaced or away.
+
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use kontiki::testing::{Cluster, Outcome};
+use kontiki::{Client, Lease, NodeId, ScanOptions, WriteBatch};
+use kontiki_types::{Descriptor, Role};
+use tokio::time::{Instant, sleep, sleep_until};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_secs(6);
+/// How late a key may end in a healthy cluster, if its lease lies in another partition.
+const LATE: Duration = Duration::from_secs(2);
+
+async fn keys(client: &Client) -> Outcome<String> {
+    let rows: Vec<_> = client.scan(ScanOptions::all()).try_collect().await?;
+    Ok(rows.iter().map(|row| String::from_utf8_lossy(&row.key)).collect::<Vec<_>>().join(" "))
+}
+
+/// A lease at `b` with the keys `a` and `z`.
+async fn held(client: &Client) -> Outcome<Lease> {
+    let lease = client.new_lease("b", TTL);
+    client.write(WriteBatch::new().put_with(&lease, "a", "v").put_with(&lease, "z", "v")).await?;
+    Ok(lease)
+}
+
+/// Checks that the keys of [`held`] stay while it is renewed, and end in time when it is not.
+async fn stays_and_ends(client: &Client, lease: Lease) -> Outcome {
+    sleep(TTL * 3).await;
+    assert_eq!((keys(client).await?.as_str(), lease.is_in_doubt()), ("a z", false));
+    drop(lease);
+    sleep(TTL / 2).await;
+    assert_eq!(keys(client).await?, "a z");
+    sleep(TTL / 2 + LATE).await;
+    assert_eq!((keys(client).await?.as_str(), client.leases().await?), ("", vec![]));
+    Ok(())
+}
+
+#[test]
+fn timed_keys_end_on_time_whatever_wall_clocks_say() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?;
+        client.lease("b", TTL).await?;
+        let sent = Instant::now();
+        let lives = [("a", 1), ("b", 5), ("c", 70), ("d", 200)].map(|(key, seconds)| (key, Duration::from_secs(seconds)));
+        client.write(lives.iter().fold(WriteBatch::new(), |batch, (key, ttl)| batch.put_for(*ttl, *key, "v"))).await?;
+        for node in cluster.nodes() {
+            cluster.jump_clock(node, 3_600_000).await?;
+        }
+        for (key, ttl) in lives {
+            sleep_until(sent + ttl - Duration::from_millis(30)).await;
+            assert!(client.get(key).await?.is_some(), "{key} is early");
+            sleep(Duration::from_millis(500)).await;
+            assert!(client.get(key).await?.is_none(), "{key} is late");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn leases_and_timed_keys_outlive_splits_and_merges() {
+    for steps in [&[true][..], &[true, false], &[false], &[false, true]] {
+        let cluster = if steps[0] { Cluster::builder() } else { Cluster::builder().boundaries(["m"]) };
+        cluster.run(move |cluster| async move {
+            let (client, operator) =
+                (cluster.client().await?.with_timeout(PATIENCE), cluster.client().await?.with_timeout(PATIENCE));
+            // The partitions differ in led time.
+            client.write(WriteBatch::new().put_for(TTL * 3, "c", "v")).await?;
+            sleep(TTL * 4).await;
+            let (lease, right, sent) = (held(&client).await?, client.new_lease("x", TTL * 2), Instant::now());
+            let timed = WriteBatch::new().put_for(TTL * 2, "c", "v").put_for(TTL * 2, "y", "v");
+            client.write(timed.put_with(&right, "d", "v").put_with(&right, "x", "v")).await?;
+            drop(right);
+            for is_split in steps {
+                assert!(if *is_split { operator.split_at("m").await } else { operator.merge_at("m").await }?.changed);
+            }
+            sleep_until(sent + TTL * 2 - Duration::from_millis(100)).await;
+            assert_eq!(keys(&client).await?, "a c d x y z", "{steps:?}");
+            sleep(LATE * 2).await;
+            assert_eq!(keys(&client).await?, "a z", "{steps:?}");
+            stays_and_ends(&client, lease).await
+        });
+    }
+}
+
+#[test]
+fn an_outage_longer_than_the_ttl_ends_no_lease() {
+    for is_blackout in [false, true] {
+        Cluster::builder().boundaries(["m"]).run(move |cluster| async move {
+            let client = cluster.client().await?.with_timeout(PATIENCE);
+            let (lease, leader) = (held(&client).await?, cluster.leader_of("b").await?);
+            if is_blackout {
+                cluster.blackout().await;
+            } else {
+                cluster.partition([leader], cluster.others(leader)).await?;
+                cluster.crash(cluster.others(leader)[0]).await?;
+            }
+            let lost = Instant::now();
+            lease.in_doubt().await;
+            assert!(lost.elapsed() <= TTL, "its holder has relied on it for {:?}", lost.elapsed());
+            sleep(TTL * 4).await;
+            assert!(lease.is_in_doubt() && !lease.has_ended());
+            cluster.heal().await;
+            cluster.restart_all().await;
+            stays_and_ends(&client, lease).await
+        });
+    }
+}
+
+#[test]
+fn a_lease_ends_although_its_leaders_are_killed_faster() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?.with_timeout(PATIENCE);
+        let sent = Instant::now();
+        drop(held(&client).await?);
+        while keys(&client).await? == "a z" {
+            assert!(sent.elapsed() < TTL * 3, "each leader begins anew");
+            sleep(TTL / 3).await;
+            let leader = cluster.leader_of("b").await?;
+            cluster.crash(leader).await?;
+            cluster.next_leader_of("b", leader).await?;
+            cluster.restart(leader).await?;
+        }
+        assert!(sent.elapsed() >= TTL);
+        Ok(())
+    });
+}
+
+#[test]
+fn leases_and_timed_keys_outlive_the_replacement_of_all_nodes() {
+    Cluster::builder().boundaries(["m"]).run(|cluster| async move {
+        let client = cluster.client().await?.with_timeout(PATIENCE);
+        let lease = held(&client).await?;
+        while client.refresh_map().await?.nodes.iter().any(|node| node.store.is_none()) {
+            sleep(Duration::from_millis(10)).await;
+        }
+        let (sent, ttl) = (Instant::now(), Duration::from_secs(90));
+        client.write(WriteBatch::new().put_for(ttl, "timed", "v")).await?;
+        for (old, new) in [(1, 4), (2, 5), (3, 6)].map(|(old, new)| (NodeId(old), NodeId(new))) {
+            cluster.wipe(old).await?;
+            cluster.restart(old).await?;
+            cluster.ready().await?;
+            client.remove_node(old, true).await?;
+            let is_replaced = |held: &Descriptor| {
+                held.replica_on(old).is_none() && held.replica_on(new).is_some_and(|replica| replica.role == Role::Voter)
+            };
+            while !client.refresh_map().await?.partitions.iter().all(is_replaced) {
+                assert!(sent.elapsed() < PATIENCE, "{}", cluster.situation().await);
+                sleep(Duration::from_millis(100)).await;
+            }
+        }
+        sleep_until(sent + ttl - Duration::from_millis(100)).await;
+        assert_eq!(keys(&client).await?, "a timed z");
+        // The log has a reading each minute, and a new node counts from the last one.
+        sleep(Duration::from_secs(60) + LATE).await;
+        stays_and_ends(&client, lease).await?;
+        Ok(cluster.converged().await?)
+    });
+}

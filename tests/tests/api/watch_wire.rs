@@ -1,0 +1,235 @@
+//! `Watch` and `Leases` as generated gRPC code calls them, with and without a route.
+
+use std::collections::BTreeSet;
+
+use futures::channel::mpsc::{UnboundedSender, unbounded};
+use kontiki::{Bytes, Mark, NamespaceId, key, limits};
+use kontiki_proto::v1::leases_client::LeasesClient;
+use kontiki_proto::v1::watch_client::WatchClient;
+use kontiki_proto::v1::watch_request::Request as Asked;
+use kontiki_proto::v1::{create_watch, life, lifetime, list_leases_request, op};
+use kontiki_proto::{convert, v1};
+use kontiki_tests::processes::DEADLINE;
+use tokio::time::{Instant, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Streaming};
+
+use crate::case::{Case, is_like};
+use crate::unrouted::{connect, kv};
+
+/// One stream, from its caller's side.
+struct Line {
+    requests: UnboundedSender<v1::WatchRequest>,
+    responses: Streaming<v1::WatchResponse>,
+}
+
+impl Line {
+    async fn open(channel: &Channel) -> Self {
+        let (requests, messages) = unbounded();
+        let mut node = WatchClient::new(channel.clone()).max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
+        Self { requests, responses: node.stream(messages).await.expect("a stream").into_inner() }
+    }
+
+    fn send(&self, id: u64, request: Asked) {
+        self.requests.unbounded_send(v1::WatchRequest { id, request: Some(request), stamp_ms: 0 }).expect("the stream is open");
+    }
+
+    /// All responses up to the first that is wanted.
+    async fn until(&mut self, mut is_wanted: impl FnMut(&v1::WatchResponse) -> bool) -> Vec<v1::WatchResponse> {
+        let (mut all, until) = (Vec::new(), Instant::now() + DEADLINE);
+        while !all.last().is_some_and(&mut is_wanted) {
+            assert!(Instant::now() < until, "not among {} responses", all.len());
+            all.push(timeout(DEADLINE, self.responses.message()).await.expect("in time").expect("no error").expect("no end"));
+        }
+        all
+    }
+
+    /// Begins a watch, and waits until it has caught up.
+    async fn create(&mut self, id: u64, create: v1::CreateWatch) {
+        self.send(id, Asked::Create(create));
+        let last = self.until(|next| next.ids.contains(&id) && (next.age_ms.is_some() || next.failure.is_some())).await.pop();
+        assert_eq!(last.and_then(|last| last.failure), None);
+    }
+
+    /// All responses until these watches have told a write of this version.
+    async fn told(&mut self, ids: &[u64], version: kontiki::Version) -> Vec<v1::WatchResponse> {
+        let mut left: BTreeSet<u64> = ids.iter().copied().collect();
+        self.until(|next| {
+            left.retain(|id| !next.ids.contains(id) || next.events.iter().all(|event| event.version != version.0));
+            left.is_empty()
+        })
+        .await
+    }
+}
+
+fn events_of(responses: &[v1::WatchResponse], id: u64) -> usize {
+    responses.iter().filter(|response| response.ids.contains(&id)).map(|response| response.events.len()).sum()
+}
+
+fn route(case: &Case, name: &str) -> v1::Route {
+    let internal = key::internal(NamespaceId::DEFAULT, case.key(name).as_bytes());
+    convert::route_to(case.client.map().lookup(&internal).expect("the map covers everything").route())
+}
+
+/// All checks, at one node.
+pub async fn all(case: &Case, addr: &str) {
+    let channel = connect(addr).await;
+    for route in [None, Some(route(case, "k"))] {
+        let now = case.client.snapshot_version().await.expect("a version");
+        let from = route.map(|_| create_watch::From::AfterVersion(now.0));
+        let create = v1::CreateWatch { prefix: case.key("k/").into(), from, route, ..Default::default() };
+        Box::pin(shared_cancelled_and_half_closed(case, &channel, create.clone())).await;
+        let from = Some(create_watch::From::AfterVersion(case.client.snapshot_version().await.expect("a version").0));
+        Box::pin(credit(case, &channel, v1::CreateWatch { from, ..create })).await;
+    }
+    Box::pin(refusals(case, &channel)).await;
+    Box::pin(leases(case, &channel)).await;
+    let mut maps = WatchClient::new(channel).partitions(v1::PartitionsRequest {}).await.expect("a stream").into_inner();
+    let mut next =
+        async || timeout(DEADLINE, maps.message()).await.expect("in time").expect("no error").expect("no end").partitions.len();
+    let before = next().await;
+    case.client.split_at(case.key("x")).await.expect("split");
+    while next().await == before {}
+}
+
+async fn shared_cancelled_and_half_closed(case: &Case, channel: &Channel, create: v1::CreateWatch) {
+    let mut line = Line::open(channel).await;
+    for id in 1..=3 {
+        line.create(id, create.clone()).await;
+    }
+    // Watches with a route that have begun apart come together.
+    let until = Instant::now() + DEADLINE;
+    loop {
+        let responses = line.told(&[1, 2, 3], case.put("k/1", "v").await).await;
+        assert_eq!([1, 2, 3].map(|id| events_of(&responses, id)), [1; 3]);
+        if create.route.is_none() || responses.last().is_some_and(|last| last.ids.len() == 3) {
+            break;
+        }
+        assert!(Instant::now() < until, "equal watches share no message");
+    }
+    line.send(2, Asked::Cancel(v1::CancelWatch {}));
+    // Requests are taken in their order.
+    line.create(4, v1::CreateWatch { prefix: case.key("k/other").into(), ..create }).await;
+    line.requests.close_channel();
+    let version = case.put("k/2", "after the half-close").await;
+    let mut responses = line.told(&[1, 3], version).await;
+    let last = responses.last().expect("one").clone();
+    assert_eq!(
+        (&last.events[0].key[..], last.events[0].value.as_deref()),
+        (case.key("k/2").as_bytes(), Some(&b"after the half-close"[..]))
+    );
+    assert!(Mark::from_bytes(&last.mark).expect("a mark").version_of(&last.events[0].key) >= version);
+    responses.extend(line.until(|next| next.ids.contains(&4)).await);
+    assert_eq!([2, 4].map(|id| events_of(&responses, id)), [0; 2]);
+}
+
+/// A watch without credit is sent nothing, and then all that it has missed.
+async fn credit(case: &Case, channel: &Channel, create: v1::CreateWatch) {
+    const CREDIT: u64 = 50_000;
+    let mut line = Line::open(channel).await;
+    line.create(1, v1::CreateWatch { credit: CREDIT, ..create.clone() }).await;
+    line.create(2, create).await;
+    let (mut responses, mut last) = (Vec::new(), kontiki::Version::ZERO);
+    for _ in 0..10 {
+        last = case.put("k/credit", vec![0; 20_000]).await;
+        responses.extend(line.told(&[2], last).await);
+    }
+    let cost: u64 = responses.iter().filter(|response| response.ids.contains(&1)).map(|response| response.cost).sum();
+    assert!(events_of(&responses, 1) < 10 && cost >= 20_000 * events_of(&responses, 1) as u64, "{cost}");
+    line.send(1, Asked::Credit(CREDIT * 100));
+    responses.extend(line.told(&[1], last).await);
+    assert_eq!([1, 2].map(|id| events_of(&responses, id)), [10; 2]);
+}
+
+/// A bad watch fails alone.
+async fn refusals(case: &Case, channel: &Channel) {
+    let mut line = Line::open(channel).await;
+    let good = v1::CreateWatch { prefix: case.key("k/").into(), ..Default::default() };
+    line.create(100, good.clone()).await;
+    let from = Some(create_watch::From::AfterVersion(case.client.snapshot_version().await.expect("a version").0));
+    let routed = v1::CreateWatch { route: Some(route(case, "k")), from, ..good.clone() };
+    let bad = [
+        (v1::CreateWatch { start: "a".into(), ..good.clone() }, "*a prefix and a range; give one of them"),
+        (v1::CreateWatch { from: Some(create_watch::From::Mark("junk".into())), ..good.clone() }, "*this is no mark*"),
+        (v1::CreateWatch { until_version: 7, ..good.clone() }, "*until_version needs a route*"),
+        (v1::CreateWatch { without_puts: true, without_deletes: true, ..good }, "*contradicts itself*"),
+        (v1::CreateWatch { from: None, ..routed.clone() }, "*a watch with a route needs `from`*"),
+        (v1::CreateWatch { rows_first: true, ..routed.clone() }, "*a watch with a route needs `from`*"),
+        (
+            v1::CreateWatch { prefix: Bytes::new(), start: case.key("l").into(), end: case.key("k").into(), ..routed.clone() },
+            "invalid*",
+        ),
+    ];
+    for (id, (create, sentence)) in (1..).zip(bad) {
+        line.send(id, Asked::Create(create));
+        let failure = line.until(|next| next.ids == [id]).await.pop().and_then(|last| last.failure).expect(sentence);
+        assert!(
+            Code::from(failure.code) == Code::InvalidArgument && is_like(sentence, &failure.message),
+            "{sentence}: {failure:?}"
+        );
+    }
+    line.send(50, Asked::Create(v1::CreateWatch { prefix: case.key("q").into(), ..routed }));
+    assert!(
+        line.until(|next| next.ids == [50]).await.pop().is_some_and(|last| last.failure.is_some()),
+        "keys of another partition"
+    );
+    line.send(77, Asked::Credit(u64::MAX));
+    line.send(100, Asked::Credit(u64::MAX));
+    line.send(78, Asked::Cancel(v1::CancelWatch {}));
+    line.told(&[100], case.put("k/1", "the stream goes on").await).await;
+}
+
+async fn leases(case: &Case, channel: &Channel) {
+    let (mut kv, mut calls) = (kv(channel.clone()), LeasesClient::new(channel.clone()));
+    let [lease, unknown] = [(7, "k"), (8, "a")].map(|(id, at)| v1::LeaseRef { id, at: case.key(at).into() });
+    let write = |ops: Vec<op::Op>| v1::WriteRequest {
+        ops: ops.into_iter().map(|op| v1::Op { op: Some(op) }).collect(),
+        ..Default::default()
+    };
+    let put = |name, end: Option<life::End>| {
+        op::Op::PutFor(v1::PutForOp { key: case.key(name).into(), value: "v".into(), life: Some(v1::Life { end }) })
+    };
+    let leased = |name| put(name, Some(life::End::Lease(lease.clone())));
+    let grant = op::Op::Grant(v1::GrantOp { lease: Some(lease.clone()), ttl_ms: 600_000 });
+    let ops = vec![leased("k/leased"), grant, put("q/timed", Some(life::End::TtlMs(500_000)))];
+    let version = kv.write(write(ops)).await.expect("written").into_inner().version;
+
+    let renew =
+        |leases: &[&v1::LeaseRef]| v1::RenewRequest { leases: leases.iter().copied().cloned().collect(), ..Default::default() };
+    assert_eq!(calls.renew(renew(&[&unknown, &lease])).await.expect("renewed").into_inner().ttl_ms, [0, 600_000]);
+    let only = v1::ListLeasesRequest { which: Some(list_leases_request::Which::OnlyId(7)), route: None };
+    let listed = calls.list(only).await.expect("listed").into_inner().leases;
+    assert_eq!(
+        (&listed[0].lease, listed[0].ttl_ms, &listed[0].keys[..]),
+        (&Some(lease.clone()), 600_000, &[case.key("k/leased").into()][..])
+    );
+    case.rows(case.starting("").level(kontiki::ReadLevel::Snapshot(kontiki::Version(version)))).await;
+    let (mut ends, mut start) = (Vec::new(), Some(Bytes::from(case.prefix)));
+    while let Some(from) = start {
+        let asked = v1::LifetimesRequest { start: from, end: case.key("~").into(), version, route: None };
+        let page = calls.lifetimes(asked).await.expect("a page").into_inner();
+        ends.extend(page.rows.into_iter().filter_map(|row| row.end));
+        start = page.resume;
+    }
+    assert_eq!(ends, [lifetime::End::LeaseId(7), lifetime::End::TtlMs(500_000)]);
+
+    // With a route the leader answers, and the others refuse.
+    let mut answers = Vec::new();
+    for node in &case.client.map().nodes {
+        let routed = v1::RenewRequest { route: Some(route(case, "k")), ..renew(&[&lease]) };
+        answers.push(LeasesClient::new(connect(&node.addr).await).renew(routed).await.map(|answer| answer.into_inner().ttl_ms));
+    }
+    assert!(answers.iter().any(|answer| answer.as_ref().is_ok_and(|ttls| ttls == &[600_000])), "{answers:?}");
+
+    let keyless = v1::LeaseRef { id: 1, at: Bytes::new() };
+    for bad in [renew(&[&lease; limits::LEASE_CALL_MAX + 1]), renew(&[&keyless])] {
+        assert_eq!(calls.renew(bad).await.expect_err("refused").code(), Code::InvalidArgument);
+    }
+    for bad in [put("k/1", None), op::Op::Grant(v1::GrantOp { lease: None, ttl_ms: 1000 }), put("k/1", Some(life::End::TtlMs(0)))]
+    {
+        assert_eq!(kv.write(write(vec![bad])).await.expect_err("refused").code(), Code::InvalidArgument);
+    }
+    kv.write(write(vec![op::Op::EndLease(lease.clone())])).await.expect("ended");
+    assert_eq!(case.get("k/leased").await, None);
+    assert_eq!(kv.write(write(vec![leased("k/leased")])).await.expect_err("it has ended").code(), Code::FailedPrecondition);
+}
