@@ -17,10 +17,27 @@ const FOLDERS: &[(&str, &[&str])] = &[
     ("kontiki-client", &["client", "remote", "router", "endpoint", "dial", "options"]),
     ("kontiki-raft", &["upkeep", "node", "replica", "adapter", "snapshot", "log", "base"]),
     ("kontiki-recipes", &["queue", "registry", "watched", "election", "lock", "line", "live", "mirror", "tenancy", "calls"]),
-    ("kontiki-server", &["start", "services", "local", "watch", "leases", "txn", "cluster", "transport", "state", "directory", "base"]),
+    (
+        "kontiki-server",
+        &["start", "services", "local", "watch", "leases", "txn", "cluster", "transport", "state", "directory", "base"],
+    ),
     (
         "kontiki-storage",
-        &["system", "machine", "sessions", "locks", "ends", "size", "mvcc", "engine", "record", "schema", "log", "disk", "open_files"],
+        &[
+            "system",
+            "machine",
+            "sessions",
+            "locks",
+            "ends",
+            "size",
+            "mvcc",
+            "engine",
+            "record",
+            "schema",
+            "log",
+            "disk",
+            "open_files",
+        ],
     ),
 ];
 
