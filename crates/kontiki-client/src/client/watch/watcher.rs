@@ -153,7 +153,10 @@ impl Watcher {
         // A clock that has never run is not kept readable. A condition that always holds starts it.
         let key = if self.options.start.is_empty() { Bytes::from_static(&[0]) } else { self.options.start.clone() };
         let nothing = WriteBatch::new().if_version_below(key, Version::MAX).into_write(self.client.namespace);
-        router.write(nothing.into(), Version::ZERO, Extent::Any, self.client.call()).await.map_err(Failure::into_call)?;
+        match router.write(nothing.into(), Version::ZERO, Extent::Any, self.client.call()).await.map_err(Failure::into_call) {
+            Err(CallError::Ambiguous(unknown)) => return Err(CallError::unavailable(unknown.reason)),
+            written => written?,
+        };
         router.common_version(&self.range, &ReadLevel::Linearizable, self.client.call()).await
     }
 
