@@ -21,6 +21,8 @@
 //! All that concerns cold partitions. Those with a load that counts are spread by [`by_load`] alone, which comes first
 //! in the cost: if heads and loads were added up, many idle partitions on one node would push two hot ones together on
 //! another.
+//!
+//! A partition that is filling a new replica keeps a leader that is fit: the next one would begin the snapshot anew.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,7 +58,9 @@ pub(crate) fn by_load(view: &View) -> Option<Step> {
     let loads = view.led_loads_us();
     let led_by = |node: NodeId| u128::from(loads.get(&node).copied().unwrap_or(0));
     let mut best: Option<(u128, Step)> = None;
-    for descriptor in view.by_id().into_iter().filter(|descriptor| view.load_us(descriptor.id) > 0) {
+    for descriptor in
+        view.by_id().into_iter().filter(|descriptor| view.load_us(descriptor.id) > 0 && !view.is_filling(descriptor))
+    {
         let Some(from) = view.leaders.get(&descriptor.id).copied() else { continue };
         let load = u128::from(view.load_us(descriptor.id));
         for to in view.takers(descriptor).filter(|to| (led_by(*to) + load) * 100 <= led_by(from) * TAKER_PERCENT_MAX) {
@@ -74,7 +78,7 @@ pub(crate) fn spread(view: &View) -> Option<Step> {
     if view.awaits_figures() {
         return None;
     }
-    let is_fit = |partition, from| view.is_fit_to_lead(from) && view.load_us(partition) == 0;
+    let is_fit = |of: &Descriptor, from| view.is_fit_to_lead(from) && view.load_us(of.id) == 0 && !view.is_filling(of);
     let evens_out = best(view, is_fit, |gain| gain.evenness > 0).or_else(|| chain(view));
     evens_out.or_else(|| best(view, is_fit, |gain| gain.evenness == 0 && gain.home > 0))
 }
@@ -91,7 +95,9 @@ fn chain(view: &View) -> Option<Step> {
     let mut crowded = counts.iter().filter(|(node, count)| **count >= fewest + 2 && view.is_fit_to_lead(**node)).peekable();
     crowded.peek()?;
     let mut transfers = Transfers::new();
-    for descriptor in view.by_id().into_iter().filter(|descriptor| view.load_us(descriptor.id) == 0) {
+    for descriptor in
+        view.by_id().into_iter().filter(|descriptor| view.load_us(descriptor.id) == 0 && !view.is_filling(descriptor))
+    {
         let Some(from) = view.leaders.get(&descriptor.id) else { continue };
         transfers.entry(*from).or_default().extend(view.takers(descriptor).map(|to| (descriptor.id, to)));
     }
@@ -118,12 +124,12 @@ fn shortest(transfers: &Transfers, counts: &BTreeMap<NodeId, usize>, first: Node
     None
 }
 
-fn best(view: &View, concerns: impl Fn(PartitionId, NodeId) -> bool, lowers_cost: impl Fn(Gain) -> bool) -> Option<Step> {
+fn best(view: &View, concerns: impl Fn(&Descriptor, NodeId) -> bool, lowers_cost: impl Fn(Gain) -> bool) -> Option<Step> {
     let (counts, loads) = (view.leads(), view.led_loads_us());
     let mut best: Option<(Gain, Step)> = None;
     for descriptor in view.by_id() {
         let Some((from, _)) = view.leaders.get(&descriptor.id).and_then(|from| counts.get_key_value(from)) else { continue };
-        if !concerns(descriptor.id, *from) {
+        if !concerns(descriptor, *from) {
             continue;
         }
         for to in view.takers(descriptor).filter(|to| to != from) {

@@ -136,6 +136,11 @@ impl View {
         voters.filter(|node| self.may_lead(descriptor.id, *node))
     }
 
+    /// Whether a replica of the partition joins on a node that answers.
+    pub(crate) fn is_filling(&self, descriptor: &Descriptor) -> bool {
+        descriptor.replicas.iter().any(|replica| replica.role == Role::Joining && self.alive.contains(&replica.node))
+    }
+
     /// The machine of a node: the host in its address.
     pub(crate) fn host(&self, node: NodeId) -> Option<&str> {
         self.map.node(node).map(|info| info.addr.rsplit_once(':').map_or(info.addr.as_str(), |(host, _)| host))

@@ -250,4 +250,4 @@ macro_rules! stories {
 }
 
 stories! { spread chain home failures grow repair call_off balance zones slow decommission refusals shrink majority }
-stories! { split_by_size split_by_load split_limits weights merge }
+stories! { split_by_size split_by_load split_limits weights merge moving }
