@@ -116,11 +116,11 @@ bench-txn: setup ## Transactions: latency beside a put's, transfers beside etcd'
 	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
 	"$${CARGO_TARGET_DIR:-target}/release/bench" txn $(ARGS)
 
-bench-watch: setup ## Watchers, leases and locks beside etcd, held against the targets (release profile; four minutes, 7 GB; more: bench watch --help)
+bench-watch: setup ## Watchers, leases and locks beside etcd, held against the targets (release profile; time, disk and more: bench watch --help)
 	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
 	"$${CARGO_TARGET_DIR:-target}/release/bench" watch $(ARGS)
 
-bench-splits: setup ## Splits: standstill of the keys, an import of 10 GB without cuts, a Zipfian load (release profile; twenty minutes, 40 GB; more: bench splits --help)
+bench-splits: setup ## Splits: standstill of the keys, an import of 10 GB without cuts, a Zipfian load (release profile; time, disk and more: bench splits --help)
 	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
 	"$${CARGO_TARGET_DIR:-target}/release/bench" splits $(ARGS)
 

@@ -79,7 +79,7 @@ pub enum Part {
     Lag,
     /// The longest time without an event when the leader is killed
     Silence,
-    /// Taking and releasing a lock that nobody else wants
+    /// Taking and releasing a lock that no other caller wants
     Lock,
     /// Ending many leases at once, and keeping them alive
     Leases,

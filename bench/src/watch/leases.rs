@@ -66,7 +66,7 @@ async fn keep(link: &Link, granted: &[Granted], ttl: Duration) -> Outcome<()> {
     Err("etcd has ended the stream of renewals".into())
 }
 
-/// First leases that nobody renews, then as many that are kept alive for one TTL.
+/// First leases that their holder does not renew, then as many that are kept alive for one TTL.
 pub(super) async fn many(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
     let (links, ttl, count) = (store.for_callers().await?, Duration::from_secs(plan.ttl.into()), plan.leases);
     let grants = |prefix: &'static str| {

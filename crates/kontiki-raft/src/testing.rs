@@ -70,7 +70,7 @@ struct Inner {
     cut: HashSet<NodeId>,
     /// Pairs of nodes that do not reach each other, the lower one first.
     parted: HashSet<(NodeId, NodeId)>,
-    /// The partition whose calls, and so its votes, reach nobody.
+    /// The partition whose calls, and so its votes, reach no node.
     silenced: Option<PartitionId>,
     /// How often a stream to a node was asked for.
     dialled: HashMap<NodeId, u64>,

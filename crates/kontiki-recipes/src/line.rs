@@ -57,7 +57,7 @@ impl Line {
 
 /// What a candidate sees.
 enum Sight {
-    /// Nobody is before it.
+    /// No other candidate is before it.
     First,
     /// This place was before its own, at this version.
     Behind(Bytes, Version),

@@ -85,7 +85,7 @@ impl Held {
         self.0.version.0
     }
 
-    /// Waits until the lock may be lost: no renewal was answered for a TTL, or somebody has removed the holder. Unless it was
+    /// Waits until the lock may be lost: no renewal was answered for a TTL, or a caller has removed the holder. Unless it was
     /// removed, no other holder has begun by then.
     pub async fn lost(&self) {
         self.0.lost().await;

@@ -120,7 +120,7 @@ pub async fn run(client: &Client, output: Output, name: Bytes, asked: LockArgs) 
     };
     let Some(ended) = ended.transpose() else {
         let _ = timeout(LEAVING_TAKES, held.release()).await;
-        let why = format!("the cluster has not answered for {:?}, or somebody has ended its lease", asked.ttl);
+        let why = format!("the cluster has not answered for {:?}, or another caller has ended its lease", asked.ttl);
         return Err(lost(format!("the lock `{name}` was lost while the command ran, which is stopped: {why}")).into());
     };
     if let Err(error) = held.release().await {

@@ -109,7 +109,7 @@ impl Lease {
         let _ = self.0.standing.subscribe().wait_for(|now| *now == Standing::Ended).await;
     }
 
-    /// Ends it now, with its keys. Keys in other partitions than its own follow within 1.5 s.
+    /// Ends it now, with its keys. Keys in other partitions than its own follow a moment later.
     pub async fn end(&self) -> Result<(), Error> {
         self.note_ended();
         self.0.client.end_lease(self.id(), self.at()).await.map(drop)

@@ -4,7 +4,7 @@
 //! goes on where the old one was. Only a leader's count enters the log.
 //!
 //! **Invariant:** a count exceeds the last applied reading by at most the real time since that was taken. So between a
-//! renewal and an end lies at least the TTL, whoever leads.
+//! renewal and an end lies at least the TTL, under any leader.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -9,7 +9,7 @@
 //!
 //! Two replicas may stand against each other all the same, and leave a term without a leader, or lose one that it had
 //! for a moment. So all go on until one is elected. A replica that has stood already takes part, too: it follows
-//! nobody, and its log may be the only one that can win.
+//! no leader, and its log may be the only one that can win.
 //!
 //! **Invariant:** nothing depends on the leader being dead. A replica that is mistaken alone is refused by those that
 //! hear the leader, and no term changes.

@@ -146,7 +146,7 @@ impl Pump {
     }
 }
 
-/// Also if its runtime ends: an embedded watcher may have started it in one of its own.
+/// Ends the watches and frees the tail, also if the pump is dropped with its runtime.
 impl Drop for Pump {
     fn drop(&mut self) {
         let (partition, mut all) = (self.group.partition(), self.this.feeds().all.lock());

@@ -96,7 +96,7 @@ async fn write(case: &Case, client: &Client, held: &Held, dice: &mut Dice) -> Re
     Ok(())
 }
 
-/// With the writes whose outcome nobody has heard.
+/// With the writes whose outcome no caller has heard.
 async fn logs(case: &Case, client: &Client) -> Result<Vec<Row>, Error> {
     let mut rows = Vec::new();
     for letter in &case.letters {
