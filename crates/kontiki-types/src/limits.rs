@@ -251,6 +251,12 @@ fn check_op(op: &Op<Bytes>) -> Result<(), Reject> {
     }
 }
 
+/// Checks the range of a watch, which must hold a key.
+pub fn check_watched(range: &KeyRange) -> Result<(), Reject> {
+    check_range(range)?;
+    if range.is_empty() { Err(Reject::invalid("the range of the watch is empty; give an end above its start")) } else { Ok(()) }
+}
+
 /// Checks the ends of a range: not reversed, and no end longer than a key may be (plus the namespace and one byte).
 pub fn check_range(range: &KeyRange) -> Result<(), Reject> {
     if range.is_reversed() {

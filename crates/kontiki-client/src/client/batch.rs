@@ -81,6 +81,12 @@ impl WriteBatch {
         self.condition(Condition::Unchanged { start: start.into(), end: end.into(), since })
     }
 
+    /// A write that only takes a version in the partition where a range starts: its one condition always holds.
+    #[doc(hidden)]
+    pub fn moving_clock_at(start: &[u8]) -> Self {
+        Self::new().if_version_below(Bytes::copy_from_slice(if start.is_empty() { &[0] } else { start }), Version::MAX)
+    }
+
     /// Only if a lock, or another fence, is still held.
     pub fn guard(self, held: &impl Fence) -> Self {
         let (key, version) = held.fence();

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use kontiki_raft::Group;
+use kontiki_storage::machine::MachineReader;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, page_of};
@@ -56,12 +57,20 @@ impl Local {
     pub(super) async fn leases_now(&self, route: Route, listing: Listing, wait: Duration) -> Result<Vec<LeaseStatus>, CallError> {
         self.judge("Leases/List", Need::Partition(route.partition))?;
         let group = self.newest(route, wait).await?;
+        let (local, leader, now_ms) = (self.clone(), group.reader().clone(), group.turn_led_time());
+        let page = self.this.blocking(move || local.listed(&leader, listing, now_ms)).await?;
+        self.of_whole(&group, route, Ok(page))
+    }
+
+    /// One page of the leases that the caller may read. Blocks: it may judge every lease of the partition.
+    fn listed(&self, leader: &MachineReader, listing: Listing, now_ms: Option<u64>) -> Vec<LeaseStatus> {
+        let partition = leader.descriptor().id;
         let may_read = |key: &Bytes| {
             self.this.is_exempt(&self.origin)
-                || self.this.may(&self.origin, Need::Read(route.partition, &Read::Get { keys: vec![key.clone()] }))
+                || self.this.may(&self.origin, Need::Read(partition, &Read::Get { keys: vec![key.clone()] }))
         };
         let user = |key: &Bytes| key.slice(key::NAMESPACE_PREFIX_BYTES.min(key.len())..);
-        let (now_ms, ends) = (group.turn_led_time(), group.reader().ends());
+        let ends = leader.ends();
         let table = ends.lock();
         let (Listing::From(first) | Listing::Only(first)) = listing;
         let asked = table
@@ -79,8 +88,7 @@ impl Local {
             };
             lease.keys = table.keys_of(id).filter(|key| may_read(key)).map(user).take_while(has_room).collect();
         }
-        drop(table);
-        self.of_whole(&group, route, Ok(page))
+        page
     }
 
     pub(super) async fn lifetimes_now(

@@ -8,7 +8,7 @@ use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::txn::ReadRange;
 use kontiki_types::watch::Subscription;
-use kontiki_types::{CallError, Level, PartitionMap, Reject, Version, limits};
+use kontiki_types::{CallError, Level, PartitionMap, Version, limits};
 
 use super::Local;
 use crate::state::origin::Origin;
@@ -27,10 +27,7 @@ impl Local {
     }
 
     async fn watch_now(&self, route: Route, asked: Subscription, turns: Turns) -> Result<Answers<Delivery>, CallError> {
-        limits::check_range(&asked.range)?;
-        if asked.range.is_empty() {
-            return Err(Reject::invalid("the range of the watch is empty; give an end above its start").into());
-        }
+        limits::check_watched(&asked.range)?;
         let read = ReadRange { range: asked.range.clone(), since: Version::ZERO }.first_change();
         self.judge("watch", Need::Read(route.partition, &read))?;
         self.this.level().check(Level::LEASES)?;

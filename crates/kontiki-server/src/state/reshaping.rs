@@ -6,6 +6,7 @@ use std::time::Duration;
 use kontiki_types::partitioning::PartitionSettings;
 use kontiki_types::{PartitionId, Retry};
 use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 /// A user's client asks again well within this time.
@@ -15,10 +16,9 @@ const WANTED_FOR: Duration = Duration::from_secs(3);
 const ASKED_MAX: usize = 64;
 
 /// See the module.
-#[derive(Default)]
 pub(crate) struct Reshaping {
-    /// Has one more owner for each split or merge by hand.
-    asked: Mutex<Arc<()>>,
+    /// A place for each split or merge by hand.
+    asked: Arc<Semaphore>,
     /// Held by the split or merge that this node drives.
     pub(crate) one_at_a_time: tokio::sync::Mutex<()>,
     /// The settings as the leader of the system partition has told them.
@@ -27,15 +27,20 @@ pub(crate) struct Reshaping {
     wanted: Mutex<Option<(Vec<PartitionId>, Instant)>>,
 }
 
+impl Default for Reshaping {
+    fn default() -> Self {
+        let (one_at_a_time, told, wanted) = Default::default();
+        Self { asked: Arc::new(Semaphore::new(ASKED_MAX)), one_at_a_time, told, wanted }
+    }
+}
+
 impl Reshaping {
     /// Admits a split or a merge by hand, which counts until the result is dropped.
-    pub(crate) fn admit(&self) -> Result<Arc<()>, Retry> {
-        let asked = self.asked.lock();
-        if Arc::strong_count(&asked) > ASKED_MAX {
+    pub(crate) fn admit(&self) -> Result<OwnedSemaphorePermit, Retry> {
+        self.asked.clone().try_acquire_owned().map_err(|_| {
             let what = "splits and merges that wait for their turn".to_owned();
-            return Err(Retry::Overloaded { what, limit: ASKED_MAX as u64, retry_after_ms: 50 });
-        }
-        Ok(asked.clone())
+            Retry::Overloaded { what, limit: ASKED_MAX as u64, retry_after_ms: 50 }
+        })
     }
 
     /// Notes that a user waits for a merge.

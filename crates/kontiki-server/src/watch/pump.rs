@@ -134,13 +134,13 @@ impl Pump {
             Some((before, _)) => before == clock,
         };
         self.moved = Some((clock, now));
-        let start = descriptor.range.start.get(key::NAMESPACE_PREFIX_BYTES..).filter(|start| !start.is_empty()).unwrap_or(&[0]);
         if is_due
             && descriptor.clock == ClockKind::Hybrid
             && let Ok(client) = self.this.client(TICK)
         {
-            // A condition that always holds. It is tried again if it fails.
-            let nothing = WriteBatch::new().if_version_below(start.to_vec(), Version::MAX);
+            // The next turn that is due repeats a write that fails.
+            let nothing =
+                WriteBatch::moving_clock_at(descriptor.range.start.get(key::NAMESPACE_PREFIX_BYTES..).unwrap_or_default());
             tokio::spawn(async move { client.write(nothing).await.is_ok() });
         }
     }

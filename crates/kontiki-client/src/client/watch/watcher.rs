@@ -103,10 +103,7 @@ impl Watcher {
 
     async fn begin(&mut self) -> Result<Told, CallError> {
         self.options.check()?;
-        limits::check_range(&self.range)?;
-        if self.range.is_empty() {
-            return Err(Reject::invalid("the range of the watch is empty; give an end above its start").into());
-        }
+        limits::check_watched(&self.range)?;
         self.client.router().await_level(Level::LEASES, "watches", &mut self.client.call()).await?;
         self.cluster = self.client.cluster().ok_or_else(|| CallError::unavailable("no node has named its cluster yet"))?;
         match self.options.from.clone() {
@@ -150,9 +147,8 @@ impl Watcher {
         if now > Version::ZERO {
             return Ok(now);
         }
-        // A clock that has never run is not kept readable. A condition that always holds starts it.
-        let key = if self.options.start.is_empty() { Bytes::from_static(&[0]) } else { self.options.start.clone() };
-        let nothing = WriteBatch::new().if_version_below(key, Version::MAX).into_write(self.client.namespace);
+        // A clock that has never run is not kept readable.
+        let nothing = WriteBatch::moving_clock_at(&self.options.start).into_write(self.client.namespace);
         match router.write(nothing.into(), Version::ZERO, Extent::Any, self.client.call()).await.map_err(Failure::into_call) {
             Err(CallError::Ambiguous(unknown)) => return Err(CallError::unavailable(unknown.reason)),
             written => written?,

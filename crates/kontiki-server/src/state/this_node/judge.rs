@@ -21,7 +21,7 @@ const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
 
 impl Facts for ThisNode {
     fn now_ms(&self) -> u64 {
-        (self.inner.parts.wall_ms)()
+        self.wall_ms()
     }
 
     fn former_member(&self, store: StoreId) -> Option<NodeId> {
