@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kontiki::Level;
 use kontiki_client::{Client, NodeStatus};
 use tokio::time::{Instant, sleep};
 
@@ -42,6 +43,22 @@ pub async fn all_led(client: &Client, partitions: &[u64], within: Duration) -> R
         match &known {
             Ok(leaders) if partitions.iter().all(|partition| leaders.contains_key(partition)) => return known,
             _ if Instant::now() > until => return Err(format!("no leader of all of {partitions:?} after {within:?}: {known:?}")),
+            _ => sleep(ASK_EVERY).await,
+        }
+    }
+}
+
+/// Waits until the cluster is at the highest level that all its programs know, and returns that.
+///
+/// # Errors
+/// The levels when the time is over.
+pub async fn level_risen(client: &Client, within: Duration) -> Result<Level, String> {
+    let until = Instant::now() + within;
+    loop {
+        let levels: Vec<_> = statuses(client).await?.values().map(|status| (status.cluster_level, status.known_level)).collect();
+        match levels.iter().map(|(_, known)| *known).min() {
+            Some(goal) if levels.iter().all(|(level, _)| *level == goal) => return Ok(goal),
+            _ if Instant::now() > until => return Err(format!("the nodes are at, and know, {levels:?} after {within:?}")),
             _ => sleep(ASK_EVERY).await,
         }
     }

@@ -6,6 +6,7 @@ use futures::future::{join_all, try_join_all};
 use kontiki::testing::{Cluster, Outcome};
 use kontiki::{Client, ErrorKind, Level, Node, NodeId, ScanOptions, WatchOptions, WriteBatch, limits};
 use kontiki_tests::ports::free_addr;
+use kontiki_tests::progress::level_risen;
 use tokio::time::{Instant, sleep};
 
 use crate::case::refused;
@@ -205,11 +206,7 @@ async fn one_older_node_holds_watches_and_leases_back_until_it_is_upgraded() -> 
     };
     let nodes = try_join_all([start(1, Level::NEWEST), start(2, Level::NEWEST), start(3, Level::SPLITS)]).await?;
     let (client, ttl) = (Client::connect([nodes[0].addr()]).await?.with_timeout(PATIENCE), Duration::from_secs(60));
-    let until = Instant::now() + PATIENCE;
-    while client.refresh_map().await?.level < Level::SPLITS {
-        assert!(Instant::now() < until, "the level does not rise");
-        sleep(Duration::from_millis(20)).await;
-    }
+    assert_eq!(level_risen(&client, PATIENCE).await?, Level::SPLITS);
     let (hasty, version) = (client.with_timeout(Duration::from_secs(3)), client.put("k", "v").await?);
     let (timed, appended, leased, watched) = tokio::join!(
         hasty.write(WriteBatch::new().put_for(ttl, "k", "timed")),
@@ -224,10 +221,7 @@ async fn one_older_node_holds_watches_and_leases_back_until_it_is_upgraded() -> 
 
     nodes[2].stop().await;
     let upgraded = start(3, Level::NEWEST).await?;
-    while client.refresh_map().await?.level < Level::LEASES {
-        assert!(Instant::now() < until, "the level does not rise");
-        sleep(Duration::from_millis(20)).await;
-    }
+    assert_eq!(level_risen(&client, PATIENCE).await?, Level::LEASES);
     let mut reader = Reader::begin(&client, WatchOptions::all().after_version(version)).await;
     client.write(WriteBatch::new().put_for(ttl, "k", "timed")).await?;
     assert_eq!(told("", reader.take(1).await), ["k=timed"]);

@@ -14,7 +14,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use kontiki::Level;
 use kontiki::access::Right;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
-use kontiki_tests::program;
+use kontiki_tests::{program, progress};
 
 use crate::left::{self, CUTS, Left};
 use crate::released;
@@ -47,9 +47,7 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     cluster.all_ready().await;
     let client = cluster.client().await.with_timeout(DEADLINE);
     left::begin(&client).await;
-    // The level of a new cluster rises within a moment.
-    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
-    let has_ends = client.refresh_map().await.expect("a map").level >= Level::LEASES;
+    let has_ends = progress::level_risen(&client, DEADLINE).await.expect("the level rises") >= Level::LEASES;
     if has_ends {
         left::ends(&client, left::HALVES[0]).await;
     }
