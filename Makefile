@@ -21,7 +21,7 @@ LOCKED := --locked
 # them: up to half a second was measured.
 CALM_DISK = sync
 
-# For sim and sweep.
+# For test, sim and sweep.
 SEED ?= 1
 N ?= 200
 FROM ?= 1
@@ -51,10 +51,10 @@ proto: setup ## Generate the gRPC code from proto/ again
 build: setup ## Build everything (the dev profile: the one that tests, demo and cluster use)
 	$(CARGO) build $(LOCKED) --workspace --all-targets
 
-test: setup ## Every test: units, golden scripts, crash tests, the API suite, three real processes
+test: setup ## Every test: units, golden scripts, crash tests, the API suite, three real processes (SEED=7 gives property tests other cases)
 	$(CARGO) build $(LOCKED) --workspace --all-targets # the end-to-end tests run the real program, which cargo test does not build
 	$(CALM_DISK)
-	$(CARGO) test $(LOCKED) --workspace
+	PROPTEST_RNG_SEED=$(SEED) $(CARGO) test $(LOCKED) --workspace
 
 upgrade: setup ## From the released program to this one, node by node, under load, and back (builds the released one, once: scripts/released --help)
 	released=$$(scripts/released) && \

@@ -160,7 +160,7 @@ fn faults(view: &View) -> Vec<String> {
 }
 
 /// The least sum of squared leader counts, by trying every spread: each partition stays with its leader, or goes to a
-/// voter that is fit to lead.
+/// voter that is fit to lead. One that fills a replica stays with a leader that is fit.
 fn most_even(view: &View) -> usize {
     let is_fit = |node: NodeId| {
         let active = view.map.node(node).is_some_and(|info| info.state == NodeState::Active);
@@ -169,7 +169,9 @@ fn most_even(view: &View) -> usize {
     let led = view.map.partitions.iter().filter_map(|descriptor| Some((descriptor, *view.leaders.get(&descriptor.id)?)));
     let choices = led.map(|(descriptor, leader)| {
         let voters = descriptor.replicas.iter().filter(|replica| replica.role == Role::Voter).map(|replica| replica.node);
-        voters.filter(|node| *node != leader && is_fit(*node)).chain([leader]).collect::<Vec<_>>()
+        let fills = descriptor.replicas.iter().any(|replica| replica.role == Role::Joining && view.alive.contains(&replica.node));
+        let stays = fills && is_fit(leader);
+        voters.filter(|node| !stays && *node != leader && is_fit(*node)).chain([leader]).collect::<Vec<_>>()
     });
     least(&choices.collect::<Vec<_>>(), &mut BTreeMap::new())
 }
