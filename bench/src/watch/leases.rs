@@ -108,7 +108,8 @@ pub(super) async fn many(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>>
 pub(super) async fn lock(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
     let rate = match store.links(1, At::Leader).await?.remove(0) {
         Link::Kontiki(client) => {
-            per_second(plan, async || Ok(Lock::new(&client, "lock").acquire().await?.release().await?)).await?
+            let lock = Lock::new(&client, "lock");
+            per_second(plan, async || Ok(lock.acquire().await?.release().await?)).await?
         }
         Link::Etcd(channel) => {
             let lease =

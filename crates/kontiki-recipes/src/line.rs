@@ -8,6 +8,8 @@
 //!
 //! **Invariant:** no key ever appears before a place. So a look at any version from its own on may show that it is the first.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,11 +32,14 @@ pub(crate) struct Line {
     pub(crate) name: Bytes,
     pub(crate) ttl: Duration,
     pub(crate) delay: Duration,
+    /// The version of the newest place that was seen first. None lives before it, so a look need not walk over the
+    /// deletions there, which the store keeps for its retention.
+    pub(crate) head: Arc<AtomicU64>,
 }
 
 impl Line {
     pub(crate) fn new(client: &Client, name: &[u8]) -> Self {
-        Self { client: client.clone(), name: Bytes::copy_from_slice(name), ttl: TTL, delay: Duration::ZERO }
+        Self { client: client.clone(), name: Bytes::copy_from_slice(name), ttl: TTL, delay: Duration::ZERO, head: Arc::default() }
     }
 
     /// What all places begin with.
@@ -51,7 +56,7 @@ impl Line {
         let append = WriteBatch::new().append_with(&lease, &prefix, value);
         let (tenancy, written) = Tenancy::begin(&self.client, lease, append).await?;
         let (client, version) = (self.client.clone(), written.value.version);
-        Ok(Place { client, key: WriteBatch::appended(&prefix, version, 0), prefix, version, tenancy })
+        Ok(Place { client, key: WriteBatch::appended(&prefix, version, 0), prefix, version, tenancy, head: self.head.clone() })
     }
 }
 
@@ -70,6 +75,7 @@ pub(crate) struct Place {
     pub(crate) key: Bytes,
     pub(crate) version: Version,
     pub(crate) tenancy: Tenancy,
+    head: Arc<AtomicU64>,
 }
 
 impl std::fmt::Debug for Place {
@@ -125,12 +131,17 @@ impl Place {
 
     /// Reads its own place and the one before it.
     async fn look(&self, level: ReadLevel) -> Result<Sight, Error> {
-        let ahead = ScanOptions::range(self.prefix.clone(), key::successor(&self.key)).reverse().keys_only().limit(2);
+        // A later place of this process is first only once this one has ended, which the look must then find.
+        let head = WriteBatch::appended(&self.prefix, self.version.min(Version(self.head.load(Relaxed))), 0);
+        let ahead = ScanOptions::range(head, key::successor(&self.key)).reverse().keys_only().limit(2);
         let mut scan = self.client.scan(ahead.level(level));
         let rows: Vec<Row> = (&mut scan).try_collect().await?;
         let is_own = |row: &Row| row.key == self.key && row.version == self.version;
         match &rows[..] {
-            [own] if is_own(own) => Ok(Sight::First),
+            [own] if is_own(own) => {
+                self.head.fetch_max(self.version.0, Relaxed);
+                Ok(Sight::First)
+            }
             [own, before] if is_own(own) => Ok(Sight::Behind(before.key.clone(), scan.version().unwrap_or(self.version))),
             _ => {
                 let line = key::display(&self.prefix);

@@ -158,3 +158,21 @@ fn leases_and_timed_keys_outlive_the_replacement_of_all_nodes() {
         Ok(cluster.converged().await?)
     });
 }
+
+#[test]
+fn keys_in_other_partitions_stay_while_that_of_their_lease_has_no_majority() {
+    Cluster::builder().nodes(5).boundaries(["m"]).run(|cluster| async move {
+        let client = cluster.client().await?.with_timeout(PATIENCE);
+        let (lease, map) = (held(&client).await?, client.refresh_map().await?);
+        let (home, other) = (&map.partitions[1], &map.partitions[2]);
+        let mut holders: Vec<_> = home.replicas.iter().map(|replica| replica.node).collect();
+        holders.sort_by_key(|node| other.replica_on(*node).is_some());
+        for node in &holders[..2] {
+            cluster.crash(*node).await?;
+        }
+        sleep(TTL * 3).await;
+        assert!(client.get("z").await?.is_some() && lease.is_in_doubt());
+        cluster.restart_all().await;
+        stays_and_ends(&client, lease).await
+    });
+}
