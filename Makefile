@@ -6,7 +6,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup check fix proto build test upgrade sim sweep meta planted chaos chaos-all demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-splits bench-micro bench-guard doc deny package install-test
+.PHONY: help setup check fix proto build test upgrade sim sweep meta planted chaos chaos-all demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
 
 # ccache stands in for the C++ compiler by coming first in PATH; where it is not installed the folder is not there and nothing
 # changes. CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
@@ -123,6 +123,10 @@ bench-watch: setup ## Watchers, leases and locks beside etcd, held against the t
 bench-splits: setup ## Splits: standstill of the keys, an import of 10 GB without cuts, a Zipfian load (release profile; time, disk and more: bench splits --help)
 	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
 	"$${CARGO_TARGET_DIR:-target}/release/bench" splits $(ARGS)
+
+bench-neighbour: setup ## A quiet namespace beside a noisy one (release profile; time, disk and more: bench neighbour --help)
+	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
+	"$${CARGO_TARGET_DIR:-target}/release/bench" neighbour $(ARGS)
 
 bench-micro: setup ## One operation of each hot path, timed with criterion (release profile; ARGS="storage/get" for some)
 	$(CARGO) build $(LOCKED) --release -p kontiki-micro

@@ -6,6 +6,7 @@
 //!   nodes     the cost of nodes that are wiped, join, leave, stop and start
 //!   splits    standstills at a split, an import into an uncut cluster, a skewed load
 //!   watch     watchers, leases and locks beside etcd
+//!   neighbour a quiet namespace beside a noisy one
 //!     │
 //!     ├── load                           callers in closed and open loops: latency, throughput
 //!     │     operation, keys, workload    their calls, keys and values
@@ -39,6 +40,7 @@ pub mod keys;
 pub mod leaders;
 pub mod load;
 pub mod machine;
+pub mod neighbour;
 pub mod nodes;
 pub mod operation;
 pub mod processes;

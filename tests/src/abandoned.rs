@@ -2,10 +2,10 @@
 
 use kontiki_client::Client;
 use kontiki_types::txn::{Commit, Part, StepReply, TxnId, TxnStep};
-use kontiki_types::{Bytes, Descriptor, Error, NamespaceId, Op, key};
+use kontiki_types::{Bytes, Descriptor, Error, Op, key};
 
 fn part(client: &Client, user: &str, value: &str) -> (Descriptor, Bytes, Part) {
-    let key = key::internal(NamespaceId::DEFAULT, user.as_bytes());
+    let key = key::internal(client.namespace_id(), user.as_bytes());
     let ops = [vec![(0, Op::Put { key: key.clone(), value: value.to_owned().into() })], vec![]];
     (client.map().lookup(&key).expect("the map covers everything").clone(), key, Part { ops, ..Part::default() })
 }

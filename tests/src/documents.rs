@@ -21,5 +21,8 @@ struct Watch;
 #[doc = include_str!("../../docs/leases.md")]
 struct Leases;
 
+#[doc = include_str!("../../docs/namespaces.md")]
+struct Namespaces;
+
 #[doc = include_str!("../../docs/recipes.md")]
 struct Recipes;

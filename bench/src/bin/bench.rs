@@ -14,7 +14,7 @@ use kontiki_bench::machine::Machine;
 use kontiki_bench::nodes::{self, Experiment};
 use kontiki_bench::operation::Operation;
 use kontiki_bench::quick::{self, Plan};
-use kontiki_bench::{Failure, figure, floor, processes, splits, tls, txn, watch};
+use kontiki_bench::{Failure, figure, floor, neighbour, processes, splits, tls, txn, watch};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// As in `kontiki`: a node may run in this process.
@@ -56,6 +56,13 @@ enum Command {
         /// The program etcd [default: the one on the path]
         #[arg(long, value_name = "PATH")]
         etcd: Option<PathBuf>,
+        #[command(flatten)]
+        common: Common,
+    },
+    /// The latency of a quiet namespace beside a noisy one. About three minutes, 10 GB
+    Neighbour {
+        #[command(flatten)]
+        plan: neighbour::Plan,
         #[command(flatten)]
         common: Common,
     },
@@ -342,6 +349,7 @@ fn main() -> ExitCode {
             Command::Txn { rounds, partitions, etcd, common } => {
                 bounded(3600, run_txn(*rounds, *partitions, etcd.clone(), common)).await
             }
+            Command::Neighbour { plan, common } => bounded(3600, run_neighbour(plan, common)).await,
             Command::Splits { plan, common, give_up_after } => bounded(*give_up_after, run_splits(plan, common)).await,
             Command::Watch { plan, etcd, common, give_up_after } => {
                 bounded(*give_up_after, run_watch(plan, etcd.clone(), common)).await
@@ -448,6 +456,13 @@ async fn run_txn(rounds: u64, partitions: u32, etcd: Option<PathBuf>, common: &C
     let (server, directory) =
         (processes::server_binary(common.server.clone())?, common.dir.clone().map_or_else(beside_this_program, Ok)?);
     txn::run(&txn::Plan { server, directory, etcd: Etcd::find(etcd), rounds, partitions }, &|line| println!("{line}")).await
+}
+
+async fn run_neighbour(plan: &neighbour::Plan, common: &Common) -> Result<(), Failure> {
+    let (server, directory) =
+        (processes::server_binary(common.server.clone())?, common.dir.clone().map_or_else(beside_this_program, Ok)?);
+    println!("{}", figure::table(&neighbour::run(plan, server, directory, &|line| eprintln!("{line}")).await?));
+    Ok(())
 }
 
 async fn run_splits(plan: &splits::Plan, common: &Common) -> Result<(), Failure> {

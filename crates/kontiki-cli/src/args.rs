@@ -3,12 +3,15 @@
 
 pub mod access;
 pub mod coordination;
+mod copies;
 pub mod high;
 pub mod low;
+pub mod namespace;
 pub mod partition;
 pub mod server;
 pub mod typed;
 
-pub use high::{BackupTo, Condition, Export, HighArgs, Import, KeySpan, Recover, Restore, Scan, Source, Target, Task};
+pub use copies::{BackupTo, Recover, Restore, RestoreInto};
+pub use high::{Condition, Export, HighArgs, Import, KeySpan, Scan, Source, Target, Task};
 pub use low::{LogFormat, LowArgs, OutputFormat};
 pub use server::ServerArgs;

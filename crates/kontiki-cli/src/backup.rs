@@ -1,4 +1,4 @@
-//! The files of a backup. `docs/backup-format.md` describes the bytes; only this folder reads and writes them.
+//! The files of a backup. `docs/formats/backup.md` describes the bytes; only this folder reads and writes them.
 //!
 //! ```text
 //!   DIR/MANIFEST         describes the backup and each part; written last: without it there is no backup
@@ -15,6 +15,7 @@
 mod chain;
 mod manifest;
 mod part;
+mod tenancy;
 
 use std::io;
 use std::path::Path;

@@ -11,6 +11,7 @@ mod lease;
 mod lines;
 mod lock;
 mod man_pages;
+mod namespace;
 mod node;
 mod partition;
 mod recover;
@@ -25,6 +26,7 @@ use std::time::Duration;
 
 use clap::CommandFactory as _;
 use kontiki::ErrorKind;
+use kontiki::namespace::DEFAULT_NAME;
 use kontiki_client::{Client, ClientOptions};
 
 use crate::args::access::CertCommand;
@@ -35,10 +37,12 @@ use crate::settings::{CredentialSources, Credentials};
 
 /// Does what was asked.
 pub async fn run(args: HighArgs) -> Result<(), Stop> {
-    let HighArgs { endpoints, credentials, output, encoding, timeout, task, .. } = args;
+    let HighArgs { endpoints, credentials, namespace, output, encoding, timeout, task, .. } = args;
     let output = Output { format: output, encoding };
     let credentials = || CredentialSources::of_client(&credentials)?.load();
     let connect = async || connect(&endpoints, timeout, credentials()?).await;
+    let namespace = namespace.as_deref();
+    let with_keys = async || Ok::<_, Stop>(connect().await?.namespace(namespace.unwrap_or(DEFAULT_NAME)).await?);
     match task {
         Task::Server(settings) => server::run(*settings).await,
         Task::Secret => cert::secret(output),
@@ -48,30 +52,32 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
             let credentials = credentials()?;
             cert::user(credentials.secret.clone(), &self::connect(&endpoints, timeout, credentials).await?, output, &files).await
         }
-        Task::User(command) => user::run(&connect().await?, output, command).await,
+        Task::User(command) => user::run(&connect().await?, namespace, output, command).await,
         Task::Access(command) => access::run(&connect().await?, output, command).await,
+        Task::Namespace(change) => namespace::run(&connect().await?, output, change).await,
         Task::Completions(shell) => completions(shell),
         Task::ManPages(dir) => man_pages::write(&dir),
-        Task::Get { key, raw, level } => keys::get(&connect().await?, output, key, raw, level).await,
-        Task::Put { key, value, ttl, conditions } => keys::put(&connect().await?, output, key, value, ttl, conditions).await,
-        Task::Delete { key, conditions } => keys::delete(&connect().await?, output, key, conditions).await,
-        Task::DeleteRange(span) => keys::delete_range(&connect().await?, output, span).await,
-        Task::Scan(scan) => keys::scan(&connect().await?, output, scan).await,
-        Task::Watch { options, keys_only } => watch::run(&connect().await?, output, options, keys_only).await,
-        Task::Lock(name, asked) => lock::run(&connect().await?, output, name, asked).await,
-        Task::Lease(command) => lease::run(&connect().await?, output, command).await,
+        Task::Get { key, raw, level } => keys::get(&with_keys().await?, output, key, raw, level).await,
+        Task::Put { key, value, ttl, conditions } => keys::put(&with_keys().await?, output, key, value, ttl, conditions).await,
+        Task::Delete { key, conditions } => keys::delete(&with_keys().await?, output, key, conditions).await,
+        Task::DeleteRange(span) => keys::delete_range(&with_keys().await?, output, span).await,
+        Task::Scan(scan) => keys::scan(&with_keys().await?, output, scan).await,
+        Task::Watch { options, keys_only } => watch::run(&with_keys().await?, output, options, keys_only).await,
+        Task::Lock(name, asked) => lock::run(&with_keys().await?, output, name, asked).await,
+        Task::Lease(command) => lease::run(&with_keys().await?, output, command).await,
         Task::Import(import) => {
             // A mistake in the file is told at once, also when no node answers.
             let opened = import::open(import).await?;
-            import::run(&connect().await?, output, opened).await
+            import::run(&with_keys().await?, output, opened).await
         }
-        Task::Export(export) => export::run(&connect().await?, output, export).await,
-        Task::Backup(asked) => backup::run(&connect().await?, output, asked).await,
+        Task::Export(export) => export::run(&with_keys().await?, output, export).await,
+        Task::Backup(asked) => backup::run(&connect().await?, namespace, output, asked).await,
         Task::VerifyBackup { dir, bases } => backup::verify(output, dir, bases).await,
         Task::Restore(asked) => restore::run(output, asked, !credentials()?.is_empty()).await,
+        Task::RestoreInto(asked) => restore::into(&connect().await?, namespace, output, asked).await,
         Task::Recover(asked) => recover::run(output, asked, !credentials()?.is_empty()).await,
         Task::Status => cluster::status(&connect().await?, output).await,
-        Task::Partition(task) => partition::run(&connect().await?, output, task).await,
+        Task::Partition(task) => partition::run(&with_keys().await?, output, task).await,
         Task::Transactions => txn::list(&connect().await?, output).await,
         Task::Nodes => node::list(&connect().await?, output).await,
         Task::Decommission { node, wait } => node::decommission(&connect().await?, output, node, wait).await,

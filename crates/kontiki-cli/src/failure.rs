@@ -20,6 +20,8 @@ pub enum Exit {
     Storage = 5,
     /// The caller is not known or lacks a right, or no node is trusted.
     Denied = 6,
+    /// The namespace has reached its quota of bytes.
+    Quota = 7,
     /// A defect of Kontiki.
     Internal = 70,
     /// A lock or a lease was lost (`EX_TEMPFAIL`).
@@ -108,6 +110,8 @@ pub fn exit_of(kind: ErrorKind) -> Exit {
         ErrorKind::Ambiguous | ErrorKind::Session => Exit::Ambiguous,
         ErrorKind::Storage => Exit::Storage,
         ErrorKind::Denied => Exit::Denied,
+        ErrorKind::NoNamespace => Exit::Usage,
+        ErrorKind::QuotaExceeded => Exit::Quota,
         ErrorKind::LeaseEnded => Exit::Lost,
         // ErrorKind may grow; what is not known here is told as it is and counts as a defect.
         _ => Exit::Internal,
@@ -143,6 +147,8 @@ mod tests {
             (ErrorKind::Session, 4),
             (ErrorKind::Storage, 5),
             (ErrorKind::Denied, 6),
+            (ErrorKind::NoNamespace, 2),
+            (ErrorKind::QuotaExceeded, 7),
             (ErrorKind::Config, 2),
             (ErrorKind::Internal, 70),
             (ErrorKind::LeaseEnded, 75),

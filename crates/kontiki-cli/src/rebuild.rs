@@ -10,26 +10,26 @@
 //! The new node is a cluster of its own, with a new id: clients and tokens of the old cluster are refused with that
 //! reason. Its clocks start after every version that the old cluster has used.
 
+mod fill;
+mod namespaces;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
-use kontiki::access::{AccessChange, Mode, Rules};
+use kontiki::access::{AccessChange, Grant, Mode, Rules};
 use kontiki::env::create_dir;
+use kontiki::namespace::Namespace;
 use kontiki::offline::Partitioning;
-use kontiki::{
-    Error, ErrorKind, Node, NodeOptions, PartitionId, Secret, SecurityOptions, SettingsChange, Version, WriteBatch, WriteReply,
-    key,
-};
+use kontiki::{Error, ErrorKind, Node, NodeOptions, PartitionId, Secret, SecurityOptions, SettingsChange, Version, key};
 use kontiki_client::Client;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+pub use self::fill::{Found, fill, send};
+use self::namespaces::Targets;
 use crate::backup::sync_folder;
 use crate::failure::Failure;
-use crate::lasting::Kept;
 use crate::log::say;
 use crate::settings::Cut;
 
@@ -41,12 +41,6 @@ const NODE: &str = "node";
 const IDENTITY: &str = "IDENTITY";
 /// Belongs to the process, not to the data.
 const LOCK: &str = "LOCK";
-/// One write: several fit into a log entry.
-const BATCH_BYTES: usize = 512 * 1024;
-/// Operations of one write.
-const BATCH_ROWS: usize = 2048;
-/// Writes under way at once: they share fsyncs.
-const WRITES_AT_ONCE: usize = 16;
 /// For the new node to serve, and for one write.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// How often the new node is asked whether it can go on.
@@ -90,6 +84,8 @@ pub struct Plan {
     pub above: Version,
     /// Its users, and whether it is closed.
     pub rules: Rules,
+    /// Its namespaces, with the ids that rows, grants and cuts have.
+    pub namespaces: Vec<Namespace>,
     /// Its settings of splits and merges, and its users' cuts. Partitions are numbered anew, so the next id is not taken over.
     pub partitioning: Partitioning,
 }
@@ -99,14 +95,13 @@ pub struct Rebuild {
     place: Place,
     node: Node,
     client: Client,
-    /// Whether merging is switched on at the end: until then, partitions are small only because they are not filled yet.
-    merges: bool,
+    plan: Plan,
 }
 
 impl Rebuild {
     /// Starts a node in the directory.
     pub async fn begin(place: Place, plan: Plan) -> Result<Self, Failure> {
-        let (partitions, boundaries) = match plan.cut {
+        let (partitions, boundaries) = match plan.cut.clone() {
             Cut::Even(count) => (count, Vec::new()),
             Cut::At(keys) => (1, keys),
         };
@@ -114,7 +109,7 @@ impl Rebuild {
         let secret = (plan.rules.head.mode == Mode::Closed).then(Secret::generate).transpose()?;
         let options = NodeOptions {
             data_dir: place.scratch(NODE),
-            cluster_name: plan.cluster_name,
+            cluster_name: plan.cluster_name.clone(),
             security: SecurityOptions { secret, ..SecurityOptions::default() },
             partitions,
             boundaries,
@@ -123,37 +118,41 @@ impl Rebuild {
         };
         let node = Node::start(options).await?;
         let client = node.client().with_timeout(PATIENCE);
-        let merges = plan.partitioning.settings.is_some_and(|settings| settings.merge);
-        let rebuild = Self { place, node, client, merges };
-        rebuild.unless_broken(rebuild.prepare(plan.above)).await?;
-        rebuild.unless_broken(rebuild.add_users(plan.rules)).await?;
-        rebuild.unless_broken(rebuild.set_partitioning(plan.partitioning)).await?;
-        Ok(rebuild)
+        Ok(Self { place, node, client, plan })
     }
 
-    async fn set_partitioning(&self, partitioning: Partitioning) -> Result<(), Failure> {
-        if let Some(settings) = partitioning.settings {
+    async fn set_partitioning(&self, targets: &Targets) -> Result<(), Failure> {
+        let Partitioning { settings, cuts, .. } = &self.plan.partitioning;
+        if let Some(settings) = settings {
             let limits = SettingsChange::default().split_size(settings.split_size).split_load(settings.split_load);
             self.client.change_partition_settings(limits).await?;
         }
-        for (_, user) in partitioning.cuts.iter().filter_map(|cut| key::split_internal(cut)) {
-            self.client.split_at(Bytes::copy_from_slice(user)).await?;
+        for (namespace, user) in cuts.iter().filter_map(|cut| key::split_internal(cut)) {
+            if let Some(client) = targets.known(namespace) {
+                client.split_at(Bytes::copy_from_slice(user)).await?;
+            }
         }
         Ok(())
     }
 
-    async fn add_users(&self, rules: Rules) -> Result<(), Failure> {
-        for (key, node) in rules.head.revoked {
+    async fn add_users(&self, targets: &Targets) -> Result<(), Failure> {
+        for (key, node) in &self.plan.rules.head.revoked {
             say(&format!(
                 "kontiki: the new cluster accepts the key {key} of the removed {node} again; exclude it by --node-names, or change the authority"
             ));
         }
-        for (name, user) in rules.users {
+        // A grant in a namespace that is not restored must not pass to the one that gets its id.
+        let moved = |grant: &Grant| match grant.namespace() {
+            Some(old) => Some(grant.clone().within(targets.known(old)?.namespace_id())),
+            None => Some(grant.clone()),
+        };
+        for (name, user) in &self.plan.rules.users {
             for key in user.keys.iter().copied().map(Some).chain(user.keys.is_empty().then_some(None)) {
                 self.client.change_access(AccessChange::AddUser { user: name.clone(), key }).await?;
             }
-            if !user.grants.is_empty() {
-                self.client.grant(name, user.grants).await?;
+            let grants: Vec<_> = user.grants.iter().filter_map(moved).collect();
+            if !grants.is_empty() {
+                self.client.grant(name, grants).await?;
             }
         }
         Ok(())
@@ -169,11 +168,18 @@ impl Rebuild {
         Ok(())
     }
 
-    /// Takes rows in key order, until the sender is gone or one fails; `took` is told how many are durable.
-    pub async fn fill(&self, rows: mpsc::Receiver<Result<Kept, Failure>>, took: impl FnMut(u64)) -> Result<u64, Failure> {
+    /// Gives the node all that the plan has, and rows in key order until the sender is gone or one fails; `took` is told how
+    /// many are durable.
+    pub async fn fill(&self, rows: mpsc::Receiver<Found>, took: impl FnMut(u64)) -> Result<u64, Failure> {
         let filled = async {
-            let count = self.take(rows, took).await?;
-            if self.merges {
+            self.prepare(self.plan.above).await?;
+            let mut targets = Targets::create(&self.client, self.plan.namespaces.clone()).await?;
+            self.add_users(&targets).await?;
+            self.set_partitioning(&targets).await?;
+            let count = fill(rows, async |old| targets.for_rows(old).await, took).await?;
+            targets.finish().await?;
+            // Until now, partitions were small only because they were not filled yet.
+            if self.plan.partitioning.settings.is_some_and(|settings| settings.merge) {
                 self.client.change_partition_settings(SettingsChange::default().merge(true)).await?;
             }
             Ok(count)
@@ -212,42 +218,6 @@ impl Rebuild {
         }
     }
 
-    async fn take(&self, mut rows: mpsc::Receiver<Result<Kept, Failure>>, mut took: impl FnMut(u64)) -> Result<u64, Failure> {
-        let mut map = self.client.map();
-        let (mut batch, mut home) = (Batch::default(), PartitionId::SYSTEM);
-        let mut under_way = FuturesUnordered::new();
-        let mut count = 0;
-        while let Some(row) = rows.recv().await {
-            let row = row?;
-            let place =
-                map.lookup(&key::internal(kontiki::NamespaceId::DEFAULT, &row.key)).map_or(home, |descriptor| descriptor.id);
-            if place != home || batch.is_full(&row.key, &row.value) {
-                under_way.push(self.write(std::mem::take(&mut batch)));
-                // The node splits what grows, and a batch over a cut is a slower transaction.
-                (home, map) = (place, self.client.map());
-            }
-            batch.put(row);
-            while under_way.len() > WRITES_AT_ONCE {
-                count += under_way.next().await.transpose()?.unwrap_or_default();
-                took(count);
-            }
-        }
-        under_way.push(self.write(batch));
-        while let Some(rows) = under_way.next().await {
-            count += rows?;
-            took(count);
-        }
-        Ok(count)
-    }
-
-    async fn write(&self, batch: Batch) -> Result<u64, Failure> {
-        if batch.rows == 0 {
-            return Ok(0);
-        }
-        let WriteReply { .. } = self.client.write(batch.puts).await?;
-        Ok(batch.rows)
-    }
-
     /// Stops the node and makes its directory a data directory. Says which cluster it is.
     pub async fn finish(self) -> Result<kontiki::ClusterId, Failure> {
         let cluster = self.client.cluster().ok_or_else(|| Failure::internal("the new node does not know its cluster"))?;
@@ -255,25 +225,6 @@ impl Rebuild {
         self.node.stop().await;
         move_up(&self.place.data)?;
         Ok(cluster)
-    }
-}
-
-#[derive(Default)]
-struct Batch {
-    puts: WriteBatch,
-    rows: u64,
-    bytes: usize,
-}
-
-impl Batch {
-    fn is_full(&self, key: &Bytes, value: &Bytes) -> bool {
-        self.rows as usize >= BATCH_ROWS || (self.rows > 0 && self.bytes + key.len() + value.len() > BATCH_BYTES)
-    }
-
-    fn put(&mut self, row: Kept) {
-        self.bytes += row.key.len() + row.value.len();
-        self.rows += 1;
-        self.puts = row.put(std::mem::take(&mut self.puts));
     }
 }
 
@@ -329,16 +280,6 @@ fn move_up(data: &Path) -> Result<(), Failure> {
         say(&format!("kontiki: {} is complete; {} can be removed ({error})", data.display(), mark.display()));
     }
     sync_folder(data)
-}
-
-/// Sends what an iterator that reads files gives, from a thread that may wait for the disk.
-pub fn send(rows: impl Iterator<Item = Result<Kept, Failure>>, to: &mpsc::Sender<Result<Kept, Failure>>) {
-    for row in rows {
-        let failed = row.is_err();
-        if to.blocking_send(row).is_err() || failed {
-            return;
-        }
-    }
 }
 
 #[cfg(test)]

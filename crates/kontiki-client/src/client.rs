@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   transaction                             reads and one write, repeated on a conflict
-//!   access admin partitioning               calls, each an `impl Client`
+//!   access admin namespace partitioning     calls, each an `impl Client`
 //!   watch lease
 //!   scan changes reads writes
 //!     Client                                connecting, the token, the map
@@ -16,6 +16,7 @@ pub(crate) mod contention;
 mod informed;
 mod keys;
 pub(crate) mod lease;
+mod namespace;
 mod partitioning;
 mod public_error;
 mod reads;

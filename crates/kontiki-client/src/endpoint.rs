@@ -15,13 +15,14 @@ use futures::stream::BoxStream;
 use kontiki_types::access::{AccessChange, AuditRow, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
+use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
-    CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply, SessionId, Version,
-    Write, WriteReply,
+    CallError, ClusterId, KeyRange, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply, SessionId,
+    Version, Write, WriteReply,
 };
 
 use self::cluster_change::{ClusterChange, Joined};
@@ -44,6 +45,10 @@ fn without_transactions<T: Send + 'static>() -> Answer<T> {
 
 fn without_splits<T: Send + 'static>() -> Answer<T> {
     Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no splits and merges"))))
+}
+
+fn without_namespaces<T: Send + 'static>() -> Answer<T> {
+    Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no namespaces"))))
 }
 
 fn without_leases<T: Send + 'static>() -> Answer<T> {
@@ -169,6 +174,26 @@ pub trait Endpoint: Send + Sync + 'static {
     /// One page of the leases that the partition knows, with user keys (leader only).
     fn leases(&self, _route: Route, _listing: Listing, _timeout: Duration) -> Answer<Vec<LeaseStatus>> {
         without_leases()
+    }
+
+    /// As [`Endpoint::leases`], which lists those of `default`, for any namespace.
+    fn leases_in(&self, route: Route, namespace: NamespaceId, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>> {
+        if namespace == NamespaceId::DEFAULT { self.leases(route, listing, timeout) } else { without_namespaces() }
+    }
+
+    /// The newest namespaces, if this node leads the system partition.
+    fn namespaces(&self, _selection: Selection, _timeout: Duration) -> Answer<NamespaceList> {
+        without_namespaces()
+    }
+
+    /// As [`Endpoint::change_access`], for a namespace.
+    fn change_namespace(&self, _change: NamespaceChange, _after: u64, _timeout: Duration) -> Answer<u64> {
+        without_namespaces()
+    }
+
+    /// What namespaces take of this node.
+    fn usages(&self, _query: UsageQuery, _timeout: Duration) -> Answer<Usages> {
+        without_namespaces()
     }
 
     /// One page of the rows that end, at a version, with user keys.

@@ -11,6 +11,7 @@ mod breaker;
 mod calls;
 mod cluster_change;
 mod lease;
+mod namespace;
 mod partitioning;
 mod pipeline;
 mod silence;

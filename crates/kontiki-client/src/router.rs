@@ -15,6 +15,7 @@ mod choose;
 mod lease;
 mod level;
 mod map_cache;
+mod namespace;
 mod partitioning;
 pub(crate) mod peers;
 mod read;

@@ -26,6 +26,7 @@ mod limits;
 pub mod load;
 mod members;
 mod merges;
+pub mod namespaces;
 mod refusal;
 mod replicas;
 mod splits;

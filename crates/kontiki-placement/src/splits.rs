@@ -123,8 +123,10 @@ fn splittable(view: &View) -> Vec<&Descriptor> {
 
 /// Whether a split at this key would be accepted. One that is refused again and again would hold up all later steps.
 fn is_inside(descriptor: &Descriptor, at: &Bytes) -> bool {
-    let user_key_bytes = at.len().saturating_sub(NAMESPACE_PREFIX_BYTES);
-    (1..=SPLIT_KEY_BYTES_MAX).contains(&user_key_bytes) && *at != descriptor.range.start && descriptor.range.contains(at)
+    let user_key_bytes = at.len().checked_sub(NAMESPACE_PREFIX_BYTES);
+    user_key_bytes.is_some_and(|bytes| bytes <= SPLIT_KEY_BYTES_MAX)
+        && *at != descriptor.range.start
+        && descriptor.range.contains(at)
 }
 
 fn step(descriptor: &Descriptor, at: &Bytes, child_is_left: bool, first: NodeId, reason: SplitReason) -> Step {

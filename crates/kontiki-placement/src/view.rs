@@ -27,7 +27,7 @@ pub struct View {
     pub dead: BTreeSet<NodeId>,
     /// The nodes whose disk or network is so slow that they should lead nothing.
     pub slow: BTreeSet<NodeId>,
-    /// For each partition the nodes whose replica has (nearly) the whole log. Only they may become leader: a group
+    /// For each partition the nodes whose replica has applied (nearly) the whole log. Only they may become leader: a group
     /// whose new leader must catch up first cannot serve meanwhile.
     pub caught_up: BTreeMap<PartitionId, BTreeSet<NodeId>>,
     /// Voting replicas that do not work, on nodes that answer: they are no part of any majority.

@@ -76,6 +76,8 @@ fn of_kind(error: &Error) -> CallError {
         ErrorKind::Overloaded => Retry::Overloaded { what: reason, limit: 0, retry_after_ms: RETRY_AFTER_MS }.into(),
         ErrorKind::Ambiguous => CallError::ambiguous(reason),
         ErrorKind::Denied => Denial::PermissionDenied.because(reason).into(),
+        ErrorKind::NoNamespace => Denial::NoNamespace.because(reason).into(),
+        ErrorKind::QuotaExceeded => Denial::QuotaExceeded.because(reason).into(),
         // `ErrorKind` may get new variants; an unknown one is a defect.
         _ => Fault::Invariant(reason).into(),
     }
@@ -157,6 +159,8 @@ fn code_and_reason(error: &CallError) -> (Code, &'static str) {
         },
         CallError::Ambiguous(_) => (Code::Unknown, "AMBIGUOUS"),
         CallError::Denied(Denied { reason: Denial::PermissionDenied, .. }) => (Code::PermissionDenied, "PERMISSION_DENIED"),
+        CallError::Denied(Denied { reason: Denial::NoNamespace, .. }) => (Code::InvalidArgument, "NO_NAMESPACE"),
+        CallError::Denied(Denied { reason: Denial::QuotaExceeded, .. }) => (Code::ResourceExhausted, "QUOTA_EXCEEDED"),
         CallError::Denied(_) => (Code::Unauthenticated, "UNAUTHENTICATED"),
         CallError::Fault(fault) => match fault {
             Fault::Io { .. } => (Code::Internal, "FAULT_IO"),

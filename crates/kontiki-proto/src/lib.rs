@@ -5,7 +5,7 @@
 //!   tonic::Status with details  <--- error ---    CallError
 //! ```
 //!
-//! Keys on the wire are *user keys* of the default namespace; all code below works on internal keys. `convert` adds and
+//! Keys on the wire are *user keys* of the namespace that their request names; all code below works on internal keys. `convert` adds and
 //! removes the prefix, and checks every request from outside against the limits.
 //!
 //! **Invariant:** no code here waits, connects or retries.

@@ -10,6 +10,7 @@
 
 mod access;
 mod lease;
+mod namespace;
 mod reshape;
 mod route;
 mod txn;
@@ -25,19 +26,22 @@ use kontiki_client::{Answer, Answers, ClusterChange, Contact, Delivery, Endpoint
 use kontiki_types::access::{AccessChange, AuditRow, Need, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
+use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::read::ReadData;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
-    Bytes, CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply, Retry,
-    SessionId, Version, Write, WriteReply, limits,
+    Bytes, CallError, ClusterId, KeyRange, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply,
+    Retry, SessionId, Version, Write, WriteReply, limits,
 };
 use tokio::time::{Instant, timeout};
 
+use crate::cluster::namespaces::usage;
 use crate::cluster::{access_change, changes};
 use crate::state::origin::Origin;
+use crate::state::tenants::Demand;
 use crate::state::this_node::ThisNode;
 use crate::txn::keeper;
 use crate::watch::Turns;
@@ -78,12 +82,18 @@ impl Local {
     async fn read_now(&self, route: Route, level: &ReadLevel, read: &Read, wait: Duration) -> Result<ReadReply, CallError> {
         limits::check_read(read)?;
         let judged_by = (!self.this.is_exempt(&self.origin)).then(|| self.this.access().version());
-        self.judge("read", Need::Read(route.partition, read))?;
+        self.judge_read("read", route, read)?;
         if let ReadLevel::AtLeast(token) = level {
             self.this.check_cluster(token.cluster)?;
         }
+        let (tenants, namespace) = (self.this.tenants(), namespace::namespace_of(read));
+        let mut ticket = match namespace {
+            Some(id) if tenants.is_used() => Box::pin(tenants.admit(id, Demand::of_read(read))).await?.map(Box::new),
+            _ => None,
+        };
         let _admitted = self.this.admission().read(read)?;
-        let group = self.group(route).await?;
+        let group =
+            if namespace.is_some() { self.group(route).await } else { Box::pin(self.group_in_reach("read", route)).await }?;
         let reply = group.read(level, read, wait).await;
         let reply =
             if *read == Read::Clock { self.of_whole(&group, route, reply) } else { self.with_heirs(&group, route, reply) }?;
@@ -92,6 +102,9 @@ impl Local {
             self.judge("read", Need::Read(route.partition, read))?;
         }
         self.this.meters().read(route.partition, read, &reply.data);
+        if let Some(ticket) = &mut ticket {
+            ticket.answered(&reply.data);
+        }
         if let ReadData::Values(rows) = &reply.data
             && rows.len() > 1
         {
@@ -169,7 +182,7 @@ impl Endpoint for Local {
         let local = self.clone();
         let work = async move |local: &Self| {
             local.judge("open_session", Need::Partition(route.partition))?;
-            let group = local.group(route).await?;
+            let group = local.group_in_reach("open_session", route).await?;
             // A session that is opened behind a split is unknown to the child.
             local.of_whole(&group, route, group.open_session().await)
         };
@@ -189,7 +202,7 @@ impl Endpoint for Local {
         let local = self.clone();
         let work = async move |local: &Self| {
             local.judge_advance(route.partition, to).await?;
-            let group = local.group(route).await?;
+            let group = local.group_in_reach("advance_clock", route).await?;
             local.of_whole(&group, route, group.advance_clock(to).await)
         };
         // Advancing a clock is idempotent, so a late answer is no ambiguity.
@@ -214,9 +227,33 @@ impl Endpoint for Local {
     }
 
     fn leases(&self, route: Route, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>> {
+        self.leases_in(route, NamespaceId::DEFAULT, listing, timeout)
+    }
+
+    fn leases_in(&self, route: Route, namespace: NamespaceId, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>> {
         let local = self.clone();
-        async move { local.bounded("leases", timeout, local.leases_now(route, listing, timeout), CallError::unavailable).await }
-            .boxed()
+        let work = async move |local: &Self| local.leases_now(route, namespace, listing, timeout).await;
+        async move { local.bounded("leases", timeout, work(&local), CallError::unavailable).await }.boxed()
+    }
+
+    fn namespaces(&self, selection: Selection, timeout: Duration) -> Answer<NamespaceList> {
+        let local = self.clone();
+        async move { local.bounded("namespaces", timeout, local.namespaces_now(selection), CallError::unavailable).await }.boxed()
+    }
+
+    fn change_namespace(&self, change: NamespaceChange, after: u64, timeout: Duration) -> Answer<u64> {
+        let local = self.clone();
+        let work = async move |local: &Self| access_change::change_namespace(&local.this, &local.origin, &change, after).await;
+        async move { local.bounded("change_namespace", timeout, work(&local), CallError::ambiguous).await }.boxed()
+    }
+
+    fn usages(&self, query: UsageQuery, timeout: Duration) -> Answer<Usages> {
+        let local = self.clone();
+        let work = async move |local: &Self| {
+            local.judge("Namespaces/Usage", Need::Node)?;
+            Ok(usage::own(&local.this, &query).await)
+        };
+        async move { local.bounded("usages", timeout, work(&local), CallError::unavailable).await }.boxed()
     }
 
     fn lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {

@@ -198,7 +198,7 @@ pub struct Ambiguous {
     pub reason: String,
 }
 
-/// Refused for lack of an identity or a right; certainly not applied. It cannot be serialised: it depends on one node's
+/// Refused for lack of an identity, a right, a namespace or room in it; certainly not applied. It cannot be serialised: it depends on one node's
 /// copy of the rules, and must enter neither a log nor a session table.
 #[derive(Clone, Debug, PartialEq, Eq, ThisError)]
 #[error("{message}")]
@@ -219,6 +219,10 @@ pub enum Denial {
     PermissionDenied,
     /// The client does not trust the node, and has sent nothing.
     UntrustedNode,
+    /// The namespace does not exist, is deleted, or the caller has no right in it.
+    NoNamespace,
+    /// The namespace holds as many bytes as it may.
+    QuotaExceeded,
 }
 
 impl Denial {
@@ -228,6 +232,8 @@ impl Denial {
             Self::Unauthenticated => "unauthenticated",
             Self::PermissionDenied => "permission_denied",
             Self::UntrustedNode => "untrusted_node",
+            Self::NoNamespace => "no_namespace",
+            Self::QuotaExceeded => "quota_exceeded",
         }
     }
 
@@ -371,6 +377,10 @@ pub enum ErrorKind {
     Conflict,
     /// The lease of the write has ended. Nothing was written.
     LeaseEnded,
+    /// The namespace does not exist, is deleted, or the caller has no right in it. Nothing was written.
+    NoNamespace,
+    /// The namespace holds as many bytes as it may. Nothing was written; reads and deletes go on.
+    QuotaExceeded,
 }
 
 impl ErrorKind {
@@ -392,6 +402,8 @@ impl ErrorKind {
             Self::Denied => "denied",
             Self::Conflict => "conflict",
             Self::LeaseEnded => "lease_ended",
+            Self::NoNamespace => "no_namespace",
+            Self::QuotaExceeded => "quota_exceeded",
         }
     }
 }
@@ -477,6 +489,8 @@ impl From<CallError> for Error {
             CallError::Retry(_) => ErrorKind::Unavailable,
             CallError::Ambiguous(_) => ErrorKind::Ambiguous,
             CallError::Fault(_) => ErrorKind::Storage,
+            CallError::Denied(Denied { reason: Denial::NoNamespace, .. }) => ErrorKind::NoNamespace,
+            CallError::Denied(Denied { reason: Denial::QuotaExceeded, .. }) => ErrorKind::QuotaExceeded,
             CallError::Denied(_) => ErrorKind::Denied,
         };
         let message = match &error {

@@ -25,6 +25,11 @@ pub fn split_internal(key: &[u8]) -> Option<(NamespaceId, &[u8])> {
     Some((NamespaceId(u32::from_be_bytes(*prefix)), user))
 }
 
+/// The namespace of an internal key; that of the system for the empty key, with which all keys begin.
+pub fn namespace_of(key: &[u8]) -> NamespaceId {
+    split_internal(key).map_or(NamespaceId::SYSTEM, |(namespace, _)| namespace)
+}
+
 /// The smallest key after `key`: `key ++ 0x00`.
 pub fn successor(key: &[u8]) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
@@ -60,6 +65,11 @@ pub fn display(key: &[u8]) -> String {
         let _ = write!(out, "...({} bytes)", key.len());
     }
     out
+}
+
+/// Formats an internal key for the caller that has named it: only the user key.
+pub fn display_user(key: &[u8]) -> String {
+    display(split_internal(key).map_or(key, |(_, user)| user))
 }
 
 /// Formats an internal key for people: the user key, after the namespace unless that is `default`.

@@ -56,8 +56,11 @@ impl Level {
     /// Watches and leases: their services, `Command::Led`, the operations with a life, flags in rows, and the records of
     /// led time, leases, and timed and leased keys.
     pub const LEASES: Self = Self(7);
+    /// Namespaces: their service, their fields in requests and grants, their system keys and their part of the file
+    /// `ACCESS`, and splits at their bounds.
+    pub const NAMESPACES: Self = Self(8);
     /// The newest level that this program knows.
-    pub const NEWEST: Self = Self::LEASES;
+    pub const NEWEST: Self = Self::NAMESPACES;
 }
 
 /// A node that announces no level knows the first one.

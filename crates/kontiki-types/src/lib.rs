@@ -14,7 +14,7 @@
 //!   read                                              what is asked without the log
 //!   error ── limits ── encoding                       how it fails, how large it may be, how it is written down
 //!   level                                             which of it all nodes of the cluster know
-//!   access                                            callers, users, and what each may do
+//!   access ── namespace                               callers, users, what each may do, and where
 //! ```
 //!
 //! **Invariant:** no tokio, clock, randomness, thread or I/O in this crate.
@@ -30,6 +30,7 @@ pub mod lease;
 pub mod level;
 pub mod limits;
 pub mod lineage;
+pub mod namespace;
 pub mod partition;
 pub mod partitioning;
 pub mod read;

@@ -49,6 +49,16 @@ pub const USER_GRANTS_MAX: usize = 64;
 pub const USER_NAME_BYTES_MAX: usize = 64;
 /// Prefix of a grant: it is shown in lists and audit rows.
 pub const GRANT_PREFIX_BYTES_MAX: usize = 1024;
+/// Namespaces of a cluster, with `default` and the deleted ones: every node has a copy of all.
+pub const NAMESPACES_MAX: usize = 4096;
+/// Bytes of a name of a namespace.
+pub const NAMESPACE_NAME_BYTES_MAX: usize = 64;
+/// Former names of one namespace that stay valid.
+pub const NAMESPACE_ALIASES_MAX: usize = 3;
+/// The weight of a namespace.
+pub const NAMESPACE_WEIGHT_MAX: u32 = 1000;
+/// How long the keys of a deleted namespace stay.
+pub const NAMESPACE_KEPT_MS: u64 = 24 * 3600 * 1000;
 /// Audit rows: older ones are deleted, so that the system partition stays small.
 pub const AUDIT_ROWS_MAX: u64 = 10_000;
 /// Kinds of refusal, and hosts without a key, that one node remembers.
@@ -262,8 +272,8 @@ pub fn check_range(range: &KeyRange) -> Result<(), Reject> {
     if range.is_reversed() {
         return Err(Reject::invalid(format!(
             "the range is reversed: start `{}` lies after end `{}`",
-            key::display_internal(&range.start),
-            key::display_internal(&range.end)
+            key::display_user(&range.start),
+            key::display_user(&range.end)
         )));
     }
     let ends = range.start.len().max(range.end.len());

@@ -120,7 +120,7 @@ impl Split {
     /// The descriptors of parent and child afterwards, or why the partition cannot be split like this.
     pub fn halves(&self, of: &Descriptor) -> Result<(Descriptor, Descriptor), Reject> {
         check_may_reshape(of, self.epoch)?;
-        if self.at.len() <= NAMESPACE_PREFIX_BYTES || self.at == of.range.start || !of.range.contains(&self.at) {
+        if self.at.len() < NAMESPACE_PREFIX_BYTES || self.at == of.range.start || !of.range.contains(&self.at) {
             let at = key::display_internal(&self.at);
             return Err(Reject::invalid(format!("`{at}` is no key inside of {} {}; split at one that is", of.id, of.range)));
         }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::spans::Spans;
+use crate::NamespaceId;
 use crate::lease::EndStep;
 use crate::read::{Changes, Read};
 use crate::{Condition, Epoch, KeyRange, Level, Op, OpResult, PartitionId, Reject, SessionId, Version, Write, WriteReply};
@@ -327,6 +328,8 @@ pub struct TxnStatus {
     pub partition: PartitionId,
     /// The user key whose partition decides.
     pub anchor: Bytes,
+    /// The namespace of its keys.
+    pub namespace: NamespaceId,
     /// The keys and ranges that it has locked here; 0 in the anchor's partition.
     pub locks: u64,
     /// In the anchor's partition: the version at which it has committed.
@@ -338,6 +341,6 @@ pub struct TxnStatus {
 impl TxnStatus {
     /// A transaction without locks, decision and age.
     pub fn new(id: String, partition: PartitionId, anchor: Bytes) -> Self {
-        Self { id, partition, anchor, locks: 0, committed: None, age_ms: 0 }
+        Self { id, partition, anchor, namespace: NamespaceId::DEFAULT, locks: 0, committed: None, age_ms: 0 }
     }
 }

@@ -55,6 +55,7 @@ pub use kontiki_server::{
 };
 pub use kontiki_types::command::Route;
 pub use kontiki_types::lease::{LeaseId, LeaseStatus, Lifetime};
+pub use kontiki_types::namespace::{NamespaceChange, QuotaChange, Quotas};
 pub use kontiki_types::partitioning::{Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit};
 pub use kontiki_types::reshape::{Reshaped, Seal};
 pub use kontiki_types::txn::{Branch, TxnStatus};
@@ -62,7 +63,7 @@ pub use kontiki_types::watch::{Event, Mark};
 pub use kontiki_types::{
     Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error, ErrorKind, KeyRange, Level, NamespaceId,
     NodeId, NodeInfo, NodeState, OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica, ReplicaId, RequestId, Role,
-    Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits,
+    Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits, namespace,
 };
 
 /// A cluster inside one test, for the tests of applications.

@@ -37,11 +37,13 @@ pub enum Extra {
     Ends,
     /// A lock and a queue.
     Recipes,
+    /// Namespaces that come and go.
+    Namespaces,
 }
 
 impl Extra {
     /// All of them.
-    pub const ALL: [Self; 3] = [Self::Watchers, Self::Ends, Self::Recipes];
+    pub const ALL: [Self; 4] = [Self::Watchers, Self::Ends, Self::Recipes, Self::Namespaces];
 
     /// Its name, on the command line and in stories.
     pub fn name(self) -> &'static str {
@@ -49,6 +51,7 @@ impl Extra {
             Self::Watchers => "watchers",
             Self::Ends => "ends",
             Self::Recipes => "recipes",
+            Self::Namespaces => "namespaces",
         }
     }
 }
@@ -202,15 +205,17 @@ impl Plan {
         plan
     }
 
-    /// Half of the seeds have extras. Those with leases may get the faults that aim at them.
+    /// Half of the seeds have extras on keys, and a third namespaces. Those with leases may get the faults that aim at them.
     fn draw_extras(&mut self, cuts: &Cuts, kinds: &mut BTreeSet<Kind>) {
         let mut dice = Dice::of(self.seed, "extras");
-        let (has_any, first) = (dice.chance(1, 2), *dice.pick(&Extra::ALL));
-        let own = Extra::ALL.into_iter().filter(|extra| has_any && (dice.chance(1, 3) || *extra == first)).collect();
+        let on_keys = [Extra::Watchers, Extra::Ends, Extra::Recipes];
+        let (has_any, first) = (dice.chance(1, 2), *dice.pick(&on_keys));
+        let own = on_keys.into_iter().filter(|extra| has_any && (dice.chance(1, 3) || *extra == first));
+        let own = own.chain(Dice::of(self.seed, "namespaces").chance(1, 3).then_some(Extra::Namespaces)).collect();
         self.extras = cuts.extras.clone().unwrap_or(own);
         let mut dice = Dice::of(self.seed, "leases");
         self.ttl_ms = *dice.pick(&[1_500, 3_000]);
-        if self.extras.iter().any(|extra| *extra != Extra::Watchers) {
+        if self.extras.iter().any(|extra| matches!(extra, Extra::Ends | Extra::Recipes)) {
             if dice.chance(1, 3) {
                 // Only among orderly handovers is it known how late a lease may end.
                 kinds.retain(|kind| {
@@ -301,9 +306,10 @@ impl Plan {
         let numbered = (0..self.keys).flat_map(|number| ['c', 'l', 'r', 'r'].map(|kind| format!("{kind}/{number}")));
         let others = ["a/1", "d/2", "e/", "s/", "s/0/4"].map(str::to_owned);
         let of_extra = |extra: &Extra| match extra {
-            Extra::Watchers => ["w/", "w/1", "w/2"],
-            Extra::Ends => ["t/", "t/1", "t/1"],
-            Extra::Recipes => ["k/", "q/.queue/jobs/", "q/.queue/jobs/32/"],
+            Extra::Watchers => vec!["w/", "w/1", "w/2"],
+            Extra::Ends => vec!["t/", "t/1", "t/1"],
+            Extra::Recipes => vec!["k/", "q/.queue/jobs/", "q/.queue/jobs/32/"],
+            Extra::Namespaces => vec![],
         };
         numbered
             .chain(others)

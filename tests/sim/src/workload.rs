@@ -6,7 +6,7 @@
 //!           ── a Client   ── caller   session: calls of other callers must not help it
 //!           ── Clients    ── caller   heirs: aimed at each change of bounds, with old maps
 //!                               └── Shared: the history, the phase
-//!           ── callers of the seed's extras: watchers, ends, recipes ── Ledger
+//!           ── callers of the seed's extras: watchers, ends, recipes ── Ledger; namespaces
 //!   node    ── its own Client ── caller   stale, watchers
 //!   operator ── hands leaderships over; at the heal writes to every partition; at the end reads every key
 //!            ── reshape  splits and merges
@@ -22,6 +22,7 @@ mod ends;
 mod heirs;
 pub mod ledger;
 mod loops;
+mod namespaces;
 pub mod operator;
 mod recipes;
 mod reshape;
@@ -318,6 +319,7 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
             }
             Extra::Watchers => drop(running.spawn(watchers::run(caller()))),
             Extra::Ends => drop(running.spawn(ends::run(caller()))),
+            Extra::Namespaces => drop(running.spawn(namespaces::run(caller()))),
             Extra::Recipes => drop((running.spawn(recipes::contend(caller())), running.spawn_local(recipes::queue(caller())))),
         }
     }

@@ -1,7 +1,7 @@
 //! What one case of the suite works with: a client, and a part of the key space of its own.
 
 use kontiki_client::{Client, ScanOptions};
-use kontiki_types::{Bytes, Error, ErrorKind, NamespaceId, PartitionId, Row, key};
+use kontiki_types::{Bytes, Error, ErrorKind, PartitionId, Row, key};
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ impl Case {
 
     /// The partition that holds a key of this case.
     pub fn partition(&self, name: &str) -> PartitionId {
-        let internal = key::internal(NamespaceId::DEFAULT, self.key(name).as_bytes());
+        let internal = key::internal(self.client.namespace_id(), self.key(name).as_bytes());
         self.client.map().lookup(&internal).expect("the map covers everything").id
     }
 

@@ -6,6 +6,7 @@
 //!   txn_faults                                                    transactions with dead nodes and wrong clocks, simulated
 //!   reshapes, reshape_faults                                      splits and merges, in clusters of their own
 //!   watches, leases, watch_faults, lease_faults, watch_wire       news and keys that end, in clusters of their own
+//!   namespaces, namespace_limits                                  their life; quotas and shares; simulated
 //!   unrouted                                                      a way in that lets the nodes do the routing
 //!   wire ── raw                                                   codes, routes, malformed calls
 //!   streams                                                       many calls over one stream
@@ -24,6 +25,8 @@ mod lease_faults;
 mod leases;
 mod levels;
 mod limits;
+mod namespace_limits;
+mod namespaces;
 mod raw;
 mod reshape_faults;
 mod reshapes;
@@ -47,7 +50,9 @@ use kontiki_server::{Node, NodeOptions};
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::progress;
-use kontiki_types::{Bytes, ErrorKind, NodeId, PartitionId};
+use kontiki_types::namespace::QuotaChange;
+use kontiki_types::{Bytes, ErrorKind, KeyRange, NodeId, PartitionId, PartitionMap};
+use tokio::time::{Instant, sleep};
 
 kontiki::testing::deterministic!();
 
@@ -209,6 +214,39 @@ fn splits_and_merges_in_simulation() {
         reshapes::all(&cluster.client().await?, async || cluster.client().await.expect("a client")).await;
         Ok(())
     });
+}
+
+/// The client of a new namespace that is cut for cases of these prefixes, between two others that have the same keys.
+async fn second_namespace(client: &Client, prefixes: &[&str]) -> Client {
+    let second = client.create_namespace("second", QuotaChange::default()).await.expect("created");
+    let third = client.create_namespace("third", QuotaChange::default()).await.expect("created");
+    for bound in boundaries(prefixes) {
+        for neighbour in [client, &third] {
+            neighbour.put(format!("{bound}/neighbour"), "of another namespace").await.expect("put");
+        }
+        second.with_timeout(DEADLINE).split_at(bound).await.expect("split");
+    }
+    // The cluster cuts it off from both by itself, and some cases count partitions.
+    let (own, until) = (KeyRange::namespace(second.namespace_id()), Instant::now() + DEADLINE);
+    let is_cut =
+        |map: &PartitionMap| [&own.start, &own.end].map(|at| map.lookup(at).is_some_and(|found| found.range.start == at));
+    while is_cut(&client.refresh_map().await.expect("the map")) != [true; 2] {
+        assert!(Instant::now() < until, "it still shares partitions: {:?}", client.map());
+        sleep(Duration::from_millis(50)).await;
+    }
+    second
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn in_a_second_namespace_over_grpc() {
+    let cluster = Cluster::start(3, Cuts::Even(1)).await;
+    let (client, other) = (cluster.client().await, cluster.client().await);
+    let second = second_namespace(&client, &["l/", "suite/", "w/"]).await;
+    suite(&second, "suite/").await;
+    let (watched, leased, other) =
+        (case(second.clone(), "w/"), case(second, "l/"), other.namespace("second").await.expect("found"));
+    tokio::join!(watches::all(&watched, &other), leases::all(&leased, &other));
+    namespaces::over_plain_grpc(&client, &cluster.addrs()).await;
 }
 
 fn case(client: Client, prefix: &'static str) -> Case {

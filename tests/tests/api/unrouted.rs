@@ -189,7 +189,7 @@ impl Endpoint for Unrouted {
     fn open_session(&self, route: Route, timeout: Duration) -> Answer<SessionId> {
         let shared = Arc::clone(&self.shared);
         async move {
-            let request = v1::OpenSessionRequest { key: shared.first_key(route.partition), route: None };
+            let request = v1::OpenSessionRequest { key: shared.first_key(route.partition), route: None, ..Default::default() };
             let answer = shared.kv(route.partition).open_session(timed(request, timeout)).await;
             let session = answer.map_err(|status| from_status(&status, false))?.into_inner().session;
             let session = convert::session(session)?;

@@ -197,7 +197,7 @@ async fn leases(case: &Case, channel: &Channel) {
     let renew =
         |leases: &[&v1::LeaseRef]| v1::RenewRequest { leases: leases.iter().copied().cloned().collect(), ..Default::default() };
     assert_eq!(calls.renew(renew(&[&unknown, &lease])).await.expect("renewed").into_inner().ttl_ms, [0, 600_000]);
-    let only = v1::ListLeasesRequest { which: Some(list_leases_request::Which::OnlyId(7)), route: None };
+    let only = v1::ListLeasesRequest { which: Some(list_leases_request::Which::OnlyId(7)), route: None, ..Default::default() };
     let listed = calls.list(only).await.expect("listed").into_inner().leases;
     assert_eq!(
         (&listed[0].lease, listed[0].ttl_ms, &listed[0].keys[..]),
@@ -206,7 +206,7 @@ async fn leases(case: &Case, channel: &Channel) {
     case.rows(case.starting("").level(kontiki::ReadLevel::Snapshot(kontiki::Version(version)))).await;
     let (mut ends, mut start) = (Vec::new(), Some(Bytes::from(case.prefix)));
     while let Some(from) = start {
-        let asked = v1::LifetimesRequest { start: from, end: case.key("~").into(), version, route: None };
+        let asked = v1::LifetimesRequest { start: from, end: case.key("~").into(), version, route: None, ..Default::default() };
         let page = calls.lifetimes(asked).await.expect("a page").into_inner();
         ends.extend(page.rows.into_iter().filter_map(|row| row.end));
         start = page.resume;

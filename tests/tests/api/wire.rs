@@ -68,7 +68,12 @@ impl Door {
         let seen = header.token.expect("a token without a route");
         assert_eq!(seen.seen.get(&header.partition_id), Some(&put.version));
         let level = v1::read_level::Level::AtLeast(seen);
-        let request = v1::GetRequest { key: key.clone(), level: Some(v1::ReadLevel { level: Some(level) }), route: None };
+        let request = v1::GetRequest {
+            key: key.clone(),
+            level: Some(v1::ReadLevel { level: Some(level) }),
+            route: None,
+            ..Default::default()
+        };
         let row = kv.get(request).await.expect("get").into_inner().row.expect("it was put");
         assert_eq!((row.value.as_ref(), row.version), (&b"1"[..], put.version));
 
@@ -114,7 +119,7 @@ impl Door {
             Some(convert::route_to(Route { partition: PartitionId(partition), epoch }))
         };
         let (id, bounds) = (home.id.0, home.epoch.bounds);
-        let put = |route| v1::PutRequest { key: key.clone(), value: "r".into(), route, request_id: None };
+        let put = |route| v1::PutRequest { key: key.clone(), value: "r".into(), route, request_id: None, ..Default::default() };
         let routed = kv.put(put(route(id, bounds))).await;
         if self.leads {
             assert_eq!(routed.expect("the leader answers").into_inner().header.expect("a header").token, None);
@@ -123,7 +128,7 @@ impl Door {
             let status = refused(routed, Code::Unavailable, "NOT_LEADER", &sentence);
             let error = kontiki_proto::error::from_status(&status, true);
             assert!(matches!(error, CallError::Retry(Retry::NotLeader { leader: Some(_), .. })), "{error:?}");
-            let get = v1::GetRequest { key: key.clone(), level: None, route: route(id, bounds) };
+            let get = v1::GetRequest { key: key.clone(), level: None, route: route(id, bounds), ..Default::default() };
             refused(kv.get(get).await, Code::Unavailable, "NOT_LEADER", &sentence);
         }
         let unknown = "this node holds no replica of partition p999; refresh the map";
@@ -168,7 +173,11 @@ impl Door {
         for (since_version, unchanged) in [(written.version, true), (written.version - 1, false)] {
             let reads = vec![v1::ReadRange { start: case.key("q/wire").into(), end: None, since_version }];
             assert_eq!(
-                kv.validate(v1::ValidateRequest { reads, route: None }).await.expect("validate").into_inner().unchanged,
+                kv.validate(v1::ValidateRequest { reads, route: None, ..Default::default() })
+                    .await
+                    .expect("validate")
+                    .into_inner()
+                    .unchanged,
                 unchanged
             );
         }
@@ -176,19 +185,27 @@ impl Door {
         refused(kv.write(wild).await, Code::OutOfRange, "VERSION_IN_FUTURE", "version * lies in the future*");
 
         let at = |version| Some(v1::ReadLevel { level: Some(v1::read_level::Level::SnapshotVersion(version)) });
-        let get = |version| v1::GetRequest { key: key.clone(), level: at(version), route: None };
+        let get = |version| v1::GetRequest { key: key.clone(), level: at(version), route: None, ..Default::default() };
         let sentence = "version 1 is older than the oldest one kept, *; read at a newer version";
         refused(until_refused(async || kv.get(get(1)).await).await, Code::OutOfRange, "VERSION_TOO_OLD", sentence);
         let sentence = "version * lies in the future: the newest is *; read at a version that a reply has named";
         refused(kv.get(get(u64::MAX - 7)).await, Code::OutOfRange, "VERSION_IN_FUTURE", sentence);
 
-        let opened =
-            kv.open_session(v1::OpenSessionRequest { key: key.clone(), route: None }).await.expect("a session").into_inner();
+        let opened = kv
+            .open_session(v1::OpenSessionRequest { key: key.clone(), route: None, ..Default::default() })
+            .await
+            .expect("a session")
+            .into_inner();
         let limits = opened.limits.expect("the limits are stated");
         assert_eq!((limits.replies_max, limits.sessions_max, limits.idle_ms_max), (1024, 4096, 3_600_000));
         let id = |sequence, acknowledged_below| Some(v1::RequestId { session: opened.session, sequence, acknowledged_below });
-        let put =
-            |value: &'static str, request_id| v1::PutRequest { key: key.clone(), value: value.into(), request_id, route: None };
+        let put = |value: &'static str, request_id| v1::PutRequest {
+            key: key.clone(),
+            value: value.into(),
+            request_id,
+            route: None,
+            ..Default::default()
+        };
         let first = kv.put(put("s", id(3, 3))).await.expect("put").into_inner().version;
         assert_eq!(kv.put(put("s", id(3, 3))).await.expect("the first answer").into_inner().version, first);
         let sentence = "session * has used number 3 for a different request: two clients share one session; *";
@@ -249,7 +266,7 @@ impl Door {
         large(kv.batch_get(many).await.map(|_| ()), "keys of one batch get is 4097, the limit is 4096");
         let seen = (0..4097).map(|partition| (partition, 1)).collect();
         let level = Some(v1::ReadLevel { level: Some(v1::read_level::Level::AtLeast(v1::Token { seen, ..Default::default() })) });
-        let get = v1::GetRequest { key: key.clone(), level, route: None };
+        let get = v1::GetRequest { key: key.clone(), level, route: None, ..Default::default() };
         large(kv.get(get).await.map(|_| ()), "partitions named by a token is 4097, the limit is 4096");
     }
 

@@ -47,7 +47,11 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     cluster.all_ready().await;
     let client = cluster.client().await.with_timeout(DEADLINE);
     left::begin(&client).await;
-    let has_ends = progress::level_risen(&client, DEADLINE).await.expect("the level rises") >= Level::LEASES;
+    let level = progress::level_risen(&client, DEADLINE).await.expect("the level rises");
+    let (has_ends, has_namespaces) = (level >= Level::LEASES, level >= Level::NAMESPACES);
+    if has_namespaces {
+        left::namespaces(&client).await;
+    }
     if has_ends {
         left::ends(&client, left::HALVES[0]).await;
     }
@@ -58,7 +62,7 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     if has_ends {
         left::ends(&client, left::HALVES[1]).await;
     }
-    let mut left = Left { has_ends, ..left::end(&client, cluster.addrs(), now_ms()).await };
+    let mut left = Left { has_ends, has_namespaces, ..left::end(&client, cluster.addrs(), now_ms()).await };
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("incremental"), Some(&folder.join("full"))).await;
     }

@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions, WriteBatch};
+use kontiki_types::access::Right;
 use kontiki_types::lease::Lifetime;
+use kontiki_types::namespace::{NamespaceChange, QuotaChange};
 use kontiki_types::partitioning::{SettingsChange, SplitLimit};
-use kontiki_types::{Bytes, ErrorKind, PartitionId, RequestId, SessionId, Version, key};
+use kontiki_types::{Bytes, ErrorKind, NamespaceId, PartitionId, RequestId, SessionId, Version, key};
 use serde::{Deserialize, Serialize};
 
 /// Keys of a store are cut here.
@@ -40,6 +42,9 @@ pub(crate) struct Left {
     /// Whether [`ends`] was a part of both halves.
     #[serde(default)]
     pub(crate) has_ends: bool,
+    /// Whether [`namespaces`] was a part of the first half.
+    #[serde(default)]
+    pub(crate) has_namespaces: bool,
 }
 
 /// A request that was answered, and is repeated.
@@ -108,7 +113,16 @@ pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Le
         client.delete(format!("{place}/claim")).await.expect("delete");
     }
     let cluster = client.cluster().expect("it is known").to_string();
-    Left { cluster, addrs, made_ms, rows: rows(client).await, requests, is_reshaped: false, has_ends: false }
+    Left {
+        cluster,
+        addrs,
+        made_ms,
+        rows: rows(client).await,
+        requests,
+        is_reshaped: false,
+        has_ends: false,
+        has_namespaces: false,
+    }
 }
 
 /// From level 6 on: a merge, then a split that only the log holds, and settings. No row changes. Requests that were
@@ -125,7 +139,11 @@ async fn is_reshaped(client: &Client) {
     let settings = client.partition_settings().await.expect("read");
     assert_eq!((settings.split_size, settings.split_load, settings.merge), (SplitLimit::At(1 << 30), SplitLimit::Off, false));
     let map = client.refresh_map().await.expect("a map");
-    let cuts: Vec<_> = map.partitions[2..].iter().map(|held| held.range.start.slice(key::NAMESPACE_PREFIX_BYTES..)).collect();
+    let cuts: Vec<_> = map.partitions[2..]
+        .iter()
+        .filter(|held| key::namespace_of(&held.range.start) == NamespaceId::DEFAULT)
+        .map(|held| held.range.start.slice(key::NAMESPACE_PREFIX_BYTES..))
+        .collect();
     assert_eq!(cuts, ["a/d", "b", "c"]);
 }
 
@@ -158,6 +176,28 @@ pub(crate) async fn has_ends(client: &Client, is_copy: bool) {
     assert_eq!(client.lifetimes("", "", version).await.expect("lifetimes"), expected);
 }
 
+/// From level 8 on: a namespace that is gone, and one with an alias, quotas, a key and a user.
+pub(crate) async fn namespaces(client: &Client) {
+    client.create_namespace("gone", QuotaChange::default()).await.expect("created").put("k", "gone").await.expect("put");
+    let kept = client.create_namespace("first", QuotaChange::default().bytes(1 << 30).weight(2)).await.expect("created");
+    kept.put("k", "kept").await.expect("put");
+    client.add_user("tenant", None).await.expect("added");
+    client.grant("tenant", [Right::Write.on_namespace(kept.namespace_id())]).await.expect("granted");
+    let rename = NamespaceChange::Rename { name: "first".into(), to: "kept".into(), keep: true };
+    for change in [rename, NamespaceChange::Delete { name: "gone".into(), now: true }] {
+        client.change_namespace(change).await.expect("changed");
+    }
+}
+
+/// Looks for what [`namespaces`] has left.
+pub(crate) async fn has_namespaces(client: &Client) {
+    let all = client.namespaces().await.expect("listed").namespaces;
+    let [_, kept] = &all[..] else { panic!("{all:?}") };
+    assert_eq!((kept.name.as_str(), kept.is_called("first"), kept.quotas.bytes, kept.quotas.weight), ("kept", true, 1 << 30, 2));
+    assert_eq!(client.namespace_of(kept).get("k").await.expect("get").expect("it is there").value, "kept");
+    assert_eq!(client.users().await.expect("listed").users["tenant"].grants, [Right::Write.on_namespace(kept.id)]);
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -182,6 +222,9 @@ impl Left {
         }
         if self.has_ends {
             has_ends(client, false).await;
+        }
+        if self.has_namespaces {
+            has_namespaces(client).await;
         }
     }
 

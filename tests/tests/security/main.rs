@@ -5,6 +5,7 @@
 //!   methods   each method of the proto files x each kind of caller
 //!   rules     when changes take effect; audit rows; nodes that are cut off
 //!   watches   watches and leases: whose keys they show, and what a revocation ends
+//!   namespaces   what a team may do and see of the others
 //!   files     the program, with certificates of openssl; a change of secret; a flood
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test with real files, sockets and processes")]
@@ -13,6 +14,7 @@
 mod files;
 mod matrix;
 mod methods;
+mod namespaces;
 mod partitions;
 mod rules;
 mod transactions;

@@ -249,15 +249,24 @@ impl Wire {
             }
             Call::Watch(start, end) => return self.watched(start, end, at).await,
             Call::Lifetimes(start, end) => {
-                let asked = v1::LifetimesRequest { start: start.into(), end: end.into(), version: at.0, route };
+                let asked =
+                    v1::LifetimesRequest { start: start.into(), end: end.into(), version: at.0, route, ..Default::default() };
                 return LeasesClient::new(self.channel.clone()).lifetimes(self.request(asked)).await.map(drop);
             }
             Call::Renew(at) => {
-                let asked = v1::RenewRequest { leases: vec![v1::LeaseRef { id: 4, at: at.into() }], only_look: false, route };
+                let asked = v1::RenewRequest {
+                    leases: vec![v1::LeaseRef { id: 4, at: at.into() }],
+                    only_look: false,
+                    route,
+                    ..Default::default()
+                };
                 return LeasesClient::new(self.channel.clone()).renew(self.request(asked)).await.map(drop);
             }
             Call::Session => {
-                return kv.open_session(self.request(v1::OpenSessionRequest { key: "b/1".into(), route })).await.map(drop);
+                return kv
+                    .open_session(self.request(v1::OpenSessionRequest { key: "b/1".into(), route, ..Default::default() }))
+                    .await
+                    .map(drop);
             }
         };
         match question {

@@ -33,7 +33,7 @@ async fn every_part_of_a_transaction_needs_its_right() {
     let reads = vec![v1::ReadRange { start: "z/1".into(), ..Default::default() }];
     for (request, code) in [
         (Request::Step(v1::StepRequest::default()), Code::PermissionDenied),
-        (Request::Validate(v1::ValidateRequest { reads, route: None }), Code::PermissionDenied),
+        (Request::Validate(v1::ValidateRequest { reads, route: None, ..Default::default() }), Code::PermissionDenied),
         (Request::Write(v1::WriteRequest { ops, after_version: tomorrow.0, ..Default::default() }), Code::OutOfRange),
     ] {
         let calls = vec![v1::StreamCall { id: 1, request: Some(request), ..Default::default() }];

@@ -66,7 +66,7 @@ pub enum UserCommand {
         #[arg(long)]
         key: Option<String>,
     },
-    /// Give a user rights on the whole store, or on a prefix
+    /// Give a user rights on the whole store, on a --namespace, or on a prefix
     Grant(GrantArgs),
     /// Take rights back, exactly as they were granted
     Revoke(GrantArgs),
@@ -80,7 +80,7 @@ pub struct GrantArgs {
     /// read, write, admin, observe (status and metrics); several with commas
     #[arg(required = true, value_parser = rights)]
     pub rights: Vec<Rights>,
-    /// Only on keys with this prefix; may be given several times [default: the whole store]
+    /// Only on keys with this prefix; may be given several times [default: the whole --namespace, or without one the whole store]
     #[arg(long)]
     pub prefix: Vec<String>,
 }

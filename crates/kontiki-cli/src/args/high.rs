@@ -5,13 +5,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki::{NodeId, PartitionId, ReadLevel, Version, WatchOptions, key};
+use kontiki::namespace::DEFAULT_NAME;
+use kontiki::{NamespaceChange, NodeId, PartitionId, ReadLevel, Version, WatchOptions, key};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
+use super::copies::{BackupTo, Recover, Restore, RestoreInto};
 use super::low::{
     BackupArgs, BackupCommand, Command, ConditionArgs, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, NodeCommand,
-    OutputFormat, PutArgs, RangeArgs, RecoverArgs, TxnCommand, VerifyArgs,
+    OutputFormat, PutArgs, RangeArgs, RecoverArgs, RestoreArgs, TxnCommand, VerifyArgs,
 };
 use super::partition::PartitionTask;
 use crate::encoding::Encoding;
@@ -31,6 +33,8 @@ pub struct HighArgs {
     pub endpoints: Vec<String>,
     /// The credentials of a client. They are read by the commands that need them.
     pub credentials: CredentialArgs,
+    /// The namespace, if one was named.
+    pub namespace: Option<String>,
     /// How to print.
     pub output: OutputFormat,
     /// How keys and values are shown.
@@ -56,6 +60,8 @@ pub enum Task {
     User(UserCommand),
     /// Show or change whether the rules are enforced.
     Access(AccessCommand),
+    /// Change a namespace; `None`: list them.
+    Namespace(Option<NamespaceChange>),
     /// Make certificate files.
     Cert(CertCommand),
     /// Read one key.
@@ -115,6 +121,8 @@ pub enum Task {
     },
     /// A new cluster from a backup.
     Restore(Restore),
+    /// A new namespace from a backup.
+    RestoreInto(RestoreInto),
     /// A new cluster from what is left of one.
     Recover(Recover),
     /// How nodes do.
@@ -195,51 +203,6 @@ pub struct Export {
     pub level: ReadLevel,
 }
 
-/// Which backup to make.
-#[derive(Debug)]
-pub struct BackupTo {
-    /// Its directory.
-    pub to: PathBuf,
-    /// What it continues.
-    pub base: Option<PathBuf>,
-    /// Bytes of a part, if not as many as usual.
-    pub part_bytes: Option<u64>,
-}
-
-/// Which cluster to build from which backup.
-#[derive(Debug)]
-pub struct Restore {
-    /// The backup.
-    pub from: PathBuf,
-    /// Where those that it continues are.
-    pub bases: Vec<PathBuf>,
-    /// The new data directory.
-    pub data: PathBuf,
-    /// How it is cut; `None`: as the old one was.
-    pub cut: Option<Cut>,
-    /// Replicas of each of its partitions.
-    pub replicas: u32,
-    /// The new cluster's name; `None`: that of the old one.
-    pub cluster_name: Option<String>,
-}
-
-/// Which cluster to build from what is left of which.
-#[derive(Debug)]
-pub struct Recover {
-    /// The directories that are left.
-    pub from: Vec<PathBuf>,
-    /// The new data directory.
-    pub to: PathBuf,
-    /// Also of a healthy cluster.
-    pub force: bool,
-    /// Also if keys are gone.
-    pub accept_loss: bool,
-    /// Replicas of each partition of the new cluster.
-    pub replicas: u32,
-    /// The new cluster's name; `None`: that of the old one.
-    pub cluster_name: Option<String>,
-}
-
 /// Where a value comes from.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Source {
@@ -305,7 +268,7 @@ impl HighArgs {
         if endpoints.is_empty() {
             return Err(Failure::usage("--endpoints names no address; give HOST:PORT, or several separated by commas"));
         }
-        let task = task(command, encoding)?;
+        let task = task(command, global.namespace.as_deref(), encoding)?;
         let (log, log_format, default) = match &task {
             Task::Server(settings) => (settings.log.clone(), settings.log_format, SERVER_LOG),
             _ => (None, None, CLIENT_LOG),
@@ -314,6 +277,7 @@ impl HighArgs {
         Ok(Self {
             endpoints,
             credentials,
+            namespace: global.namespace,
             output: global.output,
             encoding,
             timeout: global.timeout,
@@ -324,7 +288,7 @@ impl HighArgs {
     }
 }
 
-fn task(command: Command, encoding: Encoding) -> Result<Task, Failure> {
+fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result<Task, Failure> {
     Ok(match command {
         Command::Server(args) => Task::Server(Box::new(ServerSettings::load(*args, encoding)?)),
         Command::Get(args) => {
@@ -349,20 +313,10 @@ fn task(command: Command, encoding: Encoding) -> Result<Task, Failure> {
         Command::Watch(args) => watch(args, encoding)?,
         Command::Lock(args) => Task::Lock(encoding.decode("name", &args.name)?, args),
         Command::Lease(command) => Task::Lease(command),
-        Command::Import(args) => import(args),
+        Command::Import(args) => import(args, namespace),
         Command::Export(args) => export(args, encoding)?,
         Command::Backup(args) => backup(args)?,
-        Command::Restore(args) => Task::Restore(Restore {
-            cut: match args.boundaries.join(",") {
-                keys if keys.trim_matches(',').is_empty() => args.partitions.map(Cut::Even),
-                keys => Some(Cut::at(&Lines::Joined(keys), encoding)?),
-            },
-            from: args.from,
-            bases: args.base,
-            data: args.data,
-            replicas: args.replicas,
-            cluster_name: args.cluster_name,
-        }),
+        Command::Restore(args) => restore(args, namespace, encoding)?,
         Command::Recover(RecoverArgs { from, to, force, accept_loss, replicas, cluster_name }) => {
             Task::Recover(Recover { from, to, force, accept_loss, replicas, cluster_name })
         }
@@ -374,6 +328,7 @@ fn task(command: Command, encoding: Encoding) -> Result<Task, Failure> {
         Command::Node(NodeCommand::Decommission(args)) => Task::Decommission { node: args.node, wait: args.wait },
         Command::Node(NodeCommand::Remove(low)) => Task::RemoveNode { node: low.node, force: low.force },
         Command::TransferLeader(args) => Task::TransferLeader { partition: args.partition, node: args.node },
+        Command::Namespace(command) => Task::Namespace(command.change()),
         Command::Secret => Task::Secret,
         Command::User(command) => Task::User(command),
         Command::Access { command } => Task::Access(command.unwrap_or(AccessCommand::Status)),
@@ -381,6 +336,24 @@ fn task(command: Command, encoding: Encoding) -> Result<Task, Failure> {
         Command::Completions { shell } => Task::Completions(shell),
         Command::ManPages { dir } => Task::ManPages(dir),
     })
+}
+
+fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Result<Task, Failure> {
+    let (from, bases) = (args.from, args.base);
+    let data = match (args.data, args.into, namespace) {
+        (_, Some(name), _) => return Ok(Task::RestoreInto(RestoreInto { from, bases, name })),
+        (Some(data), None, None) => data,
+        _ => {
+            return Err(Failure::usage(
+                "--data restores all that the backup holds; leave --namespace (KONTIKI_NAMESPACE) out, or restore that one with --into NAME",
+            ));
+        }
+    };
+    let cut = match args.boundaries.join(",") {
+        keys if keys.trim_matches(',').is_empty() => args.partitions.map(Cut::Even),
+        keys => Some(Cut::at(&Lines::Joined(keys), encoding)?),
+    };
+    Ok(Task::Restore(Restore { cut, from, bases, data, replicas: args.replicas, cluster_name: args.cluster_name }))
 }
 
 fn backup(args: BackupArgs) -> Result<Task, Failure> {
@@ -472,7 +445,7 @@ fn watch(args: WatchArgs, encoding: Encoding) -> Result<Task, Failure> {
     Ok(Task::Watch { options: if args.keys_only { options.keys_only() } else { options }, keys_only: args.keys_only })
 }
 
-fn import(args: ImportArgs) -> Task {
+fn import(args: ImportArgs, namespace: Option<&str>) -> Task {
     let file = (args.file != Path::new("-")).then_some(args.file);
     let beside = || {
         // Nothing can be kept beside a pipe, also if it has a name, as that of a process substitution.
@@ -481,6 +454,8 @@ fn import(args: ImportArgs) -> Task {
             return None;
         }
         let mut name = file.as_os_str().to_owned();
+        // An import into one namespace must not go on where that into another one has stopped.
+        name.push(namespace.filter(|name| *name != DEFAULT_NAME).map(|name| format!(".{name}")).unwrap_or_default());
         name.push(".kontiki-import");
         Some(PathBuf::from(name))
     };

@@ -8,6 +8,7 @@ use kontiki::{NodeId, PartitionId, ReadLevel, limits};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
+use super::namespace::{self, NamespaceCommand};
 use super::partition::PartitionCommand;
 use super::server::ServerArgs;
 use crate::encoding::Encoding;
@@ -27,6 +28,7 @@ Exit codes:
   4    ambiguous: the write may have been applied; read before you retry
   5    a file or the data directory failed, or an address is in use
   6    denied: the cluster does not know the caller, a right is missing, or no node is trusted
+  7    the namespace has reached its quota of bytes; nothing was written
   70   a bug in Kontiki
   75   a lock or a lease was lost
   130  stopped by a signal
@@ -71,6 +73,18 @@ pub struct Global {
         value_name = "ADDRS"
     )]
     pub endpoints: Vec<Addresses>,
+    /// The namespace of the keys, of a grant, or of a backup [default: `default`; for grants and backups, all]
+    #[arg(
+        long,
+        short,
+        global = true,
+        help_heading = CLIENT_OPTIONS,
+        env = "KONTIKI_NAMESPACE",
+        hide_env_values = true,
+        value_parser = namespace::name,
+        value_name = "NAME"
+    )]
+    pub namespace: Option<String>,
     /// Timeout of one call, including its retries: 500ms, 10s, 1m30s
     #[arg(
         long,
@@ -154,7 +168,7 @@ pub enum Command {
     Export(ExportArgs),
     /// Write a snapshot of all partitions to a directory while the cluster serves, or verify a backup
     Backup(BackupArgs),
-    /// Build the data directory of a new cluster from a backup
+    /// Build the data directory of a new cluster from a backup, or restore one namespace into a running cluster
     Restore(RestoreArgs),
     /// Build the data directory of a new cluster from the remains of one that has lost its majority
     Recover(RecoverArgs),
@@ -175,6 +189,9 @@ pub enum Command {
     Node(NodeCommand),
     /// Transfer the leadership of a partition to another node
     TransferLeader(TransferLeaderArgs),
+    /// Create, list, rename and delete namespaces, and set their quotas
+    #[command(subcommand)]
+    Namespace(NamespaceCommand),
     /// Print a new secret, with which the nodes of a cluster encrypt their traffic and keep strangers out
     Secret,
     /// Add and remove users, grant and revoke rights
@@ -462,8 +479,12 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "DIR", value_parser = paths::parser())]
     pub base: Vec<PathBuf>,
     /// The new data directory: new or empty
-    #[arg(long, value_name = "DIR", value_parser = paths::parser())]
-    pub data: PathBuf,
+    #[arg(long, value_name = "DIR", required_unless_present = "into", value_parser = paths::parser())]
+    pub data: Option<PathBuf>,
+    /// Instead, create this namespace in the running cluster, with the keys of the backup's namespace; --namespace chooses
+    /// one of several
+    #[arg(long, value_name = "NAME", value_parser = namespace::name, conflicts_with_all = ["data", "partitions", "boundaries", "replicas", "cluster_name"])]
+    pub into: Option<String>,
     /// Number of even partitions of the new cluster [default: the boundaries of the old one]
     #[arg(long, value_name = "N", conflicts_with = "boundaries", value_parser = amounts::within::<1, { limits::PARTITIONS_MAX - 1 }>)]
     pub partitions: Option<u32>,

@@ -28,7 +28,7 @@ impl LowArgs {
         let matches = matches.map_err(|error| with_tips(error, &command, &typed))?;
         let server = matches.subcommand_matches("server");
         let is_typed = |name: &&str| server.is_some_and(|server| server.value_source(name) == Some(ValueSource::CommandLine));
-        if let Some(option) = ["endpoints", "timeout", "token_file"].into_iter().find(is_typed) {
+        if let Some(option) = ["endpoints", "namespace", "timeout", "token_file"].into_iter().find(is_typed) {
             let option = option.replace('_', "-");
             let message = format!(
                 "--{option} is an option of the commands that talk to a cluster; a server does not: leave it out (--listen says where it \

@@ -1,9 +1,10 @@
 //! Reads backups: a single one, or a chain of a full backup and its increments.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kontiki::Version;
+use kontiki::{NamespaceId, Version, key};
 
 use super::part::PartReader;
 use super::{Base, Entry, Manifest, PARTS};
@@ -144,16 +145,29 @@ impl Chain {
         self.links.last().map(|backup| &backup.manifest)
     }
 
-    /// The rows at the version of the newest, in key order: of each key the newest entry, unless it was removed.
-    pub fn rows(&self) -> Rows<'_> {
-        Rows { sources: self.links.iter().map(|backup| backup.entries().peekable()).collect(), failed: false }
+    /// The rows of some namespaces at the version of the newest, in key order: of each key the newest entry, unless it was
+    /// removed. A link that lacks a namespace ends its chain: the next one that has it holds all of it.
+    pub fn rows(&self, mut namespaces: BTreeSet<NamespaceId>) -> Rows<'_> {
+        let mut sources = Vec::new();
+        for backup in self.links.iter().rev() {
+            namespaces = &namespaces & &backup.manifest.namespace_ids();
+            let (manifest, wanted) = (&backup.manifest, namespaces.clone());
+            let entries = backup.entries().map(|entry| entry.map(|entry| Entry { key: manifest.internal(entry.key), ..entry }));
+            let is_wanted = move |entry: &Entry| wanted.contains(&key::namespace_of(&entry.key));
+            let entries: Source<'_> = Box::new(entries.filter(move |entry| entry.as_ref().map_or(true, &is_wanted)));
+            sources.insert(0, entries.peekable());
+        }
+        Rows { sources, failed: false }
     }
 }
+
+/// Entries with internal keys.
+type Source<'a> = Box<dyn Iterator<Item = Result<Entry, Failure>> + 'a>;
 
 /// The rows of a chain.
 pub struct Rows<'a> {
     /// Oldest first.
-    sources: Vec<std::iter::Peekable<Entries<'a>>>,
+    sources: Vec<std::iter::Peekable<Source<'a>>>,
     failed: bool,
 }
 
@@ -176,14 +190,15 @@ impl Rows<'_> {
 }
 
 impl Iterator for Rows<'_> {
-    /// A row, and the version that set it.
-    type Item = Result<(Kept, Version), Failure>;
+    /// A row with its namespace, and the version that set it.
+    type Item = Result<((NamespaceId, Kept), Version), Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
         while !self.failed {
             match self.step()? {
                 Ok(Entry { key, value: Some(value), version, ttl_ms }) => {
-                    return Some(Ok((Kept { key, value, ttl_ms }, version)));
+                    let (namespace, key) = (key::namespace_of(&key), key.slice(key::NAMESPACE_PREFIX_BYTES..));
+                    return Some(Ok(((namespace, Kept { key, value, ttl_ms }), version)));
                 }
                 Ok(_) => {}
                 Err(failure) => {

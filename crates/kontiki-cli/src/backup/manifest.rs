@@ -1,13 +1,17 @@
 //! The manifest, which completes a backup, and the progress of an incomplete one. Both are JSON and end with a line
 //! that holds the CRC-32 of all lines before it.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kontiki::{ClusterId, Version};
+use kontiki::access::{Mode, Rules, Users};
+use kontiki::namespace::{self, Namespace};
+use kontiki::{ClusterId, NamespaceId, Version, key};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::tenancy::{SavedNamespace, SavedRules};
 use super::{Header, Part, failed, replace};
 use crate::failure::Failure;
 
@@ -15,8 +19,10 @@ use crate::failure::Failure;
 const DEFAULT_NAME: &str = "kontiki";
 const MANIFEST: &str = "MANIFEST";
 const PROGRESS: &str = "PROGRESS";
-/// The newest format that is known. Only a backup with timed keys has it.
-const FORMAT: u32 = 3;
+/// The newest format that is known. Only a backup with namespaces or users has it.
+const FORMAT: u32 = 4;
+/// The format of whatever has timed keys.
+const FORMAT_WITH_TTLS: u32 = 3;
 /// The format of whatever has a `cluster_name`.
 const FORMAT_WITH_NAME: u32 = 2;
 /// The format of whatever has no `cluster_name`: programs that know only this one can read it.
@@ -53,7 +59,16 @@ pub struct Manifest {
     pub version: Version,
     /// For an incremental backup.
     pub base: Option<Base>,
-    /// The keys at which the cluster's partitions were cut, in hex.
+    /// The namespaces that it holds, by id. If there is a list, each key begins with the id of its namespace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    namespaces: Option<Vec<SavedNamespace>>,
+    /// Whether it was asked for one namespace, and not for all.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    of_one: bool,
+    /// The users, if the cluster had any or was closed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rules: Option<SavedRules>,
+    /// The keys at which the partitions of `default` were cut, in hex.
     #[serde(with = "as_hex")]
     pub boundaries: Vec<Bytes>,
     /// The parts, in key order.
@@ -64,16 +79,83 @@ impl Manifest {
     /// The manifest of a backup that holds nothing yet.
     pub fn new(cluster: ClusterId, version: Version, base: Option<Base>, boundaries: Vec<Bytes>) -> Self {
         let (format, made_by) = (FORMAT_WITHOUT_NAME, env!("CARGO_PKG_VERSION").to_owned());
-        Self { format, made_by, cluster, cluster_name: None, version, base, boundaries, parts: Vec::new() }
+        Self {
+            format,
+            made_by,
+            cluster,
+            cluster_name: None,
+            version,
+            base,
+            namespaces: None,
+            of_one: false,
+            rules: None,
+            boundaries,
+            parts: Vec::new(),
+        }
     }
 
     /// With the name of the cluster, which what is restored from it gets too.
     #[must_use]
     pub fn of_cluster_called(mut self, name: String) -> Self {
         if name != DEFAULT_NAME && !name.is_empty() {
-            (self.format, self.cluster_name) = (FORMAT_WITH_NAME, Some(name));
+            (self.format, self.cluster_name) = (self.format.max(FORMAT_WITH_NAME), Some(name));
         }
         self
+    }
+
+    /// With the namespaces that it holds; `of_one`: only that one was asked for. A cluster that has only `default`, without
+    /// quotas, needs no list and no newer format.
+    #[must_use]
+    pub fn of_namespaces(mut self, namespaces: &[Namespace], of_one: bool) -> Self {
+        if of_one || namespaces != self.namespaces() {
+            (self.format, self.namespaces, self.of_one) = (FORMAT, Some(namespaces.iter().map(Into::into).collect()), of_one);
+        }
+        self
+    }
+
+    /// The one namespace that was asked for; `None`: all were.
+    pub fn only(&self) -> Option<Namespace> {
+        self.of_one.then(|| self.namespaces().pop())?
+    }
+
+    /// Takes a namespace off the list. Readers pass over its entries.
+    pub fn leave_out(&mut self, id: NamespaceId) {
+        self.namespaces.iter_mut().for_each(|all| all.retain(|saved| Namespace::from(saved).id != id));
+    }
+
+    /// With the users, which what is restored from it gets too.
+    #[must_use]
+    pub fn with_users(mut self, users: Option<Users>) -> Self {
+        if let Some(users) = users.filter(|users| users.mode == Mode::Closed || !users.users.is_empty()) {
+            (self.format, self.rules) = (FORMAT, Some(users.into()));
+        }
+        self
+    }
+
+    /// The namespaces that it holds, by id.
+    pub fn namespaces(&self) -> Vec<Namespace> {
+        let only_default = || vec![Namespace::new(NamespaceId::DEFAULT, namespace::DEFAULT_NAME)];
+        self.namespaces.as_ref().map_or_else(only_default, |saved| saved.iter().map(Into::into).collect())
+    }
+
+    /// Their ids.
+    pub fn namespace_ids(&self) -> BTreeSet<NamespaceId> {
+        self.namespaces().iter().map(|namespace| namespace.id).collect()
+    }
+
+    /// The users, and whether the cluster was closed.
+    pub fn rules(&self) -> Option<Rules> {
+        self.rules.as_ref().map(Into::into)
+    }
+
+    /// Whether the keys in its parts are internal keys, and not user keys of `default`.
+    pub fn has_internal_keys(&self) -> bool {
+        self.namespaces.is_some()
+    }
+
+    /// The internal key of a key in its parts.
+    pub fn internal(&self, stored: Bytes) -> Bytes {
+        if self.has_internal_keys() { stored } else { key::internal(NamespaceId::DEFAULT, &stored) }
     }
 
     /// The name of the cluster.
@@ -147,7 +229,8 @@ impl Progress {
     /// Notes a part that is durable, and the key after it; empty: it was the last.
     pub fn done(&mut self, part: Part, next: Bytes) {
         if part.timed > 0 {
-            (self.format, self.manifest.format) = (FORMAT, FORMAT);
+            let format = self.format.max(FORMAT_WITH_TTLS);
+            (self.format, self.manifest.format) = (format, format);
         }
         self.manifest.parts.push(part);
         self.next = if next.is_empty() { Vec::new() } else { vec![next] };

@@ -33,16 +33,18 @@ const END: u32 = u32::MAX;
 /// A block is ended after this many bytes.
 const BLOCK_BYTES: usize = 256 * 1024;
 /// No block is larger: one more entry than it needed.
-const BLOCK_BYTES_MAX: usize = BLOCK_BYTES + ENTRY_HEAD_BYTES + TTL_BYTES + limits::KEY_BYTES_MAX + limits::VALUE_BYTES_MAX;
+const BLOCK_BYTES_MAX: usize = BLOCK_BYTES + ENTRY_HEAD_BYTES + TTL_BYTES + KEY_BYTES_MAX + limits::VALUE_BYTES_MAX;
 const PUT: u8 = 1;
 const REMOVED: u8 = 2;
 /// Only in backups whose manifest has format 3.
 const TIMED: u8 = 3;
+/// With its namespace.
+const KEY_BYTES_MAX: usize = kontiki::key::NAMESPACE_PREFIX_BYTES + limits::KEY_BYTES_MAX;
 
 /// What a backup says of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The user key.
+    /// The user key, or the internal one: the manifest says which.
     pub key: Bytes,
     /// Its value; `None` if it was removed.
     pub value: Option<Bytes>,
@@ -66,6 +68,11 @@ pub struct Header {
 }
 
 impl Header {
+    /// The versions that an entry may have. An increment at the version of its base may still add a namespace.
+    pub fn versions(&self) -> std::ops::RangeInclusive<Version> {
+        Version(self.after.0.saturating_add(1)).min(self.version)..=self.version
+    }
+
     fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
         bytes.extend_from_slice(MAGIC);
@@ -313,8 +320,7 @@ impl PartReader {
     }
 
     fn entry(&mut self) -> Result<Entry, Failure> {
-        let parsed =
-            parse(&mut self.block).filter(|change| change.version > self.header.after && change.version <= self.header.version);
+        let parsed = parse(&mut self.block).filter(|change| self.header.versions().contains(&change.version));
         let change = parsed.ok_or_else(|| self.damaged(&format!("an entry before byte {} makes no sense", self.bytes)))?;
         *(if change.value.is_some() { &mut self.rows } else { &mut self.removed }) += 1;
         Ok(change)
@@ -343,7 +349,7 @@ fn parse(block: &mut Bytes) -> Option<Entry> {
     if head[0] == TIMED {
         ttl_ms = Some(block.try_get_u64_le().ok().filter(|ttl_ms| limits::check_ttl(*ttl_ms).is_ok())?);
     }
-    if key_bytes == 0 || key_bytes > limits::KEY_BYTES_MAX || block.len() < key_bytes.checked_add(value_bytes)? {
+    if key_bytes == 0 || key_bytes > KEY_BYTES_MAX || block.len() < key_bytes.checked_add(value_bytes)? {
         return None;
     }
     let (key, value) = (block.split_to(key_bytes), block.split_to(value_bytes));

@@ -34,11 +34,11 @@ fn made(dir: &Path, version: u64, base: Option<&Backup>, parts: &[&[Entry]]) -> 
 
 fn rows(dir: &Path, bases: &[PathBuf]) -> Result<Vec<String>, Failure> {
     let chain = Chain::open(dir, bases)?;
-    let told = |(Kept { key, value, ttl_ms }, version)| {
+    let told = |((_, Kept { key, value, ttl_ms }), version)| {
         let ttl = ttl_ms.map(|ttl_ms| format!(" for {ttl_ms}")).unwrap_or_default();
         format!("{}={}@{version}{ttl}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value))
     };
-    chain.rows().map(|row| row.map(told)).collect()
+    chain.rows(chain.newest().expect("a link").namespace_ids()).map(|row| row.map(told)).collect()
 }
 
 #[test]
@@ -127,10 +127,10 @@ fn what_is_no_backup_or_newer_is_named() {
     assert!(Backup::open(folder.path()).expect_err("empty").message.contains("is not a backup"));
     Progress::start(Manifest::new(CLUSTER, Version(1), None, vec![])).save(folder.path()).expect("saves");
     assert!(Backup::open(folder.path()).expect_err("begun").message.contains("was interrupted"));
-    let json = "{ \"format\": 4, \"what\": \"of later\" }\n";
+    let json = "{ \"format\": 5, \"what\": \"of later\" }\n";
     let sealed = format!("{json}crc32 {:08x}\n", crc32fast::hash(json.as_bytes()));
     std::fs::write(folder.path().join("MANIFEST"), sealed).expect("writable");
-    assert!(Backup::open(folder.path()).expect_err("newer").message.contains("has format 4, this program knows 3"));
+    assert!(Backup::open(folder.path()).expect_err("newer").message.contains("has format 5, this program knows 4"));
 }
 
 #[test]

@@ -5,22 +5,23 @@
 //!                                                   └── progress after each part: the same command resumes
 //! ```
 
+mod contents;
+mod pages;
+
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use futures::{Stream, StreamExt as _};
 use kontiki::env::create_dir;
-use kontiki::{Change, ChangesOptions, Error, ErrorKind, Level, Lifetime, PartitionId, PartitionSettings, ReadLevel, key};
-use kontiki_client::{Client, ScanOptions};
+use kontiki::{Client, Error, ErrorKind};
 use serde_json::json;
 use tokio::sync::mpsc;
 
+use self::pages::{Page, pages};
 use super::import::bar;
-use super::partition::set_with;
 use crate::args::BackupTo;
-use crate::backup::{Backup, Chain, Entry, Manifest, PART_BYTES, PARTS, PartWriter, Progress};
+use crate::backup::{Backup, Chain, Manifest, PART_BYTES, PARTS, PartWriter, Progress};
 use crate::failure::Failure;
-use crate::lasting::lifetimes;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
 use crate::values::{show_bytes, show_rows};
@@ -28,21 +29,18 @@ use crate::values::{show_bytes, show_rows};
 /// Pages that wait for the disk: each is at most 1 MiB.
 const PAGES_WAITING_MAX: usize = 4;
 
-/// One page on its way to the disk: its entries, and the key at which the next page starts (empty: there is none).
-struct Page {
-    changes: Vec<Entry>,
-    next: Bytes,
-}
-
-/// Makes a backup, or completes one that was interrupted.
-pub async fn run(client: &Client, output: Output, asked: BackupTo) -> Result<(), Stop> {
+/// Makes a backup of one namespace or of all, or completes one that was interrupted.
+pub async fn run(client: &Client, only: Option<&str>, output: Output, asked: BackupTo) -> Result<(), Stop> {
     let base = asked.base.as_deref().map(Backup::open).transpose()?;
     let progress = match resumable(&asked.to)? {
-        Some(progress) => resumed(client, progress, base.as_ref(), &asked.to)?,
-        None => begun(client, base.as_ref(), &asked.to).await?,
+        Some(progress) => resumed(client, only, progress, base.as_ref(), &asked.to)?,
+        None => begun(client, only, base.as_ref(), &asked.to).await?,
     };
     let manifest = match progress.next() {
-        Some(from) => copy(client, &asked, progress, from).await?,
+        Some(from) => {
+            let pages = pages(client, &progress.manifest, base.as_ref().map(|base| &base.manifest), from);
+            copy(pages, &asked, progress).await?
+        }
         None => progress.manifest,
     };
     manifest.save(&asked.to)?;
@@ -53,9 +51,12 @@ pub async fn run(client: &Client, output: Output, asked: BackupTo) -> Result<(),
 }
 
 /// Reads what is left and writes it. The manifest of all of it.
-async fn copy(client: &Client, asked: &BackupTo, progress: Progress, from: Bytes) -> Result<Manifest, Failure> {
+async fn copy(
+    pages: impl Stream<Item = Result<Page, Error>> + Unpin,
+    asked: &BackupTo,
+    progress: Progress,
+) -> Result<Manifest, Failure> {
     let parts = asked.to.join(PARTS);
-    let pages = pages(client, &progress.manifest, from);
     let (sender, receiver) = mpsc::channel(PAGES_WAITING_MAX);
     let to = asked.to.clone();
     let part_bytes = asked.part_bytes.unwrap_or(PART_BYTES);
@@ -94,7 +95,13 @@ fn resumable(to: &Path) -> Result<Option<Progress>, Failure> {
 }
 
 /// Goes on with what was begun, if it is the same backup that is asked for.
-fn resumed(client: &Client, progress: Progress, base: Option<&Backup>, to: &Path) -> Result<Progress, Failure> {
+fn resumed(
+    client: &Client,
+    only: Option<&str>,
+    progress: Progress,
+    base: Option<&Backup>,
+    to: &Path,
+) -> Result<Progress, Failure> {
     let manifest = &progress.manifest;
     let other =
         |what: String| Failure::bad_file(format!("{} holds an interrupted backup {what}; give a new directory", to.display()));
@@ -104,12 +111,15 @@ fn resumed(client: &Client, progress: Progress, base: Option<&Backup>, to: &Path
     if manifest.base.as_ref().map(|base| base.manifest_crc32) != base.map(|base| base.manifest_crc32) {
         return Err(other("with another --base".to_owned()));
     }
+    if !only.map_or(manifest.only().is_none(), |name| manifest.only().is_some_and(|held| held.is_called(name))) {
+        return Err(other("with another --namespace".to_owned()));
+    }
     say(&format!("kontiki: going on with the backup of version {} after {} parts", manifest.version, manifest.parts.len()));
     Ok(progress)
 }
 
 /// Chooses the version, and makes the directory.
-async fn begun(client: &Client, base: Option<&Backup>, to: &Path) -> Result<Progress, Failure> {
+async fn begun(client: &Client, only: Option<&str>, base: Option<&Backup>, to: &Path) -> Result<Progress, Failure> {
     let cluster = client.cluster().ok_or_else(|| Failure::internal("the cluster did not say which one it is"))?;
     if let Some(base) = base.filter(|base| base.manifest.cluster != cluster) {
         let (dir, other) = (base.dir.display(), base.manifest.cluster);
@@ -117,68 +127,22 @@ async fn begun(client: &Client, base: Option<&Backup>, to: &Path) -> Result<Prog
             "the base {dir} is a backup of the cluster {other}, and this is {cluster}; make a full backup, without --base"
         )));
     }
-    mention_settings(client).await;
-    let version = client.snapshot_version().await?;
-    let map = client.map();
-    let users = map.partitions.iter().filter(|descriptor| descriptor.id != PartitionId::SYSTEM);
-    let boundaries =
-        users.skip(1).filter_map(|user| key::split_internal(&user.range.start)).map(|(_, user)| Bytes::copy_from_slice(user));
-    let base = base.map(|base| base.as_base_of(to)).transpose()?;
-    let manifest = Manifest::new(cluster, version, base, boundaries.collect()).of_cluster_called(name_of(client).await?);
+    let manifest = contents::manifest(client, only, cluster, base.map(|base| base.as_base_of(to)).transpose()?).await?;
+    // A restore from the increment would lack all that it leaves out.
+    let asked = |manifest: &Manifest| manifest.only().map(|only| only.id);
+    if let Some(base) = base.filter(|base| asked(&base.manifest) != asked(&manifest)) {
+        let held =
+            base.manifest.only().map_or("all namespaces".to_owned(), |only| format!("the namespace {} ({})", only.name, only.id));
+        return Err(Failure::usage(format!(
+            "the base {} is a backup of {held}; ask for the same with --namespace (KONTIKI_NAMESPACE), or leave --base out",
+            base.dir.display()
+        )));
+    }
     let progress = Progress::start(manifest);
     let made = create_dir(&to.join(PARTS));
     made.map_err(|error| Failure::file(format!("making {}", to.display()), &error))?;
     progress.save(to)?;
     Ok(progress)
-}
-
-/// Tells of settings that a restored cluster would lack. The backup does not depend on the answer.
-async fn mention_settings(client: &Client) {
-    if client.map().level >= Level::SPLITS
-        && let Ok(settings) = client.partition_settings().await
-        && settings != PartitionSettings::default()
-    {
-        say(&format!("kontiki: the backup holds no partition settings; after a restore, run: {}", set_with(settings)));
-    }
-}
-
-/// What the cluster is called, as any of its nodes says; empty: they are all too old to say it.
-async fn name_of(client: &Client) -> Result<String, Failure> {
-    let statuses = super::access::unless_denied(client.status().await?)?;
-    if statuses.iter().any(|(_, status)| status.as_ref().is_ok_and(|status| status.access.mode == kontiki::access::Mode::Closed))
-    {
-        crate::log::say("kontiki: the backup holds no users or grants, and is not encrypted; `kontiki user list` shows them");
-    }
-    let names = statuses.into_iter().filter_map(|(_, status)| Some(status.ok()?.cluster_name));
-    Ok(names.into_iter().find(|name| !name.is_empty()).unwrap_or_default())
-}
-
-/// The pages that are left, each with the key after it.
-fn pages(client: &Client, manifest: &Manifest, from: Bytes) -> futures::stream::BoxStream<'static, Result<Page, Error>> {
-    let (client, version, is_incremental) = (client.clone(), manifest.version, manifest.base.is_some());
-    let read = if is_incremental {
-        let changes = client.changes(ChangesOptions::after(manifest.after()).at(version).range(from, ""));
-        changes.map_ok(|page| (page.changes, page.resume)).boxed()
-    } else {
-        let put = |row: kontiki::Row| Change { key: row.key, value: Some(row.value), version: row.version };
-        let pages = client.scan_pages(ScanOptions::range(from, "").level(ReadLevel::Snapshot(version)));
-        pages.map_ok(move |page| (page.rows.into_iter().map(put).collect(), page.resume)).boxed()
-    };
-    let pages = read.map_ok(move |(changes, resume): (Vec<Change>, Option<Bytes>)| {
-        let client = client.clone();
-        async move {
-            let ends = lifetimes(&client, changes.iter().map(|change| change.key.clone()).collect(), version).await?;
-            let entry = |Change { key, value, version }| match ends.get(&key) {
-                None => Some(Entry { key, value, version, ttl_ms: None }),
-                Some(Lifetime::Timed { ttl_ms }) => Some(Entry { key, value, version, ttl_ms: Some(*ttl_ms) }),
-                // The base may hold an older value, which must not come back.
-                Some(Lifetime::Leased(_)) => is_incremental.then_some(Entry { key, value: None, version, ttl_ms: None }),
-            };
-            Ok(Page { changes: changes.into_iter().filter_map(entry).collect(), next: resume.unwrap_or_default() })
-        }
-    });
-    // The next page is read meanwhile.
-    pages.try_buffered(2).boxed()
 }
 
 async fn read(mut pages: impl Stream<Item = Result<Page, Error>> + Unpin, sender: mpsc::Sender<Page>) -> Result<(), Failure> {
@@ -225,6 +189,7 @@ fn write(
         for change in &page.changes {
             writer.push(change)?;
         }
+        page.deleted.into_iter().for_each(|id| progress.manifest.leave_out(id));
         if writer.bytes() < part_bytes && !page.next.is_empty() {
             part = Some(writer);
             continue;
@@ -243,6 +208,9 @@ fn advised(failure: Failure, to: &Path) -> Failure {
             "the cluster does not keep the history that this backup needs any more: begin a full backup in a new directory, and let the cluster \
              keep old versions for longer than a backup takes (and than lies between two, for --base)",
         );
+    }
+    if failure.kind == ErrorKind::NoNamespace.name() {
+        return failure.with_advice("it was deleted during the backup: begin one in a new directory");
     }
     failure.with_advice(format!("what is done is in {}: the same command goes on from there", to.display()))
 }
@@ -282,6 +250,7 @@ fn described(dir: &Path, manifest: &Manifest) -> serde_json::Value {
         "cluster": manifest.cluster.to_string(),
         "version": output::version(manifest.version),
         "after": manifest.base.as_ref().map(|base| output::version(base.version)),
+        "namespaces": manifest.namespaces().into_iter().map(|namespace| namespace.name).collect::<Vec<_>>(),
         "rows": rows,
         "removed": removed,
         "bytes": bytes,
@@ -295,8 +264,13 @@ fn told(output: Output, done: &str, dir: &Path, manifest: &Manifest) -> Result<(
         || {
             let removed = if removed > 0 { format!(", {removed} removed") } else { String::new() };
             let (kind, version) = (if manifest.base.is_some() { "incremental" } else { "full" }, manifest.version);
+            let of = match &manifest.namespaces()[..] {
+                _ if !manifest.has_internal_keys() => String::new(),
+                [one] => format!(" of the namespace {}", one.name),
+                all => format!(" of {} namespaces", all.len()),
+            };
             format!(
-                "{done}: {kind} backup of version {version} in {}: {}{removed}, {}",
+                "{done}: {kind} backup of version {version} in {}: {}{of}{removed}, {}",
                 dir.display(),
                 show_rows(rows),
                 show_bytes(bytes)

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use kontiki::{Descriptor, Error, Figures, Hot, KeyRange, Level, NodeId, NodeInfo, PartitionId, ReplicaReport, Role, key};
+use kontiki::{
+    Descriptor, Error, Figures, Hot, KeyRange, Level, NamespaceId, NodeId, NodeInfo, PartitionId, ReplicaReport, Role, key,
+};
 use kontiki_client::{Client, NodeStatus, PartitionStatus};
 use serde_json::{Map, Value, json};
 
@@ -226,6 +228,9 @@ pub fn bounds_json(descriptor: &Descriptor, encoding: Encoding) -> Map<String, V
     if descriptor.id != PartitionId::SYSTEM {
         encoding.add_field(&mut object, "start", user_bound(&descriptor.range.start));
         encoding.add_field(&mut object, "end", user_bound(&descriptor.range.end));
+        for (name, bound) in [("start_namespace_id", &descriptor.range.start), ("end_namespace_id", &descriptor.range.end)] {
+            object.extend(other_namespace(bound).map(|id| (name.to_owned(), id.0.into())));
+        }
     }
     object.insert("epoch".to_owned(), json!({ "conf": descriptor.epoch.conf, "bounds": descriptor.epoch.bounds }));
     object
@@ -240,7 +245,12 @@ fn role(role: Role) -> &'static str {
     }
 }
 
-/// The user's part of a bound; empty at the ends of the key space.
+/// The namespace of a bound, unless that is `default` or the bound is an end of the key space.
+pub fn other_namespace(internal: &[u8]) -> Option<NamespaceId> {
+    Some(key::namespace_of(internal)).filter(|id| *id > NamespaceId::DEFAULT)
+}
+
+/// The user's part of a bound; empty at the ends of the key space, and at the start of a namespace.
 pub fn user_bound(internal: &[u8]) -> &[u8] {
     key::split_internal(internal).map_or(&[], |(_, user)| user)
 }
@@ -252,9 +262,11 @@ pub fn show_key(user: &[u8], encoding: Encoding) -> String {
 
 /// A range of users' keys as they see it.
 pub fn show_keys(range: &KeyRange, encoding: Encoding) -> String {
-    let bound = |internal: &[u8], open: &str| match user_bound(internal) {
-        [] => open.to_owned(),
-        user => show_key(user, encoding),
+    let bound = |internal: &[u8], open: &str| match (other_namespace(internal), user_bound(internal)) {
+        (None, []) => open.to_owned(),
+        (None, user) => show_key(user, encoding),
+        (Some(id), []) => id.to_string(),
+        (Some(id), user) => format!("{id}:{}", show_key(user, encoding)),
     };
     format!("{} .. {}", bound(&range.start, "-inf"), bound(&range.end, "+inf"))
 }
@@ -290,8 +302,6 @@ pub async fn transfer_leader(client: &Client, output: Output, partition: Partiti
 
 #[cfg(test)]
 mod tests {
-    use kontiki::NamespaceId;
-
     use super::*;
     use crate::args::OutputFormat;
 

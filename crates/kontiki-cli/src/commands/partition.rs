@@ -9,7 +9,7 @@ use kontiki_client::Client;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{self, Statuses, bounds_json, leader_of, show_key, show_range, user_bound};
+use super::cluster::{self, Statuses, bounds_json, leader_of, show_key, show_range};
 use crate::args::partition::PartitionTask;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
@@ -48,7 +48,8 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
     let statuses = once_led(client, touched.values().copied()).await;
     let human = || {
         let old = done.iter().filter(|(_, reshaped)| !reshaped.changed).map(|(key, _)| {
-            let right = touched.values().find(|descriptor| user_bound(&descriptor.range.start) == key.as_ref());
+            let right =
+                touched.values().find(|descriptor| descriptor.range.start == kontiki::key::internal(client.namespace_id(), key));
             let right = right.map_or_else(|| "a partition".to_owned(), |descriptor| descriptor.id.to_string());
             format!("{right} begins at {} already; nothing to do", show_key(key, encoding))
         });

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 
 use self::choice::Piece;
 use self::survey::Survey;
-use super::cluster::{show_keys, user_bound};
+use super::cluster::{other_namespace, show_keys, user_bound};
 use super::import::bar;
 use super::restore::start_with;
 use crate::args::Recover;
@@ -51,17 +51,19 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     let report = report(&survey);
     let lines = lines(&survey.pieces, output.encoding);
     let cluster_name = asked.cluster_name.unwrap_or_else(|| survey.cluster_name.clone());
-    let rules = survey.rules(has_credentials);
+    let policy = survey.policy(has_credentials);
+    let (rules, namespaces) = (policy.rules().clone(), policy.namespaces().all().cloned().collect());
     let start = start_with(&asked.to, rules.head.mode);
     let (cut, partitioning) = (Cut::At(boundaries(&survey.pieces)), survey.partitioning.clone());
-    let plan = Plan { cluster_name, cut, replicas: asked.replicas, above: survey.clock(), rules, partitioning };
+    let plan = Plan { cluster_name, cut, replicas: asked.replicas, above: survey.clock(), rules, namespaces, partitioning };
     let old = survey.cluster;
     let to = asked.to.display().to_string();
     let incomplete = |failure: Failure| failure.with_advice(format!("{to} is not complete, and the same command begins anew"));
     let rebuild = Rebuild::begin(place, plan).await.map_err(incomplete)?;
     let (sender, receiver) = mpsc::channel(ROWS_WAITING_MAX);
     let reading = tokio::task::spawn_blocking(move || {
-        send(survey.rows(), &sender);
+        // The keys of a namespace that is gone may not be deleted yet.
+        send(survey.rows().filter(|row| !row.as_ref().is_ok_and(|(id, _)| policy.namespaces().is_gone(*id))), &sender);
         // The copies are closed before they are removed.
         drop(survey);
     });
@@ -106,10 +108,11 @@ fn check(survey: &Survey, asked: &Recover) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The bounds of the newest partitions that are known. Those of different moments may be more than a cluster can have.
+/// The bounds in `default` of the newest partitions that are known. Those of different moments may be more than a cluster can have.
 fn boundaries(pieces: &[Piece]) -> Vec<Bytes> {
     let id = |piece: &Piece| piece.partition.as_ref().map(|known| known.id);
-    let starts = pieces.windows(2).filter(|pair| id(&pair[0]) != id(&pair[1])).map(|pair| user_bound(&pair[1].keys.start));
+    let starts = pieces.windows(2).filter(|pair| id(&pair[0]) != id(&pair[1])).map(|pair| &pair[1].keys.start);
+    let starts = starts.filter(|start| other_namespace(start).is_none()).map(|start| user_bound(start));
     starts.filter(|user| !user.is_empty()).take(limits::PARTITIONS_MAX as usize - 2).map(Bytes::copy_from_slice).collect()
 }
 

@@ -1,24 +1,31 @@
-//! `restore`: creates a new cluster of one node from a backup, or from a backup and the increments that end in it.
+//! `restore`: creates a new cluster of one node from a backup, or from a backup and the increments that end in it; or one
+//! new namespace in a running cluster.
 
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 
-use kontiki::access::{Mode, Rules};
+use kontiki::access::Mode;
+use kontiki::namespace::{DEFAULT_NAME, Namespace, Selection};
 use kontiki::offline::Partitioning;
+use kontiki::{Client, NamespaceChange, NamespaceId, QuotaChange};
 use serde_json::json;
 use tokio::sync::mpsc;
 
 use super::import::bar;
-use crate::args::Restore;
+use crate::args::{Restore, RestoreInto};
 use crate::backup::Chain;
 use crate::failure::Failure;
 use crate::output::{Output, Stop};
-use crate::rebuild::{Place, Plan, Rebuild, send};
+use crate::rebuild::{Found, Place, Plan, Rebuild, fill, send};
 use crate::settings::Cut;
 use crate::text::for_shell;
 use crate::values::show_rows;
 
 /// Rows on their way from the files to the node.
 const ROWS_WAITING_MAX: usize = 1024;
+/// Names of namespaces in one message.
+const NAMES_SHOWN_MAX: usize = 20;
 
 /// The command that starts a node in a new data directory, as it is to be typed.
 pub fn start_with(data: &Path, mode: Mode) -> String {
@@ -26,20 +33,22 @@ pub fn start_with(data: &Path, mode: Mode) -> String {
     format!("kontiki server --data {}{credentials}", for_shell(&data.to_string_lossy()))
 }
 
-/// Builds the data directory. Like any new cluster it is closed if it is made with credentials.
+/// Builds the data directory. It is closed if the old cluster was, or if it is made with credentials.
 pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Result<(), Stop> {
     let chain = Chain::open(&asked.from, &asked.bases)?;
     let Some(newest) = chain.newest().cloned() else { return Err(Failure::internal("a chain has a link").into()) };
     let cut = asked.cut.unwrap_or(Cut::At(newest.boundaries.clone()));
     let cluster_name = asked.cluster_name.unwrap_or_else(|| newest.cluster_name().to_owned());
-    let mode = if has_credentials { Mode::Closed } else { Mode::Open };
-    let rules = Rules::empty(Rules::ASSUMED, mode);
+    let mut rules = newest.rules().unwrap_or_default();
+    let mode = if has_credentials { Mode::Closed } else { rules.head.mode };
+    rules.head.mode = mode;
     let plan = Plan {
         cluster_name: cluster_name.clone(),
         cut,
         replicas: asked.replicas,
         above: newest.version,
         rules,
+        namespaces: newest.namespaces(),
         partitioning: Partitioning::default(),
     };
     let incomplete = |failure: Failure| {
@@ -47,13 +56,8 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
         failure.with_advice(format!("nothing is restored: {data} is not complete, and the same command begins anew"))
     };
     let rebuild = Rebuild::begin(Place::claim(&asked.data)?, plan).await.map_err(incomplete)?;
-    let (sender, receiver) = mpsc::channel(ROWS_WAITING_MAX);
-    let reading = tokio::task::spawn_blocking(move || send(chain.rows().map(|row| row.map(|(row, _)| row)), &sender));
-    let bar = bar(None);
-    let filled = rebuild.fill(receiver, |rows| bar.set_message(show_rows(rows))).await;
-    bar.finish_and_clear();
+    let filled = feed(chain, newest.namespace_ids(), async |rows, took| rebuild.fill(rows, took).await).await;
     let rows = filled.map_err(incomplete)?;
-    reading.await.map_err(|error| Failure::internal(format!("reading the backup: {error}")))?;
     let cluster = rebuild.finish().await?;
     let data = asked.data.display().to_string();
     output.confirm(
@@ -67,4 +71,79 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
         },
         || json!({ "rows": rows, "version": crate::output::version(newest.version), "cluster": cluster.to_string(), "cluster_name": cluster_name, "data": data }),
     )
+}
+
+/// Reads the rows of some namespaces in a thread of their own, has them written, and shows the progress.
+async fn feed(
+    chain: Chain,
+    namespaces: BTreeSet<NamespaceId>,
+    write: impl AsyncFnOnce(mpsc::Receiver<Found>, &dyn Fn(u64)) -> Result<u64, Failure>,
+) -> Result<u64, Failure> {
+    let (sender, receiver) = mpsc::channel(ROWS_WAITING_MAX);
+    let reading = tokio::task::spawn_blocking(move || send(chain.rows(namespaces).map(|row| row.map(|(row, _)| row)), &sender));
+    let bar = bar(None);
+    let written = write(receiver, &|rows| bar.set_message(show_rows(rows))).await;
+    bar.finish_and_clear();
+    let rows = written?;
+    reading.await.map_err(|error| Failure::internal(format!("reading the backup: {error}")))?;
+    Ok(rows)
+}
+
+/// Creates a namespace with the rows and quotas of one in a backup. It is filled under another name, so that no caller sees
+/// a part of it.
+pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: RestoreInto) -> Result<(), Stop> {
+    let (chain, name) = (Chain::open(&asked.from, &asked.bases)?, asked.name);
+    let Some(newest) = chain.newest().cloned() else { return Err(Failure::internal("a chain has a link").into()) };
+    let source = choose(newest.namespaces(), source)?;
+    // A later run for the same name removes the draft of this one, which then fails.
+    let drafts = format!("restoring-{:08x}-", crc32fast::hash(name.as_bytes()));
+    let draft = format!("{drafts}{:016x}", RandomState::new().hash_one(()));
+    let existing = client.list_namespaces(Selection::All).await?.namespaces;
+    if existing.iter().any(|namespace| namespace.is_called(&name)) {
+        let why = format!("the namespace {name} exists already, and a restore overwrites nothing; give --into a new name");
+        return Err(Failure::usage(why).into());
+    }
+    let remove = async |draft: &str| client.change_namespace(NamespaceChange::Delete { name: draft.to_owned(), now: true }).await;
+    for left in existing.iter().filter(|namespace| namespace.name.starts_with(&drafts)) {
+        remove(&left.name).await?;
+    }
+    let target = client.create_namespace(&draft, QuotaChange::default()).await?;
+    let filling = feed(chain, [source.id].into(), async |rows, took| fill(rows, async |_| Ok(target.clone()), took).await);
+    let filled = tokio::select! {
+        filled = filling => filled,
+        Ok(()) = tokio::signal::ctrl_c() => Err(Failure::interrupted("interrupted")),
+    };
+    let rows = match filled {
+        Ok(rows) => rows,
+        Err(failure) => {
+            let left = remove(&draft).await.err().map(|_| format!(", and removes the unfinished namespace {draft}"));
+            return Err(failure
+                .with_advice(format!("nothing is restored; the same command begins anew{}", left.unwrap_or_default()))
+                .into());
+        }
+    };
+    client.change_namespace(NamespaceChange::SetQuotas { name: draft.clone(), quotas: source.quotas.into() }).await?;
+    client.change_namespace(NamespaceChange::Rename { name: draft.clone(), to: name.clone(), keep: false }).await?;
+    let (version, of) = (newest.version, source.name);
+    output.confirm(
+        || format!("restored {} of {of} at version {version} into the new namespace {name}", show_rows(rows)),
+        || json!({ "rows": rows, "version": crate::output::version(version), "from_namespace": of, "namespace": name }),
+    )
+}
+
+/// The namespace of a backup that is named, or its only one.
+fn choose(mut held: Vec<Namespace>, named: Option<&str>) -> Result<Namespace, Failure> {
+    let names: Vec<_> = held.iter().take(NAMES_SHOWN_MAX).map(|namespace| namespace.name.as_str()).collect();
+    let names = names.join(", ") + if held.len() > NAMES_SHOWN_MAX { ", ..." } else { "" };
+    held.retain(|namespace| named.is_none_or(|name| namespace.is_called(name)));
+    match (held.pop(), held.is_empty()) {
+        (Some(only), true) => Ok(only),
+        (Some(_), false) => {
+            Err(Failure::usage(format!("the backup holds several namespaces; choose one with --namespace: {names}")))
+        }
+        (None, _) => Err(Failure::usage(format!(
+            "the backup holds no namespace {}; choose one with --namespace: {names}",
+            named.unwrap_or(DEFAULT_NAME)
+        ))),
+    }
 }

@@ -26,8 +26,7 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
     }
     all.sort_by_key(|txn| Reverse(txn.age_ms));
     let map = client.map();
-    let decider =
-        |txn: &TxnStatus| map.lookup(&kontiki::key::internal(kontiki::NamespaceId::DEFAULT, &txn.anchor)).map(|home| home.id);
+    let decider = |txn: &TxnStatus| map.lookup(&kontiki::key::internal(txn.namespace, &txn.anchor)).map(|home| home.id);
     let rows = all.iter().map(|txn| {
         let (age, decider) =
             (format!("{:.1} s", txn.age_ms as f64 / 1000.0), decider(txn).map(|id| id.to_string()).unwrap_or_default());
@@ -45,6 +44,7 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
         let mut object = json!({
             "id": txn.id,
             "partition": txn.partition.0,
+            "namespace_id": txn.namespace.0,
             "state": state(txn),
             "locks": txn.locks,
             "age_ms": txn.age_ms,

@@ -1,7 +1,8 @@
 //! `user`: lists, adds and removes users, grants and revokes rights.
 
 use kontiki::access::{AccessChange, Fingerprint, Grant, Mode, User, UserKey, Users, relative_time};
-use kontiki::{AccessChanged, Client};
+use kontiki::namespace::{Namespaces, Selection};
+use kontiki::{AccessChanged, Client, Level, NamespaceId};
 use serde_json::{Map, Value, json};
 
 use crate::args::access::{GrantArgs, UserCommand};
@@ -11,9 +12,12 @@ use crate::log::say;
 use crate::output::{self, Output, Stop};
 
 /// Does what was asked.
-pub async fn run(client: &Client, output: Output, command: UserCommand) -> Result<(), Stop> {
+pub async fn run(client: &Client, namespace: Option<&str>, output: Output, command: UserCommand) -> Result<(), Stop> {
     let change = match command {
-        UserCommand::List => return list(&client.users().await?, output),
+        UserCommand::List => {
+            let all = client.users().await?;
+            return list(&all, &names_for(client, all.users.values().flat_map(|user| &user.grants)).await?, output);
+        }
         UserCommand::Add { name, no_token: false, valid } => {
             let (token, changed) = client.add_user(&name, valid).await?;
             let (key, unconfirmed) = (token.key()?, unconfirmed(&changed));
@@ -28,10 +32,14 @@ pub async fn run(client: &Client, output: Output, command: UserCommand) -> Resul
         UserCommand::Remove { name, key: Some(key) } => {
             AccessChange::RemoveKey { key: find_key(&client.users().await?, &name, &key)?, user: name }
         }
-        UserCommand::Grant(args) => AccessChange::Grant { grants: grants(&args, output.encoding)?, user: args.name },
-        UserCommand::Revoke(args) => AccessChange::Revoke { grants: grants(&args, output.encoding)?, user: args.name },
+        UserCommand::Grant(args) => {
+            AccessChange::Grant { grants: grants(client, namespace, &args, output.encoding).await?, user: args.name }
+        }
+        UserCommand::Revoke(args) => {
+            AccessChange::Revoke { grants: grants(client, namespace, &args, output.encoding).await?, user: args.name }
+        }
     };
-    let done = format!("done: {change}");
+    let done = format!("done: {}", change.described(&names_for(client, change.grants()).await?));
     apply(client, output, change, &done).await
 }
 
@@ -51,14 +59,24 @@ pub fn unconfirmed(changed: &AccessChanged) -> Vec<u64> {
     changed.unconfirmed.iter().map(|node| node.0).collect()
 }
 
-fn grants(args: &GrantArgs, encoding: Encoding) -> Result<Vec<Grant>, Failure> {
-    let rights = args.rights.iter().flat_map(|rights| &rights.0);
-    if args.prefix.is_empty() {
-        return Ok(rights.map(|right| right.everywhere()).collect());
+async fn grants(client: &Client, namespace: Option<&str>, args: &GrantArgs, encoding: Encoding) -> Result<Vec<Grant>, Failure> {
+    let prefixes: Vec<_> = args.prefix.iter().map(|prefix| encoding.decode("prefix", prefix)).collect::<Result<_, _>>()?;
+    let mut grants = Vec::new();
+    for right in args.rights.iter().flat_map(|rights| &rights.0) {
+        grants.extend(prefixes.iter().map(|prefix| right.on_prefix(prefix.clone())));
+        grants.extend(prefixes.is_empty().then(|| right.everywhere()));
     }
-    rights
-        .flat_map(|right| args.prefix.iter().map(move |prefix| Ok(right.on_prefix(encoding.decode("prefix", prefix)?))))
-        .collect()
+    let Some(name) = namespace else { return Ok(grants) };
+    let id = client.namespace(name).await?.namespace_id();
+    Ok(grants.into_iter().map(|grant| grant.within(id)).collect())
+}
+
+/// The namespaces by which grants are shown. A cluster without such grants is not asked: it may be too old to answer.
+async fn names_for<'a>(client: &Client, grants: impl IntoIterator<Item = &'a Grant>) -> Result<Namespaces, Failure> {
+    if grants.into_iter().all(|grant| grant.level() < Level::NAMESPACES) {
+        return Ok(Namespaces::default());
+    }
+    Ok(Namespaces::of(NamespaceId::default(), client.list_namespaces(Selection::All).await?.namespaces))
 }
 
 fn find_key(all: &Users, name: &str, typed: &str) -> Result<Fingerprint, Failure> {
@@ -67,7 +85,7 @@ fn find_key(all: &Users, name: &str, typed: &str) -> Result<Fingerprint, Failure
     keys.find(|key| key.to_string().eq_ignore_ascii_case(typed.trim())).ok_or_else(missing)
 }
 
-fn list(all: &Users, output: Output) -> Result<(), Stop> {
+fn list(all: &Users, names: &Namespaces, output: Output) -> Result<(), Stop> {
     if all.mode != Mode::Closed {
         say("kontiki: the cluster is open: every caller may do everything until `kontiki access close`");
     }
@@ -78,19 +96,27 @@ fn list(all: &Users, output: Output) -> Result<(), Stop> {
     };
     let cell = |items: Vec<String>| if items.is_empty() { "-".to_owned() } else { items.join(", ") };
     let rows = all.users.iter().map(|(name, user)| {
-        vec![name.clone(), cell(user.grants.iter().map(Grant::to_string).collect()), cell(user.keys.iter().map(key).collect())]
+        vec![
+            name.clone(),
+            cell(user.grants.iter().map(|grant| grant.described(names)).collect()),
+            cell(user.keys.iter().map(key).collect()),
+        ]
     });
-    let users = all.users.iter().map(|(name, user)| user_json(name, user, output.encoding));
+    let users = all.users.iter().map(|(name, user)| user_json(name, user, names, output.encoding));
     output.print(
         || output::table(Some(&["USER", "GRANTS", "KEYS"]), rows),
         || json!({ "mode": all.mode.to_string(), "rules_version": all.version, "users": users.collect::<Value>() }),
     )
 }
 
-fn user_json(name: &str, user: &User, encoding: Encoding) -> Value {
+fn user_json(name: &str, user: &User, names: &Namespaces, encoding: Encoding) -> Value {
     let grants = user.grants.iter().map(|grant| {
         let mut object = Map::from_iter([("right".to_owned(), grant.right().to_string().into())]);
-        if let Some(prefix) = grant.prefix() {
+        if let Some(id) = grant.namespace().filter(|_| grant.level() >= Level::NAMESPACES) {
+            object
+                .insert("namespace".to_owned(), names.get(id).map_or_else(|| id.to_string(), |found| found.name.clone()).into());
+        }
+        if let Some(prefix) = grant.prefix().filter(|prefix| !prefix.is_empty()) {
             encoding.add_field(&mut object, "prefix", prefix);
         }
         object

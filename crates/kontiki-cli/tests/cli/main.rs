@@ -5,6 +5,7 @@
 mod coordination;
 mod imports;
 mod names;
+mod namespaces;
 mod outputs;
 mod partitions;
 mod signals;
@@ -68,13 +69,18 @@ struct Server {
 impl Server {
     /// Starts it, and waits until it serves.
     async fn start(options: &[&str], variables: &[(&str, &str)], log: Stdio) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
+        Self::start_in(tempfile::tempdir().expect("a folder"), options, variables, log).await
+    }
+
+    /// The same on the directory `data` in a folder.
+    async fn start_in(folder: TempDir, options: &[&str], variables: &[(&str, &str)], log: Stdio) -> Self {
         let (addr, data) = (free_addr(), folder.path().join("data").to_string_lossy().into_owned());
         let mut command = command(&["server", "--data", &data, "--listen", &addr]);
         command.args(options).envs(variables.iter().copied()).stdout(Stdio::null()).stderr(log);
         let mut server = Self { child: command.spawn().expect("it can be started"), addr, _folder: folder };
         let until = Instant::now() + DEADLINE;
-        while server.run(&["--timeout", "2s", "scan", "--count"]).await.0 != Some(0) {
+        // A closed cluster serves once it denies.
+        while !matches!(server.run(&["--timeout", "2s", "scan", "--count"]).await.0, Some(0 | 6)) {
             let ended = server.child.try_wait().expect("its own child");
             assert!(ended.is_none() && Instant::now() < until, "it does not serve: {ended:?}");
         }

@@ -52,15 +52,20 @@ impl Client {
 
     /// Changes the rules, and waits up to 5 s for all members to judge by them.
     pub async fn change_access(&self, change: AccessChange) -> Result<AccessChanged, Error> {
+        let version = self.router().change_access(&change, self.call()).await.map_err(|error| self.failed(error))?;
+        Ok(self.confirmed(version).await)
+    }
+
+    /// Waits for the members to judge by a version of the rules.
+    pub(super) async fn confirmed(&self, version: u64) -> AccessChanged {
         let router = self.router();
-        let version = router.change_access(&change, self.call()).await.map_err(|error| self.failed(error))?;
         let patient = self.with_timeout(CONFIRM_WITHIN.min(self.timeout / 2));
         // The old map will do if there is no new one: the change is made.
         let _ = router.refresh(&patient.call(), router.map.view().generation).await;
         let map = self.map();
         let confirmed = join_all(members(&map).map(|node| router.confirms(&map, node, version, patient.call()))).await;
         let unconfirmed = members(&map).zip(confirmed).filter(|(_, confirmed)| !confirmed).map(|(node, _)| node).collect();
-        Ok(AccessChanged { version, unconfirmed })
+        AccessChanged { version, unconfirmed }
     }
 
     /// Creates a user without any grant, unless it exists, and returns a new token for it. The token is made in this

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kontiki_types::key;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{sleep, timeout};
 
@@ -29,6 +30,7 @@ impl Contention {
         if self.conflicts > 1 {
             return sleep(client.router().backoff(self.conflicts - 1).min(within)).await;
         }
+        let key = key::internal(client.namespace, &key);
         let queue = {
             let mut queues = client.shared.contended.lock();
             queues.retain(|_, queue| queue.strong_count() > 0);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_types::lease::{LeaseId, LeaseRef, LeaseStatus, Lifetime, Listing};
-use kontiki_types::{Error, KeyRange, Level, OpResult, Version, key, limits};
+use kontiki_types::{Error, KeyRange, Level, NamespaceId, OpResult, Version, key, limits};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -77,6 +77,11 @@ impl Lease {
     /// The key at which it lies.
     pub fn at(&self) -> Bytes {
         user(&self.0.name.at)
+    }
+
+    /// The namespace of the client that has made it. Only keys of that one can be put under it.
+    pub fn namespace_id(&self) -> NamespaceId {
+        self.0.client.namespace
     }
 
     /// Whether it may have ended. It is not, again, when a later renewal is answered.

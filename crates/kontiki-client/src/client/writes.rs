@@ -99,6 +99,15 @@ impl Client {
             txn.otherwise = Some(ops);
             branches.push((otherwise.changes, otherwise.leases));
         }
+        if let Some(foreign) = branches.iter().flat_map(|(_, leases)| leases).find(|lease| lease.namespace_id() != self.namespace)
+        {
+            let why = format!(
+                "the lease is of {}, and the write of {}; take a lease from the client that writes",
+                foreign.namespace_id(),
+                self.namespace
+            );
+            return Err(Reject::invalid(why).into());
+        }
         if let Some(ended) = branches.iter().flat_map(|(_, leases)| leases).find(|lease| lease.has_ended()) {
             return Err(Reject::lease_ended(ended.at()).into());
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
+use kontiki_proto::convert::Space;
 use kontiki_proto::v1::access_client::AccessClient;
 use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
@@ -12,13 +13,14 @@ use kontiki_proto::{convert, error, v1};
 use kontiki_types::access::{AccessChange, AuditRow, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
+use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
-    CallError, ClusterId, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Reply, SessionId,
-    Version, Write, WriteReply, encoding, key,
+    CallError, ClusterId, KeyRange, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Reply,
+    SessionId, Version, Write, WriteReply, encoding,
 };
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -105,7 +107,7 @@ impl Endpoint for Remote {
     fn open_session(&self, route: Route, timeout: Duration) -> Answer<SessionId> {
         let this = self.clone();
         Box::pin(async move {
-            let message = v1::OpenSessionRequest { key: Bytes::new(), route: Some(convert::route_to(route)) };
+            let message = v1::OpenSessionRequest { route: Some(convert::route_to(route)), ..Default::default() };
             let mut kv = this.node.kv.clone();
             let request = this.request(message, timeout);
             let call = async move { kv.open_session(request).await.map(Response::into_inner) };
@@ -234,7 +236,23 @@ impl Endpoint for Remote {
     }
 
     fn leases(&self, route: Route, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>> {
-        self.send_list(route, listing, timeout)
+        self.send_list(route, NamespaceId::DEFAULT, listing, timeout)
+    }
+
+    fn leases_in(&self, route: Route, namespace: NamespaceId, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>> {
+        self.send_list(route, namespace, listing, timeout)
+    }
+
+    fn namespaces(&self, selection: Selection, timeout: Duration) -> Answer<NamespaceList> {
+        self.send_selection(selection, timeout)
+    }
+
+    fn change_namespace(&self, change: NamespaceChange, after: u64, timeout: Duration) -> Answer<u64> {
+        self.send_namespace_change(change, after, timeout)
+    }
+
+    fn usages(&self, query: UsageQuery, timeout: Duration) -> Answer<Usages> {
+        self.send_usage_query(query, timeout)
     }
 
     fn lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {
@@ -264,9 +282,11 @@ impl Endpoint for Remote {
     }
 
     fn check_write(&self, range: KeyRange, timeout: Duration) -> Answer<()> {
-        // The end of the namespace becomes the empty key.
-        let user = |internal: Bytes| internal.slice(key::NAMESPACE_PREFIX_BYTES.min(internal.len())..);
-        let message = v1::CheckWriteRequest { start: user(range.start), end: user(range.end) };
+        let space = Space::of(&range.start);
+        let message = match space.user_range(&range) {
+            Ok((start, end)) => v1::CheckWriteRequest { start, end, namespace: String::new(), namespace_id: space.field() },
+            Err(reject) => return std::future::ready(Err(reject.into())).boxed(),
+        };
         let answer = self.access(message, timeout, false, |mut node, request| async move { node.check_write(request).await });
         answer.map_ok(drop).boxed()
     }

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use kontiki_proto::convert::Space;
 use kontiki_proto::v1::leases_client::LeasesClient;
 use kontiki_proto::{convert, v1};
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
-use kontiki_types::{CallError, KeyRange, Version};
+use kontiki_types::{CallError, KeyRange, NamespaceId, Version};
 
 use super::Remote;
 use crate::endpoint::Answer;
@@ -15,8 +16,18 @@ impl Remote {
     pub(super) fn send_renew(&self, route: Route, leases: Vec<LeaseRef>, only_look: bool, timeout: Duration) -> Answer<Vec<u64>> {
         let (this, mut node) = (self.clone(), LeasesClient::new(self.node.channel.clone()));
         Box::pin(async move {
-            let named = leases.iter().map(|lease| convert::lease::lease_ref_to(lease.id, &lease.at)).collect::<Result<_, _>>()?;
-            let message = v1::RenewRequest { leases: named, only_look, route: Some(convert::route_to(route)) };
+            let space = Space::of_first(leases.iter().map(|lease| &lease.at));
+            let named = leases
+                .iter()
+                .map(|lease| convert::lease::lease_ref_from(space, lease.id, &lease.at))
+                .collect::<Result<_, _>>()?;
+            let message = v1::RenewRequest {
+                leases: named,
+                only_look,
+                route: Some(convert::route_to(route)),
+                namespace: String::new(),
+                namespace_id: space.field(),
+            };
             let ttls = this.call(timeout, false, node.renew(this.request(message, timeout))).await?.into_inner().ttl_ms;
             if ttls.len() != leases.len() {
                 return Err(CallError::unavailable(format!(
@@ -29,10 +40,22 @@ impl Remote {
         })
     }
 
-    pub(super) fn send_list(&self, route: Route, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>> {
+    pub(super) fn send_list(
+        &self,
+        route: Route,
+        namespace: NamespaceId,
+        listing: Listing,
+        timeout: Duration,
+    ) -> Answer<Vec<LeaseStatus>> {
         let (this, mut node) = (self.clone(), LeasesClient::new(self.node.channel.clone()));
         Box::pin(async move {
-            let message = v1::ListLeasesRequest { which: Some(listing.into()), route: Some(convert::route_to(route)) };
+            let space = Space::named(namespace.0);
+            let message = v1::ListLeasesRequest {
+                which: Some(listing.into()),
+                route: Some(convert::route_to(route)),
+                namespace: String::new(),
+                namespace_id: space.field(),
+            };
             let listed = this.call(timeout, false, node.list(this.request(message, timeout))).await?.into_inner();
             Ok(listed.leases.into_iter().map(Into::into).collect())
         })
@@ -41,8 +64,16 @@ impl Remote {
     pub(super) fn send_lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {
         let (this, mut node) = (self.clone(), LeasesClient::new(self.node.channel.clone()));
         Box::pin(async move {
-            let (start, end) = convert::user_range(&range)?;
-            let message = v1::LifetimesRequest { start, end, version: at.0, route: Some(convert::route_to(route)) };
+            let space = Space::of(&range.start);
+            let (start, end) = space.user_range(&range)?;
+            let message = v1::LifetimesRequest {
+                start,
+                end,
+                version: at.0,
+                route: Some(convert::route_to(route)),
+                namespace: String::new(),
+                namespace_id: space.field(),
+            };
             Ok(this.call(timeout, false, node.lifetimes(this.request(message, timeout))).await?.into_inner().into())
         })
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt as _, TryFutureExt as _};
+use kontiki_proto::convert::Space;
 use kontiki_proto::v1::{self, partitioning_client::PartitioningClient};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
@@ -16,7 +17,8 @@ use crate::endpoint::Answer;
 
 impl Remote {
     pub(super) fn send_reshape(&self, bound: Bound, at: &Bytes, timeout: Duration) -> Answer<Reshaped> {
-        let message = v1::ReshapeRequest { key: at.slice(key::NAMESPACE_PREFIX_BYTES.min(at.len())..), local_only: true };
+        let (key, namespace_id) = (at.slice(key::NAMESPACE_PREFIX_BYTES.min(at.len())..), Space::of(at).field());
+        let message = v1::ReshapeRequest { key, local_only: true, namespace: String::new(), namespace_id };
         let answer = self.partitioning(message, timeout, move |mut node, request| async move {
             match bound {
                 Bound::Add => node.split(request).await,

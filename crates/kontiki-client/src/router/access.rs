@@ -7,8 +7,9 @@ use kontiki_types::{CallError, Denial, KeyRange, Level, NodeId, PartitionId, Par
 
 use super::write::{place_of_key, place_of_partition};
 use super::{Aim, Call, Failure, Place, Router, Target};
+use crate::endpoint::{Answer, Endpoint};
 
-fn system(map: &PartitionMap) -> Place<()> {
+pub(super) fn system(map: &PartitionMap) -> Place<()> {
     place_of_partition(map, PartitionId::SYSTEM)
 }
 
@@ -35,10 +36,22 @@ impl Router {
     /// Changes the rules exactly once, and returns their version.
     pub(crate) async fn change_access(&self, change: &AccessChange, mut call: Call) -> Result<u64, CallError> {
         change.check()?;
+        if change.grants().iter().any(|grant| grant.level() >= Level::NAMESPACES) {
+            self.await_namespaces(&mut call).await?;
+        }
+        self.change_rules(call, |endpoint, after, time| endpoint.change_access(change.clone(), after, time)).await
+    }
+
+    /// Sends a change until it is answered, each time with the version of the rules before the first attempt.
+    pub(super) async fn change_rules(
+        &self,
+        mut call: Call,
+        change: impl Fn(&dyn Endpoint, u64, Duration) -> Answer<u64>,
+    ) -> Result<u64, CallError> {
         let after = self.users(false, call.part()).await?.version;
         loop {
             let (target, ()) = self.target(&mut call, Aim::Leader, system).await.map_err(Failure::into_call)?;
-            let send = |time| target.endpoint.change_access(change.clone(), after, time);
+            let send = |time| change(target.endpoint.as_ref(), after, time);
             if let Ok(version) = self.attempt(&mut call, &target, Aim::Leader, true, send).await? {
                 return Ok(version);
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures::future::try_join_all;
 use futures::{FutureExt as _, TryFutureExt as _};
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, page_of};
-use kontiki_types::{CallError, KeyRange, Level, PartitionId, PartitionMap, ReadLevel, Reject, Version, limits};
+use kontiki_types::{CallError, KeyRange, Level, PartitionId, PartitionMap, ReadLevel, Reject, Version, key, limits};
 use tokio::time::Instant;
 
 use super::read::shape;
@@ -26,12 +26,12 @@ impl Router {
         (self.pace.pick(u32::MAX as usize) as u64) << 32 ^ self.pace.pick(u32::MAX as usize) as u64 ^ self.newest().0
     }
 
-    /// Sorts leases into the calls that renew them.
+    /// Sorts leases into the calls that renew them: each has those of one partition and one namespace.
     pub(crate) fn group_leases<T>(&self, leases: Vec<T>, named: impl Fn(&T) -> &LeaseRef) -> Vec<Vec<T>> {
         let (view, mut calls, mut open) = (self.map.view(), Vec::new(), BTreeMap::new());
         for lease in leases {
             let at = &named(&lease).at;
-            let (call, bytes): &mut (Vec<T>, usize) = open.entry(view.map.index_of(at)).or_default();
+            let (call, bytes): &mut (Vec<T>, usize) = open.entry((view.map.index_of(at), key::namespace_of(at))).or_default();
             *bytes += at.len();
             call.push(lease);
             if call.len() >= limits::LEASE_CALL_MAX || *bytes >= limits::ENTRY_BYTES_MAX {
@@ -94,7 +94,9 @@ impl Router {
             let view = self.map.view();
             let touched = shape(&view.map, range);
             let ask = async |(partition, _): &(PartitionId, u64), mut call: Call| {
-                let send = |target: &Target, (), time| target.endpoint.leases(target.route, listing, time);
+                let send = |target: &Target, (), time| {
+                    target.endpoint.leases_in(target.route, key::namespace_of(&range.start), listing, time)
+                };
                 self.perform(&mut call, Aim::Leader, |map| place_of_partition(map, *partition), send).await.map(|(_, page)| page)
             };
             match try_join_all(touched.iter().map(|partition| ask(partition, call.part()))).await {

@@ -5,6 +5,7 @@ use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChan
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::{CallError, Level, NodeId, PartitionId, PartitionMap, Reject, Reply};
 
+use super::access::system;
 use super::write::{final_refusal, place_of_partition};
 use super::{Aim, Call, Failure, Router, Target};
 
@@ -66,7 +67,7 @@ impl Router {
     }
 
     /// The map, refreshed once if it lacks a node.
-    async fn map_with(&self, node: NodeId, call: &Call) -> std::sync::Arc<PartitionMap> {
+    pub(super) async fn map_with(&self, node: NodeId, call: &Call) -> std::sync::Arc<PartitionMap> {
         let view = self.map.view();
         if view.map.node(node).is_none() {
             // If this fails, so does the call to the node, and says why.
@@ -74,8 +75,4 @@ impl Router {
         }
         self.map.view().map.clone()
     }
-}
-
-fn system(map: &PartitionMap) -> super::Place<()> {
-    place_of_partition(map, PartitionId::SYSTEM)
 }

@@ -2,7 +2,7 @@
 //! write only once.
 //!
 //! ```text
-//!   Sessions -- one per partition --> Session { id, book }        opened by the first write, shared by all callers of the client
+//!   Sessions -- one per place --> Session { id, book }        opened by the first write, shared by all callers of the client
 //!                                        | begin                  a new number
 //!                                        v
 //!                                      Ticket --drop--> the number is finished: `acknowledged_below` may pass it
@@ -13,13 +13,16 @@
 //! **Invariant:** from the oldest outstanding number to the newest there are at most `limits::SESSION_REPLIES_MAX`: as
 //! many replies as a partition remembers, so that it forgets none that a caller still waits for.
 //!
+//! Each namespace has a session of its own with a partition: a write that waits for its quota keeps its number, and would
+//! else hold up those of the others.
+//!
 //! A caller that stops waiting gives its number up. If the write arrives later, the partition refuses it as too old.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use kontiki_types::limits::SESSION_REPLIES_MAX;
-use kontiki_types::{CallError, PartitionId, RequestId, SessionId};
+use kontiki_types::{CallError, NamespaceId, PartitionId, RequestId, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -107,20 +110,23 @@ struct Slot {
     opening: tokio::sync::Mutex<()>,
 }
 
+/// Whose writes share a session.
+pub(crate) type Place = (PartitionId, NamespaceId);
+
 /// The sessions of one client.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    slots: Mutex<HashMap<PartitionId, Arc<Slot>>>,
+    slots: Mutex<HashMap<Place, Arc<Slot>>>,
 }
 
 impl Sessions {
-    /// A number in the client's session with `partition`; opens the session with `open` if there is none, and waits
+    /// A number in the client's session for `place`; opens the session with `open` if there is none, and waits
     /// while the session is full. No deadline of its own. Fails only as `open` does.
-    pub(crate) async fn begin<O>(&self, partition: PartitionId, open: O) -> Result<Ticket, CallError>
+    pub(crate) async fn begin<O>(&self, place: Place, open: O) -> Result<Ticket, CallError>
     where
         O: AsyncFnOnce() -> Result<SessionId, CallError>,
     {
-        let slot = Arc::clone(self.slots.lock().entry(partition).or_default());
+        let slot = Arc::clone(self.slots.lock().entry(place).or_default());
         let mut open = Some(open);
         loop {
             let session = slot.current.lock().clone();
@@ -154,8 +160,8 @@ impl Sessions {
 
     /// Drops a session that the partition has forgotten. Its writes go on to their end; the next write opens another
     /// one.
-    pub(crate) fn retire(&self, partition: PartitionId, session: SessionId) {
-        let Some(slot) = self.slots.lock().get(&partition).cloned() else { return };
+    pub(crate) fn retire(&self, place: Place, session: SessionId) {
+        let Some(slot) = self.slots.lock().get(&place).cloned() else { return };
         let mut current = slot.current.lock();
         if let Some(gone) = current.take_if(|known| known.id == session) {
             gone.room.notify_waiters();
@@ -190,7 +196,7 @@ mod tests {
         let sessions = Sessions::default();
         let opened = std::sync::atomic::AtomicU64::new(0);
         let begin = || {
-            sessions.begin(P, async || {
+            sessions.begin((P, NamespaceId::DEFAULT), async || {
                 tokio::task::yield_now().await;
                 Ok(id(1 + opened.fetch_add(1, std::sync::atomic::Ordering::SeqCst)))
             })
@@ -204,16 +210,17 @@ mod tests {
     #[tokio::test]
     async fn an_opening_that_fails_is_told_and_the_next_caller_opens() {
         let sessions = Sessions::default();
-        let error = sessions.begin(P, async || Err(CallError::unavailable("no"))).await.expect_err("not opened");
+        let error =
+            sessions.begin((P, NamespaceId::DEFAULT), async || Err(CallError::unavailable("no"))).await.expect_err("not opened");
         assert!(error.to_string().contains("no"));
-        let ticket = sessions.begin(P, async || Ok(id(5))).await.expect("opened");
+        let ticket = sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(5))).await.expect("opened");
         assert_eq!(ticket.session(), id(5));
     }
 
     #[tokio::test]
     async fn acknowledged_below_is_the_oldest_that_is_still_waited_for() {
         let sessions = Sessions::default();
-        let begin = || sessions.begin(P, async || Ok(id(1)));
+        let begin = || sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(1)));
         let first = begin().await.expect("1");
         let second = begin().await.expect("2");
         assert_eq!(second.request_id().acknowledged_below, 1);
@@ -228,11 +235,13 @@ mod tests {
         let sessions = Arc::new(Sessions::default());
         let mut held = Vec::new();
         for _ in 0..SESSION_REPLIES_MAX {
-            held.push(sessions.begin(P, async || Ok(id(1))).await.expect("room"));
+            held.push(sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(1))).await.expect("room"));
         }
         let waiting = tokio::spawn({
             let sessions = Arc::clone(&sessions);
-            async move { sessions.begin(P, async || Ok(id(2))).await.map(|ticket| ticket.request_id().sequence) }
+            async move {
+                sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(2))).await.map(|ticket| ticket.request_id().sequence)
+            }
         });
         drop(held.pop());
         tokio::task::yield_now().await;
@@ -247,17 +256,17 @@ mod tests {
         let sessions = Arc::new(Sessions::default());
         let mut held = Vec::new();
         for _ in 0..SESSION_REPLIES_MAX {
-            held.push(sessions.begin(P, async || Ok(id(1))).await.expect("room"));
+            held.push(sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(1))).await.expect("room"));
         }
         let waiting = tokio::spawn({
             let sessions = Arc::clone(&sessions);
-            async move { sessions.begin(P, async || Ok(id(9))).await.map(|ticket| ticket.request_id()) }
+            async move { sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(9))).await.map(|ticket| ticket.request_id()) }
         });
         tokio::task::yield_now().await;
-        sessions.retire(P, id(7));
+        sessions.retire((P, NamespaceId::DEFAULT), id(7));
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished(), "another session's end is not ours");
-        sessions.retire(P, id(1));
+        sessions.retire((P, NamespaceId::DEFAULT), id(1));
         let request = waiting.await.expect("no panic").expect("room");
         assert_eq!((request.session, request.sequence), (id(9), 1));
     }

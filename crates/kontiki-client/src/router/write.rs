@@ -7,7 +7,8 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{
-    CallError, Condition, Level, NodeId, Op, PartitionId, PartitionMap, Reject, RequestId, SessionId, Version, WriteReply, limits,
+    CallError, Condition, Level, NamespaceId, NodeId, Op, PartitionId, PartitionMap, Reject, RequestId, SessionId, Version,
+    WriteReply, limits,
 };
 
 use super::session::Ticket;
@@ -45,7 +46,7 @@ impl Router {
         }
         let (request, demanded) = (txn.write.request, txn.after);
         txn.after = demanded.max(seen);
-        let mut ticket: Option<Ticket> = None;
+        let (mut ticket, namespace) = (None::<Ticket>, txn.namespace());
         loop {
             let (target, others) = match self.target(&mut call, Aim::Leader, |map| place(map, &txn, extent)).await {
                 Ok(found) => found,
@@ -59,7 +60,7 @@ impl Router {
             }
             if request.is_none() && ticket.is_none() {
                 let time = self.attempt_time(&call)?;
-                match self.ticket(&call, &target, time).await {
+                match self.ticket(&call, &target, namespace, time).await {
                     Ok(given) => ticket = Some(given),
                     Err(error) => {
                         // Only a session was to be opened; the write itself was not sent.
@@ -89,15 +90,17 @@ impl Router {
                     return Ok(Written { partition: target.partition, others, branch, reply });
                 }
                 Err(Next::Again) => {}
-                Err(Next::NewSession(session)) => self.renew(&call, &target, session, request, ticket.take())?,
+                Err(Next::NewSession(session)) => {
+                    self.renew(&call, (target.partition, namespace), session, request, ticket.take())?
+                }
             }
         }
     }
 
     /// A number in the client's session with the target's partition.
-    async fn ticket(&self, call: &Call, target: &Target, time: Duration) -> Result<Ticket, CallError> {
+    async fn ticket(&self, call: &Call, target: &Target, namespace: NamespaceId, time: Duration) -> Result<Ticket, CallError> {
         let open = async || limited(time, target.endpoint.open_session(target.route, time), false).await;
-        let begin = self.sessions.begin(target.partition, open);
+        let begin = self.sessions.begin((target.partition, namespace), open);
         match tokio::time::timeout_at(call.deadline, begin).await {
             Ok(ticket) => ticket,
             Err(_) => Err(CallError::unavailable(format!(
@@ -113,7 +116,7 @@ impl Router {
     fn renew(
         &self,
         call: &Call,
-        target: &Target,
+        place: (PartitionId, NamespaceId),
         session: SessionId,
         request: Option<RequestId>,
         ticket: Option<Ticket>,
@@ -123,8 +126,8 @@ impl Router {
             return Err(call.final_error(expired.into()));
         };
         // A session that another partition opened, before a split, is still valid there.
-        if ticket.session().partition == target.partition {
-            self.sessions.retire(target.partition, ticket.session());
+        if ticket.session().partition == place.0 {
+            self.sessions.retire(place, ticket.session());
         }
         if call.may_be_applied {
             let sequence = ticket.request_id().sequence;

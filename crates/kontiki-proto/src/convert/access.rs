@@ -1,10 +1,10 @@
 //! Converts the messages of `access.proto`, by `From` and `TryFrom`.
 
 use bytes::Bytes;
-use kontiki_types::Reject;
 use kontiki_types::access::{
     AccessChange, AccessStatus, AuditRow, Fingerprint, Grant, Keyless, Mode, Refusal, Refusals, Right, User, UserKey, Users,
 };
+use kontiki_types::{Level, NamespaceId, Reject};
 
 use crate::v1;
 use crate::v1::change_access_request::{Change, SetMode, UserAndGrants, UserAndKey};
@@ -35,13 +35,14 @@ fn grants_to(grants: &[Grant]) -> Vec<v1::Grant> {
             Right::Admin => v1::Right::Admin,
             Right::Observe => v1::Right::Observe,
         };
-        v1::Grant { right: right.into(), prefix: grant.prefix().cloned() }
+        let namespace_id = grant.namespace().filter(|_| grant.level() >= Level::NAMESPACES).map_or(0, |id| id.0);
+        v1::Grant { right: right.into(), prefix: grant.prefix().cloned(), namespace_id }
     };
     grants.iter().map(one).collect()
 }
 
 fn grants(wire: Vec<v1::Grant>) -> Result<Vec<Grant>, Reject> {
-    let one = |v1::Grant { right, prefix }| {
+    let one = |v1::Grant { right, prefix, namespace_id }| {
         let right = match right.try_into() {
             Ok(v1::Right::Read) => Right::Read,
             Ok(v1::Right::Write) => Right::Write,
@@ -51,7 +52,9 @@ fn grants(wire: Vec<v1::Grant>) -> Result<Vec<Grant>, Reject> {
                 return Err(Reject::invalid(format!("the right is {right}; give read (1), write (2), admin (3) or observe (4)")));
             }
         };
-        Ok(prefix.map_or(right.everywhere(), |prefix| right.on_prefix(prefix)))
+        let prefix = prefix.filter(|prefix| !prefix.is_empty() || namespace_id == 0);
+        let grant = prefix.map_or(right.everywhere(), |prefix| right.on_prefix(prefix));
+        Ok(if namespace_id == 0 { grant } else { grant.within(NamespaceId(namespace_id)) })
     };
     wire.into_iter().map(one).collect()
 }

@@ -4,31 +4,41 @@ use bytes::Bytes;
 use kontiki_types::Reject;
 use kontiki_types::lease::{LeaseId, LeaseRef, LeaseStatus, Life, Lifetime, Lifetimes, Listing};
 
-use super::{internal_key, user_key};
+use super::Space;
 use crate::v1;
 
-/// A lease, with an internal key.
+/// A lease of `default`, with an internal key.
 pub fn lease_ref(lease: v1::LeaseRef) -> LeaseRef {
-    LeaseRef { id: LeaseId(lease.id), at: internal_key(&lease.at) }
+    lease_ref_in(Space::DEFAULT, lease)
+}
+
+/// A lease, with an internal key.
+pub fn lease_ref_in(space: Space, lease: v1::LeaseRef) -> LeaseRef {
+    LeaseRef { id: LeaseId(lease.id), at: space.key(&lease.at) }
 }
 
 /// A lease with an internal key, to the wire.
 pub fn lease_ref_to(id: LeaseId, at: &Bytes) -> Result<v1::LeaseRef, Reject> {
-    Ok(v1::LeaseRef { id: id.0, at: user_key(at)? })
+    lease_ref_from(Space::of(at), id, at)
 }
 
-pub(super) fn life(life: Option<v1::Life>) -> Result<Box<Life<Bytes>>, Reject> {
+/// As [`lease_ref_to`], for a lease that must lie in this namespace.
+pub fn lease_ref_from(space: Space, id: LeaseId, at: &Bytes) -> Result<v1::LeaseRef, Reject> {
+    Ok(v1::LeaseRef { id: id.0, at: space.user_key(at)? })
+}
+
+pub(super) fn life(space: Space, life: Option<v1::Life>) -> Result<Box<Life<Bytes>>, Reject> {
     match life.and_then(|life| life.end) {
         Some(v1::life::End::TtlMs(ttl_ms)) => Ok(Box::new(Life::Ms(ttl_ms))),
-        Some(v1::life::End::Lease(lease)) => Ok(Box::new(Life::Lease { lease: LeaseId(lease.id), at: internal_key(&lease.at) })),
+        Some(v1::life::End::Lease(lease)) => Ok(Box::new(Life::Lease { lease: LeaseId(lease.id), at: space.key(&lease.at) })),
         None => Err(Reject::invalid("the life of a key is empty; give it one of ttl_ms, lease")),
     }
 }
 
-pub(super) fn life_to(life: &Life<Bytes>) -> Result<v1::Life, Reject> {
+pub(super) fn life_to(space: Space, life: &Life<Bytes>) -> Result<v1::Life, Reject> {
     let end = match life {
         Life::Ms(ttl_ms) => v1::life::End::TtlMs(*ttl_ms),
-        Life::Lease { lease, at } => v1::life::End::Lease(lease_ref_to(*lease, at)?),
+        Life::Lease { lease, at } => v1::life::End::Lease(lease_ref_from(space, *lease, at)?),
     };
     Ok(v1::Life { end: Some(end) })
 }

@@ -1,5 +1,6 @@
 //! Conversions between messages and types. A request from the wire is checked against `limits`. A conversion to the
-//! wire fails only for a key outside of the default namespace.
+//! wire fails only for keys of the system, or of two namespaces. Requests are read by their `namespace_id`: a node looks
+//! a name up first.
 //!
 //! ```text
 //!   v1::GetRequest ... --- read  ---> Asked<(ReadLevel, Read)>      ReadReply  --- read  ---> v1::GetResponse ...
@@ -10,8 +11,10 @@
 mod access;
 pub mod lease;
 mod map;
+pub mod namespace;
 mod partitioning;
 mod read;
+mod space;
 mod txn;
 pub mod watch;
 mod write;
@@ -19,9 +22,7 @@ mod write;
 use bytes::Bytes;
 use kontiki_types::command::Route;
 use kontiki_types::limits::TOKEN_PARTITIONS_MAX;
-use kontiki_types::{
-    ClusterId, Epoch, KeyRange, NamespaceId, NodeId, PartitionId, Reject, RequestId, SessionId, Token, Version, key,
-};
+use kontiki_types::{ClusterId, Epoch, KeyRange, NodeId, PartitionId, Reject, RequestId, SessionId, Token, Version};
 
 pub use map::{
     descriptor, descriptor_to, node_info, node_info_to, parse_uuid, partition_map, partitions_response, store_id, store_id_text,
@@ -32,6 +33,7 @@ pub use read::{
     reply_of_batch_get, reply_of_changes, reply_of_clock, reply_of_get, reply_of_scan, row, row_to, scan_request, scan_response,
     user_change, user_row,
 };
+pub use space::Space;
 pub use txn::{read_ranges, validate_request};
 pub use write::{
     delete_range_response, delete_response, open_session_response, put_response, txn_of, txn_request, write_of, write_of_delete,
@@ -65,37 +67,25 @@ pub struct Answerer {
     pub partition: PartitionId,
 }
 
-/// The namespace of all keys on the wire: no message names another one.
-pub(crate) const NAMESPACE: NamespaceId = NamespaceId::DEFAULT;
-
-/// The internal key of a wire key. Not checked: `limits` does that.
+/// The internal key of a wire key of `default`. Not checked: `limits` does that.
 pub fn internal_key(user: &[u8]) -> Bytes {
-    key::internal(NAMESPACE, user)
+    Space::DEFAULT.key(user)
 }
 
-/// The wire key of an internal key; shares its buffer. Refused outside of the default namespace.
+/// The wire key of an internal key; shares its buffer. Refused for a key of the system.
 pub fn user_key(internal: &Bytes) -> Result<Bytes, Reject> {
-    match key::split_internal(internal) {
-        Some((NAMESPACE, _)) => Ok(internal.slice(key::NAMESPACE_PREFIX_BYTES..)),
-        _ => Err(Reject::invalid(format!(
-            "the key `{}` is not in the default namespace, and gRPC serves no other",
-            key::display(internal)
-        ))),
-    }
+    Space::of(internal).user_key(internal)
 }
 
-/// The internal range of a wire range: an empty end is the end of the namespace.
+/// The internal range of a wire range of `default`: an empty end is the end of the namespace.
 pub fn internal_range(start: &[u8], end: &[u8]) -> KeyRange {
-    KeyRange::in_namespace(NAMESPACE, start, end)
+    Space::DEFAULT.range(start, end)
 }
 
-/// The part of an internal range that lies in the default namespace, as a wire range: `(start, end)`, an empty end for
-/// the namespace's own.
+/// The part of an internal range that lies in the namespace of its start, as a wire range: `(start, end)`, an empty end
+/// for the namespace's own.
 pub fn user_range(range: &KeyRange) -> Result<(Bytes, Bytes), Reject> {
-    let namespace = KeyRange::namespace(NAMESPACE);
-    let cut = range.intersect(&namespace);
-    let end = if cut.end == namespace.end { Bytes::new() } else { user_key(&cut.end)? };
-    Ok((user_key(&cut.start)?, end))
+    Space::of(&range.start).user_range(range)
 }
 
 /// A route.
@@ -168,14 +158,21 @@ pub fn token_to(token: &Token) -> v1::Token {
 
 /// The header of a partition's response to a call with a route.
 pub fn header(from: Answerer, clock: Version, age_ms: u64) -> v1::ResponseHeader {
-    v1::ResponseHeader { node_id: from.node.0, partition_id: from.partition.0, clock: clock.0, age_ms, token: None }
+    v1::ResponseHeader {
+        node_id: from.node.0,
+        partition_id: from.partition.0,
+        clock: clock.0,
+        age_ms,
+        token: None,
+        namespace_id: 0,
+    }
 }
 
 /// The header of a response to a call without a route. Its token names the partitions that were read or written.
 pub fn header_with_token(node: NodeId, token: &Token, age_ms: u64) -> v1::ResponseHeader {
     let only = if token.seen.len() == 1 { token.seen.first_key_value() } else { None };
     let (partition_id, clock) = only.map_or((0, 0), |(partition, version)| (partition.0, version.0));
-    v1::ResponseHeader { node_id: node.0, partition_id, clock, age_ms, token: Some(token_to(token)) }
+    v1::ResponseHeader { node_id: node.0, partition_id, clock, age_ms, token: Some(token_to(token)), namespace_id: 0 }
 }
 
 /// The error for a response that lacks a required field: the sender is defective, or no Kontiki node.

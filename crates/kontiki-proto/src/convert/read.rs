@@ -6,7 +6,7 @@ use kontiki_types::limits::{self, SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX};
 use kontiki_types::read::{Change, Changes, ReadData, Scan};
 use kontiki_types::{CallError, Read, ReadLevel, ReadReply, Reject, Row, Version, key};
 
-use super::{Answerer, Asked, header, internal_key, internal_range, missing, route_to, token, token_to, user_key, user_range};
+use super::{Answerer, Asked, Space, header, missing, route_to, token, token_to, user_key};
 use crate::v1;
 
 /// A read level; left out it is linearizable.
@@ -32,9 +32,13 @@ pub fn read_level_to(level: &ReadLevel) -> Option<v1::ReadLevel> {
     Some(v1::ReadLevel { level: Some(level) })
 }
 
-/// A row from the wire: internal key.
+/// A row of `default` from the wire: internal key.
 pub fn row(row: v1::Row) -> Row {
-    Row { key: internal_key(&row.key), value: row.value, version: Version(row.version) }
+    row_in(Space::DEFAULT, row)
+}
+
+fn row_in(space: Space, row: v1::Row) -> Row {
+    Row { key: space.key(&row.key), value: row.value, version: Version(row.version) }
 }
 
 /// A row with an internal key, to the wire.
@@ -54,22 +58,25 @@ fn checked(route: Option<v1::Route>, level: Option<v1::ReadLevel>, read: Read) -
 
 /// What a `Get` asks.
 pub fn read_of_get(request: v1::GetRequest) -> Result<Asked<(ReadLevel, Read)>, Reject> {
-    checked(request.route, request.level, Read::Get { keys: vec![internal_key(&request.key)] })
+    let space = Space::named(request.namespace_id);
+    checked(request.route, request.level, Read::Get { keys: vec![space.key(&request.key)] })
 }
 
 /// What a `BatchGet` asks.
 pub fn read_of_batch_get(request: v1::BatchGetRequest) -> Result<Asked<(ReadLevel, Read)>, Reject> {
+    let space = Space::named(request.namespace_id);
     // The count is checked before the keys are copied.
     if request.keys.len() > limits::BATCH_GET_KEYS_MAX {
         return checked(request.route, request.level, Read::Get { keys: request.keys });
     }
-    let keys = request.keys.iter().map(|key| internal_key(key)).collect();
+    let keys = request.keys.iter().map(|key| space.key(key)).collect();
     checked(request.route, request.level, Read::Get { keys })
 }
 
 /// What a `Scan` asks: with a route, one page; without, the first page of the scan (`rows_max` is then `limit`, if that
 /// is less than a page).
 pub fn read_of_scan(request: v1::ScanRequest) -> Result<Asked<(ReadLevel, Read)>, Reject> {
+    let space = Space::named(request.namespace_id);
     let (start, end) = match (request.prefix.is_empty(), request.start.is_empty() && request.end.is_empty()) {
         (true, _) => (request.start, request.end),
         (false, true) => (request.prefix.clone(), key::prefix_end(&request.prefix)),
@@ -81,7 +88,7 @@ pub fn read_of_scan(request: v1::ScanRequest) -> Result<Asked<(ReadLevel, Read)>
         limit => u32::try_from(limit).unwrap_or(u32::MAX),
     };
     let bytes_max = if request.page_bytes_max == 0 { SCAN_PAGE_BYTES_MAX } else { request.page_bytes_max };
-    let range = internal_range(&start, &end);
+    let range = space.range(&start, &end);
     let scan = Scan { range, reverse: request.reverse, keys_only: request.keys_only, rows_max, bytes_max };
     checked(request.route, request.level, Read::Scan(scan))
 }
@@ -93,18 +100,33 @@ pub fn read_of_clock(request: &v1::ClockRequest) -> Result<Asked<(ReadLevel, Rea
 
 /// A read of one key, to the wire.
 pub fn get_request(route: Route, level: &ReadLevel, key: &Bytes) -> Result<v1::GetRequest, Reject> {
-    Ok(v1::GetRequest { key: user_key(key)?, level: read_level_to(level), route: Some(route_to(route)) })
+    let space = Space::of(key);
+    Ok(v1::GetRequest {
+        key: space.user_key(key)?,
+        level: read_level_to(level),
+        route: Some(route_to(route)),
+        namespace: String::new(),
+        namespace_id: space.field(),
+    })
 }
 
 /// A read of several keys, to the wire.
 pub fn batch_get_request(route: Route, level: &ReadLevel, keys: &[Bytes]) -> Result<v1::BatchGetRequest, Reject> {
-    let keys = keys.iter().map(user_key).collect::<Result<_, _>>()?;
-    Ok(v1::BatchGetRequest { keys, level: read_level_to(level), route: Some(route_to(route)) })
+    let space = Space::of_first(keys);
+    let keys = keys.iter().map(|key| space.user_key(key)).collect::<Result<_, _>>()?;
+    Ok(v1::BatchGetRequest {
+        keys,
+        level: read_level_to(level),
+        route: Some(route_to(route)),
+        namespace: String::new(),
+        namespace_id: space.field(),
+    })
 }
 
 /// A page, to the wire.
 pub fn scan_request(route: Route, level: &ReadLevel, scan: &Scan) -> Result<v1::ScanRequest, Reject> {
-    let (start, end) = user_range(&scan.range)?;
+    let space = Space::of(&scan.range.start);
+    let (start, end) = space.user_range(&scan.range)?;
     Ok(v1::ScanRequest {
         start,
         end,
@@ -115,18 +137,21 @@ pub fn scan_request(route: Route, level: &ReadLevel, scan: &Scan) -> Result<v1::
         page_bytes_max: scan.bytes_max,
         level: read_level_to(level),
         route: Some(route_to(route)),
+        namespace: String::new(),
+        namespace_id: space.field(),
     })
 }
 
 /// What a `Changes` asks: with a route, one page; without, the first page. The version is `Version::ZERO` if the
 /// request asks for the newest.
 pub fn read_of_changes(request: v1::ChangesRequest) -> Result<Asked<(Version, Changes)>, Reject> {
+    let space = Space::named(request.namespace_id);
     if request.route.is_some() && request.snapshot_version == 0 {
         return Err(Reject::invalid("the request has a route and no snapshot_version; a smart client chooses the version"));
     }
     let rows_max = if request.page_rows_max == 0 { SCAN_ROWS_MAX } else { request.page_rows_max };
     let bytes_max = if request.page_bytes_max == 0 { SCAN_PAGE_BYTES_MAX } else { request.page_bytes_max };
-    let range = internal_range(&request.start, &request.end);
+    let range = space.range(&request.start, &request.end);
     let changes = Changes { range, after: Version(request.after_version), rows_max, bytes_max };
     limits::check_read(&Read::Changes(changes.clone()))?;
     Ok(Asked::new(request.route, (Version(request.snapshot_version), changes)))
@@ -134,7 +159,8 @@ pub fn read_of_changes(request: v1::ChangesRequest) -> Result<Asked<(Version, Ch
 
 /// A page of changes at a version, to the wire.
 pub fn changes_request(route: Route, at: Version, changes: &Changes) -> Result<v1::ChangesRequest, Reject> {
-    let (start, end) = user_range(&changes.range)?;
+    let space = Space::of(&changes.range.start);
+    let (start, end) = space.user_range(&changes.range)?;
     Ok(v1::ChangesRequest {
         start,
         end,
@@ -143,6 +169,8 @@ pub fn changes_request(route: Route, at: Version, changes: &Changes) -> Result<v
         page_rows_max: changes.rows_max,
         page_bytes_max: changes.bytes_max,
         route: Some(route_to(route)),
+        namespace: String::new(),
+        namespace_id: space.field(),
     })
 }
 
@@ -153,43 +181,62 @@ pub fn user_change(change: Change) -> v1::Change {
 
 /// A question for the clock, to the wire; `advance_to` above zero moves it.
 pub fn clock_request(route: Route, level: &ReadLevel, advance_to: Version) -> v1::ClockRequest {
-    v1::ClockRequest { key: Bytes::new(), advance_to: advance_to.0, level: read_level_to(level), route: Some(route_to(route)) }
+    v1::ClockRequest { advance_to: advance_to.0, level: read_level_to(level), route: Some(route_to(route)), ..Default::default() }
 }
 
 fn wrong_kind() -> Reject {
     Reject::invalid("the replica answered with another kind of data than was asked")
 }
 
+/// The header of a reply, with the namespace of its keys.
+fn header_of(from: Answerer, reply: &ReadReply) -> Option<v1::ResponseHeader> {
+    let space = match &reply.data {
+        ReadData::Values(rows) => Space::of_first(rows.iter().flatten().map(|row| &row.key)),
+        ReadData::Page { rows, resume } => Space::of_first(rows.iter().map(|row| &row.key).chain(resume)),
+        ReadData::Changes { changes, resume } => Space::of_first(changes.iter().map(|change| &change.key).chain(resume)),
+        ReadData::Clock => Space::DEFAULT,
+    };
+    Some(v1::ResponseHeader { namespace_id: space.field(), ..header(from, reply.clock, reply.age_ms) })
+}
+
+fn space_of(header: Option<&v1::ResponseHeader>) -> Space {
+    Space::named(header.map_or(0, |header| header.namespace_id))
+}
+
 /// The answer of one partition to a `Get`.
 pub fn get_response(from: Answerer, reply: ReadReply) -> Result<v1::GetResponse, Reject> {
+    let header = header_of(from, &reply);
     let ReadData::Values(values) = reply.data else { return Err(wrong_kind()) };
     let row = values.into_iter().next().flatten().map(row_to).transpose()?;
-    Ok(v1::GetResponse { header: Some(header(from, reply.clock, reply.age_ms)), row })
+    Ok(v1::GetResponse { header, row })
 }
 
 /// The answer of one partition to a `BatchGet`.
 pub fn batch_get_response(from: Answerer, reply: ReadReply) -> Result<v1::BatchGetResponse, Reject> {
+    let header = header_of(from, &reply);
     let ReadData::Values(values) = reply.data else { return Err(wrong_kind()) };
     let lookup = |value: Option<Row>| Ok(v1::Lookup { row: value.map(row_to).transpose()? });
     let lookups = values.into_iter().map(lookup).collect::<Result<_, Reject>>()?;
-    Ok(v1::BatchGetResponse { header: Some(header(from, reply.clock, reply.age_ms)), lookups })
+    Ok(v1::BatchGetResponse { header, lookups })
 }
 
 /// The answer of one partition to a `Scan` with a route.
 pub fn scan_response(from: Answerer, reply: ReadReply) -> Result<v1::ScanResponse, Reject> {
+    let header = header_of(from, &reply);
     let ReadData::Page { rows, resume } = reply.data else { return Err(wrong_kind()) };
     let rows = rows.into_iter().map(row_to).collect::<Result<_, _>>()?;
     let resume = resume.as_ref().map(user_key).transpose()?;
-    Ok(v1::ScanResponse { header: Some(header(from, reply.clock, reply.age_ms)), rows, resume, snapshot_version: 0 })
+    Ok(v1::ScanResponse { header, rows, resume, snapshot_version: 0 })
 }
 
 /// The answer of one partition to a `Changes` with a route.
 pub fn changes_response(from: Answerer, reply: ReadReply) -> Result<v1::ChangesResponse, Reject> {
+    let header = header_of(from, &reply);
     let ReadData::Changes { changes, resume } = reply.data else { return Err(wrong_kind()) };
     let changes = changes.into_iter().map(|change| Ok(user_change(Change { key: user_key(&change.key)?, ..change })));
     let changes = changes.collect::<Result<_, Reject>>()?;
     let resume = resume.as_ref().map(user_key).transpose()?;
-    Ok(v1::ChangesResponse { header: Some(header(from, reply.clock, reply.age_ms)), changes, resume, snapshot_version: 0 })
+    Ok(v1::ChangesResponse { header, changes, resume, snapshot_version: 0 })
 }
 
 /// The answer of one partition to a `Clock`.
@@ -204,28 +251,32 @@ fn reply(header: Option<v1::ResponseHeader>, data: ReadData) -> Result<ReadReply
 
 /// The reply in a routed `Get`'s response.
 pub fn reply_of_get(response: v1::GetResponse) -> Result<ReadReply, CallError> {
-    reply(response.header, ReadData::Values(vec![response.row.map(row)]))
+    let space = space_of(response.header.as_ref());
+    reply(response.header, ReadData::Values(vec![response.row.map(|row| row_in(space, row))]))
 }
 
 /// The reply in a routed `BatchGet`'s response.
 pub fn reply_of_batch_get(response: v1::BatchGetResponse) -> Result<ReadReply, CallError> {
-    let values = response.lookups.into_iter().map(|lookup| lookup.row.map(row)).collect();
+    let space = space_of(response.header.as_ref());
+    let values = response.lookups.into_iter().map(|lookup| lookup.row.map(|row| row_in(space, row))).collect();
     reply(response.header, ReadData::Values(values))
 }
 
 /// The reply in a routed `Scan`'s one response.
 pub fn reply_of_scan(response: v1::ScanResponse) -> Result<ReadReply, CallError> {
-    let rows = response.rows.into_iter().map(row).collect();
-    let resume = response.resume.map(|key| internal_key(&key));
+    let space = space_of(response.header.as_ref());
+    let rows = response.rows.into_iter().map(|row| row_in(space, row)).collect();
+    let resume = response.resume.map(|key| space.key(&key));
     reply(response.header, ReadData::Page { rows, resume })
 }
 
 /// The reply in a routed `Changes`' one response.
 pub fn reply_of_changes(response: v1::ChangesResponse) -> Result<ReadReply, CallError> {
+    let space = space_of(response.header.as_ref());
     let change =
-        |change: v1::Change| Change { key: internal_key(&change.key), value: change.value, version: Version(change.version) };
+        |change: v1::Change| Change { key: space.key(&change.key), value: change.value, version: Version(change.version) };
     let changes = response.changes.into_iter().map(change).collect();
-    let resume = response.resume.map(|key| internal_key(&key));
+    let resume = response.resume.map(|key| space.key(&key));
     reply(response.header, ReadData::Changes { changes, resume })
 }
 

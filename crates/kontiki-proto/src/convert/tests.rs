@@ -5,8 +5,8 @@ use kontiki_types::limits::SCAN_ROWS_MAX;
 use kontiki_types::partition::initial_partitions;
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::{
-    ClockKind, Condition, Descriptor, Incarnation, NodeInfo, NodeState, Op, OpResult, PartitionMap, Read, ReadLevel, ReadReply,
-    Replica, ReplicaId, Role, Row, StoreId, Write, WriteReply,
+    ClockKind, Condition, Descriptor, Incarnation, NamespaceId, NodeInfo, NodeState, Op, OpResult, PartitionMap, Read, ReadLevel,
+    ReadReply, Replica, ReplicaId, Role, Row, StoreId, Write, WriteReply, key,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -191,9 +191,13 @@ fn the_map_comes_back_and_can_be_read() {
 }
 
 #[test]
-fn a_key_outside_of_the_default_namespace_has_no_place_on_the_wire() {
+fn keys_of_the_system_or_of_two_namespaces_have_no_place_on_the_wire() {
     let error = user_key(&key::internal(NamespaceId::SYSTEM, b"map")).expect_err("a system key");
-    assert!(error.to_string().contains("default namespace"), "{error}");
+    assert!(error.to_string().contains("is not in ns1"), "{error}");
+    let (route, keys) = (route_from(v1::Route::default()), [2, 3].map(|id| key::internal(NamespaceId(id), b"k")));
+    assert_eq!(batch_get_request(route, &ReadLevel::Linearizable, &keys[..1]).expect("of one").namespace_id, 2);
+    let error = batch_get_request(route, &ReadLevel::Linearizable, &keys).expect_err("of two");
+    assert!(error.to_string().contains("give one call the keys of one namespace"), "{error}");
     assert_eq!(user_key(&internal_key(b"k")), Ok(Bytes::from_static(b"k")));
 }
 

@@ -4,15 +4,16 @@ use kontiki_types::command::Route;
 use kontiki_types::txn::{ReadRange, TxnStatus};
 use kontiki_types::{KeyRange, PartitionId, Reject, Version, limits};
 
-use super::{Asked, internal_key, internal_range, route_to, user_range};
+use super::{Asked, Space, route_to};
 use crate::v1;
 
 /// What a `Validate` asks.
 pub fn read_ranges(request: v1::ValidateRequest) -> Result<Asked<Vec<ReadRange>>, Reject> {
+    let space = Space::named(request.namespace_id);
     let one = |v1::ReadRange { start, end, since_version }| {
         let range = match end {
-            Some(end) => internal_range(&start, &end),
-            None => limits::check_user_key(&start).map(|()| KeyRange::of_key(&internal_key(&start)))?,
+            Some(end) => space.range(&start, &end),
+            None => limits::check_user_key(&start).map(|()| KeyRange::of_key(&space.key(&start)))?,
         };
         Ok(ReadRange { range, since: Version(since_version) })
     };
@@ -23,15 +24,30 @@ pub fn read_ranges(request: v1::ValidateRequest) -> Result<Asked<Vec<ReadRange>>
 
 /// A validation, to the wire.
 pub fn validate_request(route: Route, reads: &[ReadRange]) -> Result<v1::ValidateRequest, Reject> {
+    let space = Space::of_first(reads.iter().map(|read| &read.range.start));
     let one = |read: &ReadRange| {
-        user_range(&read.range).map(|(start, end)| v1::ReadRange { start, end: Some(end), since_version: read.since.0 })
+        space.user_range(&read.range).map(|(start, end)| v1::ReadRange { start, end: Some(end), since_version: read.since.0 })
     };
-    Ok(v1::ValidateRequest { reads: reads.iter().map(one).collect::<Result<_, _>>()?, route: Some(route_to(route)) })
+    Ok(v1::ValidateRequest {
+        reads: reads.iter().map(one).collect::<Result<_, _>>()?,
+        route: Some(route_to(route)),
+        namespace: String::new(),
+        namespace_id: space.field(),
+    })
 }
 
 impl From<TxnStatus> for v1::TransactionStatus {
-    fn from(TxnStatus { id, partition, anchor, locks, committed, age_ms, .. }: TxnStatus) -> Self {
-        Self { id, partition_id: partition.0, anchor, locks, committed_version: committed.map(|version| version.0), age_ms }
+    fn from(TxnStatus { id, partition, anchor, namespace, locks, committed, age_ms, .. }: TxnStatus) -> Self {
+        let namespace_id = Space::named(namespace.0).field();
+        Self {
+            id,
+            partition_id: partition.0,
+            anchor,
+            locks,
+            committed_version: committed.map(|version| version.0),
+            age_ms,
+            namespace_id,
+        }
     }
 }
 
@@ -39,6 +55,7 @@ impl From<v1::TransactionStatus> for TxnStatus {
     fn from(wire: v1::TransactionStatus) -> Self {
         let mut status = Self::new(wire.id, PartitionId(wire.partition_id), wire.anchor);
         (status.locks, status.committed, status.age_ms) = (wire.locks, wire.committed_version.map(Version), wire.age_ms);
+        status.namespace = Space::named(wire.namespace_id).id();
         status
     }
 }

@@ -5,7 +5,7 @@ use kontiki_types::command::Route;
 use kontiki_types::watch::{Event, Filters, Frontier, Mark, Subscription};
 use kontiki_types::{ClusterId, Reject, Row, Version, key};
 
-use super::{internal_range, route_to, user_range};
+use super::{Space, route_to};
 use crate::v1::{self, create_watch};
 
 /// The user keys that a watch asks for: start and end.
@@ -27,6 +27,7 @@ pub fn filters(create: &v1::CreateWatch) -> Filters {
 
 /// What a watch with a route asks of the cluster `here`.
 pub fn subscription(create: &v1::CreateWatch, here: ClusterId) -> Result<Subscription, Reject> {
+    let space = Space::named(create.namespace_id);
     let wrong =
         || Reject::invalid("a watch with a route needs `from`, and gives neither first rows nor `in_order`; leave the route out");
     let after = match create.from.as_ref().filter(|_| !create.rows_first && !create.in_order).ok_or_else(wrong)? {
@@ -39,13 +40,14 @@ pub fn subscription(create: &v1::CreateWatch, here: ClusterId) -> Result<Subscri
     };
     let (start, end) = bounds(create)?;
     let until = if create.until_version == 0 { Version::MAX } else { Version(create.until_version) };
-    Ok(Subscription { range: internal_range(&start, &end), after, until, filters: filters(create) })
+    Ok(Subscription { range: space.range(&start, &end), after, until, filters: filters(create) })
 }
 
 /// A watch of one partition, to the wire.
 pub fn create(route: Route, asked: Subscription, cluster: ClusterId) -> Result<v1::CreateWatch, Reject> {
+    let space = Space::of(&asked.range.start);
     let Filters { keys_only, without_puts, without_deletes, with_previous, newest_only } = asked.filters;
-    let (start, end) = user_range(&asked.range)?;
+    let (start, end) = space.user_range(&asked.range)?;
     Ok(v1::CreateWatch {
         start,
         end,
@@ -57,6 +59,7 @@ pub fn create(route: Route, asked: Subscription, cluster: ClusterId) -> Result<v
         newest_only,
         until_version: asked.until.0,
         route: Some(route_to(route)),
+        namespace_id: space.field(),
         ..Default::default()
     })
 }

@@ -6,11 +6,8 @@ use kontiki_types::lease::{LeaseId, LeaseRef, append_prefix, append_slot};
 use kontiki_types::txn::Txn;
 use kontiki_types::{CallError, Condition, Epoch, KeyRange, Op, OpResult, Reject, SessionId, Version, Write, WriteReply, limits};
 
-use super::lease::{lease_ref, lease_ref_to, life, life_to};
-use super::{
-    Answerer, Asked, header, internal_key, internal_range, missing, request_id, request_id_to, route_to, session_to, user_key,
-    user_range,
-};
+use super::lease::{lease_ref_from, lease_ref_in, life, life_to};
+use super::{Answerer, Asked, Space, header, missing, request_id, request_id_to, route_to, session_to, user_key};
 use crate::v1;
 
 fn checked(
@@ -29,48 +26,53 @@ fn checked(
 
 /// What a `Put` asks. The value shares the request's buffer.
 pub fn write_of_put(request: v1::PutRequest) -> Result<Asked<Write<Bytes>>, Reject> {
-    let put = Op::Put { key: internal_key(&request.key), value: request.value };
+    let space = Space::named(request.namespace_id);
+    let put = Op::Put { key: space.key(&request.key), value: request.value };
     checked(request.route, request.request_id, vec![], vec![put])
 }
 
 /// What a `Delete` asks.
 pub fn write_of_delete(request: v1::DeleteRequest) -> Result<Asked<Write<Bytes>>, Reject> {
-    let delete = Op::Delete { key: internal_key(&request.key) };
+    let space = Space::named(request.namespace_id);
+    let delete = Op::Delete { key: space.key(&request.key) };
     checked(request.route, request.request_id, vec![], vec![delete])
 }
 
 /// What a `DeleteRange` asks: with a route, one page.
 pub fn write_of_delete_range(request: v1::DeleteRangeRequest) -> Result<Asked<Write<Bytes>>, Reject> {
+    let space = Space::named(request.namespace_id);
     if request.request_id.is_some() && request.route.is_none() {
         return Err(Reject::invalid(
             "a request_id without a route: a DeleteRange over several partitions is more than one request",
         ));
     }
-    let KeyRange { start, end } = internal_range(&request.start, &request.end);
+    let KeyRange { start, end } = space.range(&request.start, &request.end);
     checked(request.route, request.request_id, vec![], vec![Op::DeleteRange { start, end }])
 }
 
 /// What a `Write` asks.
 pub fn txn_of(mut request: v1::WriteRequest) -> Result<Asked<Txn>, Reject> {
+    let space = Space::named(request.namespace_id);
     let after = Version(request.after_version);
-    let otherwise = request.else_branch.take().map(|branch| ops(branch.ops)).transpose()?;
+    let otherwise = request.else_branch.take().map(|branch| ops(space, branch.ops)).transpose()?;
     let Asked { route, body: write } = write_of(request)?;
     Ok(Asked { route, body: Txn { write, otherwise, after } })
 }
 
-fn ops(ops: Vec<v1::Op>) -> Result<Vec<Op<Bytes>>, Reject> {
-    (0..).zip(ops).map(|(at, change)| op(at, change)).collect()
+fn ops(space: Space, ops: Vec<v1::Op>) -> Result<Vec<Op<Bytes>>, Reject> {
+    (0..).zip(ops).map(|(at, change)| op(space, at, change)).collect()
 }
 
 /// What a `Write` asks, without its else branch and `after_version`.
 pub fn write_of(request: v1::WriteRequest) -> Result<Asked<Write<Bytes>>, Reject> {
-    let conditions = (0..).zip(request.conditions).map(|(at, test)| condition(at, test)).collect::<Result<_, _>>()?;
-    checked(request.route, request.request_id, conditions, ops(request.ops)?)
+    let space = Space::named(request.namespace_id);
+    let conditions = (0..).zip(request.conditions).map(|(at, test)| condition(space, at, test)).collect::<Result<_, _>>()?;
+    checked(request.route, request.request_id, conditions, ops(space, request.ops)?)
 }
 
-fn condition(at: usize, condition: v1::Condition) -> Result<Condition<Bytes>, Reject> {
+fn condition(space: Space, at: usize, condition: v1::Condition) -> Result<Condition<Bytes>, Reject> {
     use v1::condition::Test;
-    let key = internal_key(&condition.key);
+    let key = space.key(&condition.key);
     let test = condition.test.ok_or_else(|| {
         Reject::invalid(format!("condition {at} has no test; give it one of exists, absent, version_is, value_is, version_above, version_below, unchanged"))
     })?;
@@ -85,31 +87,31 @@ fn condition(at: usize, condition: v1::Condition) -> Result<Condition<Bytes>, Re
         Test::VersionAbove(version) => Ok(Condition::VersionAbove { key, version: Version(version) }),
         Test::VersionBelow(version) => Ok(Condition::VersionBelow { key, version: Version(version) }),
         Test::Unchanged(unchanged) => {
-            let KeyRange { start, end } = internal_range(&condition.key, &unchanged.end);
+            let KeyRange { start, end } = space.range(&condition.key, &unchanged.end);
             Ok(Condition::Unchanged { start, end, since: Version(unchanged.since_version) })
         }
     }
 }
 
-fn op(at: usize, op: v1::Op) -> Result<Op<Bytes>, Reject> {
+fn op(space: Space, at: usize, op: v1::Op) -> Result<Op<Bytes>, Reject> {
     use v1::op::Op as Change;
     match op.op {
-        Some(Change::Put(put)) => Ok(Op::Put { key: internal_key(&put.key), value: put.value }),
-        Some(Change::Delete(delete)) => Ok(Op::Delete { key: internal_key(&delete.key) }),
+        Some(Change::Put(put)) => Ok(Op::Put { key: space.key(&put.key), value: put.value }),
+        Some(Change::Delete(delete)) => Ok(Op::Delete { key: space.key(&delete.key) }),
         Some(Change::DeleteRange(range)) => {
-            let KeyRange { start, end } = internal_range(&range.start, &range.end);
+            let KeyRange { start, end } = space.range(&range.start, &range.end);
             Ok(Op::DeleteRange { start, end })
         }
-        Some(Change::PutFor(put)) => Ok(Op::PutFor { key: internal_key(&put.key), value: put.value, life: life(put.life)? }),
+        Some(Change::PutFor(put)) => Ok(Op::PutFor { key: space.key(&put.key), value: put.value, life: life(space, put.life)? }),
         Some(Change::Append(append)) => {
-            let life = append.life.map(|given| life(Some(given))).transpose()?;
-            Ok(Op::Append { slot: append_slot(&internal_key(&append.prefix)), value: append.value, life })
+            let life = append.life.map(|given| life(space, Some(given))).transpose()?;
+            Ok(Op::Append { slot: append_slot(&space.key(&append.prefix)), value: append.value, life })
         }
         Some(Change::Grant(grant)) => {
-            let LeaseRef { id, at } = lease_ref(grant.lease.unwrap_or_default());
+            let LeaseRef { id, at } = lease_ref_in(space, grant.lease.unwrap_or_default());
             Ok(Op::Grant { lease: id, at, ttl_ms: grant.ttl_ms })
         }
-        Some(Change::EndLease(lease)) => Ok(Op::End { lease: LeaseId(lease.id), at: internal_key(&lease.at) }),
+        Some(Change::EndLease(lease)) => Ok(Op::End { lease: LeaseId(lease.id), at: space.key(&lease.at) }),
         None => Err(Reject::invalid(format!(
             "operation {at} is empty; give it one of put, delete, delete_range, put_for, append, grant, end_lease"
         ))),
@@ -118,25 +120,32 @@ fn op(at: usize, op: v1::Op) -> Result<Op<Bytes>, Reject> {
 
 /// A write, to the wire. Values are shared, not copied.
 pub fn write_request(route: Route, write: &Write<Bytes>) -> Result<v1::WriteRequest, Reject> {
+    request_in(Space::of_first(write.ops.iter().map(Op::key).chain(write.conditions.iter().map(Condition::key))), route, write)
+}
+
+fn request_in(space: Space, route: Route, write: &Write<Bytes>) -> Result<v1::WriteRequest, Reject> {
     Ok(v1::WriteRequest {
-        conditions: write.conditions.iter().map(condition_to).collect::<Result<_, _>>()?,
-        ops: write.ops.iter().map(op_to).collect::<Result<_, _>>()?,
+        conditions: write.conditions.iter().map(|condition| condition_to(space, condition)).collect::<Result<_, _>>()?,
+        ops: write.ops.iter().map(|op| op_to(space, op)).collect::<Result<_, _>>()?,
         request_id: write.request.as_ref().map(request_id_to),
         route: Some(route_to(route)),
         else_branch: None,
         after_version: 0,
         participant_ids: Vec::new(),
+        namespace: String::new(),
+        namespace_id: space.field(),
     })
 }
 
 /// As [`write_request`], for a transaction.
 pub fn txn_request(route: Route, txn: &Txn) -> Result<v1::WriteRequest, Reject> {
-    let otherwise = txn.otherwise.as_ref().map(|ops| ops.iter().map(op_to).collect()).transpose()?;
+    let space = Space::named(txn.namespace().0);
+    let otherwise = txn.otherwise.as_ref().map(|ops| ops.iter().map(|op| op_to(space, op)).collect()).transpose()?;
     let else_branch = otherwise.map(|ops| v1::ElseBranch { ops });
-    Ok(v1::WriteRequest { else_branch, after_version: txn.after.0, ..write_request(route, &txn.write)? })
+    Ok(v1::WriteRequest { else_branch, after_version: txn.after.0, ..request_in(space, route, &txn.write)? })
 }
 
-fn condition_to(condition: &Condition<Bytes>) -> Result<v1::Condition, Reject> {
+fn condition_to(space: Space, condition: &Condition<Bytes>) -> Result<v1::Condition, Reject> {
     use v1::condition::Test;
     let (key, test) = match condition {
         Condition::Exists { key } => (key, Test::Exists(true)),
@@ -146,30 +155,36 @@ fn condition_to(condition: &Condition<Bytes>) -> Result<v1::Condition, Reject> {
         Condition::VersionAbove { key, version } => (key, Test::VersionAbove(version.0)),
         Condition::VersionBelow { key, version } => (key, Test::VersionBelow(version.0)),
         Condition::Unchanged { start, since, .. } => {
-            (start, Test::Unchanged(v1::Unchanged { end: user_range(&condition.span())?.1, since_version: since.0 }))
+            (start, Test::Unchanged(v1::Unchanged { end: space.user_range(&condition.span())?.1, since_version: since.0 }))
         }
     };
-    Ok(v1::Condition { key: user_key(key)?, test: Some(test) })
+    Ok(v1::Condition { key: space.user_key(key)?, test: Some(test) })
 }
 
-fn op_to(op: &Op<Bytes>) -> Result<v1::Op, Reject> {
+fn op_to(space: Space, op: &Op<Bytes>) -> Result<v1::Op, Reject> {
     use v1::op::Op as Change;
     let change = match op {
-        Op::Put { key, value } => Change::Put(v1::PutOp { key: user_key(key)?, value: value.clone() }),
-        Op::Delete { key } => Change::Delete(v1::DeleteOp { key: user_key(key)? }),
+        Op::Put { key, value } => Change::Put(v1::PutOp { key: space.user_key(key)?, value: value.clone() }),
+        Op::Delete { key } => Change::Delete(v1::DeleteOp { key: space.user_key(key)? }),
         Op::DeleteRange { start, end } => {
-            let (start, end) = user_range(&KeyRange::new(start.clone(), end.clone()))?;
+            let (start, end) = space.user_range(&KeyRange::new(start.clone(), end.clone()))?;
             Change::DeleteRange(v1::DeleteRangeOp { start, end })
         }
         Op::PutFor { key, value, life } => {
-            Change::PutFor(v1::PutForOp { key: user_key(key)?, value: value.clone(), life: Some(life_to(life)?) })
+            Change::PutFor(v1::PutForOp { key: space.user_key(key)?, value: value.clone(), life: Some(life_to(space, life)?) })
         }
         Op::Append { slot, value, life } => {
-            let prefix = user_key(&slot.slice_ref(append_prefix(slot)))?;
-            Change::Append(v1::AppendOp { prefix, value: value.clone(), life: life.as_deref().map(life_to).transpose()? })
+            let prefix = space.user_key(&slot.slice_ref(append_prefix(slot)))?;
+            Change::Append(v1::AppendOp {
+                prefix,
+                value: value.clone(),
+                life: life.as_deref().map(|life| life_to(space, life)).transpose()?,
+            })
         }
-        Op::Grant { lease, at, ttl_ms } => Change::Grant(v1::GrantOp { lease: Some(lease_ref_to(*lease, at)?), ttl_ms: *ttl_ms }),
-        Op::End { lease, at } => Change::EndLease(lease_ref_to(*lease, at)?),
+        Op::Grant { lease, at, ttl_ms } => {
+            Change::Grant(v1::GrantOp { lease: Some(lease_ref_from(space, *lease, at)?), ttl_ms: *ttl_ms })
+        }
+        Op::End { lease, at } => Change::EndLease(lease_ref_from(space, *lease, at)?),
     };
     Ok(v1::Op { op: Some(change) })
 }
@@ -197,7 +212,12 @@ pub fn delete_range_response(from: Answerer, reply: &WriteReply) -> Result<v1::D
 /// The answer of one partition to a `Write`.
 pub fn write_response(from: Answerer, reply: &WriteReply) -> Result<v1::WriteResponse, Reject> {
     let results = reply.results.iter().map(op_result_to).collect::<Result<_, _>>()?;
-    Ok(v1::WriteResponse { header: Some(header(from, reply.version, 0)), version: reply.version.0, results, took_else: false })
+    let resumes = reply.results.iter().filter_map(|result| match result {
+        OpResult::DeletedRange { resume, .. } => resume.as_ref(),
+        _ => None,
+    });
+    let header = v1::ResponseHeader { namespace_id: Space::of_first(resumes).field(), ..header(from, reply.version, 0) };
+    Ok(v1::WriteResponse { header: Some(header), version: reply.version.0, results, took_else: false })
 }
 
 fn op_result_to(result: &OpResult) -> Result<v1::OpResult, Reject> {
@@ -216,11 +236,12 @@ fn op_result_to(result: &OpResult) -> Result<v1::OpResult, Reject> {
 /// The reply in a routed `Write`'s response.
 pub fn write_reply(response: v1::WriteResponse) -> Result<WriteReply, CallError> {
     use v1::op_result::Result as Outcome;
+    let space = Space::named(response.header.as_ref().map_or(0, |header| header.namespace_id));
     let one = |result: v1::OpResult| match result.result {
         Some(Outcome::Put(_)) => Ok(OpResult::Put),
         Some(Outcome::Delete(delete)) => Ok(OpResult::Deleted { existed: delete.existed }),
         Some(Outcome::DeleteRange(range)) => {
-            Ok(OpResult::DeletedRange { count: range.deleted, resume: range.resume.map(|key| internal_key(&key)) })
+            Ok(OpResult::DeletedRange { count: range.deleted, resume: range.resume.map(|key| space.key(&key)) })
         }
         None => Err(missing("result of an operation")),
     };

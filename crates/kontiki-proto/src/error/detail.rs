@@ -8,7 +8,7 @@ use kontiki_types::{
 };
 
 use super::{Keys, clip};
-use crate::convert::{NAMESPACE, descriptor, descriptor_to, session, session_to};
+use crate::convert::{descriptor, descriptor_to, session, session_to};
 use crate::v1::{self, error_detail::Detail};
 
 /// Bytes kept of each text when details are shortened.
@@ -19,7 +19,7 @@ fn key_to(key: &Bytes, keys: Keys) -> v1::ErrorKey {
         (Keys::Internal, Some((namespace, _))) => {
             v1::ErrorKey { namespace_id: namespace.0, key: key.slice(key::NAMESPACE_PREFIX_BYTES..) }
         }
-        _ => v1::ErrorKey { namespace_id: NAMESPACE.0, key: key.clone() },
+        _ => v1::ErrorKey { namespace_id: NamespaceId::DEFAULT.0, key: key.clone() },
     }
 }
 
@@ -36,7 +36,12 @@ pub(super) fn encode(error: &CallError, keys: Keys) -> v1::ErrorDetail {
         CallError::Fault(fault) => encode_fault(fault),
         CallError::Denied(denied) => {
             let wire = v1::Denied { message: denied.message.clone() };
-            if denied.reason == Denial::PermissionDenied { Detail::PermissionDenied(wire) } else { Detail::Unauthenticated(wire) }
+            match denied.reason {
+                Denial::PermissionDenied => Detail::PermissionDenied(wire),
+                Denial::NoNamespace => Detail::NoNamespace(wire),
+                Denial::QuotaExceeded => Detail::QuotaExceeded(wire),
+                _ => Detail::Unauthenticated(wire),
+            }
         }
     };
     v1::ErrorDetail { detail: Some(detail) }
@@ -131,6 +136,8 @@ pub(super) fn decode(detail: v1::ErrorDetail) -> Option<CallError> {
         Detail::Ambiguous(wire) => CallError::ambiguous(wire.reason),
         Detail::Unauthenticated(wire) => Denial::Unauthenticated.because(wire.message).into(),
         Detail::PermissionDenied(wire) => Denial::PermissionDenied.because(wire.message).into(),
+        Detail::NoNamespace(wire) => Denial::NoNamespace.because(wire.message).into(),
+        Detail::QuotaExceeded(wire) => Denial::QuotaExceeded.because(wire.message).into(),
         Detail::FaultIo(wire) => {
             let kind = if wire.disk_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
             Fault::io(wire.action, io::Error::new(kind, wire.message)).into()

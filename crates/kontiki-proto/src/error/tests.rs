@@ -129,6 +129,8 @@ fn codes_and_reasons_are_what_the_proto_file_says() {
         Retry::Overloaded { what: "x".into(), limit: 1, retry_after_ms: 5 }.into(),
         Denial::Unauthenticated.because("no key").into(),
         Denial::PermissionDenied.because("no right").into(),
+        Denial::NoNamespace.because("none").into(),
+        Denial::QuotaExceeded.because("full").into(),
         CallError::ambiguous("x"),
         Fault::corrupt("x", "y").into(),
         Fault::Format { place: "x".into(), found: 2, known: 1, advice: "y".into() }.into(),

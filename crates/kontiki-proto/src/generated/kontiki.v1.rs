@@ -119,6 +119,9 @@ pub struct ResponseHeader {
     /// `partition_id` and `clock` say the same.
     #[prost(message, optional, tag = "5")]
     pub token: ::core::option::Option<Token>,
+    /// With a route: the namespace of the keys in the response; 0 if it has none, or they are of `default`.
+    #[prost(uint32, tag = "6")]
+    pub namespace_id: u32,
 }
 /// Reads one key.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -132,6 +135,12 @@ pub struct GetRequest {
     /// For smart clients.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// The answer to `Get`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -156,6 +165,12 @@ pub struct BatchGetRequest {
     /// For smart clients; all keys must then lie in that partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// The answer to `BatchGet`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -189,6 +204,12 @@ pub struct PutRequest {
     /// For smart clients.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// The answer to `Put`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -212,6 +233,12 @@ pub struct DeleteRequest {
     /// For smart clients.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// The answer to `Delete`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -241,6 +268,12 @@ pub struct DeleteRangeRequest {
     /// For smart clients. With it one page is done, of at most 4096 keys, inside that partition; see `resume`.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// The answer to `DeleteRange`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -285,6 +318,12 @@ pub struct ScanRequest {
     /// For smart clients. With it the stream holds exactly one page, of that partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// One page of a scan.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -327,6 +366,12 @@ pub struct ChangesRequest {
     /// For smart clients. With it the stream holds exactly one page, of that partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// One page of changes.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -385,6 +430,12 @@ pub struct WriteRequest {
     /// For smart clients: the partition that holds the anchor.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// What a write does if a condition fails.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -450,6 +501,12 @@ pub struct ValidateRequest {
     /// For smart clients; all ranges must then lie in that partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// The keys of `[start, end)` as they were read.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -505,6 +562,9 @@ pub struct TransactionStatus {
     /// For how long the node has known it, in ms.
     #[prost(uint64, tag = "6")]
     pub age_ms: u64,
+    /// The namespace of its keys; 0: `default`.
+    #[prost(uint32, tag = "7")]
+    pub namespace_id: u32,
 }
 /// One step of a two-phase commit.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -724,6 +784,12 @@ pub struct OpenSessionRequest {
     /// For smart clients: the partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// The answer to `OpenSession`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -770,6 +836,12 @@ pub struct ClockRequest {
     /// For smart clients: the partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// The answer to `Clock`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2178,9 +2250,13 @@ pub struct Grant {
     /// The right.
     #[prost(enumeration = "Right", tag = "1")]
     pub right: i32,
-    /// 1 to 1024 bytes. Absent: the whole store.
+    /// 1 to 1024 bytes. Absent: the whole store, or with `namespace_id` that namespace. With `namespace_id` it may be empty too,
+    /// which a node without namespaces refuses.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub prefix: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The namespace; 0: `default` if there is a prefix, else all.
+    #[prost(uint32, tag = "3")]
+    pub namespace_id: u32,
 }
 /// A key that identifies a user.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2329,6 +2405,12 @@ pub struct CheckWriteRequest {
     /// The first key behind it; empty: it has no end.
     #[prost(bytes = "bytes", tag = "2")]
     pub end: ::prost::bytes::Bytes,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// The caller may write the range.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2488,7 +2570,7 @@ pub enum Right {
     Read = 1,
     /// Put, delete, and conditions on existence and version.
     Write = 2,
-    /// On a prefix: read, write, and granting these two. On the whole store: everything.
+    /// On a namespace or a prefix: read, write, and granting these two. On the whole store: everything.
     Admin = 3,
     /// Status and metrics. Only on the whole store.
     Observe = 4,
@@ -5383,7 +5465,7 @@ pub struct ErrorDetail {
     /// By reason.
     #[prost(
         oneof = "error_detail::Detail",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 20, 21, 22, 23, 40, 60, 61, 62, 63, 80, 81"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 20, 21, 22, 23, 40, 60, 61, 62, 63, 80, 81, 82, 83"
     )]
     pub detail: ::core::option::Option<error_detail::Detail>,
 }
@@ -5455,6 +5537,12 @@ pub mod error_detail {
         /// PERMISSION_DENIED
         #[prost(message, tag = "81")]
         PermissionDenied(super::Denied),
+        /// NO_NAMESPACE
+        #[prost(message, tag = "82")]
+        NoNamespace(super::Denied),
+        /// QUOTA_EXCEEDED
+        #[prost(message, tag = "83")]
+        QuotaExceeded(super::Denied),
     }
 }
 /// A key in an error.
@@ -5666,7 +5754,7 @@ pub struct FaultInvariant {
     #[prost(string, tag = "1")]
     pub message: ::prost::alloc::string::String,
 }
-/// The caller lacks an identity or a right.
+/// The caller lacks an identity, a right, a namespace or room in it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Denied {
     /// What is missing.
@@ -5682,6 +5770,12 @@ pub struct ReshapeRequest {
     /// Answer only if the called node leads the system partition; never forward.
     #[prost(bool, tag = "2")]
     pub local_only: bool,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// The bounds are as asked.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6516,6 +6610,12 @@ pub struct CreateWatch {
     /// As in `StreamCall`: the callers on whose behalf a node watches.
     #[prost(bytes = "bytes", tag = "16")]
     pub caller: ::prost::bytes::Bytes,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "17")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "18")]
+    pub namespace_id: u32,
     /// Where to go on.
     #[prost(oneof = "create_watch::From", tags = "4, 5")]
     pub from: ::core::option::Option<create_watch::From>,
@@ -6976,6 +7076,12 @@ pub struct RenewRequest {
     /// For clients that route by themselves: all leases lie in this partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// The answer to `Renew`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6985,11 +7091,17 @@ pub struct RenewResponse {
     pub ttl_ms: ::prost::alloc::vec::Vec<u64>,
 }
 /// Asks for leases.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListLeasesRequest {
     /// For clients that route by themselves: only what this partition knows.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
     /// Left out: the first page.
     #[prost(oneof = "list_leases_request::Which", tags = "1, 2")]
     pub which: ::core::option::Option<list_leases_request::Which>,
@@ -7048,6 +7160,12 @@ pub struct LifetimesRequest {
     /// For clients that route by themselves: the range lies in this partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
 }
 /// One page of the rows that end.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7509,6 +7627,613 @@ pub mod leases_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "kontiki.v1.Leases";
     impl<T> tonic::server::NamedService for LeasesServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// What a namespace may take. In a change, an absent field stays as it is; 18446744073709551615 removes a limit.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Quotas {
+    /// Bytes of keys and values of the newest versions.
+    #[prost(uint64, optional, tag = "1")]
+    pub bytes: ::core::option::Option<u64>,
+    /// Reads per second in the whole cluster; a read counts once for each 4 KiB.
+    #[prost(uint64, optional, tag = "2")]
+    pub reads: ::core::option::Option<u64>,
+    /// Writes per second in the whole cluster; a write counts once for each KiB.
+    #[prost(uint64, optional, tag = "3")]
+    pub writes: ::core::option::Option<u64>,
+    /// Its share of a busy node, relative to those of the others: 1 to 1000.
+    #[prost(uint32, optional, tag = "4")]
+    pub weight: ::core::option::Option<u32>,
+}
+/// One namespace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Namespace {
+    /// Never given twice; 1 is `default`.
+    #[prost(uint32, tag = "1")]
+    pub id: u32,
+    /// 1 to 64 characters of a-z 0-9 . _ -
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Former names that still find it.
+    #[prost(string, repeated, tag = "3")]
+    pub aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Its weight, and the limits that it has.
+    #[prost(message, optional, tag = "4")]
+    pub quotas: ::core::option::Option<Quotas>,
+    /// If it is deleted: when its keys go, in ms since the Unix epoch.
+    #[prost(uint64, optional, tag = "5")]
+    pub gone_at_ms: ::core::option::Option<u64>,
+}
+/// What a namespace takes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Usage {
+    /// An estimate.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    /// Asked for in the last second.
+    #[prost(uint64, tag = "2")]
+    pub reads: u64,
+    /// Asked for in the last second.
+    #[prost(uint64, tag = "3")]
+    pub writes: u64,
+    /// Processor time by the price list of partitions, in us per second.
+    #[prost(uint64, tag = "4")]
+    pub load_us: u64,
+}
+/// Asks for namespaces.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListNamespacesRequest {
+    /// Only the one with this name; NO_NAMESPACE unless it is in use and the caller may see it.
+    #[prost(string, optional, tag = "1")]
+    pub name: ::core::option::Option<::prost::alloc::string::String>,
+    /// Without a name: ask all nodes for the usage.
+    #[prost(bool, tag = "2")]
+    pub with_usage: bool,
+    /// Answer only if this node leads the system partition.
+    #[prost(bool, tag = "3")]
+    pub local_only: bool,
+}
+/// The newest namespaces.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListNamespacesResponse {
+    /// The version of the rules.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// By id.
+    #[prost(message, repeated, tag = "2")]
+    pub namespaces: ::prost::alloc::vec::Vec<Namespace>,
+    /// By id, summed over the nodes that answer.
+    #[prost(btree_map = "uint32, message", tag = "3")]
+    pub usages: ::prost::alloc::collections::BTreeMap<u32, Usage>,
+    /// The leader's wall clock, in ms since the Unix epoch.
+    #[prost(uint64, tag = "4")]
+    pub now_ms: u64,
+}
+/// One change of one namespace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeNamespaceRequest {
+    /// The namespace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// As in ChangeAccessRequest.
+    #[prost(uint64, optional, tag = "15")]
+    pub after_version: ::core::option::Option<u64>,
+    /// What is changed.
+    #[prost(oneof = "change_namespace_request::Change", tags = "2, 3, 4, 5, 6, 7")]
+    pub change: ::core::option::Option<change_namespace_request::Change>,
+}
+/// Nested message and enum types in `ChangeNamespaceRequest`.
+pub mod change_namespace_request {
+    /// A new name.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Rename {
+        /// The name.
+        #[prost(string, tag = "1")]
+        pub to: ::prost::alloc::string::String,
+        /// The former names stay valid too.
+        #[prost(bool, tag = "2")]
+        pub keep: bool,
+    }
+    /// A deletion.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Delete {
+        /// The keys go at once, and not after a day.
+        #[prost(bool, tag = "1")]
+        pub now: bool,
+    }
+    /// Has no fields.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Empty {}
+    /// What is changed.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Change {
+        /// Creates it.
+        #[prost(message, tag = "2")]
+        Create(super::Quotas),
+        /// Renames it.
+        #[prost(message, tag = "3")]
+        Rename(Rename),
+        /// Changes its quotas.
+        #[prost(message, tag = "4")]
+        SetQuotas(super::Quotas),
+        /// Refuses its callers, and has its keys go.
+        #[prost(message, tag = "5")]
+        Delete(Delete),
+        /// Takes a deletion back.
+        #[prost(message, tag = "6")]
+        Undelete(Empty),
+        /// Removes it if it is deleted and its day is over, as the cluster does by itself.
+        #[prost(message, tag = "7")]
+        Expire(Empty),
+    }
+}
+/// The change is committed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeNamespaceResponse {
+    /// The version of the rules that has it.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// As in ChangeAccessResponse.
+    #[prost(uint64, repeated, tag = "2")]
+    pub unconfirmed_node_ids: ::prost::alloc::vec::Vec<u64>,
+}
+/// Asks for the usage on one node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UsageRequest {
+    /// Only namespaces with a limit.
+    #[prost(bool, tag = "1")]
+    pub only_limited: bool,
+    /// The bytes of these are estimated again if they may have changed.
+    #[prost(uint32, repeated, tag = "2")]
+    pub fresh_namespace_ids: ::prost::alloc::vec::Vec<u32>,
+}
+/// The calls that the node was asked, and the bytes of the partitions that it leads.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UsageResponse {
+    /// By id.
+    #[prost(btree_map = "uint32, message", tag = "1")]
+    pub usages: ::prost::alloc::collections::BTreeMap<u32, Usage>,
+}
+/// Generated client implementations.
+pub mod namespaces_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Needs cluster level 8. A node below it ignores the fields `namespace` and `namespace_id` of requests: a caller that may
+    /// meet one calls `List` first.
+    #[derive(Debug, Clone)]
+    pub struct NamespacesClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> NamespacesClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> NamespacesClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            NamespacesClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// The namespaces in which the caller has a right; all, if it may observe.
+        pub async fn list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListNamespacesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListNamespacesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Namespaces/List",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Namespaces", "List"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes one namespace, and writes an audit row. Needs admin.
+        pub async fn change(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeNamespaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeNamespaceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Namespaces/Change",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Namespaces", "Change"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// What namespaces take of the node that is called. For nodes.
+        pub async fn usage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UsageRequest>,
+        ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Namespaces/Usage",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Namespaces", "Usage"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod namespaces_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with NamespacesServer.
+    #[async_trait]
+    pub trait Namespaces: std::marker::Send + std::marker::Sync + 'static {
+        /// The namespaces in which the caller has a right; all, if it may observe.
+        async fn list(
+            &self,
+            request: tonic::Request<super::ListNamespacesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListNamespacesResponse>,
+            tonic::Status,
+        >;
+        /// Changes one namespace, and writes an audit row. Needs admin.
+        async fn change(
+            &self,
+            request: tonic::Request<super::ChangeNamespaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeNamespaceResponse>,
+            tonic::Status,
+        >;
+        /// What namespaces take of the node that is called. For nodes.
+        async fn usage(
+            &self,
+            request: tonic::Request<super::UsageRequest>,
+        ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status>;
+    }
+    /// Needs cluster level 8. A node below it ignores the fields `namespace` and `namespace_id` of requests: a caller that may
+    /// meet one calls `List` first.
+    #[derive(Debug)]
+    pub struct NamespacesServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> NamespacesServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for NamespacesServer<T>
+    where
+        T: Namespaces,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/kontiki.v1.Namespaces/List" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListSvc<T: Namespaces>(pub Arc<T>);
+                    impl<
+                        T: Namespaces,
+                    > tonic::server::UnaryService<super::ListNamespacesRequest>
+                    for ListSvc<T> {
+                        type Response = super::ListNamespacesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListNamespacesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Namespaces>::list(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Namespaces/Change" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeSvc<T: Namespaces>(pub Arc<T>);
+                    impl<
+                        T: Namespaces,
+                    > tonic::server::UnaryService<super::ChangeNamespaceRequest>
+                    for ChangeSvc<T> {
+                        type Response = super::ChangeNamespaceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeNamespaceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Namespaces>::change(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Namespaces/Usage" => {
+                    #[allow(non_camel_case_types)]
+                    struct UsageSvc<T: Namespaces>(pub Arc<T>);
+                    impl<T: Namespaces> tonic::server::UnaryService<super::UsageRequest>
+                    for UsageSvc<T> {
+                        type Response = super::UsageResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UsageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Namespaces>::usage(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UsageSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for NamespacesServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "kontiki.v1.Namespaces";
+    impl<T> tonic::server::NamedService for NamespacesServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -19,8 +19,10 @@ use serde::de::DeserializeOwned;
 use crate::base::env::DataDir;
 use crate::base::layout::{new_name, storage};
 
-/// More than any of them: the rules of a cluster with the most users.
+/// More than any of them: the rules of a cluster with the most users and namespaces.
 const BYTES_MAX: u64 = 4 << 20;
+
+type Decode<T> = fn(&[u8]) -> Result<T, encoding::DecodeError>;
 
 /// Replaces a file. Blocking.
 pub(crate) fn write(root: &dyn Disk, name: &str, value: &impl Serialize) -> io::Result<()> {
@@ -43,6 +45,16 @@ fn replace(root: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
 /// Reads a file that is there. `damaged_advice` says what to do if it is damaged. Blocking.
 pub(crate) fn read<T: DeserializeOwned>(dir: &dyn DataDir, name: &str, damaged_advice: &str) -> Result<T, Error> {
     open(&load(dir, name)?, &dir.path().join(name), damaged_advice)
+}
+
+/// As [`write()`], for a value that is encoded already.
+pub(crate) fn write_encoded(root: &dyn Disk, name: &str, encoded: Vec<u8>) -> io::Result<()> {
+    replace(root, name, &summed(encoded))
+}
+
+/// As [`read`], for a value that decodes itself.
+pub(crate) fn read_with<T>(dir: &dyn DataDir, name: &str, damaged_advice: &str, decode: Decode<T>) -> Result<T, Error> {
+    open_with(&load(dir, name)?, &dir.path().join(name), damaged_advice, decode)
 }
 
 /// The level that a program must know to read a file that is there. Blocking.
@@ -92,9 +104,12 @@ fn summed(mut bytes: Vec<u8>) -> Vec<u8> {
 
 /// The value in the bytes of a file.
 pub(crate) fn open<T: DeserializeOwned>(bytes: &[u8], path: &Path, damaged_advice: &str) -> Result<T, Error> {
+    open_with(bytes, path, damaged_advice, |bytes| encoding::decode(bytes))
+}
+
+fn open_with<T>(bytes: &[u8], path: &Path, damaged_advice: &str, decode: Decode<T>) -> Result<T, Error> {
     let (_, value) = check(bytes, path, damaged_advice)?;
-    encoding::decode(&[&[encoding::FORMAT][..], value].concat())
-        .map_err(|error| damaged(path, &error.to_string(), damaged_advice))
+    decode(&[&[encoding::FORMAT][..], value].concat()).map_err(|error| damaged(path, &error.to_string(), damaged_advice))
 }
 
 /// The level of a file's bytes, and its value, if they are whole and this program knows the level.

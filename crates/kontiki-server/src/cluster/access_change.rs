@@ -1,15 +1,18 @@
-//! Changes of the rules, on the leader of the system partition. Each is one write on condition that the rules by which it
+//! Changes of the rules and of namespaces, on the leader of the system partition. Each is one write on condition that the rules by which it
 //! was judged still hold.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_raft::Group;
 use kontiki_storage::system;
-use kontiki_storage::system::access::{head_is, put_head, set_user};
+use kontiki_storage::system::access::{head_is, put_head, set_namespace, set_user};
 use kontiki_tls::sha256;
-use kontiki_types::access::{AccessChange, Facts as _, Mode, Need, RulesHead};
-use kontiki_types::{CallError, Condition, Level, PartitionId, PartitionMap, Read, ReadLevel, Reject, encoding};
+use kontiki_types::access::{AccessChange, Facts as _, Grant, Mode, Need, Policy, Rules, RulesHead};
+use kontiki_types::namespace::{NamespaceChange, Namespaces};
+use kontiki_types::{Bytes, CallError, Condition, Level, Op, PartitionId, PartitionMap, Read, ReadLevel, Reject, encoding};
+use serde::Serialize;
 
 use crate::cluster::survey::Statuses;
 use crate::cluster::system_write::{leading, write_if};
@@ -33,39 +36,91 @@ pub(crate) async fn newest(this: &ThisNode) -> Result<Group, CallError> {
 /// Makes a change, unless an equal one was made since version `after`. Returns the version that has it.
 pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChange, after: u64) -> Result<u64, CallError> {
     change.check()?;
-    this.level().check(Level::ACCESS)?;
+    this.level().check(change.grants().iter().map(Grant::level).max().unwrap_or(Level::ACCESS))?;
     let _one_at_a_time = this.access().changing.lock().await;
     let system = newest(this).await?;
-    let rules = this.access().policy().rules().clone();
+    let policy = Arc::clone(&this.access().policy());
     this.judge(origin, "Access/Change", Need::Change(change))?;
-
-    let hash = sha256(&encoding::encode(change)).first_chunk().map_or(0, |first| u64::from_le_bytes(*first));
-    if let Some((version, _)) = rules.head.recent.iter().find(|(version, made)| *version > after && *made == hash) {
-        return Ok(*version);
+    let (table, hash) = (policy.namespaces(), hash_of(change));
+    if let Some(version) = made(&policy.rules().head, hash, after)? {
+        return Ok(version);
     }
-    if rules.head.recent.len() == RECENT_MAX && after < rules.head.recent[0].0 - 1 {
-        return Err(
-            Reject::invalid(format!("more than {RECENT_MAX} other changes were made meanwhile; look, and ask again")).into()
-        );
+    if let Some(id) = change.grants().iter().filter_map(Grant::namespace).find(|id| table.get(*id).is_none()) {
+        return Err(Reject::invalid(format!("there is no namespace {id}; `kontiki namespace list` shows those there are")).into());
     }
-    let mut conditions = vec![head_is(&rules.head)];
+    let mut conditions = Vec::new();
     if let AccessChange::SetMode { mode: Mode::Closed, force } = change {
         let map = this.held(&system).await?.map;
         check_closing(this, origin, &map, *force).await?;
         conditions.push(Condition::Absent { key: system::node_key(map.next_node()) });
     }
+    let rules = change.apply(policy.rules().clone(), this.now_ms())?;
+    let ops = change.user().map(|name| set_user(name, rules.users.get(name))).into_iter().collect();
+    let next = Next { rules, table: table.clone(), conditions, ops, hash, text: change.described(table) };
+    next.write(this, origin, &system, &policy.rules().head).await
+}
 
-    let mut rules = change.apply(rules, this.now_ms())?;
-    let RulesHead { version, recent, .. } = &mut rules.head;
-    *version += 1;
-    recent.push((*version, hash));
-    recent.drain(..recent.len().saturating_sub(RECENT_MAX));
-    let ops =
-        change.user().map(|name| set_user(name, rules.users.get(name))).into_iter().chain([put_head(&rules.head)]).collect();
-    audit::write(this, &system, (&this.caller_name(origin), &change.to_string()), conditions, ops).await?;
-    let version = rules.head.version;
-    this.access().adopt(rules);
-    Ok(version)
+/// As [`change`], for a namespace.
+pub(crate) async fn change_namespace(
+    this: &ThisNode,
+    origin: &Origin,
+    change: &NamespaceChange,
+    after: u64,
+) -> Result<u64, CallError> {
+    change.check()?;
+    this.level().check(Level::NAMESPACES)?;
+    let _one_at_a_time = this.access().changing.lock().await;
+    let system = newest(this).await?;
+    let policy = Arc::clone(&this.access().policy());
+    this.judge(origin, "Namespaces/Change", Need::Admin)?;
+    // The word keeps its bytes apart from those of a change of users.
+    let (mut table, hash) = (policy.namespaces().clone(), hash_of(&("namespace", change)));
+    if let Some(version) = made(&policy.rules().head, hash, after)? {
+        return Ok(version);
+    }
+    let id = change.apply(&mut table, this.now_ms())?;
+    let ops = set_namespace(&table, id).into();
+    let next = Next { rules: policy.rules().clone(), table, conditions: Vec::new(), ops, hash, text: change.to_string() };
+    next.write(this, origin, &system, &policy.rules().head).await
+}
+
+fn hash_of(change: &impl Serialize) -> u64 {
+    sha256(&encoding::encode(change)).first_chunk().map_or(0, |first| u64::from_le_bytes(*first))
+}
+
+/// The version that a change with this hash has made since version `after`.
+fn made(head: &RulesHead, hash: u64, after: u64) -> Result<Option<u64>, Reject> {
+    let found = head.recent.iter().find(|(version, made)| *version > after && *made == hash);
+    if found.is_none() && head.recent.len() == RECENT_MAX && after < head.recent[0].0 - 1 {
+        return Err(Reject::invalid(format!("more than {RECENT_MAX} other changes were made meanwhile; look, and ask again")));
+    }
+    Ok(found.map(|(version, _)| *version))
+}
+
+/// The rules and the namespaces after a change, and what stores that change.
+struct Next {
+    rules: Rules,
+    table: Namespaces,
+    conditions: Vec<Condition<Bytes>>,
+    ops: Vec<Op<Bytes>>,
+    hash: u64,
+    /// For the audit row.
+    text: String,
+}
+
+impl Next {
+    /// Writes it as the version after `before`, and returns that.
+    async fn write(mut self, this: &ThisNode, origin: &Origin, system: &Group, before: &RulesHead) -> Result<u64, CallError> {
+        let RulesHead { version, recent, .. } = &mut self.rules.head;
+        *version += 1;
+        recent.push((*version, self.hash));
+        recent.drain(..recent.len().saturating_sub(RECENT_MAX));
+        self.conditions.push(head_is(before));
+        self.ops.push(put_head(&self.rules.head));
+        audit::write(this, system, (&this.caller_name(origin), &self.text), self.conditions, self.ops).await?;
+        this.access().adopt(Policy::with(self.rules, self.table));
+        Ok(before.version + 1)
+    }
 }
 
 /// Checks that closing the cluster locks out neither a member nor the caller.

@@ -14,6 +14,7 @@ pub(crate) mod level;
 pub(crate) mod map_sync;
 pub(crate) mod measure;
 pub(crate) mod membership;
+pub(crate) mod namespaces;
 pub(crate) mod ping;
 pub(crate) mod placement;
 pub(crate) mod reconcile;

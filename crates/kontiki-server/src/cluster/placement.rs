@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_client::{Client, ClusterChange, Endpoint, PartitionStatus};
+use kontiki_placement::namespaces::kept_bounds;
 use kontiki_placement::{Classifier, Step, View, plan};
 use kontiki_raft::Group;
 use kontiki_types::command::Route;
@@ -36,6 +37,9 @@ const LOOK_SOON: Duration = Duration::from_millis(150);
 /// How many entries a replica may lack and still be asked to lead: what it lacks under load is what is on its way. The
 /// leader itself refuses a target that is not complete when it comes to it.
 const LAG_ENTRIES_MAX: u64 = 256;
+/// The same of committed entries that it has not applied. A follower acknowledges by its log alone, so behind a slow engine
+/// these pile up, and as the leader it would answer nothing until it has applied them all.
+const UNAPPLIED_ENTRIES_MAX: u64 = 16;
 /// One status, one step.
 const CALL_WITHIN: Duration = Duration::from_secs(2);
 
@@ -162,7 +166,7 @@ impl Driver {
     /// Adds what splits and merges go by.
     fn add_bounds(&mut self, view: &mut View, held: &Held, reports: &[ReplicaReport]) {
         view.settings = held.partitioning.settings.unwrap_or_default();
-        view.cuts = held.partitioning.cuts.clone();
+        view.cuts = kept_bounds(self.this.access().policy().namespaces(), &held.partitioning.cuts);
         view.unsettled = reports::unsettled(&view.map, reports);
         view.may_reshape = view.map.level >= Level::SPLITS;
         let figures = reports.iter().filter(|report| is_of_leader(view, report));
@@ -193,7 +197,8 @@ impl Driver {
             for partition in status.partitions.iter().filter(|partition| partition.fault.is_none()) {
                 let is_close =
                     |(_, leader): &(NodeId, &PartitionStatus)| partition.last_index + LAG_ENTRIES_MAX >= leader.last_index;
-                if led.get(&partition.id).is_some_and(is_close) {
+                let keeps_up = partition.applied_index + UNAPPLIED_ENTRIES_MAX >= partition.committed_index;
+                if keeps_up && led.get(&partition.id).is_some_and(is_close) {
                     view.caught_up.entry(partition.id).or_default().insert(node);
                 }
             }

@@ -13,8 +13,8 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki_proto::v1;
-use kontiki_types::access::{Mode, Rules};
-use kontiki_types::{NodeId, PartitionId, encoding};
+use kontiki_types::access::{Mode, Policy, Rules};
+use kontiki_types::{NodeId, PartitionId};
 use tokio::time::{Instant, sleep};
 
 use crate::base::env::DataDir;
@@ -35,7 +35,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 pub(crate) fn hear(this: &ThisNode, from: NodeId, answer: &v1::PingResponse, since: Instant) {
     let access = this.access();
     if answer.rules_version == Rules::UNWRITTEN && access.version() == Rules::ASSUMED {
-        access.adopt(Rules::empty(Rules::UNWRITTEN, Mode::Open));
+        access.adopt(Policy::new(Rules::empty(Rules::UNWRITTEN, Mode::Open)));
     }
     if answer.rules_version > access.version() {
         access.behind.notify_one();
@@ -63,7 +63,8 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, dir: Arc<dyn DataDir>
 async fn follow(this: &ThisNode) {
     let mut changes = this.changes();
     while changes.changed().await.is_ok() {
-        if let Some(system) = this.replica(PartitionId::SYSTEM).filter(|_| !this.access().is_unused()) {
+        if let Some(system) = this.replica(PartitionId::SYSTEM).filter(|_| !this.access().is_unused() || this.tenants().is_used())
+        {
             // A replica that cannot be read is reported elsewhere, and pings bring the rules.
             let _ = this.held(&system).await;
         }
@@ -96,9 +97,8 @@ async fn fetch_from(this: &ThisNode, peers: &Peers, node: NodeId) -> NodeId {
     match peers.rules(this.identity(), node, this.access().version(), FETCH_WITHIN).await {
         Ok(bytes) if bytes.is_empty() => {}
         // Not where work may block: a revocation must not wait for a disk.
-        Ok(bytes) => match encoding::decode::<Rules>(&bytes) {
-            Ok(rules) if rules.head.version > this.access().version() => this.access().adopt(rules),
-            Ok(_) => {}
+        Ok(bytes) => match Policy::decode(&bytes) {
+            Ok(policy) => this.access().adopt(policy),
             Err(error) => tracing::warn!(%node, %error, "the rules of a member cannot be read"),
         },
         Err(error) => tracing::debug!(%node, %error, "a member could not be asked for its rules"),
@@ -112,7 +112,7 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
     while adopted.wait_for(|version| *version > *access.kept.borrow()).await.is_ok() && !this.is_lost() {
         let (policy, dir) = (Arc::clone(&access.policy()), dir.clone());
         let version = policy.rules().head.version;
-        let Ok(kept) = this.blocking(move || directory::rules::keep(dir.as_ref(), policy.rules())).await else { return };
+        let Ok(kept) = this.blocking(move || directory::rules::keep(dir.as_ref(), &policy)).await else { return };
         match &kept {
             Ok(()) => drop(access.kept.send_replace(version)),
             Err(error) if !has_failed => tracing::warn!(%error, "the new rules hold, but would not after a restart; retrying"),

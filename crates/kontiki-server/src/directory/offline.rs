@@ -13,7 +13,7 @@ use kontiki_storage::log::LogOptions;
 use kontiki_storage::machine::MachineReader;
 use kontiki_storage::system;
 pub use kontiki_storage::system::partitioning::Partitioning;
-use kontiki_types::access::Rules;
+use kontiki_types::access::{Policy, Rules};
 use kontiki_types::lease::Lifetime;
 use kontiki_types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX};
 use kontiki_types::read::{ReadData, Scan};
@@ -53,6 +53,11 @@ impl Survivor {
 
     /// Its copy of the rules. Blocking.
     pub fn rules(&self) -> Result<Rules, Error> {
+        Ok(self.policy()?.rules().clone())
+    }
+
+    /// Its copy of the rules, with the namespaces. Blocking.
+    pub fn policy(&self) -> Result<Policy, Error> {
         super::rules::read(self.dir.as_ref())
     }
 
@@ -141,16 +146,35 @@ impl Replayed {
         Ok(system::read_map(&self.reader)?)
     }
 
-    /// Its rows with user keys, in key order, at its newest version.
+    /// Its rows of `default` with user keys, in key order, at its newest version.
     pub fn rows(self) -> Rows {
         self.rows_in(&KeyRange::all())
     }
 
-    /// Those of its rows that have one of these internal keys.
+    /// Those of its rows of `default` that have one of these internal keys.
     pub fn rows_in(self, keys: &KeyRange) -> Rows {
-        let range = self.reader.descriptor().range.intersect(keys).intersect(&KeyRange::namespace(NamespaceId::DEFAULT));
+        self.rows_of(&keys.intersect(&KeyRange::namespace(NamespaceId::DEFAULT)))
+    }
+
+    /// As [`Replayed::rows_in`], for all namespaces: each row with its own, and with how it ends.
+    pub fn rows_of_all(
+        self,
+        keys: &KeyRange,
+    ) -> impl Iterator<Item = Result<(NamespaceId, Bytes, Bytes, Option<Lifetime>), Error>> {
+        let mut rows = self.rows_of(&keys.intersect(&KeyRange::new(key::internal(NamespaceId::DEFAULT, b""), "")));
+        std::iter::from_fn(move || {
+            let row = rows.next()?;
+            Some(
+                row.map(|(key, value)| (rows.ends.remove(&key), key, value))
+                    .map(|(end, key, value)| (rows.namespace, key, value, end)),
+            )
+        })
+    }
+
+    fn rows_of(self, keys: &KeyRange) -> Rows {
+        let range = self.reader.descriptor().range.intersect(keys);
         let (at, left) = (self.reader.clock(), (!range.is_empty()).then_some(range));
-        Rows { reader: self.reader, at, left, page: VecDeque::new(), ends: BTreeMap::new() }
+        Rows { reader: self.reader, at, left, page: VecDeque::new(), namespace: NamespaceId::DEFAULT, ends: BTreeMap::new() }
     }
 }
 
@@ -160,6 +184,8 @@ pub struct Rows {
     at: Version,
     left: Option<KeyRange>,
     page: VecDeque<Row>,
+    /// That of all rows of the page.
+    namespace: NamespaceId,
     /// The rows of the page that end, by user key.
     ends: BTreeMap<Bytes, Lifetime>,
 }
@@ -176,17 +202,22 @@ impl Rows {
     fn next_page(&mut self, range: KeyRange) -> Result<(), Error> {
         let end = range.end.clone();
         let scan = Scan { range, reverse: false, keys_only: false, rows_max: SCAN_ROWS_MAX, bytes_max: SCAN_PAGE_BYTES_MAX };
-        let ReadData::Page { rows, resume } = self.reader.read(&Read::Scan(scan), Some(self.at)).map_err(not_refused)?.data
+        let ReadData::Page { mut rows, mut resume } =
+            self.reader.read(&Read::Scan(scan), Some(self.at)).map_err(not_refused)?.data
         else {
             return Err(Error::new(ErrorKind::Internal, "a scan was not answered with a page"));
         };
         self.ends.clear();
+        self.namespace = rows.first().map_or(self.namespace, |first| key::namespace_of(&first.key));
+        if let Some(other) = rows.iter().position(|row| key::namespace_of(&row.key) != self.namespace) {
+            resume = rows.drain(other..).next().map(|row| row.key);
+        }
         let mut left =
             rows.first().zip(rows.last()).map(|(first, last)| KeyRange::new(first.key.clone(), key::successor(&last.key)));
         while let Some(keys) = left {
             let (ends, next) = self.reader.lifetimes(&keys, self.at).map_err(not_refused)?;
             self.ends.extend(ends);
-            left = next.map(|user| KeyRange::new(key::internal(NamespaceId::DEFAULT, &user), keys.end));
+            left = next.map(|user| KeyRange::new(key::internal(self.namespace, &user), keys.end));
         }
         self.page = rows.into();
         self.left = resume.map(|start| KeyRange { start, end });

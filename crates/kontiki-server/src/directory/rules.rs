@@ -1,6 +1,6 @@
-//! The file ACCESS: the rules by which a node judges until it hears newer ones. A directory without it is open.
+//! The file ACCESS: the rules and namespaces by which a node judges until it hears newer ones. A directory without it is open.
 
-use kontiki_types::access::{Mode, Rules};
+use kontiki_types::access::{Mode, Policy, Rules};
 use kontiki_types::{Error, ErrorKind, Level};
 
 use crate::base::env::DataDir;
@@ -9,7 +9,7 @@ use crate::base::options::NodeOptions;
 use crate::base::small_file::{self, io_error};
 
 /// The rules at a start. A new directory of a node with credentials is closed until its cluster says otherwise. Blocking.
-pub(crate) fn open(dir: &dyn DataDir, is_new: bool, options: &NodeOptions) -> Result<Rules, Error> {
+pub(crate) fn open(dir: &dyn DataDir, is_new: bool, options: &NodeOptions) -> Result<Policy, Error> {
     let has_credentials = options.security.has_credentials();
     let refused = |message: String| Err(Error::new(ErrorKind::Config, message));
     if is_new {
@@ -19,32 +19,33 @@ pub(crate) fn open(dir: &dyn DataDir, is_new: bool, options: &NodeOptions) -> Re
                 "level_max is {given}, and a new cluster with a secret or certificates needs {needed}; raise it"
             ));
         }
-        let rules = Rules::empty(Rules::ASSUMED, if has_credentials { Mode::Closed } else { Mode::Open });
-        return keep(dir, &rules).map(|()| rules);
+        let policy = Policy::new(Rules::empty(Rules::ASSUMED, if has_credentials { Mode::Closed } else { Mode::Open }));
+        return keep(dir, &policy).map(|()| policy);
     }
-    let rules = read(dir)?;
-    if rules.head.mode == Mode::Closed && !has_credentials {
+    let policy = read(dir)?;
+    if policy.rules().head.mode == Mode::Closed && !has_credentials {
         return refused(format!(
             "data directory {} belongs to a closed cluster, and this node has neither a secret nor a certificate; give it \
              --secret-file, or --tls-cert, --tls-key and --tls-ca",
             dir.path().display()
         ));
     }
-    Ok(rules)
+    Ok(policy)
 }
 
 /// The rules of a directory that is not new. Blocking.
-pub(crate) fn read(dir: &dyn DataDir) -> Result<Rules, Error> {
+pub(crate) fn read(dir: &dyn DataDir) -> Result<Policy, Error> {
     if !exists(dir)? {
-        return Ok(Rules::empty(Rules::ASSUMED, Mode::Open));
+        return Ok(Policy::new(Rules::empty(Rules::ASSUMED, Mode::Open)));
     }
-    small_file::read(dir, ACCESS_FILE, "copy that file from another node of the cluster")
+    small_file::read_with(dir, ACCESS_FILE, "copy that file from another node of the cluster", Policy::decode)
 }
 
 /// Stores the rules durably. A cluster that has never had any leaves no file. Blocking.
-pub(crate) fn keep(dir: &dyn DataDir, rules: &Rules) -> Result<(), Error> {
+pub(crate) fn keep(dir: &dyn DataDir, policy: &Policy) -> Result<(), Error> {
+    let rules = policy.rules();
     let kept = if rules.head.version > Rules::UNWRITTEN || rules.head.mode != Mode::Open {
-        dir.root().and_then(|root| small_file::write(root.as_ref(), ACCESS_FILE, rules))
+        dir.root().and_then(|root| small_file::write_encoded(root.as_ref(), ACCESS_FILE, policy.encode()))
     } else if exists(dir)? {
         dir.root().and_then(|root| root.remove(ACCESS_FILE).and_then(|()| root.sync_dir()))
     } else {

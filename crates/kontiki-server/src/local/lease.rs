@@ -8,7 +8,7 @@ use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, page_of};
 use kontiki_types::txn::ReadRange;
-use kontiki_types::{Bytes, CallError, KeyRange, Level, Read, ReadLevel, Version, key, limits};
+use kontiki_types::{Bytes, CallError, KeyRange, Level, NamespaceId, Read, ReadLevel, Version, key, limits};
 
 use super::Local;
 
@@ -24,6 +24,10 @@ impl Local {
         self.judge("renew", Need::Partition(route.partition))?;
         for lease in leases {
             limits::check_key(&lease.at)?;
+            // The keys of a deleted namespace end with their leases: other partitions go on looking at those.
+            if !only_look {
+                self.this.check_namespace(key::namespace_of(&lease.at))?;
+            }
             self.judge("renew", Need::WriteRange(&KeyRange::of_key(&lease.at)))?;
         }
         self.this.level().check(Level::LEASES)?;
@@ -54,20 +58,28 @@ impl Local {
         Ok(group)
     }
 
-    pub(super) async fn leases_now(&self, route: Route, listing: Listing, wait: Duration) -> Result<Vec<LeaseStatus>, CallError> {
+    pub(super) async fn leases_now(
+        &self,
+        route: Route,
+        namespace: NamespaceId,
+        listing: Listing,
+        wait: Duration,
+    ) -> Result<Vec<LeaseStatus>, CallError> {
+        self.this.check_namespace(namespace)?;
         self.judge("Leases/List", Need::Partition(route.partition))?;
         let group = self.newest(route, wait).await?;
         let (local, leader, now_ms) = (self.clone(), group.reader().clone(), group.turn_led_time());
-        let page = self.this.blocking(move || local.listed(&leader, listing, now_ms)).await?;
+        let page = self.this.blocking(move || local.listed(&leader, namespace, listing, now_ms)).await?;
         self.of_whole(&group, route, Ok(page))
     }
 
-    /// One page of the leases that the caller may read. Blocks: it may judge every lease of the partition.
-    fn listed(&self, leader: &MachineReader, listing: Listing, now_ms: Option<u64>) -> Vec<LeaseStatus> {
+    /// One page of the leases of a namespace that the caller may read. Blocks: it may judge every lease of the partition.
+    fn listed(&self, leader: &MachineReader, namespace: NamespaceId, listing: Listing, now_ms: Option<u64>) -> Vec<LeaseStatus> {
         let partition = leader.descriptor().id;
         let may_read = |key: &Bytes| {
-            self.this.is_exempt(&self.origin)
-                || self.this.may(&self.origin, Need::Read(partition, &Read::Get { keys: vec![key.clone()] }))
+            key::namespace_of(key) == namespace
+                && (self.this.is_exempt(&self.origin)
+                    || self.this.may(&self.origin, Need::Read(partition, &Read::Get { keys: vec![key.clone()] })))
         };
         let user = |key: &Bytes| key.slice(key::NAMESPACE_PREFIX_BYTES.min(key.len())..);
         let ends = leader.ends();
@@ -100,7 +112,7 @@ impl Local {
     ) -> Result<Lifetimes, CallError> {
         limits::check_range(&range)?;
         let read = ReadRange { range: range.clone(), since: at }.first_change();
-        self.judge("Leases/Lifetimes", Need::Read(route.partition, &read))?;
+        self.judge_read("Leases/Lifetimes", route, &read)?;
         let _admitted = self.this.admission().read(&read)?;
         let group = self.group(route).await?;
         // This read finds nothing. It waits, as a scan does, for the version and for the transactions below it.

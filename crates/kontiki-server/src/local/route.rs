@@ -76,6 +76,7 @@ impl Local {
                 descriptors.push(heir.clone());
             }
         }
+        descriptors.retain(|descriptor| self.this.shows(&self.origin, descriptor));
         Reject::StaleEpoch { partition: own.id, descriptors }.into()
     }
 }

@@ -6,7 +6,7 @@ use kontiki_raft::Group;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStep};
-use kontiki_types::{CallError, Level, PartitionId, Read, Reject, Version, Write, WriteReply, limits};
+use kontiki_types::{CallError, Level, PartitionId, Read, Reject, Version, Write, WriteReply, key, limits};
 
 use super::Local;
 use crate::txn::coordinator;
@@ -23,6 +23,7 @@ impl Local {
         within: Duration,
     ) -> Result<(Branch, WriteReply), CallError> {
         limits::check_txn(&txn)?;
+        self.this.check_namespace(txn.namespace())?;
         self.judge("write", Need::Write(&txn.write))?;
         if let Some(ops) = &txn.otherwise {
             self.judge("write", Need::Write(&Write { conditions: vec![], ops: ops.clone(), ..txn.write }))?;
@@ -34,6 +35,7 @@ impl Local {
             Box::pin(self.judge_advance(route.partition, txn.after)).await.map_err(unreached)?;
         }
         txn.write.epoch = route.epoch;
+        let _ticket = if self.this.tenants().is_used() { Box::pin(self.admit_write(&txn)).await?.map(Box::new) } else { None };
         let committed = if txn.otherwise.is_none() && txn.lies_in(&group.descriptor().range) {
             let bytes = txn.size_bytes();
             let _admitted = self.this.admission().write(bytes)?;
@@ -78,7 +80,7 @@ impl Local {
     ) -> Result<Option<Version>, CallError> {
         limits::check_read_ranges(reads)?;
         self.judge("read", Need::Partition(route.partition))?;
-        reads.iter().try_for_each(|read| self.judge("read", Need::Read(route.partition, &read.first_change())))?;
+        reads.iter().try_for_each(|read| self.judge_read("read", route, &read.first_change()))?;
         let _admitted = self.this.admission().read(&Read::Clock)?;
         let group = self.group(route).await?;
         let own = group.descriptor();
@@ -100,6 +102,11 @@ impl Local {
     ) -> Result<StepReply, CallError> {
         self.judge("Kv/Step", Need::Node)?;
         self.this.meters().step(route.partition, &step);
+        if let TxnStep::Prepare { part, .. } = &step
+            && let Some(op) = part.ops().next().filter(|_| self.this.tenants().is_used())
+        {
+            self.this.tenants().note_written(key::namespace_of(op.key()));
+        }
         let wait = if waits { PREPARE_WAITS.min(within / 2) } else { Duration::ZERO };
         let group = self.group(route).await?;
         self.with_heirs(&group, route, group.step(route.epoch, step, wait).await)

@@ -29,7 +29,7 @@ impl Local {
     async fn watch_now(&self, route: Route, asked: Subscription, turns: Turns) -> Result<Answers<Delivery>, CallError> {
         limits::check_watched(&asked.range)?;
         let read = ReadRange { range: asked.range.clone(), since: Version::ZERO }.first_change();
-        self.judge("watch", Need::Read(route.partition, &read))?;
+        self.judge_read("watch", route, &read)?;
         self.this.level().check(Level::LEASES)?;
         let group = self.group(route).await?;
         if !group.descriptor().range.contains_range(&asked.range) {
@@ -48,7 +48,7 @@ impl Local {
             },
             Ok(delivery) => {
                 // After the reading: nothing is told that was written after a revocation.
-                let judged = local.judge("watch", Need::Read(route.partition, &read));
+                let judged = local.judge_read("watch", route, &read);
                 judged.inspect_err(|error| local.this.metrics().watch().ended(error)).map(|()| delivery)
             }
         });

@@ -7,10 +7,10 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_client::{Client, Endpoint as _};
 use kontiki_proto::v1::access_server::Access;
 use kontiki_proto::{error, v1};
-use kontiki_types::{CallError, Error, KeyRange, NamespaceId, limits};
+use kontiki_types::{CallError, Error, limits};
 use tonic::{Request, Response, Status};
 
-use super::{administering, origin, time_for};
+use super::{administering, origin, space_of, time_for};
 use crate::local::Local;
 
 /// `kontiki.v1.Access`.
@@ -82,9 +82,9 @@ impl Access for AccessService {
     }
 
     async fn check_write(&self, request: Request<v1::CheckWriteRequest>) -> Result<Response<v1::CheckWriteResponse>, Status> {
-        let (local, time, message) = self.open(request);
-        let range = KeyRange::in_namespace(NamespaceId::DEFAULT, &message.start, &message.end);
+        let (local, time, mut message) = self.open(request);
         let allowed = async {
+            let range = space_of(&local, &mut message)?.range(&message.start, &message.end);
             limits::check_range(&range)?;
             local.check_write(range, time).await
         };

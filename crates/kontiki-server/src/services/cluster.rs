@@ -110,8 +110,8 @@ impl Cluster for ClusterService {
         result
     }
 
-    async fn partitions(&self, _: Request<v1::PartitionsRequest>) -> Result<Response<v1::PartitionsResponse>, Status> {
-        let map = self.local.this().map_copy().current();
+    async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<v1::PartitionsResponse>, Status> {
+        let map = self.local.this().map_for(&origin(request.extensions()), self.local.this().map_copy().current());
         let mut response = Response::new(convert::partitions_response(&map, &self.local.this().leaders()));
         if let Ok(cluster) = self.local.this().identity().cluster.to_string().parse() {
             response.metadata_mut().insert(CLUSTER_METADATA, cluster);

@@ -65,6 +65,9 @@ const METHODS: &[(&str, Need<'static>)] = &[
     ("Partitioning/Split", Need::Admin),
     ("Partitioning/Merge", Need::Admin),
     ("Partitioning/Step", Need::Node),
+    ("Namespaces/Usage", Need::Node),
+    ("Namespaces/List", Need::Known),
+    ("Namespaces/Change", Need::Admin),
     ("Access/Users", Need::Known),
     ("Access/Change", Need::Known),
     ("Access/AwaitRules", Need::Known),
@@ -185,6 +188,12 @@ mod tests {
         methods.sort();
         rows.sort_unstable();
         assert_eq!(methods, rows);
+
+        for request in files.iter().flat_map(|file| &file.message_type).filter(|message| message.name().ends_with("Request")) {
+            let has = |name: &str| request.field.iter().any(|field| field.name() == name);
+            let has_keys = ["key", "keys", "start", "ops", "reads", "leases"].into_iter().any(has);
+            assert!(!has_keys || (has("namespace") && has("namespace_id")), "{} names no namespace", request.name());
+        }
 
         // The gate sees only the stream, so no call inside of it may need more than the stream does. A step does, and is
         // judged again where it is answered: `tests/tests/security/transactions.rs` holds that.

@@ -10,6 +10,7 @@ use kontiki_proto::v1::access_server::AccessServer;
 use kontiki_proto::v1::cluster_server::ClusterServer;
 use kontiki_proto::v1::kv_server::KvServer;
 use kontiki_proto::v1::leases_server::LeasesServer;
+use kontiki_proto::v1::namespaces_server::NamespacesServer;
 use kontiki_proto::v1::partitioning_server::PartitioningServer;
 use kontiki_proto::v1::peer_server::PeerServer;
 use kontiki_proto::v1::watch_server::WatchServer;
@@ -25,8 +26,8 @@ use tonic_health::server::HealthReporter;
 
 use crate::local::Local;
 use crate::services::{
-    AccessService, ClusterService, Gate, KvService, LeasesService, PartitioningService, PeerService, Relay, WatchService,
-    only_this_cluster,
+    AccessService, ClusterService, Gate, KvService, LeasesService, NamespacesService, PartitioningService, PeerService, Relay,
+    WatchService, only_this_cluster,
 };
 use crate::state::metrics::Metrics;
 use crate::state::this_node::ThisNode;
@@ -76,6 +77,8 @@ impl Services {
         let watch = Relay::new(watch, this.clone(), peers.clone());
         let leases =
             Relay::new(LeasesServer::new(LeasesService::new(local.clone(), client.clone())), this.clone(), peers.clone());
+        let namespaces = NamespacesServer::new(NamespacesService::new(local.clone(), client.clone()));
+        let namespaces = Relay::new(namespaces, this.clone(), peers.clone());
         let cluster = ClusterServer::new(ClusterService::new(local, client, metrics))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -90,6 +93,7 @@ impl Services {
             .add_service(InterceptedService::new(partitioning, only_this_cluster.clone()))
             .add_service(InterceptedService::new(watch, only_this_cluster.clone()))
             .add_service(InterceptedService::new(leases, only_this_cluster.clone()))
+            .add_service(InterceptedService::new(namespaces, only_this_cluster.clone()))
             .add_service(InterceptedService::new(cluster, only_this_cluster))
             .add_service(
                 peer.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX).max_encoding_message_size(PEER_MESSAGE_BYTES_MAX),

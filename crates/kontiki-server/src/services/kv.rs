@@ -19,18 +19,19 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
 use kontiki_client::{ChangesOptions, Client, Endpoint, ScanOptions};
-use kontiki_proto::convert::{self, Answerer, header_with_token};
+use kontiki_proto::convert::namespace::Namespaced;
+use kontiki_proto::convert::{self, Answerer, Space, header_with_token};
 use kontiki_proto::v1::kv_server::Kv;
 use kontiki_proto::{error, v1};
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{Bytes, CallError, Error, Read, ReadLevel, ReadReply, Reject, Version, Write, WriteReply};
-use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::answers::Answers;
-use super::{names_caller, origin, time_for};
+use super::{names_caller, origin, space_of, time_for};
 use crate::local::Local;
+use crate::state::admission::ForwardPlace;
 use crate::state::origin::Origin;
 
 /// `kontiki.v1.Kv`. Cheap to clone.
@@ -102,16 +103,27 @@ impl KvService {
         Ok(self.local.commit(route, write.into(), time).await.map_err(failed)?.1)
     }
 
-    /// The node's own client, with the caller's time and rights; and a place among the calls that are being forwarded.
-    fn forward(&self, time: Duration) -> Result<(Client, OwnedSemaphorePermit), Status> {
-        let place = self.local.this().admission().forward().map_err(|retry| failed(retry.into()))?;
-        let (this, origin, client) = (self.local.this(), self.local.origin(), self.client.with_timeout(time));
+    #[inline]
+    fn space(&self, request: &mut impl Namespaced) -> Result<Space, Status> {
+        space_of(&self.local, request).map_err(failed)
+    }
+
+    /// The node's own client, with the caller's namespace, time and rights; and a place among the calls that are being forwarded.
+    fn forward(&self, space: Space, time: Duration) -> Result<(Client, ForwardPlace), Status> {
+        let place = self
+            .local
+            .this()
+            .admission()
+            .forward_in(self.local.this().tenants(), space.id())
+            .map_err(|retry| failed(retry.into()))?;
+        let (this, origin, client) =
+            (self.local.this(), self.local.origin(), self.client.in_namespace(space.id()).with_timeout(time));
         Ok((if names_caller(this, origin) { client.on_behalf(this.forwarded(origin)) } else { client }, place))
     }
 
     /// A write that the node routes for its caller: the version, its results and what was seen.
     async fn write_anywhere(&self, txn: Txn, time: Duration) -> Result<((Branch, WriteReply), v1::ResponseHeader), Status> {
-        let (client, _place) = self.forward(time)?;
+        let (client, _place) = self.forward(Space::named(txn.namespace().0), time)?;
         let seen = client.commit(txn).await.map_err(client_failed)?;
         let header = header_with_token(self.local.this().node(), &seen.token, seen.age_ms);
         Ok((seen.value, header))
@@ -124,9 +136,9 @@ impl KvService {
         convert::scan_response(self.answerer(route), reply).map_err(refused)
     }
 
-    fn scan_all(&self, request: v1::ScanRequest, time: Duration) -> Result<Scanned, Status> {
+    fn scan_all(&self, space: Space, request: v1::ScanRequest, time: Duration) -> Result<Scanned, Status> {
         let options = ScanOptions::from_request(request).map_err(refused)?;
-        let (client, place) = self.forward(time)?;
+        let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node();
         let pages = client.scan_pages(options).map(move |page| {
             let _held_until_the_scan_ends = &place;
@@ -159,9 +171,9 @@ impl KvService {
         convert::changes_response(self.answerer(route), reply).map_err(refused)
     }
 
-    fn changes_all(&self, request: v1::ChangesRequest, time: Duration) -> Result<Changed, Status> {
+    fn changes_all(&self, space: Space, request: v1::ChangesRequest, time: Duration) -> Result<Changed, Status> {
         let options = ChangesOptions::from_request(request).map_err(refused)?;
-        let (client, place) = self.forward(time)?;
+        let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node();
         let pages = client.changes(options).map(move |page| {
             let _held_until_all_is_told = &place;
@@ -204,15 +216,16 @@ impl Kv for KvService {
 
     async fn delete_range(&self, request: Request<v1::DeleteRangeRequest>) -> Result<Response<v1::DeleteRangeResponse>, Status> {
         let (kv, time) = (self.caller(&request), time_for(&request));
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         kv.counted("Kv/DeleteRange", async {
+            let space = kv.space(&mut request)?;
             let (start, end) = (request.start.clone(), request.end.clone());
             let asked = convert::write_of_delete_range(request).map_err(refused)?;
             if let Some(route) = asked.route {
                 let reply = kv.write_here(route, asked.body, time).await?;
                 return convert::delete_range_response(kv.answerer(route), &reply).map_err(refused);
             }
-            let (client, _place) = kv.forward(time)?;
+            let (client, _place) = kv.forward(space, time)?;
             let seen = client.delete_range_with(start, end).await.map_err(client_failed)?;
             let header = Some(header_with_token(kv.local.this().node(), &seen.token, seen.age_ms));
             Ok(v1::DeleteRangeResponse { header, deleted: seen.value, resume: None })
@@ -224,13 +237,14 @@ impl Kv for KvService {
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let (kv, time) = (self.caller(&request), time_for(&request));
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         kv.counted("Kv/Scan", async {
+            let space = kv.space(&mut request)?;
             if request.route.is_some() {
                 let page = kv.scan_page(request, time).await?;
                 return Ok(stream::iter([Ok(page)]).boxed() as Self::ScanStream);
             }
-            kv.scan_all(request, time)
+            kv.scan_all(space, request, time)
         })
         .await
     }
@@ -239,13 +253,14 @@ impl Kv for KvService {
 
     async fn changes(&self, request: Request<v1::ChangesRequest>) -> Result<Response<Self::ChangesStream>, Status> {
         let (kv, time) = (self.caller(&request), time_for(&request));
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         kv.counted("Kv/Changes", async {
+            let space = kv.space(&mut request)?;
             if request.route.is_some() {
                 let page = kv.changes_page(request, time).await?;
                 return Ok(stream::iter([Ok(page)]).boxed() as Self::ChangesStream);
             }
-            kv.changes_all(request, time)
+            kv.changes_all(space, request, time)
         })
         .await
     }
@@ -279,14 +294,15 @@ impl Kv for KvService {
 
     async fn open_session(&self, request: Request<v1::OpenSessionRequest>) -> Result<Response<v1::OpenSessionResponse>, Status> {
         let (kv, time) = (self.caller(&request), time_for(&request));
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         kv.counted("Kv/OpenSession", async {
+            let space = kv.space(&mut request)?;
             if request.route.is_some() {
                 let route = route_of(request.route)?;
                 let session = kv.local.open_session(route, time).await.map_err(failed)?;
                 return Ok(convert::open_session_response(kv.answerer(route), session));
             }
-            let (client, _place) = kv.forward(time)?;
+            let (client, _place) = kv.forward(space, time)?;
             let seen = client.open_session(request.key).await.map_err(client_failed)?;
             let from = Answerer { node: kv.local.this().node(), partition: seen.value.partition };
             let header = Some(header_with_token(kv.local.this().node(), &seen.token, 0));

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use kontiki_client::{Client, Endpoint as _};
+use kontiki_proto::convert::Space;
 use kontiki_proto::v1::leases_server::Leases;
 use kontiki_proto::{convert, error, v1};
 use kontiki_types::lease::{LeaseId, Listing};
 use kontiki_types::{CallError, Error, Version, limits};
 use tonic::{Request, Response, Status};
 
-use super::{forwarding, origin, time_for};
+use super::{forwarding, origin, space_of, time_for};
 use crate::local::Local;
 
 /// `kontiki.v1.Leases`.
@@ -32,11 +33,14 @@ impl LeasesService {
     async fn forward<T>(
         &self,
         local: &Local,
+        space: Space,
         time: Duration,
         call: impl AsyncFnOnce(Client) -> Result<T, Error>,
     ) -> Result<T, Status> {
         let _place = local.this().admission().forward().map_err(failed)?;
-        call(forwarding(&self.client, local).with_timeout(time)).await.map_err(|error| error::error_to_status(&error))
+        call(forwarding(&self.client, local).in_namespace(space.id()).with_timeout(time))
+            .await
+            .map_err(|error| error::error_to_status(&error))
     }
 
     fn counted<T>(&self, method: &'static str, result: Result<T, Status>) -> Result<Response<T>, Status> {
@@ -53,24 +57,29 @@ fn failed(error: impl Into<CallError>) -> Status {
 #[tonic::async_trait]
 impl Leases for LeasesService {
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
-        let ((local, time), asked) = (self.caller(&request), request.into_inner());
+        let ((local, time), mut asked) = (self.caller(&request), request.into_inner());
         let ttls = async {
             limits::at_most("leases of one renewal", asked.leases.len(), limits::LEASE_CALL_MAX).map_err(failed)?;
-            let leases: Vec<_> = asked.leases.into_iter().map(convert::lease::lease_ref).collect();
+            let space = space_of(&local, &mut asked).map_err(failed)?;
+            let leases: Vec<_> = asked.leases.into_iter().map(|lease| convert::lease::lease_ref_in(space, lease)).collect();
             match asked.route.map(convert::route_from) {
                 Some(route) => local.renew(route, leases, asked.only_look, time).await.map_err(failed),
-                None => self.forward(&local, time, async move |client| client.renew_leases(&leases, asked.only_look).await).await,
+                None => {
+                    self.forward(&local, space, time, async move |client| client.renew_leases(&leases, asked.only_look).await)
+                        .await
+                }
             }
         };
         self.counted("Leases/Renew", ttls.await.map(|ttl_ms| v1::RenewResponse { ttl_ms }))
     }
 
     async fn list(&self, request: Request<v1::ListLeasesRequest>) -> Result<Response<v1::ListLeasesResponse>, Status> {
-        let ((local, time), asked) = (self.caller(&request), request.into_inner());
+        let ((local, time), mut asked) = (self.caller(&request), request.into_inner());
         let listing = asked.which.map_or(Listing::From(LeaseId(0)), Into::into);
-        let page = match asked.route.map(convert::route_from) {
-            Some(route) => local.leases(route, listing, time).await.map_err(failed),
-            None => self.forward(&local, time, async move |client| client.list_leases(listing).await).await,
+        let page = match (space_of(&local, &mut asked), asked.route.map(convert::route_from)) {
+            (Err(error), _) => Err(failed(error)),
+            (Ok(space), Some(route)) => local.leases_in(route, space.id(), listing, time).await.map_err(failed),
+            (Ok(space), None) => self.forward(&local, space, time, async move |client| client.list_leases(listing).await).await,
         };
         self.counted(
             "Leases/List",
@@ -79,13 +88,16 @@ impl Leases for LeasesService {
     }
 
     async fn lifetimes(&self, request: Request<v1::LifetimesRequest>) -> Result<Response<v1::LifetimesResponse>, Status> {
-        let ((local, time), v1::LifetimesRequest { start, end, version, route }) = (self.caller(&request), request.into_inner());
-        let page = match route.map(convert::route_from) {
-            Some(route) => {
-                local.lifetimes(route, convert::internal_range(&start, &end), Version(version), time).await.map_err(failed)
+        let ((local, time), mut asked) = (self.caller(&request), request.into_inner());
+        let (space, v1::LifetimesRequest { start, end, version, route, .. }) = (space_of(&local, &mut asked), asked);
+        let page = match (space, route.map(convert::route_from)) {
+            (Err(error), _) => Err(failed(error)),
+            (Ok(space), Some(route)) => {
+                local.lifetimes(route, space.range(&start, &end), Version(version), time).await.map_err(failed)
             }
-            None => {
-                self.forward(&local, time, async move |client| client.lifetimes_page(&start, &end, Version(version)).await).await
+            (Ok(space), None) => {
+                let page = async move |client: Client| client.lifetimes_page(&start, &end, Version(version)).await;
+                self.forward(&local, space, time, page).await
             }
         };
         self.counted("Leases/Lifetimes", page.map(Into::into))

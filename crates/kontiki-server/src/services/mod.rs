@@ -8,6 +8,7 @@ pub(crate) mod grpc;
 pub(crate) mod http;
 mod kv;
 mod leases;
+mod namespaces;
 mod partitioning;
 mod peer;
 mod relay;
@@ -16,15 +17,18 @@ mod watch;
 use std::time::Duration;
 
 use kontiki_client::Client;
+use kontiki_proto::convert::Space;
+use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::{CLUSTER_METADATA, error};
 use kontiki_types::access::Proof;
-use kontiki_types::{ClusterId, Level, Reject};
+use kontiki_types::{CallError, ClusterId, Level, Reject};
 
 pub(crate) use access::AccessService;
 pub(crate) use cluster::ClusterService;
 pub(crate) use gate::Gate;
 pub(crate) use kv::KvService;
 pub(crate) use leases::LeasesService;
+pub(crate) use namespaces::NamespacesService;
 pub(crate) use partitioning::PartitioningService;
 pub(crate) use peer::PeerService;
 pub(crate) use relay::Relay;
@@ -37,6 +41,19 @@ use crate::state::this_node::ThisNode;
 /// The origin of a request, as its connection and the gate have left it.
 fn origin(extensions: &::http::Extensions) -> Origin {
     extensions.get().cloned().unwrap_or_else(|| Origin::over(Link::new("", Proof::PLAIN)))
+}
+
+/// The namespace that a request names. Puts its id in the place of a name, where the conversions look for it.
+#[inline]
+fn space_of(local: &Local, request: &mut impl Namespaced) -> Result<Space, CallError> {
+    let (name, id) = request.namespace_fields();
+    match (name.is_empty(), *id) {
+        (true, 0) => {}
+        (true, _) => local.this().check_namespace_known(Space::named(*id).id())?,
+        (false, 0) => *id = local.this().namespace_called(local.origin(), &std::mem::take(name))?.0,
+        (false, _) => return Err(Reject::invalid("the request has a namespace and a namespace_id; give one of them").into()),
+    }
+    Ok(Space::named(*id))
 }
 
 /// Whether a forwarded call has to name its caller. A node with TLS always names it: the receiver may know already that

@@ -6,10 +6,10 @@ use kontiki_client::{Client, Endpoint as _};
 use kontiki_proto::v1::partitioning_server::Partitioning;
 use kontiki_proto::{error, v1};
 use kontiki_types::reshape::Bound;
-use kontiki_types::{CallError, NamespaceId, PartitionId, Reject, encoding, key};
+use kontiki_types::{CallError, PartitionId, Reject, encoding};
 use tonic::{Request, Response, Status};
 
-use super::{administering, origin, time_for};
+use super::{administering, origin, space_of, time_for};
 use crate::local::Local;
 
 /// `kontiki.v1.Partitioning`.
@@ -45,14 +45,15 @@ impl PartitioningService {
         &self,
         local: Local,
         bound: Bound,
-        asked: v1::ReshapeRequest,
+        mut asked: v1::ReshapeRequest,
         time: Duration,
     ) -> Result<v1::ReshapeResponse, Status> {
+        let space = space_of(&local, &mut asked).map_err(failed)?;
         if asked.local_only {
-            let reshaped = local.reshape(bound, key::internal(NamespaceId::DEFAULT, &asked.key), time).await;
+            let reshaped = local.reshape(bound, space.key(&asked.key), time).await;
             return reshaped.map(Into::into).map_err(failed);
         }
-        let client = administering(&self.client, &local, time);
+        let client = administering(&self.client, &local, time).in_namespace(space.id());
         let reshaped = match bound {
             Bound::Add => client.split_at(asked.key).await,
             Bound::Remove => client.merge_at(asked.key).await,

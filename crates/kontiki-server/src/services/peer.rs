@@ -9,7 +9,7 @@ use kontiki_proto::v1::peer_server::Peer;
 use kontiki_proto::{convert, v1};
 use kontiki_raft::{Envelope, Groups, Members, Refusal, Suspicion, TransportError};
 use kontiki_types::access::Need;
-use kontiki_types::{Bytes, NodeId, StoreId, encoding};
+use kontiki_types::{Bytes, NodeId, StoreId};
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -99,9 +99,7 @@ impl Peer for PeerService {
         let (asked, policy) = (request.into_inner(), self.this.access().policy());
         self.check_cluster(&asked.cluster_id)?;
         let is_newer = policy.rules().head.version > asked.known_version;
-        Ok(Response::new(v1::RulesResponse {
-            rules: if is_newer { encoding::encode(policy.rules()).into() } else { Bytes::new() },
-        }))
+        Ok(Response::new(v1::RulesResponse { rules: if is_newer { policy.encode().into() } else { Bytes::new() } }))
     }
 
     async fn record(&self, request: Request<v1::RecordRequest>) -> Result<Response<v1::RecordResponse>, Status> {

@@ -40,8 +40,9 @@ impl Watch for WatchService {
     }
 
     async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<Self::PartitionsStream>, Status> {
-        let (maps, this) = (self.local.called_from(origin(request.extensions())).maps_now(), self.local.this().clone());
-        let maps = maps.map_ok(move |map| convert::partitions_response(&map, &this.leaders()));
+        let (origin, this) = (origin(request.extensions()), self.local.this().clone());
+        let maps = self.local.called_from(origin.clone()).maps_now();
+        let maps = maps.map_ok(move |map| convert::partitions_response(&this.map_for(&origin, map.into()), &this.leaders()));
         let result = Ok(Response::new(maps.map_err(|error| error::to_status(&error)).boxed()));
         self.local.this().metrics().grpc("Watch/Partitions", &result);
         result

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use kontiki_client::{Client, ClientOptions, Endpoint, NodeStatus};
 use kontiki_raft::Groups;
-use kontiki_types::access::{Facts as _, Rules};
+use kontiki_types::access::{Facts as _, Policy};
 use kontiki_types::{ClusterLevel, Error, ErrorKind, NodeId, PartitionId, StoreId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -25,8 +25,8 @@ use tokio_util::sync::CancellationToken;
 use crate::base::env::{DataDir, Env};
 use crate::base::options::NodeOptions;
 use crate::cluster::{
-    address_discovery, announce, audit, bootstrap, disk_recovery, failure_detector, level, map_sync, measure, membership, ping,
-    placement, reconcile, replica, rules,
+    address_discovery, announce, audit, bootstrap, disk_recovery, failure_detector, level, map_sync, measure, membership,
+    namespaces, ping, placement, reconcile, replica, rules,
 };
 use crate::directory::identity::{self, Identity};
 use crate::directory::{self, incarnation};
@@ -154,7 +154,7 @@ impl Node {
                 tracing::warn!(%error, "it could not be noted that this directory has a log");
             }
         }
-        let metrics = Metrics::default();
+        let metrics = Metrics::new(access.tenants.clone());
         let admission = Arc::new(Admission::new(options.admission.clone()));
         let (zone, dial, exec) = (options.zone.clone(), env.dial.clone(), env.exec.clone());
         let (audit, audit_rows) = mpsc::channel(audit::WAITING_MAX);
@@ -198,6 +198,7 @@ impl Node {
         running.tasks.push(tokio::spawn(level::follow(this.clone(), env.clone(), dir.clone())));
         running.tasks.push(tokio::spawn(map_sync::keep_members(this.clone(), dir.clone(), last_members)));
         running.tasks.push(tokio::spawn(measure::run(this.clone(), env.data_dirs.measuring())));
+        running.tasks.push(tokio::spawn(namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)));
         running.tasks.push(tokio::spawn(watchdog::run(this.clone(), env, dir)));
         running.tasks.push(tokio::spawn(map_sync::run(this.clone())));
         running.tasks.push(tokio::spawn(map_sync::inform(this.clone(), [client.clone(), for_steps])));
@@ -340,7 +341,7 @@ struct Opened {
     /// `None`: it is new.
     known: Option<Identity>,
     store: StoreId,
-    rules: Rules,
+    rules: Policy,
 }
 
 async fn open_dir(env: &Env, options: &NodeOptions) -> Result<Opened, Error> {

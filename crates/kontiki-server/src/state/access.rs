@@ -9,13 +9,14 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use kontiki_tls::{Guard, Own};
 use kontiki_types::NodeId;
-use kontiki_types::access::{Mode, Policy, Rules};
+use kontiki_types::access::{Mode, Policy};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::state::refusals::RefusalLog;
+use crate::state::tenants::Tenants;
 
 /// A caller that waits for newer rules has them fetched again after this time.
 const FETCH_AGAIN_AFTER: Duration = Duration::from_millis(200);
@@ -37,6 +38,8 @@ pub(crate) struct Access {
     /// The members that do not take this node's certificate for that of a node, and why.
     pub distrusted: Mutex<BTreeMap<NodeId, String>>,
     pub refusals: Mutex<RefusalLog>,
+    /// Has the quotas of the namespaces of the rules.
+    pub tenants: Arc<Tenants>,
     policy: ArcSwap<Policy>,
     /// All that a call in an open cluster looks at.
     is_open: AtomicBool,
@@ -48,8 +51,11 @@ pub(crate) struct Access {
 
 impl Access {
     /// Begins with the rules of the data directory.
-    pub(crate) fn new(guard: Option<Arc<dyn Guard>>, rules: Rules, rules_max_age: Option<Duration>) -> Self {
+    pub(crate) fn new(guard: Option<Arc<dyn Guard>>, policy: Policy, rules_max_age: Option<Duration>) -> Self {
+        let (rules, tenants) = (policy.rules(), Arc::<Tenants>::default());
+        tenants.adopt(policy.namespaces());
         Self {
+            tenants,
             guard,
             rules_max_age,
             adopted: watch::Sender::new(rules.head.version),
@@ -59,7 +65,7 @@ impl Access {
             distrusted: Mutex::default(),
             refusals: Mutex::default(),
             is_open: AtomicBool::new(rules.head.mode == Mode::Open),
-            policy: ArcSwap::from_pointee(Policy::new(rules)),
+            policy: ArcSwap::from_pointee(policy),
             confirmed: Mutex::default(),
             plaintext: Mutex::default(),
         }
@@ -91,16 +97,16 @@ impl Access {
         self.guard.as_ref().map(|guard| guard.own()).unwrap_or_default()
     }
 
-    /// Judges by these rules from now on, if they are newer. Takes some milliseconds for thousands of users.
-    pub(crate) fn adopt(&self, rules: Rules) {
-        let (version, mode) = (rules.head.version, rules.head.mode);
-        let policy = Arc::new(Policy::new(rules));
+    /// Judges by these rules from now on, if they are newer.
+    pub(crate) fn adopt(&self, policy: Policy) {
+        let (version, mode) = (policy.rules().head.version, policy.rules().head.mode);
         self.adopted.send_if_modified(|adopted| {
             if version <= *adopted {
                 return false;
             }
             *adopted = version;
-            if self.policy.swap(policy).rules().head.mode != mode {
+            self.tenants.adopt(policy.namespaces());
+            if self.policy.swap(Arc::new(policy)).rules().head.mode != mode {
                 self.is_open.store(mode == Mode::Open, Ordering::Release);
                 self.refusals.lock().clear();
                 if mode == Mode::Closed {

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use kontiki_types::limits::SCAN_ROWS_MAX;
 use kontiki_types::read::{Changes, Scan};
-use kontiki_types::{Read, Retry};
+use kontiki_types::{NamespaceId, Read, Retry};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use crate::base::options::AdmissionOptions;
+use crate::state::tenants::{Crowd, Tenants};
 
 /// When a refused caller should come back, in ms: a few times what a request takes on a busy node.
 const RETRY_AFTER_MS: u64 = 50;
@@ -17,6 +18,9 @@ const RETRY_AFTER_MS: u64 = 50;
 /// A page of a scan counts for so many small ones, which have at most so many rows.
 const SMALL_PAGES: usize = 16;
 const SMALL_ROWS_MAX: u32 = SCAN_ROWS_MAX / SMALL_PAGES as u32;
+
+/// The place of a forwarded call among all, and among those of its namespace.
+pub(crate) type ForwardPlace = (OwnedSemaphorePermit, Option<Arc<()>>);
 
 /// The bounds, and how much of each is taken.
 pub(crate) struct Admission {
@@ -58,6 +62,15 @@ impl Admission {
     pub(crate) fn forward(&self) -> Result<OwnedSemaphorePermit, Retry> {
         let place = self.forwards.clone().try_acquire_owned();
         place.map_err(|_| full("calls being forwarded at once", self.options.forwards_max))
+    }
+
+    /// As [`Admission::forward`], for a call of a namespace. One takes half of the places at most: its calls may wait for
+    /// their quota.
+    pub(crate) fn forward_in(&self, tenants: &Tenants, id: NamespaceId) -> Result<ForwardPlace, Retry> {
+        let half = self.options.forwards_max.div_ceil(2);
+        let own = tenants.is_used().then(|| tenants.join(id, Crowd::Forwarded, half));
+        let own = own.map(|own| own.ok_or_else(|| full("calls of one namespace being forwarded at once", half))).transpose()?;
+        Ok((self.forward()?, own))
     }
 
     /// Whether nothing is being done.

@@ -19,14 +19,17 @@ use tokio::time::Instant;
 
 use self::access::AccessMetrics;
 use self::leases::LeaseMetrics;
+use self::namespaces::NamespaceMetrics;
 use self::partitions::PartitionMetrics;
 use self::raft::RaftMetrics;
 pub(crate) use self::text::Form;
 use self::txn::TxnMetrics;
 use self::watch::WatchMetrics;
+use crate::state::tenants::Tenants;
 
 mod access;
 mod leases;
+mod namespaces;
 mod partitions;
 mod raft;
 mod text;
@@ -101,8 +104,9 @@ struct PartitionGauges {
     fault: PartitionGauge,
 }
 
-impl Default for Metrics {
-    fn default() -> Self {
+impl Metrics {
+    /// Nothing counted yet.
+    pub(crate) fn new(tenants: Arc<Tenants>) -> Self {
         let mut registry = Registry::with_prefix("kontiki");
         let (operations, grpc) = (Family::default(), Family::default());
         // 50 us to 26 s: a local read to a call at its deadline.
@@ -125,6 +129,7 @@ impl Default for Metrics {
         let (watch, leases) = (WatchMetrics::default(), LeaseMetrics::default());
         watch.register(&mut registry);
         leases.register(&mut registry);
+        registry.register_collector(Box::new(NamespaceMetrics(tenants)));
         let inner =
             Inner { registry, operations, durations, grpc, node, partition, raft, access, txn, partitions, watch, leases };
         Self { inner: Arc::new(inner) }
@@ -266,7 +271,7 @@ mod tests {
 
     #[test]
     fn the_uptime_is_told_in_seconds() {
-        let metrics = Metrics::default();
+        let metrics = Metrics::new(Arc::default());
         metrics.inner.node.uptime.set(1.5);
         let mut text = String::new();
         encode(&mut text, &metrics.inner.registry).expect("a String takes everything");

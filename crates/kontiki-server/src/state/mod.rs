@@ -11,5 +11,7 @@ pub(crate) mod refusals;
 pub(crate) mod reshaping;
 pub(crate) mod round_trips;
 pub(crate) mod system_partition;
+pub(crate) mod tenants;
 pub(crate) mod this_node;
 pub(crate) mod transactions;
+pub(crate) mod usage;

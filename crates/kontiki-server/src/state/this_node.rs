@@ -2,6 +2,7 @@
 //! find, and calls read it.
 
 mod judge;
+mod namespaces;
 mod status;
 
 use std::collections::BTreeMap;
@@ -15,7 +16,7 @@ use kontiki_placement::View;
 use kontiki_raft::{Exec, Group, Groups};
 use kontiki_storage::engine::Engine;
 use kontiki_storage::machine::Machine;
-use kontiki_storage::system::access::read_rules;
+use kontiki_storage::system::access::read_policy;
 use kontiki_types::partition::Incarnation;
 use kontiki_types::partitioning::{Figures, PartitionSettings};
 use kontiki_types::{
@@ -39,6 +40,7 @@ use crate::state::reshaping::Reshaping;
 use crate::state::round_trips::RoundTrips;
 use crate::state::system_partition::Held;
 use crate::state::transactions::Transactions;
+use crate::state::usage::UsageBook;
 
 /// The state of this node. Cheap to clone.
 #[derive(Clone)]
@@ -71,6 +73,7 @@ struct Inner {
     transactions: Transactions,
     reshaping: Reshaping,
     meters: Meters,
+    usage: UsageBook,
 }
 
 /// The replicas and their engine, which is asked for its figures.
@@ -141,6 +144,7 @@ impl ThisNode {
             transactions: Transactions::default(),
             reshaping: Reshaping::default(),
             meters: Meters::default(),
+            usage: UsageBook::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -302,9 +306,9 @@ impl ThisNode {
         let read = move || {
             let held = Held::read(&reader)?;
             if !held.map.partitions.is_empty()
-                && let Some(rules) = read_rules(&reader, access.version())?
+                && let Some(policy) = read_policy(&reader, access.version())?
             {
-                access.adopt(rules);
+                access.adopt(policy);
             }
             Ok::<_, Fault>(held)
         };

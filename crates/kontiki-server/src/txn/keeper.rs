@@ -134,7 +134,7 @@ pub(crate) fn list(this: &ThisNode) -> Vec<TxnStatus> {
             let user = anchor.iter().copied().skip(key::NAMESPACE_PREFIX_BYTES).take(LISTED_KEY_BYTES_MAX).collect();
             let mut status = TxnStatus::new(txn.to_string(), group.partition(), user);
             status.age_ms = seen.get(&(group.partition(), txn)).map_or(0, |since| since.elapsed().as_millis() as u64);
-            (status.locks, status.committed) = (locks as u64, committed);
+            (status.namespace, status.locks, status.committed) = (key::namespace_of(anchor), locks as u64, committed);
             listed.push(status);
         };
         for (txn, held) in group.reader().locks().iter() {

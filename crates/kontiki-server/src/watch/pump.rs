@@ -7,7 +7,7 @@ use kontiki_client::WriteBatch;
 use kontiki_raft::Group;
 use kontiki_types::limits::TAIL_BYTES_MAX;
 use kontiki_types::watch::Subscription;
-use kontiki_types::{CallError, ClockKind, Reject, Version, key};
+use kontiki_types::{Bytes, CallError, ClockKind, KeyRange, Reject, Version, key};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use crate::state::feeds::{Feed, Tap};
@@ -136,13 +136,21 @@ impl Pump {
         self.moved = Some((clock, now));
         if is_due
             && descriptor.clock == ClockKind::Hybrid
+            && let Some(start) = self.first_key_in_use(&descriptor.range)
+            && let Some((namespace, start)) = key::split_internal(&start)
             && let Ok(client) = self.this.client(TICK)
         {
             // The next turn that is due repeats a write that fails.
-            let nothing =
-                WriteBatch::moving_clock_at(descriptor.range.start.get(key::NAMESPACE_PREFIX_BYTES..).unwrap_or_default());
+            let (client, nothing) = (client.in_namespace(namespace), WriteBatch::moving_clock_at(start));
             tokio::spawn(async move { client.write(nothing).await.is_ok() });
         }
+    }
+
+    /// The first internal key of a range at which a write is taken.
+    fn first_key_in_use(&self, range: &KeyRange) -> Option<Bytes> {
+        let policy = self.this.access().policy();
+        let first = policy.namespaces().within(range).find(|namespace| namespace.gone_at_ms.is_none())?;
+        Some(range.intersect(&KeyRange::namespace(first.id)).start)
     }
 }
 

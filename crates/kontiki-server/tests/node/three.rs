@@ -46,12 +46,17 @@ async fn any_node_takes_any_call_and_knows_the_others() {
     // A caller that knows nothing, over gRPC, to a node that leads nothing of it.
     let outsider = nodes.iter().find(|node| leader(node, PartitionId(2)) != Some(node.id())).expect("a follower");
     let mut kv = KvClient::new(channel(outsider.addr()).await);
-    let put = v1::PutRequest { key: "\u{1}wire".into(), value: "v".into(), request_id: None, route: None };
+    let put = v1::PutRequest { key: "\u{1}wire".into(), value: "v".into(), request_id: None, route: None, ..Default::default() };
     let done = kv.put(put).await.expect("forwarded").into_inner();
     let header = done.header.expect("a header");
     assert_eq!((header.node_id, header.partition_id, header.clock), (outsider.id().0, 2, done.version));
     let level = v1::read_level::Level::AtLeast(header.token.expect("a token"));
-    let get = v1::GetRequest { key: "\u{1}wire".into(), level: Some(v1::ReadLevel { level: Some(level) }), route: None };
+    let get = v1::GetRequest {
+        key: "\u{1}wire".into(),
+        level: Some(v1::ReadLevel { level: Some(level) }),
+        route: None,
+        ..Default::default()
+    };
     let row = kv.get(get).await.expect("read").into_inner().row.expect("there");
     assert_eq!(row.value, "v");
 

@@ -1,9 +1,10 @@
-//! The rules and the audit rows as keys of the system partition: how they are read, and the parts of the conditional
+//! The rules, the namespaces and the audit rows as keys of the system partition: how they are read, and the parts of the conditional
 //! write that changes them.
 
 use bytes::Bytes;
-use kontiki_types::access::{AuditRow, Mode, Rules, RulesHead, User};
+use kontiki_types::access::{AuditRow, Mode, Policy, Rules, RulesHead, User};
 use kontiki_types::limits::AUDIT_ROWS_MAX;
+use kontiki_types::namespace::{Namespace, Namespaces};
 use kontiki_types::{Condition, Fault, KeyRange, NamespaceId, Op, encoding, key};
 
 use super::{decode, numbered, prefixed, rows, value};
@@ -11,6 +12,8 @@ use crate::machine::MachineReader;
 
 const HEAD: &[u8] = b"access";
 const USER: &[u8] = b"user/";
+const NEXT_NAMESPACE: &[u8] = b"namespace";
+const NAMESPACE: &[u8] = b"namespace/";
 const LAST_ROW: &[u8] = b"audit";
 const ROW: &[u8] = b"audit/";
 
@@ -23,6 +26,11 @@ fn system_key(name: &[u8]) -> Bytes {
 
 /// The rules of a cluster that has been created, unless they are no newer than version `known`.
 pub fn read_rules(reader: &MachineReader, known: u64) -> Result<Option<Rules>, Fault> {
+    Ok(read_policy(reader, known)?.map(|policy| policy.rules().clone()))
+}
+
+/// As [`read_rules`], with the namespaces of that version.
+pub fn read_policy(reader: &MachineReader, known: u64) -> Result<Option<Policy>, Fault> {
     let at = reader.clock();
     let head = value(reader, system_key(HEAD), at)?.unwrap_or_else(|| Rules::empty(Rules::UNWRITTEN, Mode::Open).head);
     if head.version <= known {
@@ -30,7 +38,20 @@ pub fn read_rules(reader: &MachineReader, known: u64) -> Result<Option<Rules>, F
     }
     let name = |key: &[u8]| String::from_utf8_lossy(&key[key::NAMESPACE_PREFIX_BYTES + USER.len()..]).into_owned();
     let users = rows(reader, prefixed(USER), at)?.into_iter().map(|row| Ok((name(&row.key), decode(&row)?)));
-    Ok(Some(Rules { head, users: users.collect::<Result<_, Fault>>()? }))
+    let rules = Rules { head, users: users.collect::<Result<_, Fault>>()? };
+    let stored: Vec<Namespace> = rows(reader, prefixed(NAMESPACE), at)?.iter().map(decode).collect::<Result<_, _>>()?;
+    let next = value(reader, system_key(NEXT_NAMESPACE), at)?.unwrap_or_default();
+    Ok(Some(Policy::with(rules, Namespaces::of(next, stored))))
+}
+
+/// Stores what a table has of one namespace: its record or none, and the next id.
+pub fn set_namespace(table: &Namespaces, id: NamespaceId) -> [Op<Bytes>; 2] {
+    let key = numbered(NAMESPACE, id.0.into());
+    let record = match table.get(id) {
+        Some(namespace) => Op::Put { key, value: encoding::encode(namespace).into() },
+        None => Op::Delete { key },
+    };
+    [record, Op::Put { key: system_key(NEXT_NAMESPACE), value: encoding::encode(&table.next()).into() }]
 }
 
 /// Demands that the rules have not changed.
@@ -87,6 +108,8 @@ mod tests {
     fn golden_keys() {
         assert_eq!(put_head(&RulesHead::default()).key(), b"\0\0\0\0access");
         assert_eq!(set_user("ann", None).key(), b"\0\0\0\0user/ann");
+        let [record, next] = set_namespace(&Namespaces::default(), NamespaceId(2));
+        assert_eq!((record.key(), next.key()), (&b"\0\0\0\0namespace/\0\0\0\0\0\0\0\x02"[..], &b"\0\0\0\0namespace"[..]));
         let (_, ops) = append_audit(&AuditRow { number: 10_001, at_ms: 0, user: String::new(), change: String::new() });
         let keys = ["0000000061756469742f0000000000002711", "000000006175646974", "0000000061756469742f0000000000000001"];
         assert_eq!(ops.map(|op| hex::encode(op.key())), keys);

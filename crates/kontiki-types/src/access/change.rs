@@ -8,6 +8,7 @@ use super::caller::{ANONYMOUS, Fingerprint, ROOT, check_user_name};
 use super::grant::Grant;
 use super::rules::{Mode, Rules, User, UserKey};
 use crate::limits::{RULES_BYTES_MAX, USER_GRANTS_MAX, USER_KEYS_MAX, USERS_MAX};
+use crate::namespace::Namespaces;
 use crate::{Reject, encoding};
 
 /// One change of the rules.
@@ -65,6 +66,31 @@ impl AccessChange {
             | Self::Grant { user, .. }
             | Self::Revoke { user, .. } => Some(user),
             Self::SetMode { .. } => None,
+        }
+    }
+
+    /// The grants that it gives or takes.
+    pub fn grants(&self) -> &[Grant] {
+        match self {
+            Self::Grant { grants, .. } | Self::Revoke { grants, .. } => grants,
+            _ => &[],
+        }
+    }
+
+    /// The text of its audit row, with the names that namespaces have in `table`.
+    pub fn described(&self, table: &Namespaces) -> String {
+        let listed = self.grants().iter().map(|grant| grant.described(table)).collect::<Vec<_>>().join(", ");
+        match self {
+            Self::AddUser { user, key: Some(key) } => format!("add user {user} with key {}", key.fingerprint),
+            Self::AddUser { user, key: None } => format!("add user {user}"),
+            Self::RemoveUser { user } => format!("remove user {user}"),
+            Self::RemoveKey { user, key } => format!("remove key {key} of {user}"),
+            Self::Grant { user, .. } => format!("grant {listed} to {user}"),
+            Self::Revoke { user, .. } => format!("revoke {listed} from {user}"),
+            Self::SetMode { mode: Mode::Open, .. } => "open the cluster".to_owned(),
+            Self::SetMode { mode: Mode::Rehearsing, .. } => "rehearse closing the cluster".to_owned(),
+            Self::SetMode { mode: Mode::Closed, force: false } => "close the cluster".to_owned(),
+            Self::SetMode { mode: Mode::Closed, force: true } => "close the cluster by force".to_owned(),
         }
     }
 
@@ -155,21 +181,8 @@ fn within(count: usize, limit: usize, what: &str, remedy: &str) -> Result<(), Re
     Ok(())
 }
 
-/// The text of its audit row.
 impl fmt::Display for AccessChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let listed = |grants: &[Grant]| grants.iter().map(Grant::to_string).collect::<Vec<_>>().join(", ");
-        match self {
-            Self::AddUser { user, key: Some(key) } => write!(f, "add user {user} with key {}", key.fingerprint),
-            Self::AddUser { user, key: None } => write!(f, "add user {user}"),
-            Self::RemoveUser { user } => write!(f, "remove user {user}"),
-            Self::RemoveKey { user, key } => write!(f, "remove key {key} of {user}"),
-            Self::Grant { user, grants } => write!(f, "grant {} to {user}", listed(grants)),
-            Self::Revoke { user, grants } => write!(f, "revoke {} from {user}", listed(grants)),
-            Self::SetMode { mode: Mode::Open, .. } => f.write_str("open the cluster"),
-            Self::SetMode { mode: Mode::Rehearsing, .. } => f.write_str("rehearse closing the cluster"),
-            Self::SetMode { mode: Mode::Closed, force: false } => f.write_str("close the cluster"),
-            Self::SetMode { mode: Mode::Closed, force: true } => f.write_str("close the cluster by force"),
-        }
+        f.write_str(&self.described(&Namespaces::default()))
     }
 }

@@ -12,6 +12,8 @@ use super::change::AccessChange;
 use super::grant::{Ranges, Right};
 use super::report::relative_time;
 use super::rules::{Rules, User};
+use crate::encoding::{self, DecodeError};
+use crate::namespace::Namespaces;
 use crate::{Condition, Denial, Denied, KeyRange, NodeId, Op, PartitionId, Read, StoreId, Write, key};
 
 /// What a decision needs beside the rules. Each fact is asked for only if it matters.
@@ -47,12 +49,15 @@ pub enum Need<'a> {
     Write(&'a Write<Bytes>),
     /// To write every key of a range.
     WriteRange(&'a KeyRange),
+    /// Any right in a namespace that has keys in a range.
+    Within(&'a KeyRange),
 }
 
-/// The rules, prepared for quick decisions.
+/// The rules and the namespaces of one version, prepared for quick decisions.
 #[derive(Debug)]
 pub struct Policy {
     rules: Rules,
+    namespaces: Namespaces,
     /// Sorted by name.
     users: Vec<Rights>,
     /// For each key the index of its user, and its end.
@@ -83,12 +88,39 @@ enum Kind<'p> {
 }
 
 impl Policy {
-    /// Prepares the rules.
+    /// Prepares the rules of a cluster that has only `default`.
     pub fn new(rules: Rules) -> Self {
+        Self::with(rules, Namespaces::default())
+    }
+
+    /// Prepares rules and namespaces. Grants in namespaces that are gone are dropped here: no one write could remove them
+    /// from all users.
+    pub fn with(mut rules: Rules, namespaces: Namespaces) -> Self {
+        for user in rules.users.values_mut() {
+            user.grants.retain(|grant| !grant.namespace().is_some_and(|id| namespaces.is_gone(id)));
+        }
         let users = rules.users.iter().map(|(name, user)| Rights::of(name, user)).collect();
         let numbered = rules.users.values().enumerate();
         let keys = numbered.flat_map(|(at, user)| user.keys.iter().map(move |key| (key.fingerprint, (at, key.expires_ms))));
-        Self { keys: keys.collect(), users, rules }
+        Self { keys: keys.collect(), users, rules, namespaces }
+    }
+
+    /// The bytes in which nodes send and keep it: the rules, and behind them the namespaces if they are used.
+    pub fn encode(&self) -> Vec<u8> {
+        if self.namespaces.is_used() { encoding::encode(&(&self.rules, &self.namespaces)) } else { encoding::encode(&self.rules) }
+    }
+
+    /// Reads what [`Policy::encode`] gave.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        match encoding::decode(bytes) {
+            Err(DecodeError::Trailing(_)) => encoding::decode(bytes).map(|(rules, namespaces)| Self::with(rules, namespaces)),
+            rules => rules.map(Self::new),
+        }
+    }
+
+    /// The namespaces.
+    pub fn namespaces(&self) -> &Namespaces {
+        &self.namespaces
     }
 
     /// The rules.
@@ -236,6 +268,13 @@ impl Rights {
             },
             Need::Write(write) => self.check_write(write),
             Need::WriteRange(range) => on_range(&self.write, Right::Write, range),
+            Need::Within(range) => {
+                let whole = whole_namespaces(range);
+                unless(
+                    self.read.has_any(&whole) || self.write.has_any(&whole),
+                    "use that partition: it has no grant in its namespaces",
+                )
+            }
         }
     }
 
@@ -264,6 +303,15 @@ impl Rights {
             Condition::ValueIs { key, .. } => on_key(&self.read, Right::Read, key),
         })
     }
+}
+
+/// The keys of all namespaces that have some in a range.
+fn whole_namespaces(range: &KeyRange) -> KeyRange {
+    let end = match key::split_internal(&range.end) {
+        Some((last, [_, ..])) => KeyRange::namespace(last).end,
+        _ => range.end.clone(),
+    };
+    KeyRange::new(key::internal(key::namespace_of(&range.start), b""), end)
 }
 
 fn on_key(granted: &Ranges, right: Right, key: &[u8]) -> Result<(), String> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{Part, Txn};
-use crate::{Condition, KeyRange, Op, PartitionMap};
+use crate::{Condition, KeyRange, NamespaceId, Op, PartitionMap};
 
 impl Txn {
     /// The operations of both branches.
@@ -17,6 +17,11 @@ impl Txn {
     pub fn anchor(&self) -> &[u8] {
         let read = || self.write.conditions.iter().map(Condition::key).min();
         self.ops().map(Op::key).min().or_else(read).unwrap_or_default()
+    }
+
+    /// The namespace of its keys: that of the first, for a call has those of one.
+    pub fn namespace(&self) -> NamespaceId {
+        crate::key::namespace_of(self.write.ops.first().map_or_else(|| self.anchor(), Op::key))
     }
 
     /// Whether all its keys lie in a range.

@@ -42,6 +42,11 @@ impl Frontier {
         self.steps.is_empty().then_some(self.first)
     }
 
+    /// The first key at which the version changes.
+    pub(super) fn first_step(&self) -> Option<&Bytes> {
+        self.steps.first().map(|(start, _)| start)
+    }
+
     /// The version of a key.
     pub fn at(&self, key: &[u8]) -> Version {
         let after = self.steps.partition_point(|(start, _)| start.as_ref() <= key);

@@ -39,7 +39,9 @@ impl Mark {
 
     /// The same for one watched user key. Its partition may be ahead of others.
     pub fn version_of(&self, key: &[u8]) -> Version {
-        let key = key::internal(NamespaceId::DEFAULT, key);
+        // A mark that holds no key has one version for all.
+        let namespace = self.rows_from.as_ref().or(self.frontier.first_step()).map(|own| key::namespace_of(own));
+        let key = key::internal(namespace.unwrap_or(NamespaceId::DEFAULT), key);
         if self.rows_from.as_ref().is_some_and(|from| key >= from) { Version::ZERO } else { self.frontier.at(&key) }
     }
 

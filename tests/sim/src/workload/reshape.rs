@@ -27,10 +27,11 @@ pub(super) async fn split(shared: &Shared, client: &Client, at: &str) -> Result<
     Ok(outcome(&split))
 }
 
-/// The user key of a bound between two partitions of users. Mostly they are on the same nodes: a move takes seconds.
+/// The user key of a bound between two partitions of `default`. Mostly they are on the same nodes: a move takes seconds.
 pub(super) async fn bound(client: &Client, number: usize) -> Option<Bytes> {
     let map = client.refresh_map().await.unwrap_or_else(|_| client.map());
     let mut pairs: Vec<_> = map.partitions.windows(2).skip(1).collect();
+    pairs.retain(|pair| key::namespace_of(&pair[1].range.start) == NamespaceId::DEFAULT);
     let is_together = |pair: &&[Descriptor]| pair[0].replicas.iter().all(|replica| pair[1].replica_on(replica.node).is_some());
     if !number.is_multiple_of(4) && pairs.iter().any(is_together) {
         pairs.retain(is_together);

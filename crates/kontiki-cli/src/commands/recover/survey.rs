@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use kontiki::access::{Mode, Rules};
+use kontiki::access::{Mode, Policy, Rules};
 use kontiki::offline::{Decision, Partitioning, Replayed, Survivor, TxnId};
 use kontiki::{ClusterId, Descriptor, Error, NodeId, PartitionId, Version, env};
 
@@ -21,6 +21,7 @@ use super::copy::{copy, of_source};
 use crate::failure::Failure;
 use crate::lasting::Kept;
 use crate::log::say;
+use crate::rebuild::Found;
 
 /// Everything that was found.
 pub struct Survey {
@@ -135,16 +136,20 @@ impl Survey {
         Ok(system.map()?.partitions)
     }
 
-    /// The newest rules that any directory has. If none has stored any, the new cluster is closed like any other that
+    /// The newest rules and namespaces that any directory has. If none has stored any, the new cluster is closed like any other that
     /// is made with credentials, or if some rules cannot be read.
-    pub fn rules(&self, has_credentials: bool) -> Rules {
-        let (read, unread): (Vec<_>, Vec<_>) = self.survivors.values().map(Survivor::rules).partition(Result::is_ok);
+    pub fn policy(&self, has_credentials: bool) -> Policy {
+        let (read, unread): (Vec<_>, Vec<_>) = self.survivors.values().map(Survivor::policy).partition(Result::is_ok);
         for error in unread.iter().filter_map(|rules| rules.as_ref().err()) {
-            say(&format!("kontiki: users or grants may be missing: {error}"));
+            say(&format!("kontiki: users, grants or the names of namespaces may be missing: {error}"));
         }
-        let stored = read.into_iter().flatten().filter(|rules| *rules != Rules::default()).max_by_key(|rules| rules.head.version);
+        let stored = read.into_iter().flatten().filter(|policy| *policy.rules() != Rules::default());
+        let stored = stored.max_by_key(|policy| policy.rules().head.version);
         stored.unwrap_or_else(|| {
-            Rules::empty(Rules::ASSUMED, if has_credentials || !unread.is_empty() { Mode::Closed } else { Mode::Open })
+            Policy::new(Rules::empty(
+                Rules::ASSUMED,
+                if has_credentials || !unread.is_empty() { Mode::Closed } else { Mode::Open },
+            ))
         })
     }
 
@@ -160,16 +165,18 @@ impl Survey {
     }
 
     /// All rows of users but those of leases, in key order.
-    pub fn rows(&self) -> impl Iterator<Item = Result<Kept, Failure>> {
+    pub fn rows(&self) -> impl Iterator<Item = Found> {
         let taken =
             self.pieces.iter().filter(|piece| !piece.is_system()).filter_map(|piece| Some((piece.source.as_ref()?, &piece.keys)));
         taken.flat_map(|(source, keys)| {
             let (rows, failed) = match self.survivors[&source.node].resolve(source.now.id, &self.decisions) {
-                Ok(resolved) => (Some(resolved.rows_in(keys).with_lifetimes()), None),
+                Ok(resolved) => (Some(resolved.rows_of_all(keys)), None),
                 Err(error) => (None, Some(Err(error))),
             };
             failed.into_iter().chain(rows.into_iter().flatten()).filter_map(|row| {
-                row.map(|(key, value, lifetime)| Kept::of(key, value, lifetime)).map_err(Failure::from).transpose()
+                row.map(|(namespace, key, value, lifetime)| Some((namespace, Kept::of(key, value, lifetime)?)))
+                    .map_err(Failure::from)
+                    .transpose()
             })
         })
     }

@@ -75,9 +75,10 @@ impl Around {
 }
 
 impl Reshaper<'_> {
-    async fn split_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
-        let (around, reports) = self.settled(&at, Bound::Add).await?;
-        let reshaped = if around.before.is_some() {
+    /// Lets a partition begin at a key. `reason` labels the metric.
+    pub(crate) async fn cut(&self, at: &Bytes, reason: &'static str) -> Result<Reshaped, CallError> {
+        let (around, reports) = self.settled(at, Bound::Add).await?;
+        Ok(if around.before.is_some() {
             Reshaped::new(false, around.both().cloned().collect())
         } else {
             let parent = &around.own;
@@ -86,8 +87,12 @@ impl Reshaper<'_> {
                 .filter_map(|report| report.figures.as_ref())
                 .any(|figures| figures.writes_at_end && figures.load_us >= BUSY_US);
             let first = self.first_leader(parent, &reports).await?;
-            Reshaped::new(true, self.split(parent, (at.clone(), writes_at_end, first), "manual").await?)
-        };
+            Reshaped::new(true, self.split(parent, (at.clone(), writes_at_end, first), reason).await?)
+        })
+    }
+
+    async fn split_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
+        let reshaped = self.cut(&at, "manual").await?;
         if !self.this.held(self.system).await?.partitioning.cuts.contains(&at) {
             let change = format!("split at `{}`", key::display_internal(&at));
             audit::write(self.this, self.system, (user, &change), Vec::new(), vec![put_cut(&at)]).await?;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kontiki_placement::namespaces::between_namespaces;
 use kontiki_raft::Group;
 use kontiki_types::key::NAMESPACE_PREFIX_BYTES;
 use kontiki_types::limits::SPLIT_KEY_BYTES_MAX;
@@ -30,7 +31,7 @@ pub(crate) fn own(this: &ThisNode) -> Vec<ReplicaReport> {
 fn with_usable_cuts(mut figures: Figures, range: &KeyRange) -> Figures {
     let short = |key: Bytes| key.slice(..key.len().min(NAMESPACE_PREFIX_BYTES + SPLIT_KEY_BYTES_MAX));
     let is_inside = |at: &Bytes| *at != range.start && range.contains(at);
-    figures.size_cut = figures.size_cut.map(short).filter(is_inside);
+    figures.size_cut = figures.size_cut.map(short).map(|at| between_namespaces(at, range)).filter(is_inside);
     figures.hot = figures.hot.map(|hot| match hot {
         Hot::Cut { at, left_load_us } if is_inside(&short(at.clone())) => Hot::Cut { at: short(at), left_load_us },
         Hot::Cut { at: key, .. } | Hot::Key(key) => Hot::Key(short(key)),

@@ -45,8 +45,9 @@ impl KvService {
         }
     }
 
-    pub(super) async fn answer_get(&self, request: v1::GetRequest, time: Duration) -> Result<v1::GetResponse, Status> {
+    pub(super) async fn answer_get(&self, mut request: v1::GetRequest, time: Duration) -> Result<v1::GetResponse, Status> {
         self.count("Kv/Get", async {
+            let space = self.space(&mut request)?;
             if request.route.is_some() {
                 let route = route_of(request.route)?;
                 let asked = convert::read_of_get(request).map_err(refused)?;
@@ -54,7 +55,7 @@ impl KvService {
                 return convert::get_response(self.answerer(route), reply).map_err(refused);
             }
             let level = convert::read_level(request.level).map_err(refused)?;
-            let (client, _place) = self.forward(time)?;
+            let (client, _place) = self.forward(space, time)?;
             let seen = Box::pin(client.get_with(request.key, level)).await.map_err(client_failed)?;
             let header = Some(header_with_token(self.local.this().node(), &seen.token, seen.age_ms));
             Ok(v1::GetResponse { header, row: seen.value.map(convert::user_row) })
@@ -64,10 +65,11 @@ impl KvService {
 
     pub(super) async fn answer_batch_get(
         &self,
-        request: v1::BatchGetRequest,
+        mut request: v1::BatchGetRequest,
         time: Duration,
     ) -> Result<v1::BatchGetResponse, Status> {
         self.count("Kv/BatchGet", async {
+            let space = self.space(&mut request)?;
             if request.route.is_some() {
                 let route = route_of(request.route)?;
                 let asked = convert::read_of_batch_get(request).map_err(refused)?;
@@ -75,7 +77,7 @@ impl KvService {
                 return convert::batch_get_response(self.answerer(route), reply).map_err(refused);
             }
             let level = convert::read_level(request.level).map_err(refused)?;
-            let (client, _place) = self.forward(time)?;
+            let (client, _place) = self.forward(space, time)?;
             let seen = Box::pin(client.batch_get_with(request.keys, level)).await.map_err(client_failed)?;
             let lookups = seen.value.into_iter().map(|row| v1::Lookup { row: row.map(convert::user_row) }).collect();
             let header = Some(header_with_token(self.local.this().node(), &seen.token, seen.age_ms));
@@ -84,8 +86,9 @@ impl KvService {
         .await
     }
 
-    pub(super) async fn answer_put(&self, request: v1::PutRequest, time: Duration) -> Result<v1::PutResponse, Status> {
+    pub(super) async fn answer_put(&self, mut request: v1::PutRequest, time: Duration) -> Result<v1::PutResponse, Status> {
         self.count("Kv/Put", async {
+            self.space(&mut request)?;
             let asked = convert::write_of_put(request).map_err(refused)?;
             if let Some(route) = asked.route {
                 let reply = self.write_here(route, asked.body, time).await?;
@@ -97,8 +100,13 @@ impl KvService {
         .await
     }
 
-    pub(super) async fn answer_delete(&self, request: v1::DeleteRequest, time: Duration) -> Result<v1::DeleteResponse, Status> {
+    pub(super) async fn answer_delete(
+        &self,
+        mut request: v1::DeleteRequest,
+        time: Duration,
+    ) -> Result<v1::DeleteResponse, Status> {
         self.count("Kv/Delete", async {
+            self.space(&mut request)?;
             let asked = convert::write_of_delete(request).map_err(refused)?;
             if let Some(route) = asked.route {
                 let reply = self.write_here(route, asked.body, time).await?;
@@ -113,6 +121,7 @@ impl KvService {
 
     pub(super) async fn answer_write(&self, mut request: v1::WriteRequest, time: Duration) -> Result<v1::WriteResponse, Status> {
         self.count("Kv/Write", async {
+            self.space(&mut request)?;
             let others = std::mem::take(&mut request.participant_ids).into_iter().map(Into::into).collect();
             let asked = convert::txn_of(request).map_err(refused)?;
             if let Some(route) = asked.route {
@@ -129,17 +138,18 @@ impl KvService {
 
     pub(super) async fn answer_validate(
         &self,
-        request: v1::ValidateRequest,
+        mut request: v1::ValidateRequest,
         time: Duration,
     ) -> Result<v1::ValidateResponse, Status> {
         self.count("Kv/Validate", async {
+            let space = self.space(&mut request)?;
             let asked = convert::read_ranges(request).map_err(refused)?;
             if let Some(route) = asked.route {
                 let until = self.local.validate(route, asked.body, time).await.map_err(failed)?;
                 let header = convert::header(self.answerer(route), until.unwrap_or_default(), 0);
                 return Ok(v1::ValidateResponse { header: Some(header), unchanged: until.is_some() });
             }
-            let (client, _place) = self.forward(time)?;
+            let (client, _place) = self.forward(space, time)?;
             let unchanged = Box::pin(client.validate(asked.body)).await.map_err(client_failed)?;
             Ok(v1::ValidateResponse {
                 header: Some(header_with_token(self.local.this().node(), &Token::default(), 0)),
@@ -161,8 +171,9 @@ impl KvService {
         .await
     }
 
-    pub(super) async fn answer_clock(&self, request: v1::ClockRequest, time: Duration) -> Result<v1::ClockResponse, Status> {
+    pub(super) async fn answer_clock(&self, mut request: v1::ClockRequest, time: Duration) -> Result<v1::ClockResponse, Status> {
         self.count("Kv/Clock", async {
+            let space = self.space(&mut request)?;
             let to = Version(request.advance_to);
             if request.route.is_some() {
                 let route = route_of(request.route)?;
@@ -175,7 +186,7 @@ impl KvService {
                 let reply = self.read_here(route, asked.body, time).await?;
                 return Ok(convert::clock_response(from, reply.clock, reply.age_ms));
             }
-            let (client, _place) = self.forward(time)?;
+            let (client, _place) = self.forward(space, time)?;
             let seen = if to > Version::ZERO {
                 Box::pin(client.advance_clock(request.key, to)).await
             } else {

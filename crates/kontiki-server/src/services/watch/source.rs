@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_client::{Client, Delivery, Update, WatchOptions};
+use kontiki_proto::convert::Space;
 use kontiki_proto::{convert, error, v1};
 use kontiki_types::CallError;
 use kontiki_types::access::OnBehalf;
@@ -14,7 +15,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::local::Local;
-use crate::services::forwarding;
+use crate::services::{forwarding, space_of};
 use crate::watch::Turns;
 
 /// How long a watch may take to begin at a replica.
@@ -59,7 +60,9 @@ impl Sources {
         if !create.caller.is_empty() {
             local = local.called_from(local.origin().naming(Arc::new(OnBehalf::decode(&create.caller)?)));
         }
-        let Some(route) = create.route.map(convert::route_from) else { return self.unrouted(&local, create) };
+        let create = &mut create.clone();
+        let space = space_of(&local, create)?;
+        let Some(route) = create.route.map(convert::route_from) else { return self.unrouted(&local, space, create) };
         let cluster = local.this().identity().cluster;
         let asked = convert::watch::subscription(create, cluster)?;
         let deliveries =
@@ -74,7 +77,7 @@ impl Sources {
         Ok(deliveries.map_ok(told).map_err(|error| error::to_status(&error)).boxed())
     }
 
-    fn unrouted(&self, local: &Local, create: &v1::CreateWatch) -> Result<Source, CallError> {
+    fn unrouted(&self, local: &Local, space: Space, create: &v1::CreateWatch) -> Result<Source, CallError> {
         let options = WatchOptions::from_request(create)?;
         let mark_bytes = if let Some(v1::create_watch::From::Mark(mark)) = &create.from { mark.len() } else { 0 };
         let place =
@@ -83,6 +86,11 @@ impl Sources {
             let (_held, complete_at) = (&place, age.and_then(|age| Instant::now().checked_sub(age)));
             Told { events: Arc::new(events), mark, complete_at, restarts, is_routed: false }
         };
-        Ok(forwarding(&self.client, local).watch(options).map_ok(told).map_err(|error| error::error_to_status(&error)).boxed())
+        Ok(forwarding(&self.client, local)
+            .in_namespace(space.id())
+            .watch(options)
+            .map_ok(told)
+            .map_err(|error| error::error_to_status(&error))
+            .boxed())
     }
 }

@@ -1,0 +1,107 @@
+//! The command `namespace`, and the names and quotas that it takes.
+
+use clap::{Args, Subcommand};
+use kontiki::namespace::check_name;
+use kontiki::{NamespaceChange, QuotaChange, Quotas, Reject, limits};
+
+use crate::values::amounts;
+
+/// What to do with namespaces.
+#[derive(Debug, Subcommand)]
+pub enum NamespaceCommand {
+    /// Show the namespaces, with what each takes and may take
+    List,
+    /// Create an empty namespace
+    Create(QuotaArgs),
+    /// Change the quotas of a namespace
+    Set(QuotaArgs),
+    /// Give a namespace another name; running clients notice nothing
+    Rename {
+        /// The namespace
+        #[arg(value_parser = name)]
+        name: String,
+        /// Its new name: a-z 0-9 . _ -
+        #[arg(value_parser = name)]
+        to: String,
+        /// Leave its former names valid too
+        #[arg(long)]
+        keep: bool,
+    },
+    /// Refuse the callers of a namespace at once, and delete its keys after 24 hours
+    Delete {
+        /// The namespace
+        #[arg(value_parser = name)]
+        name: String,
+        /// Delete its keys now, and free its name; this cannot be taken back
+        #[arg(long)]
+        now: bool,
+    },
+    /// Take a deletion back within the 24 hours
+    Undelete {
+        /// The namespace
+        #[arg(value_parser = name)]
+        name: String,
+    },
+}
+
+/// Arguments of `namespace create` and `namespace set`.
+#[derive(Debug, Args)]
+pub struct QuotaArgs {
+    /// The name: a-z 0-9 . _ -
+    #[arg(value_parser = name)]
+    name: String,
+    /// Size of its keys and values from which puts are refused, such as 20GiB; or unlimited
+    #[arg(long, value_name = "SIZE", value_parser = |typed: &str| limit(typed, amounts::bytes))]
+    bytes: Option<u64>,
+    /// Reads per second in the whole cluster, one for each 4 KiB; or unlimited
+    #[arg(long, value_name = "N", value_parser = rate)]
+    reads: Option<u64>,
+    /// Writes per second in the whole cluster, one for each KiB; or unlimited
+    #[arg(long, value_name = "N", value_parser = rate)]
+    writes: Option<u64>,
+    /// Its share of a busy node, relative to those of the others; a new namespace has 1
+    #[arg(long, value_name = "N", value_parser = amounts::within::<1, { limits::NAMESPACE_WEIGHT_MAX }>)]
+    weight: Option<u32>,
+}
+
+/// The name of a namespace.
+pub fn name(typed: &str) -> Result<String, String> {
+    match check_name(typed.trim()) {
+        Ok(()) => Ok(typed.trim().to_owned()),
+        Err(Reject::Invalid { reason }) => Err(reason),
+        Err(other) => Err(other.to_string()),
+    }
+}
+
+fn limit(typed: &str, amount: fn(&str) -> Result<u64, String>) -> Result<u64, String> {
+    if ["unlimited", "none", "off"].iter().any(|word| typed.trim().eq_ignore_ascii_case(word)) {
+        return Ok(Quotas::UNLIMITED);
+    }
+    amount(typed).map_err(|why| format!("{why}, or unlimited"))
+}
+
+fn rate(typed: &str) -> Result<u64, String> {
+    limit(typed, |typed| amounts::count(typed.trim().trim_end_matches("/s")))
+}
+
+impl QuotaArgs {
+    fn quotas(&self) -> QuotaChange {
+        let mut change = QuotaChange::default();
+        (change.bytes, change.reads, change.writes, change.weight) = (self.bytes, self.reads, self.writes, self.weight);
+        change
+    }
+}
+
+impl NamespaceCommand {
+    /// The change that it asks for; `None`: it only lists.
+    pub fn change(self) -> Option<NamespaceChange> {
+        Some(match self {
+            Self::List => return None,
+            Self::Create(args) => NamespaceChange::Create { quotas: args.quotas(), name: args.name },
+            Self::Set(args) => NamespaceChange::SetQuotas { quotas: args.quotas(), name: args.name },
+            Self::Rename { name, to, keep } => NamespaceChange::Rename { name, to, keep },
+            Self::Delete { name, now } => NamespaceChange::Delete { name, now },
+            Self::Undelete { name } => NamespaceChange::Undelete { name },
+        })
+    }
+}

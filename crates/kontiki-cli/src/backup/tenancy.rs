@@ -1,0 +1,117 @@
+//! Namespaces, users and grants as a manifest holds them.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kontiki::access::{Fingerprint, Grant, Mode, Right, Rules, User, UserKey, Users};
+use kontiki::namespace::Namespace;
+use kontiki::{NamespaceId, Quotas};
+use serde::{Deserialize, Serialize};
+
+/// One namespace. A quota that is left out sets no limit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SavedNamespace {
+    id: u32,
+    name: String,
+    aliases: Vec<String>,
+    bytes: Option<u64>,
+    reads: Option<u64>,
+    writes: Option<u64>,
+    weight: u32,
+}
+
+impl From<&Namespace> for SavedNamespace {
+    fn from(Namespace { id, name, aliases, quotas, .. }: &Namespace) -> Self {
+        let [bytes, reads, writes] =
+            [quotas.bytes, quotas.reads, quotas.writes].map(|quota| (quota != Quotas::UNLIMITED).then_some(quota));
+        Self { id: id.0, name: name.clone(), aliases: aliases.clone(), bytes, reads, writes, weight: quotas.weight }
+    }
+}
+
+impl From<&SavedNamespace> for Namespace {
+    fn from(saved: &SavedNamespace) -> Self {
+        let mut namespace = Self::new(NamespaceId(saved.id), &saved.name);
+        let quotas = &mut namespace.quotas;
+        [quotas.bytes, quotas.reads, quotas.writes] =
+            [saved.bytes, saved.reads, saved.writes].map(|quota| quota.unwrap_or(Quotas::UNLIMITED));
+        (quotas.weight, namespace.aliases) = (saved.weight, saved.aliases.clone());
+        namespace
+    }
+}
+
+/// The users, and whether the cluster was closed. It has hashes of public keys, and nothing secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SavedRules {
+    closed: bool,
+    users: BTreeMap<String, SavedUser>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SavedUser {
+    keys: Vec<SavedKey>,
+    grants: Vec<SavedGrant>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SavedKey {
+    #[serde(with = "as_hex")]
+    sha256: [u8; 32],
+    expires_ms: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SavedGrant {
+    right: Right,
+    /// `None`: the whole store.
+    namespace: Option<u32>,
+    /// Empty: the whole namespace.
+    #[serde(with = "as_hex")]
+    prefix: Vec<u8>,
+}
+
+impl From<Users> for SavedRules {
+    fn from(all: Users) -> Self {
+        let key = |key: UserKey| SavedKey { sha256: key.fingerprint.0, expires_ms: key.expires_ms };
+        let grant = |grant: Grant| SavedGrant {
+            right: grant.right(),
+            namespace: grant.namespace().map(|id| id.0),
+            prefix: grant.prefix().map(|prefix| prefix.to_vec()).unwrap_or_default(),
+        };
+        let user = |User { keys, grants }| SavedUser {
+            keys: keys.into_iter().map(key).collect(),
+            grants: grants.into_iter().map(grant).collect(),
+        };
+        Self { closed: all.mode == Mode::Closed, users: all.users.into_iter().map(|(name, one)| (name, user(one))).collect() }
+    }
+}
+
+impl From<&SavedRules> for Rules {
+    fn from(saved: &SavedRules) -> Self {
+        let key = |key: &SavedKey| UserKey { fingerprint: Fingerprint(key.sha256), expires_ms: key.expires_ms };
+        let grant = |SavedGrant { right, namespace, prefix }: &SavedGrant| {
+            let grant = if prefix.is_empty() { right.everywhere() } else { right.on_prefix(Bytes::copy_from_slice(prefix)) };
+            namespace.map_or(grant.clone(), |id| grant.within(NamespaceId(id)))
+        };
+        let user =
+            |one: &SavedUser| User { keys: one.keys.iter().map(key).collect(), grants: one.grants.iter().map(grant).collect() };
+        let users = saved.users.iter().map(|(name, one)| (name.clone(), user(one))).collect();
+        Self { users, ..Self::empty(Self::ASSUMED, if saved.closed { Mode::Closed } else { Mode::Open }) }
+    }
+}
+
+mod as_hex {
+    use serde::{Deserialize, Deserializer, Serializer, de};
+
+    pub fn serialize<S: Serializer>(bytes: &impl AsRef<[u8]>, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&hex::encode(bytes))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>, T: hex::FromHex<Error = hex::FromHexError>>(from: D) -> Result<T, D::Error> {
+        T::from_hex(String::deserialize(from)?).map_err(de::Error::custom)
+    }
+}

@@ -1,0 +1,80 @@
+//! Reads the pages of a backup from the cluster, one namespace after the other.
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
+use kontiki::{Change, ChangesOptions, Client, Error, ErrorKind, Lifetime, NamespaceId, ReadLevel, ScanOptions, Version, key};
+
+use crate::backup::{Entry, Manifest};
+use crate::lasting::lifetimes;
+use crate::log::say;
+
+/// One page on its way to the disk: its entries, and the key at which the next page starts (empty: there is none).
+pub struct Page {
+    pub changes: Vec<Entry>,
+    pub next: Bytes,
+    /// The namespace has been deleted meanwhile, and is left out.
+    pub deleted: Option<NamespaceId>,
+}
+
+type Pages = BoxStream<'static, Result<Page, Error>>;
+
+/// The pages from a key of the backup on. A namespace that `base` lacks is read whole.
+pub fn pages(client: &Client, manifest: &Manifest, base: Option<&Manifest>, from: Bytes) -> Pages {
+    let (version, after, is_internal) = (manifest.version, manifest.after(), manifest.has_internal_keys());
+    let (from, continued) = (manifest.internal(from), base.map(Manifest::namespace_ids).unwrap_or_default());
+    let (lowest, is_of_all) = (*manifest.header(1).versions().start(), manifest.only().is_none());
+    let (first, all) = (key::namespace_of(&from), manifest.namespaces());
+    let following = all.iter().skip(1).map(|next| key::internal(next.id, b"")).chain([Bytes::new()]);
+    let left = all.iter().zip(following).filter(|(namespace, _)| namespace.id >= first);
+    let each: Vec<_> = left.map(|(namespace, following)| (client.namespace_of(namespace), following)).collect();
+    let of_one = move |(client, following): (Client, Bytes)| {
+        let id = client.namespace_id();
+        let start = if id == first { from.slice(key::NAMESPACE_PREFIX_BYTES..) } else { Bytes::new() };
+        let stored = move |user: Bytes| if is_internal { key::internal(id, &user) } else { user };
+        let entry = move |entry: Entry| Entry { key: stored(entry.key), version: entry.version.max(lowest), ..entry };
+        let page = move |read: Result<Page, Error>| match read {
+            Ok(Page { changes, next, deleted }) => {
+                let next = if next.is_empty() { following.clone() } else { stored(next) };
+                Ok(Page { changes: changes.into_iter().map(entry).collect(), next, deleted })
+            }
+            Err(error) if error.kind() == ErrorKind::NoNamespace && is_of_all => {
+                say(&format!("kontiki: the namespace {id} was deleted meanwhile, and is left out"));
+                Ok(Page { changes: Vec::new(), next: following.clone(), deleted: Some(id) })
+            }
+            Err(error) => Err(error),
+        };
+        let until_error = |has_failed: &mut bool, read: Result<Page, Error>| {
+            std::future::ready((!std::mem::replace(has_failed, read.is_err())).then_some(read))
+        };
+        of_namespace(client, start, continued.contains(&id).then_some(after), version).scan(false, until_error).map(page)
+    };
+    stream::iter(each).flat_map(of_one).boxed()
+}
+
+/// With user keys: all rows at `version`, or the changes after another one.
+fn of_namespace(client: Client, from: Bytes, after: Option<Version>, version: Version) -> Pages {
+    let read = if let Some(after) = after {
+        let changes = client.changes(ChangesOptions::after(after).at(version).range(from, ""));
+        changes.map_ok(|page| (page.changes, page.resume)).boxed()
+    } else {
+        let put = |row: kontiki::Row| Change { key: row.key, value: Some(row.value), version: row.version };
+        let pages = client.scan_pages(ScanOptions::range(from, "").level(ReadLevel::Snapshot(version)));
+        pages.map_ok(move |page| (page.rows.into_iter().map(put).collect(), page.resume)).boxed()
+    };
+    let pages = read.map_ok(move |(changes, resume): (Vec<Change>, Option<Bytes>)| {
+        let client = client.clone();
+        async move {
+            let ends = lifetimes(&client, changes.iter().map(|change| change.key.clone()).collect(), version).await?;
+            let entry = |Change { key, value, version }| match ends.get(&key) {
+                None => Some(Entry { key, value, version, ttl_ms: None }),
+                Some(Lifetime::Timed { ttl_ms }) => Some(Entry { key, value, version, ttl_ms: Some(*ttl_ms) }),
+                // The base may hold an older value, which must not come back.
+                Some(Lifetime::Leased(_)) => after.map(|_| Entry { key, value: None, version, ttl_ms: None }),
+            };
+            Ok(Page { changes: changes.into_iter().filter_map(entry).collect(), next: resume.unwrap_or_default(), deleted: None })
+        }
+    });
+    // The next page is read meanwhile.
+    pages.try_buffered(2).boxed()
+}

@@ -1,0 +1,88 @@
+//! `namespace`: lists, creates, renames and deletes namespaces, and sets their quotas.
+
+use kontiki::access::{Mode, Right, relative_time};
+use kontiki::namespace::{Namespace, NamespaceList, Usage};
+use kontiki::{Client, NamespaceChange, Quotas};
+use serde_json::{Value, json};
+
+use super::user::unconfirmed;
+use crate::log::say;
+use crate::output::{self, Output, Stop};
+use crate::values::show_bytes;
+
+/// Makes a change, or lists the namespaces.
+pub async fn run(client: &Client, output: Output, change: Option<NamespaceChange>) -> Result<(), Stop> {
+    let Some(change) = change else { return list(&client.namespaces().await?, output) };
+    let changed = client.change_namespace(change.clone()).await?;
+    let unconfirmed = unconfirmed(&changed);
+    if matches!(change, NamespaceChange::Create { .. }) {
+        warn_of_wide_grants(client).await;
+    }
+    let human = || match &change {
+        NamespaceChange::Delete { name, now: false } => {
+            format!("done: {change}; its keys go in 24 hours, unless you run: kontiki namespace undelete {name}")
+        }
+        _ => format!("done: {change}"),
+    };
+    output
+        .confirm(human, || json!({ "change": change.to_string(), "rules_version": changed.version, "unconfirmed": unconfirmed }))
+}
+
+/// Names the users that may use a new namespace without a grant in it. The change does not depend on the answer.
+async fn warn_of_wide_grants(client: &Client) {
+    let Some(all) = client.users().await.ok().filter(|all| all.mode == Mode::Closed) else { return };
+    let wide = [Right::Read.everywhere(), Right::Write.everywhere()];
+    let users = all.users.iter().filter(|(_, user)| user.grants.iter().any(|grant| wide.contains(grant)));
+    let names: Vec<_> = users.map(|(name, _)| name.as_str()).collect();
+    if !names.is_empty() {
+        say(&format!(
+            "kontiki: grants on the whole store cover this namespace too: those of {}; grant with --namespace to keep teams apart",
+            names.join(", ")
+        ));
+    }
+}
+
+fn list(all: &NamespaceList, output: Output) -> Result<(), Stop> {
+    let with_usage = || all.namespaces.iter().map(|one| (one, all.usages.get(&one.id).copied().unwrap_or_default()));
+    let mut header = vec!["NAMESPACE", "ID", "SIZE", "READS/S", "WRITES/S", "WEIGHT"];
+    header.extend(all.namespaces.iter().any(|one| remark(one, all.now_ms).is_some()).then_some("REMARK"));
+    output.print(
+        || output::table(Some(&header), with_usage().map(|(one, usage)| cells(one, usage, all.now_ms))),
+        || json!({ "rules_version": all.version, "namespaces": with_usage().map(|(one, usage)| described(one, usage)).collect::<Value>() }),
+    )
+}
+
+fn cells(one: &Namespace, usage: Usage, now_ms: u64) -> Vec<String> {
+    let of = |used: u64, quota: u64, show: fn(u64) -> String| match quota {
+        Quotas::UNLIMITED => show(used),
+        quota => format!("{} of {}", show(used), show(quota)),
+    };
+    let cells = [
+        one.name.clone(),
+        one.id.to_string(),
+        of(usage.bytes, one.quotas.bytes, show_bytes),
+        of(usage.reads, one.quotas.reads, |count| count.to_string()),
+        of(usage.writes, one.quotas.writes, |count| count.to_string()),
+        one.quotas.weight.to_string(),
+    ];
+    cells.into_iter().chain(remark(one, now_ms)).collect()
+}
+
+fn remark(one: &Namespace, now_ms: u64) -> Option<String> {
+    match one.gone_at_ms {
+        Some(at_ms) => Some(format!("deleted: its keys go {}", relative_time(at_ms.max(now_ms + 1000), now_ms))),
+        None => (!one.aliases.is_empty()).then(|| format!("also called {}", one.aliases.join(", "))),
+    }
+}
+
+fn described(one: &Namespace, usage: Usage) -> Value {
+    let (limit, quotas) = (|quota: u64| (quota != Quotas::UNLIMITED).then_some(quota), one.quotas);
+    json!({
+        "namespace": one.name,
+        "id": one.id.0,
+        "aliases": one.aliases,
+        "gone_at_ms": one.gone_at_ms,
+        "quotas": { "bytes": limit(quotas.bytes), "reads": limit(quotas.reads), "writes": limit(quotas.writes), "weight": quotas.weight },
+        "usage": { "bytes": usage.bytes, "reads": usage.reads, "writes": usage.writes, "load_us": usage.load_us },
+    })
+}

@@ -1,0 +1,92 @@
+//! Writes rows in key order into namespaces, in batches that stay inside one partition.
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use kontiki::{Client, NamespaceId, WriteBatch, key};
+use tokio::sync::mpsc;
+
+use crate::failure::Failure;
+use crate::lasting::Kept;
+
+/// One write: several fit into a log entry.
+const BATCH_BYTES: usize = 512 * 1024;
+/// Operations of one write.
+const BATCH_ROWS: usize = 2048;
+/// Writes under way at once: they share fsyncs.
+const WRITES_AT_ONCE: usize = 16;
+
+/// A row, with the namespace that it had.
+pub type Found = Result<(NamespaceId, Kept), Failure>;
+
+/// Takes rows until the sender is gone or one fails. `target` gives the client for the rows of a namespace; `took` is told
+/// how many are durable.
+pub async fn fill(
+    mut rows: mpsc::Receiver<Found>,
+    mut target: impl AsyncFnMut(NamespaceId) -> Result<Client, Failure>,
+    mut took: impl FnMut(u64),
+) -> Result<u64, Failure> {
+    let (mut open, mut under_way, mut count) = (None::<(NamespaceId, Batch)>, FuturesUnordered::new(), 0);
+    while let Some(row) = rows.recv().await {
+        let (namespace, row) = row?;
+        let batch = match open.take() {
+            Some((of, batch)) if of == namespace && batch.takes(&row) => batch,
+            full => {
+                under_way.extend(full.map(|(_, batch)| batch.write()));
+                Batch::from(target(namespace).await?, &row.key)
+            }
+        };
+        open = Some((namespace, batch.with(row)));
+        while under_way.len() > WRITES_AT_ONCE {
+            count += under_way.next().await.transpose()?.unwrap_or_default();
+            took(count);
+        }
+    }
+    under_way.extend(open.map(|(_, batch)| batch.write()));
+    while let Some(rows) = under_way.next().await {
+        count += rows?;
+        took(count);
+    }
+    Ok(count)
+}
+
+struct Batch {
+    client: Client,
+    /// The user key at which its partition ends, if inside the namespace: a batch over a cut is a slower transaction.
+    cut: Option<Bytes>,
+    puts: WriteBatch,
+    bytes: usize,
+}
+
+impl Batch {
+    fn from(client: Client, first: &[u8]) -> Self {
+        let (id, map) = (client.namespace_id(), client.map());
+        let end = map.lookup(&key::internal(id, first)).map(|home| &home.range.end).filter(|end| key::namespace_of(end) == id);
+        Self { cut: end.map(|end| end.slice(key::NAMESPACE_PREFIX_BYTES..)), client, puts: WriteBatch::new(), bytes: 0 }
+    }
+
+    fn takes(&self, row: &Kept) -> bool {
+        let has_room = self.puts.len() < BATCH_ROWS && self.bytes + row.key.len() + row.value.len() <= BATCH_BYTES;
+        has_room && self.cut.as_ref().is_none_or(|cut| row.key < cut)
+    }
+
+    fn with(self, row: Kept) -> Self {
+        Self { bytes: self.bytes + row.key.len() + row.value.len(), puts: row.put(self.puts), ..self }
+    }
+
+    async fn write(self) -> Result<u64, Failure> {
+        let rows = self.puts.len() as u64;
+        self.client.write(self.puts).await?;
+        Ok(rows)
+    }
+}
+
+/// Sends what an iterator that reads files gives, from a thread that may wait for the disk.
+pub fn send(rows: impl Iterator<Item = Found>, to: &mpsc::Sender<Found>) {
+    for row in rows {
+        let failed = row.is_err();
+        if to.blocking_send(row).is_err() || failed {
+            return;
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Creates the namespaces of an old cluster in a new one, where they get ids of their own.
+
+use std::collections::BTreeMap;
+
+use kontiki::namespace::Namespace;
+use kontiki::{Client, NamespaceChange, NamespaceId, QuotaChange, Quotas};
+
+use crate::failure::Failure;
+use crate::log::say;
+
+/// The new namespaces, by their old ids.
+pub struct Targets {
+    default: Client,
+    old: Vec<Namespace>,
+    clients: BTreeMap<NamespaceId, Client>,
+}
+
+impl Targets {
+    /// Creates each with its names, and without quotas: those must not hold up its rows.
+    pub async fn create(default: &Client, old: Vec<Namespace>) -> Result<Self, Failure> {
+        let mut clients = BTreeMap::from([(NamespaceId::DEFAULT, default.clone())]);
+        for Namespace { id, name, aliases, .. } in old.iter().filter(|namespace| namespace.id != NamespaceId::DEFAULT) {
+            let first = aliases.first().unwrap_or(name);
+            clients.insert(*id, default.create_namespace(first, QuotaChange::default()).await?);
+            for to in aliases.iter().chain([name]).skip(1) {
+                default.change_namespace(NamespaceChange::Rename { name: first.clone(), to: to.clone(), keep: true }).await?;
+            }
+        }
+        Ok(Self { default: default.clone(), old, clients })
+    }
+
+    /// The client of a namespace that the old cluster is known to have had.
+    pub fn known(&self, old: NamespaceId) -> Option<&Client> {
+        self.clients.get(&old)
+    }
+
+    /// The client for the rows of a namespace. One of which only rows are left gets a name of its id.
+    pub async fn for_rows(&mut self, old: NamespaceId) -> Result<Client, Failure> {
+        if let Some(known) = self.known(old) {
+            return Ok(known.clone());
+        }
+        let name = format!("recovered-{old}");
+        say(&format!("kontiki: the name of the namespace {old} is lost; its keys are in {name}"));
+        let client = self.default.create_namespace(&name, QuotaChange::default()).await?;
+        self.clients.insert(old, client.clone());
+        Ok(client)
+    }
+
+    /// Sets the quotas, and deletes again what was deleted.
+    pub async fn finish(&self) -> Result<(), Failure> {
+        for Namespace { name, quotas, gone_at_ms, .. } in &self.old {
+            if *quotas != Quotas::default() {
+                self.default
+                    .change_namespace(NamespaceChange::SetQuotas { name: name.clone(), quotas: (*quotas).into() })
+                    .await?;
+            }
+            if gone_at_ms.is_some() {
+                self.default.change_namespace(NamespaceChange::Delete { name: name.clone(), now: false }).await?;
+            }
+        }
+        Ok(())
+    }
+}

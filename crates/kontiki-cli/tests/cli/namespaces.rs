@@ -1,0 +1,159 @@
+//! Namespaces on the command line: their life, and what backup, restore and `recover` keep of them.
+
+use std::process::Stdio;
+
+use tempfile::TempDir;
+
+use crate::{Server, command, run};
+
+/// Runs a line of words, and returns standard output.
+async fn ok(server: &Server, line: &str) -> String {
+    server.ok(&line.split(' ').collect::<Vec<_>>()).await
+}
+
+/// Checks that a line ends with this code and these words.
+async fn fails(server: &Server, line: &str, code: i32, words: &str) {
+    let (found, _, err) = server.run(&line.split(' ').collect::<Vec<_>>()).await;
+    assert!(found == Some(code) && err.contains(words), "{line}: {found:?} {err}");
+}
+
+/// `key=value` of each row that a scan with these options shows.
+async fn rows(server: &Server, options: &str) -> String {
+    let row = |line: &str| serde_json::from_str::<serde_json::Value>(line).expect("JSON");
+    let pair = |row: serde_json::Value| format!("{}={}", row["key"], row["value"]).replace('"', "");
+    ok(server, &format!("scan -o json {options}")).await.lines().map(row).map(pair).collect::<Vec<_>>().join(" ")
+}
+
+/// A folder whose `data` a command has built; the line ends with the option that takes that directory.
+async fn built(line: &str) -> TempDir {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (code, _, err) = run(command(&line.split(' ').collect::<Vec<_>>()).arg(folder.path().join("data"))).await;
+    assert_eq!(code, Some(0), "{line}: {err}");
+    folder
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_namespace_is_created_limited_renamed_and_deleted() {
+    let server = Server::start(&[], &[], Stdio::inherit()).await;
+    assert_eq!(ok(&server, "namespace create orders --bytes 1KiB --writes 500/s").await.lines().count(), 1);
+    ok(&server, "-n orders put k v").await;
+    let (code, out, _) = run(server.command(&["get", "k"]).env("KONTIKI_NAMESPACE", "orders")).await;
+    assert_eq!((code, out.as_str(), rows(&server, "-n default").await.as_str()), (Some(0), "v\n", ""));
+    fails(&server, "-n oders get k", 2, "there is no namespace oders").await;
+    fails(&server, "--namespace= get k", 2, "`` is no name of a namespace").await;
+    fails(&server, "namespace set orders --reads fast", 2, "give a whole number, such as 3, or unlimited").await;
+    fails(&server, "namespace create orders", 2, "exists already").await;
+
+    ok(&server, "namespace set orders --bytes 0 --writes unlimited").await;
+    fails(&server, "-n orders put k w", 7, "its quota is 0; delete something").await;
+    ok(&server, "namespace rename orders sales --keep").await;
+    let listed = ok(&server, "namespace list").await;
+    assert!(listed.contains("sales      ns2") && listed.contains(" of 0 B") && listed.contains("also called orders"), "{listed}");
+    assert!(ok(&server, "namespace delete orders").await.contains("its keys go in 24 hours"));
+    fails(&server, "-n sales get k", 2, "is deleted").await;
+    ok(&server, "namespace undelete sales").await;
+    assert_eq!(rows(&server, "-n sales").await, "k=v");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_of_one_namespace_is_restored_into_a_running_cluster_under_another_name() {
+    let (server, folder) = (Server::start(&[], &[], Stdio::inherit()).await, tempfile::tempdir().expect("a folder"));
+    let dir = folder.path().display();
+    let longest = "k".repeat(kontiki::limits::KEY_BYTES_MAX);
+    ok(&server, "namespace create orders --weight 3").await;
+    for line in ["put a default", "-n orders put a 1", "-n orders put b 1", &format!("-n orders put {longest} 1")] {
+        ok(&server, line).await;
+    }
+    assert!(ok(&server, &format!("-n orders backup --to {dir}/full")).await.contains("3 rows of the namespace orders"));
+    for line in ["-n orders delete b", "-n orders put c 2", &format!("-n orders backup --to {dir}/more --base {dir}/full")] {
+        ok(&server, line).await;
+    }
+    ok(&server, "-n orders put a later").await;
+    fails(&server, &format!("backup --to {dir}/wider --base {dir}/more"), 2, "is a backup of the namespace orders (ns2)").await;
+
+    fails(&server, &format!("restore --from {dir}/more --into orders"), 2, "a restore overwrites nothing").await;
+    assert!(ok(&server, &format!("restore --from {dir}/more --into copy")).await.starts_with("restored 3 rows of orders"));
+    assert_eq!(rows(&server, "-n copy").await, format!("a=1 c=2 {longest}=1"));
+    assert_eq!(rows(&server, "-n orders --limit 1").await, "a=later");
+
+    std::fs::write(folder.path().join("more/parts/000001"), "damaged").expect("written");
+    fails(&server, &format!("restore --from {dir}/more --into other"), 5, "nothing is restored").await;
+    let listed: serde_json::Value = serde_json::from_str(&ok(&server, "namespace list -o json").await).expect("JSON");
+    let names: Vec<_> = listed["namespaces"].as_array().expect("a list").iter().map(|one| &one["namespace"]).collect();
+    assert!(names == ["default", "orders", "copy"] && listed["namespaces"][2]["quotas"]["weight"] == 3, "{listed}");
+
+    ok(&server, &format!("backup --to {dir}/all")).await;
+    fails(&server, &format!("restore --from {dir}/all --into old"), 2, "with --namespace: default, orders, copy").await;
+    ok(&server, &format!("restore --from {dir}/all -n default --into old")).await;
+    assert_eq!(rows(&server, "-n old").await, "a=default");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_and_recover_keep_all_namespaces_with_their_users() {
+    let (folder, secret) = (tempfile::tempdir().expect("a folder"), run(&mut command(&["secret"])).await.1);
+    let dir = folder.path().display();
+    std::fs::write(folder.path().join("secret"), secret).expect("written");
+    let (file, root) = (format!("{dir}/secret"), format!("--secret-file {dir}/secret"));
+    let start = async |data| Server::start_in(data, &["--secret-file", &file], &[], Stdio::inherit()).await;
+    let old = start(tempfile::tempdir().expect("a folder")).await;
+    std::fs::write(folder.path().join("token"), ok(&old, &format!("user add billing {root}")).await).expect("written");
+    for line in [
+        "put k default",
+        &format!("backup --to {dir}/1"),
+        "namespace create gone",
+        "namespace create paused",
+        "namespace create orders --bytes 1GiB",
+        "namespace rename orders sales --keep",
+        "-n gone put k gone",
+        "-n gone user grant billing read",
+        "-n sales put k sales",
+        "-n sales user grant billing read",
+        "-n paused put k paused",
+        "-n paused put stale paused",
+        &format!("backup --to {dir}/2 --base {dir}/1"),
+        "-n paused delete stale",
+        "namespace delete paused",
+        "namespace delete gone --now",
+        &format!("backup --to {dir}/3 --base {dir}/2"),
+        "namespace undelete paused",
+        &format!("backup --to {dir}/4 --base {dir}/3 --part-bytes 1"),
+    ] {
+        ok(&old, &format!("{line} {root}")).await;
+    }
+    let Server { mut child, _folder: data, .. } = old;
+    child.kill().await.expect("killed");
+
+    let recover = format!("recover --force --from {}/data --to", data.path().display());
+    for line in [format!("restore --from {dir}/4 --data"), recover] {
+        let (new, billing) = (start(built(&line).await).await, format!("--token-file {dir}/token"));
+        for (name, expected) in [("default", "k=default"), ("paused", "k=paused"), ("orders", "k=sales")] {
+            assert_eq!(rows(&new, &format!("-n {name} {root}")).await, expected, "{line}");
+        }
+        assert_eq!(rows(&new, &format!("-n sales {billing}")).await, "k=sales");
+        fails(&new, "-n sales get k", 6, "no caller without a key").await;
+        fails(&new, &format!("-n paused get k {billing}"), 2, "no namespace paused that billing may use").await;
+        let listed = ok(&new, &format!("namespace list {root}")).await + &ok(&new, &format!("user list {root}")).await;
+        assert!(listed.contains("of 1.0 GiB") && listed.contains(" read in sales ") && !listed.contains("gone"), "{listed}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_of_all_leaves_out_a_namespace_that_is_deleted_meanwhile() {
+    let (server, folder) = (Server::start(&[], &[], Stdio::inherit()).await, tempfile::tempdir().expect("a folder"));
+    let (dir, large) = (folder.path().display(), "v".repeat(100_000));
+    for line in ["namespace create slow", "namespace create last", "-n last put k v", &format!("-n slow put k {large}")] {
+        ok(&server, line).await;
+    }
+    // The read leaves a debt of 24 seconds, which holds the backup up.
+    for line in ["namespace set slow --reads 1", "-n slow get k"] {
+        ok(&server, line).await;
+    }
+    let backup = format!("backup --to {dir}/all");
+    fails(&server, &format!("{backup} --timeout 1s"), 3, "the quota of reads of slow lets the backup read 4.0 KiB a second")
+        .await;
+    fails(&server, &format!("{backup} -n default"), 5, "with another --namespace").await;
+    ok(&server, "namespace delete slow").await;
+    assert!(ok(&server, &backup).await.contains("1 row of 2 namespaces"));
+    ok(&server, &format!("restore --from {dir}/all -n last --into copy")).await;
+    assert_eq!(rows(&server, "-n copy").await, "k=v");
+}

@@ -1,0 +1,70 @@
+//! Clients of other namespaces, and the calls that create, change and list namespaces.
+
+use kontiki_types::namespace::{
+    DEFAULT_NAME, Namespace, NamespaceChange, NamespaceList, QuotaChange, Selection, UsageQuery, Usages, check_name,
+};
+use kontiki_types::{CallError, Error, ErrorKind, NamespaceId, NodeId};
+
+use super::Client;
+use super::access::AccessChanged;
+
+/// Namespaces.
+impl Client {
+    /// The same client for the keys of a namespace: it shares connections, map, sessions and token. It keeps the id, so a
+    /// rename does not concern it. `ErrorKind::NoNamespace` if there is none in which the caller has a right.
+    pub async fn namespace(&self, name: &str) -> Result<Self, Error> {
+        if name == DEFAULT_NAME {
+            return Ok(self.in_namespace(NamespaceId::DEFAULT));
+        }
+        check_name(name)?;
+        let found = self.list_namespaces(Selection::Named(name.to_owned())).await?.namespaces.pop();
+        let found = found.ok_or_else(|| Error::new(ErrorKind::Internal, "the node has answered a name with no namespace"))?;
+        Ok(self.in_namespace(found.id))
+    }
+
+    /// The same client for a namespace that this cluster has listed.
+    pub fn namespace_of(&self, listed: &Namespace) -> Self {
+        self.in_namespace(listed.id)
+    }
+
+    /// The namespace of its keys.
+    pub fn namespace_id(&self) -> NamespaceId {
+        self.namespace
+    }
+
+    /// The namespaces in which the caller has a right, and what each takes; all, if it may observe.
+    pub async fn namespaces(&self) -> Result<NamespaceList, Error> {
+        self.list_namespaces(Selection::Measured).await
+    }
+
+    /// As [`Client::namespaces`], for some, or without asking all nodes for the usage.
+    pub async fn list_namespaces(&self, selection: Selection) -> Result<NamespaceList, Error> {
+        self.router().namespaces(&selection, self.call()).await.map_err(|error| self.failed(error))
+    }
+
+    /// Creates a namespace, and returns its client.
+    pub async fn create_namespace(&self, name: &str, quotas: QuotaChange) -> Result<Self, Error> {
+        self.change_namespace(NamespaceChange::Create { name: name.to_owned(), quotas }).await?;
+        self.namespace(name).await
+    }
+
+    /// Changes a namespace, and waits up to 5 s for all members to know it.
+    pub async fn change_namespace(&self, change: NamespaceChange) -> Result<AccessChanged, Error> {
+        let version = self.router().change_namespace(&change, self.call()).await.map_err(|error| self.failed(error))?;
+        Ok(self.confirmed(version).await)
+    }
+}
+
+/// For nodes.
+#[doc(hidden)]
+impl Client {
+    /// The same client for an id. The cluster must be at `Level::NAMESPACES` unless it is that of `default`.
+    pub fn in_namespace(&self, id: NamespaceId) -> Self {
+        Self { namespace: id.max(NamespaceId::DEFAULT), ..self.clone() }
+    }
+
+    /// What namespaces take of one node.
+    pub async fn usages_of(&self, node: NodeId, query: &UsageQuery) -> Result<Usages, CallError> {
+        self.router().usages(node, query, self.call()).await
+    }
+}

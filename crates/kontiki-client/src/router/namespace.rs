@@ -1,0 +1,34 @@
+//! The calls about namespaces. The leader of the system partition answers them; each node tells its own usage.
+
+use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
+use kontiki_types::{CallError, Level, NodeId};
+
+use super::access::system;
+use super::{Aim, Call, Failure, Router, Target};
+
+impl Router {
+    /// Waits until all nodes know namespaces: an older one would take every key for one of `default`.
+    pub(crate) async fn await_namespaces(&self, call: &mut Call) -> Result<(), CallError> {
+        self.await_level(Level::NAMESPACES, "namespaces", call).await
+    }
+
+    /// The newest namespaces.
+    pub(crate) async fn namespaces(&self, selection: &Selection, mut call: Call) -> Result<NamespaceList, CallError> {
+        self.await_namespaces(&mut call).await?;
+        let send = |target: &Target, (), time| target.endpoint.namespaces(selection.clone(), time);
+        Ok(self.perform(&mut call, Aim::Leader, system, send).await.map_err(Failure::into_call)?.1)
+    }
+
+    /// Changes a namespace exactly once, and returns the version of the rules.
+    pub(crate) async fn change_namespace(&self, change: &NamespaceChange, mut call: Call) -> Result<u64, CallError> {
+        change.check()?;
+        self.await_namespaces(&mut call).await?;
+        self.change_rules(call, |endpoint, after, time| endpoint.change_namespace(change.clone(), after, time)).await
+    }
+
+    /// What namespaces take of one node.
+    pub(crate) async fn usages(&self, node: NodeId, query: &UsageQuery, call: Call) -> Result<Usages, CallError> {
+        let map = self.map_with(node, &call).await;
+        self.ask_node(&map, node, &call, |endpoint, time| endpoint.usages(query.clone(), time), |_| node).await
+    }
+}

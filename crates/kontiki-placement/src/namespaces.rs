@@ -1,0 +1,120 @@
+//! Decides which namespaces get partitions of their own. Small ones share a partition, because a group costs memory and
+//! fsyncs; a partition comes to hold several whole namespaces, or a part of one.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use kontiki_types::namespace::{Namespaces, Usage, Usages};
+use kontiki_types::partitioning::{PartitionSettings, SplitLimit};
+use kontiki_types::{KeyRange, NamespaceId, PartitionMap, key};
+
+use crate::limits::AUTOMATIC_PARTITIONS_MAX;
+
+/// From this size on a namespace shares no partition.
+const LARGE_BYTES: u64 = 64 * 1024 * 1024;
+/// The same of its load, in us per second: a twentieth of a processor.
+const BUSY_US: u64 = 50_000;
+
+/// Whether a namespace with this usage is worth a group, if it lasts.
+pub fn is_busy(usage: &Usage) -> bool {
+    usage.load_us >= BUSY_US
+}
+
+/// The first bound of a namespace that is large, stays busy or is cut inside, across which it shares a partition.
+pub fn next_cut(
+    map: &PartitionMap,
+    table: &Namespaces,
+    settings: &PartitionSettings,
+    usages: &Usages,
+    stays_busy: impl Fn(NamespaceId) -> bool,
+) -> Option<Bytes> {
+    if map.partitions.len() >= AUTOMATIC_PARTITIONS_MAX {
+        return None;
+    }
+    let starts = map.partitions.iter().filter_map(|partition| key::split_internal(&partition.range.start));
+    let cut_inside: BTreeSet<_> = starts.filter(|(_, user)| !user.is_empty()).map(|(id, _)| id).collect();
+    let stands_alone = |id: &NamespaceId| {
+        let is_large = settings.split_size != SplitLimit::Off && usages.get(id).is_some_and(|usage| usage.bytes >= LARGE_BYTES);
+        is_large || cut_inside.contains(id) || (settings.split_load != SplitLimit::Off && stays_busy(*id))
+    };
+    let is_shared = |bound: &Bytes| {
+        map.lookup(bound).is_some_and(|around| {
+            let sides = [(&around.range.start, bound), (bound, &around.range.end)];
+            let holds_one = |keys: KeyRange| !keys.is_empty() && table.within(&keys).next().is_some();
+            sides.into_iter().all(|(start, end)| holds_one(KeyRange::new(start.clone(), end.clone())))
+        })
+    };
+    table.all().map(|namespace| namespace.id).filter(stands_alone).flat_map(bounds_of).find(is_shared)
+}
+
+/// The bounds that no automatic merge removes: those of namespaces, which [`next_cut`] might make again, and the `cuts` by
+/// hand in namespaces that are not gone.
+pub fn kept_bounds(table: &Namespaces, cuts: &BTreeSet<Bytes>) -> BTreeSet<Bytes> {
+    let own = table.all().filter(|_| table.is_used()).flat_map(|namespace| bounds_of(namespace.id));
+    own.chain(cuts.iter().filter(|cut| !table.is_gone(key::namespace_of(cut))).cloned()).collect()
+}
+
+/// Moves the cut of a partition that has grown too large to the start of its namespace, if others lie before that.
+pub fn between_namespaces(at: Bytes, partition: &KeyRange) -> Bytes {
+    let start = key::internal(key::namespace_of(&at), b"");
+    if start > partition.start { start } else { at }
+}
+
+fn bounds_of(id: NamespaceId) -> [Bytes; 2] {
+    let KeyRange { start, end } = KeyRange::namespace(id);
+    [start, end]
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_types::namespace::Namespace;
+    use kontiki_types::{Descriptor, NodeId, PartitionId};
+
+    use super::*;
+
+    /// The namespaces at whose starts a cluster is cut in the end. It has 1 to 6 without 4, and first a cut `inside` of one.
+    fn cuts(inside: Option<u32>, large: u32, busy: u32, settings: PartitionSettings) -> Vec<u32> {
+        let table = Namespaces::of(NamespaceId(7), [2, 3, 5, 6].map(|id| Namespace::new(NamespaceId(id), id.to_string())));
+        let mut usages = Usages::new();
+        usages.entry(NamespaceId(large)).or_default().bytes = LARGE_BYTES;
+        let mut starts = BTreeSet::from([Bytes::new(), key::internal(NamespaceId::DEFAULT, b"")]);
+        starts.extend(inside.map(|id| key::internal(NamespaceId(id), b"m")));
+        let mut made = Vec::new();
+        loop {
+            let ends = starts.iter().skip(1).cloned().chain([Bytes::new()]);
+            let one = |(id, (start, end))| Descriptor::new(PartitionId(id), KeyRange::new(start, end), &[NodeId(1)]);
+            let map = PartitionMap::new((1..).zip(starts.iter().cloned().zip(ends)).map(one).collect(), Vec::new());
+            let Some(at) = next_cut(&map, &table, &settings, &usages, |id| id.0 == busy) else { return made };
+            assert!(kept_bounds(&table, &BTreeSet::new()).contains(&at) && starts.insert(at.clone()), "{at:?}");
+            made.push(key::namespace_of(&at).0);
+        }
+    }
+
+    #[test]
+    fn a_namespace_is_cut_off_where_it_has_neighbours() {
+        let on = PartitionSettings::default();
+        assert_eq!(cuts(None, 0, 0, on), [0; 0]);
+        assert_eq!(cuts(Some(1), 0, 0, on), [2]);
+        assert_eq!(cuts(None, 3, 0, on), [3, 4]);
+        assert_eq!(cuts(None, 3, 5, on), [3, 4, 6]);
+        assert_eq!(cuts(None, 0, 6, on), [6]);
+        let mut off = on;
+        (off.split_size, off.split_load) = (SplitLimit::Off, SplitLimit::Off);
+        assert_eq!(cuts(Some(2), 3, 5, off), [2, 3]);
+    }
+
+    #[test]
+    fn a_cut_by_hand_goes_with_its_namespace() {
+        let [kept, gone] = [1, 2].map(|id| key::internal(NamespaceId(id), b"m"));
+        let bounds = kept_bounds(&Namespaces::of(NamespaceId(3), []), &[kept.clone(), gone.clone()].into());
+        assert!(bounds.contains(&kept) && !bounds.contains(&gone));
+    }
+
+    #[test]
+    fn a_shared_partition_is_halved_between_namespaces() {
+        let (shared, at) =
+            (KeyRange::new(key::internal(NamespaceId(2), b""), ""), |id, user| key::internal(NamespaceId(id), user));
+        assert_eq!(between_namespaces(at(3, b"m"), &shared), at(3, b""));
+        assert_eq!(between_namespaces(at(2, b"m"), &shared), at(2, b"m"));
+    }
+}

@@ -1,0 +1,143 @@
+//! Converts the messages of `namespace.proto`.
+
+use std::collections::BTreeMap;
+
+use kontiki_types::namespace::{
+    Namespace, NamespaceChange, NamespaceList, QuotaChange, Quotas, Selection, Usage, UsageQuery, Usages,
+};
+use kontiki_types::{NamespaceId, Reject};
+
+use crate::v1;
+use crate::v1::change_namespace_request::{Change, Delete, Empty, Rename};
+
+fn quotas_to(QuotaChange { bytes, reads, writes, weight, .. }: QuotaChange) -> v1::Quotas {
+    v1::Quotas { bytes, reads, writes, weight }
+}
+
+fn quotas(wire: v1::Quotas) -> QuotaChange {
+    let mut change = QuotaChange::default();
+    (change.bytes, change.reads, change.writes, change.weight) = (wire.bytes, wire.reads, wire.writes, wire.weight);
+    change
+}
+
+/// A change, to the wire. Fails for a kind that this crate does not know.
+pub fn change_request(change: NamespaceChange, after: u64) -> Result<v1::ChangeNamespaceRequest, Reject> {
+    let name = change.name().to_owned();
+    let change = match change {
+        NamespaceChange::Create { quotas, .. } => Change::Create(quotas_to(quotas)),
+        NamespaceChange::Rename { to, keep, .. } => Change::Rename(Rename { to, keep }),
+        NamespaceChange::SetQuotas { quotas, .. } => Change::SetQuotas(quotas_to(quotas)),
+        NamespaceChange::Delete { now, .. } => Change::Delete(Delete { now }),
+        NamespaceChange::Undelete { .. } => Change::Undelete(Empty {}),
+        NamespaceChange::Expire { .. } => Change::Expire(Empty {}),
+        other => return Err(Reject::invalid(format!("gRPC has no message for the change `{other}`"))),
+    };
+    Ok(v1::ChangeNamespaceRequest { name, change: Some(change), after_version: Some(after) })
+}
+
+impl TryFrom<v1::ChangeNamespaceRequest> for NamespaceChange {
+    type Error = Reject;
+
+    fn try_from(v1::ChangeNamespaceRequest { name, change, .. }: v1::ChangeNamespaceRequest) -> Result<Self, Reject> {
+        Ok(match change.ok_or_else(|| Reject::invalid("the request has no change that this node knows; give one"))? {
+            Change::Create(wire) => Self::Create { name, quotas: quotas(wire) },
+            Change::Rename(Rename { to, keep }) => Self::Rename { name, to, keep },
+            Change::SetQuotas(wire) => Self::SetQuotas { name, quotas: quotas(wire) },
+            Change::Delete(Delete { now }) => Self::Delete { name, now },
+            Change::Undelete(Empty {}) => Self::Undelete { name },
+            Change::Expire(Empty {}) => Self::Expire { name },
+        })
+    }
+}
+
+impl From<Selection> for v1::ListNamespacesRequest {
+    fn from(selection: Selection) -> Self {
+        let with_usage = selection == Selection::Measured;
+        Self { name: if let Selection::Named(name) = selection { Some(name) } else { None }, with_usage, local_only: true }
+    }
+}
+
+impl From<v1::ListNamespacesRequest> for Selection {
+    fn from(wire: v1::ListNamespacesRequest) -> Self {
+        wire.name.map_or(if wire.with_usage { Self::Measured } else { Self::All }, Self::Named)
+    }
+}
+
+/// Usages, to the wire.
+pub fn usages_to(usages: Usages) -> BTreeMap<u32, v1::Usage> {
+    let one = |Usage { bytes, reads, writes, load_us, .. }| v1::Usage { bytes, reads, writes, load_us };
+    usages.into_iter().map(|(id, usage)| (id.0, one(usage))).collect()
+}
+
+/// Usages.
+pub fn usages(wire: BTreeMap<u32, v1::Usage>) -> Usages {
+    let one = |wire: v1::Usage| {
+        let mut usage = Usage::default();
+        (usage.bytes, usage.reads, usage.writes, usage.load_us) = (wire.bytes, wire.reads, wire.writes, wire.load_us);
+        usage
+    };
+    wire.into_iter().map(|(id, usage)| (NamespaceId(id), one(usage))).collect()
+}
+
+impl From<NamespaceList> for v1::ListNamespacesResponse {
+    fn from(NamespaceList { version, namespaces, usages, now_ms, .. }: NamespaceList) -> Self {
+        let limit = |value: u64| (value != Quotas::UNLIMITED).then_some(value);
+        let one = |Namespace { id, name, aliases, quotas, gone_at_ms, .. }| {
+            let (bytes, reads, writes) = (limit(quotas.bytes), limit(quotas.reads), limit(quotas.writes));
+            let quotas = Some(v1::Quotas { bytes, reads, writes, weight: Some(quotas.weight) });
+            v1::Namespace { id: id.0, name, aliases, quotas, gone_at_ms }
+        };
+        Self { version, namespaces: namespaces.into_iter().map(one).collect(), usages: usages_to(usages), now_ms }
+    }
+}
+
+impl TryFrom<v1::ListNamespacesResponse> for NamespaceList {
+    type Error = Reject;
+
+    fn try_from(wire: v1::ListNamespacesResponse) -> Result<Self, Reject> {
+        let one = |wire: v1::Namespace| {
+            let mut namespace = Namespace::new(NamespaceId(wire.id), wire.name);
+            namespace.quotas = quotas(wire.quotas.unwrap_or_default()).applied_to(Quotas::default())?;
+            (namespace.aliases, namespace.gone_at_ms) = (wire.aliases, wire.gone_at_ms);
+            Ok(namespace)
+        };
+        let mut list = Self::default();
+        list.namespaces = wire.namespaces.into_iter().map(one).collect::<Result<_, Reject>>()?;
+        (list.version, list.usages, list.now_ms) = (wire.version, usages(wire.usages), wire.now_ms);
+        Ok(list)
+    }
+}
+
+impl From<UsageQuery> for v1::UsageRequest {
+    fn from(UsageQuery { only_limited, fresh }: UsageQuery) -> Self {
+        Self { only_limited, fresh_namespace_ids: fresh.into_iter().map(|id| id.0).collect() }
+    }
+}
+
+impl From<v1::UsageRequest> for UsageQuery {
+    fn from(wire: v1::UsageRequest) -> Self {
+        Self { only_limited: wire.only_limited, fresh: wire.fresh_namespace_ids.into_iter().map(NamespaceId).collect() }
+    }
+}
+
+/// A request with keys, which may name their namespace.
+pub trait Namespaced {
+    /// Its fields `namespace` and `namespace_id`.
+    fn namespace_fields(&mut self) -> (&mut String, &mut u32);
+}
+
+macro_rules! namespaced {
+    ($($request:ident)*) => {$(
+        impl Namespaced for v1::$request {
+            fn namespace_fields(&mut self) -> (&mut String, &mut u32) {
+                (&mut self.namespace, &mut self.namespace_id)
+            }
+        }
+    )*};
+}
+
+namespaced! {
+    GetRequest BatchGetRequest PutRequest DeleteRequest DeleteRangeRequest ScanRequest ChangesRequest WriteRequest
+    ValidateRequest OpenSessionRequest ClockRequest RenewRequest ListLeasesRequest LifetimesRequest CreateWatch
+    CheckWriteRequest ReshapeRequest
+}

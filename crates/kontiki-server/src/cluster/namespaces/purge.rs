@@ -1,0 +1,73 @@
+//! Deletes the keys of namespaces that are gone, in the partitions that this node leads.
+//!
+//! Nothing records that it is done: each new leader looks once. So a purge outlasts crashes, splits and merges, and also
+//! finds what a node with older rules has written meanwhile.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kontiki_raft::Group;
+use kontiki_types::read::{ReadData, Scan};
+use kontiki_types::{Bytes, CallError, KeyRange, Op, OpResult, Read, Write};
+use tokio::time::sleep;
+
+use crate::state::this_node::ThisNode;
+
+/// Ticks between two rounds. A namespace is purged in the round after the one that has seen it gone: writes under way have
+/// ended by then.
+const ROUND_TICKS: u32 = 5;
+/// After each page, so that other namespaces of the partition keep most of it.
+const PAGE_PAUSE: Duration = Duration::from_millis(50);
+
+/// Never ends.
+pub(super) async fn run(this: &ThisNode, tick: Duration) {
+    let mut seen = BTreeMap::new();
+    loop {
+        sleep(tick * ROUND_TICKS).await;
+        let (before, all): (_, Vec<_>) = (std::mem::take(&mut seen), this.access().policy().namespaces().gone().collect());
+        for group in this.replicas().into_iter().filter(Group::is_leader) {
+            let own = group.descriptor();
+            let gone: Vec<_> = all.iter().map(|keys| keys.intersect(&own.range)).filter(|keys| !keys.is_empty()).collect();
+            let is_done = match before.get(&own.id) {
+                Some((known, is_done)) if *known == gone => *is_done || purge(this, &group, &gone).await,
+                _ => false,
+            };
+            seen.insert(own.id, (gone, is_done));
+        }
+    }
+}
+
+/// Returns whether nothing is left.
+async fn purge(this: &ThisNode, group: &Group, gone: &[KeyRange]) -> bool {
+    for keys in gone {
+        if let Err(error) = delete(this, group, keys.clone()).await {
+            tracing::debug!(partition = %group.partition(), %error, "a namespace is not purged yet; it is tried again");
+            return false;
+        }
+    }
+    true
+}
+
+async fn delete(this: &ThisNode, group: &Group, mut left: KeyRange) -> Result<(), CallError> {
+    while let Some(start) = first_key(this, group, left.clone()).await? {
+        let ops = vec![Op::DeleteRange { start, end: left.end.clone() }];
+        let reply = group.write(Write { epoch: group.descriptor().epoch, request: None, conditions: Vec::new(), ops }).await?;
+        let Some(OpResult::DeletedRange { resume: Some(next), .. }) = reply.results.into_iter().next() else { break };
+        left.start = next;
+        sleep(PAGE_PAUSE).await;
+    }
+    Ok(())
+}
+
+/// Looks without a log entry: most ranges are empty already.
+async fn first_key(this: &ThisNode, group: &Group, mut range: KeyRange) -> Result<Option<Bytes>, CallError> {
+    loop {
+        let scan = Read::Scan(Scan { range: range.clone(), reverse: false, keys_only: true, rows_max: 1, bytes_max: 1 });
+        let reader = group.reader().clone();
+        match this.blocking(move || reader.read(&scan, None)).await??.data {
+            ReadData::Page { rows, resume: Some(next) } if rows.is_empty() => range.start = next,
+            ReadData::Page { rows, .. } => return Ok(rows.into_iter().next().map(|row| row.key)),
+            _ => return Ok(None),
+        }
+    }
+}

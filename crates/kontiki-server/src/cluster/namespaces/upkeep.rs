@@ -1,0 +1,71 @@
+//! What the leader of the system partition does about namespaces: it removes the deleted ones whose day is over, and
+//! cuts partitions at the bounds of those that should not share one.
+
+use std::collections::BTreeMap;
+
+use kontiki_placement::load::Periods;
+use kontiki_placement::namespaces::{is_busy, next_cut};
+use kontiki_raft::Group;
+use kontiki_types::namespace::NamespaceChange;
+use kontiki_types::{CallError, NamespaceId, PartitionId};
+use tokio::time::{Instant, sleep};
+
+use super::usage;
+use crate::cluster::access_change::change_namespace;
+use crate::cluster::reshape::Reshaper;
+use crate::cluster::system_write::leading;
+use crate::state::origin::Origin;
+use crate::state::this_node::ThisNode;
+
+/// Ticks between two looks.
+const LOOK_TICKS: u32 = 2;
+
+/// Never ends.
+pub(super) async fn run(this: &ThisNode, periods: Periods, cuts: bool) {
+    let mut busy_since = BTreeMap::new();
+    loop {
+        sleep(periods.tick * LOOK_TICKS).await;
+        let Ok(system) = leading(this, PartitionId::SYSTEM) else {
+            busy_since.clear();
+            continue;
+        };
+        if let Err(error) = expire(this).await {
+            tracing::info!(%error, "a deleted namespace is not removed yet");
+        }
+        if cuts && let Err(error) = cut(this, &system, periods, &mut busy_since).await {
+            tracing::info!(%error, "a namespace has no partitions of its own yet");
+        }
+    }
+}
+
+async fn expire(this: &ThisNode) -> Result<(), CallError> {
+    let now_ms = this.wall_ms();
+    let due: Vec<_> = {
+        let policy = this.access().policy();
+        let due = policy.namespaces().all().filter(|namespace| namespace.gone_at_ms.is_some_and(|at_ms| at_ms <= now_ms));
+        due.map(|namespace| NamespaceChange::Expire { name: namespace.name.clone() }).collect()
+    };
+    for change in due {
+        change_namespace(this, &Origin::EMBEDDED, &change, this.access().version()).await?;
+    }
+    Ok(())
+}
+
+async fn cut(
+    this: &ThisNode,
+    system: &Group,
+    periods: Periods,
+    busy_since: &mut BTreeMap<NamespaceId, Instant>,
+) -> Result<(), CallError> {
+    let (usages, now) = (usage::total(this).await, Instant::now());
+    let busy = usages.iter().filter(|(_, usage)| is_busy(usage));
+    *busy_since = busy.map(|(id, _)| (*id, busy_since.get(id).copied().unwrap_or(now))).collect();
+    let stays_busy = |id| busy_since.get(&id).is_some_and(|since| now - *since >= periods.window);
+    let held = this.held(system).await?;
+    let settings = held.partitioning.settings.unwrap_or_default();
+    let at = next_cut(&held.map, this.access().policy().namespaces(), &settings, &usages, stays_busy);
+    match at {
+        Some(at) => Reshaper::new(this, system)?.cut(&at, "namespace").await.map(drop),
+        None => Ok(()),
+    }
+}

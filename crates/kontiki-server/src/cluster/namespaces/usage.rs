@@ -1,0 +1,104 @@
+//! Sums the usage of namespaces over all nodes. Each node asks the others itself, so quotas hold without a leader.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use kontiki_types::namespace::{UsageQuery, Usages};
+use kontiki_types::{CallError, Denial, NamespaceId, NodeId};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::sizes;
+use crate::state::tenants::Crowd;
+use crate::state::this_node::ThisNode;
+
+/// A node that takes longer counts as silent.
+const ANSWER_WITHIN: Duration = Duration::from_millis(500);
+/// The last report of a silent node counts for so long: others lead its partitions by then.
+const REPORT_HOLDS: Duration = Duration::from_secs(5);
+/// A write to a full namespace waits so long for new figures.
+const REMEASURE_WITHIN: Duration = Duration::from_secs(1);
+/// Puts of one namespace that wait for them: each holds its values.
+const REMEASURE_PUTS_MAX: usize = 16;
+/// Between two such measurements: at least this, and three times what the last one has taken.
+const REMEASURE_PAUSE: Duration = Duration::from_millis(50);
+
+/// The usage on this node.
+pub(crate) async fn own(this: &ThisNode, query: &UsageQuery) -> Usages {
+    if !query.fresh.is_empty() {
+        sizes::refresh(this, &query.fresh).await;
+    }
+    let (mut usages, policy) = (sum([&sizes::led(this), &this.tenants().asked()]), this.access().policy());
+    usages.retain(|id, _| policy.namespaces().get(*id).is_some_and(|found| !query.only_limited || found.quotas.has_limit()));
+    usages
+}
+
+/// The usage on all nodes that answer.
+pub(crate) async fn total(this: &ThisNode) -> Usages {
+    let query = UsageQuery::default();
+    let (own, others) = tokio::join!(own(this, &query), of_others(this, &query));
+    sum(others.iter().map(|(_, usages)| usages).chain([&own]))
+}
+
+async fn of_others(this: &ThisNode, query: &UsageQuery) -> Vec<(NodeId, Usages)> {
+    let (Ok(client), map) = (this.client(ANSWER_WITHIN), this.map_copy().current()) else { return Vec::new() };
+    let others = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node());
+    let ask = async |node| Some((node, client.usages_of(node, query).await.ok()?));
+    join_all(others.map(|node| ask(node.id))).await.into_iter().flatten().collect()
+}
+
+fn sum<'a>(parts: impl IntoIterator<Item = &'a Usages>) -> Usages {
+    let mut all = Usages::new();
+    parts.into_iter().flatten().for_each(|(id, usage)| *all.entry(*id).or_default() += *usage);
+    all
+}
+
+/// Keeps the figures that quotas go by up to date, and never ends.
+pub(super) async fn exchange(this: &ThisNode, tick: Duration) {
+    let mut ticked = Instant::now();
+    loop {
+        sleep(tick).await;
+        this.tenants().tick(std::mem::replace(&mut ticked, Instant::now()).elapsed(), &sizes::led(this));
+        if this.access().policy().namespaces().all().any(|namespace| namespace.quotas.has_limit()) {
+            measure(this, Vec::new()).await;
+        }
+    }
+}
+
+async fn measure(this: &ThisNode, fresh: Vec<NamespaceId>) {
+    let (query, asked) = (UsageQuery { only_limited: true, fresh }, Instant::now());
+    let (own, others) = tokio::join!(own(this, &query), of_others(this, &query));
+    let mut heard = this.usage().heard.lock();
+    heard.extend(others.into_iter().map(|(node, usages)| (node, (asked, usages))));
+    heard.retain(|_, (asked, _)| asked.elapsed() < REPORT_HOLDS);
+    this.tenants().hear(&sum(heard.values().map(|(_, usages)| usages).chain([&own])), heard.len() + 1);
+}
+
+/// Checks that a namespace has room for a put. It is refused only by figures that are newer than the put, so a delete
+/// makes room at once; puts that come together share one measurement.
+pub(crate) async fn check_room(this: &ThisNode, id: NamespaceId) -> Result<(), CallError> {
+    if this.tenants().full(id).is_none() {
+        return Ok(());
+    }
+    let arrived = Instant::now();
+    let again = async {
+        let mut last = this.usage().remeasured.lock().await;
+        if last.is_none_or(|(began, _)| began <= arrived) {
+            sleep_until(last.map_or(arrived, |(_, next)| next)).await;
+            let began = Instant::now();
+            // Also if this caller stops waiting, the next one keeps the pause.
+            *last = Some((last.map_or(arrived, |(before, _)| before), began + REMEASURE_PAUSE));
+            measure(this, this.tenants().all_full()).await;
+            *last = Some((began, Instant::now() + REMEASURE_PAUSE.max(3 * began.elapsed())));
+        }
+    };
+    // A put that finds no place, or whose measurement takes longer, is judged by the last figures.
+    if let Some(_place) = this.tenants().join(id, Crowd::Measuring, REMEASURE_PUTS_MAX) {
+        let _ = timeout(REMEASURE_WITHIN, again).await;
+    }
+    let Some((bytes, quota)) = this.tenants().full(id) else { return Ok(()) };
+    let name = this.tenants().refuse_bytes(id);
+    let why = format!(
+        "the namespace {name} holds about {bytes} bytes, its quota is {quota}; delete something, or ask for more (kontiki namespace set {name} --bytes SIZE)"
+    );
+    Err(Denial::QuotaExceeded.because(why).into())
+}

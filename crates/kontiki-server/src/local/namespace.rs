@@ -1,0 +1,74 @@
+//! The calls of [`Local`] about namespaces, and what every call with keys passes for its namespace.
+
+use kontiki_raft::Group;
+use kontiki_types::access::Need;
+use kontiki_types::command::Route;
+use kontiki_types::namespace::{NamespaceList, Selection};
+use kontiki_types::txn::Txn;
+use kontiki_types::{CallError, NamespaceId, Op, Read, key};
+
+use super::Local;
+use crate::cluster::access_change;
+use crate::cluster::namespaces::usage;
+use crate::state::tenants::{Demand, Ticket};
+
+/// The namespace of the keys of a read; `None`: it has no key.
+pub(super) fn namespace_of(read: &Read) -> Option<NamespaceId> {
+    let key = match read {
+        Read::Get { keys } => keys.first()?,
+        Read::Scan(scan) => &scan.range.start,
+        Read::Changes(changes) => &changes.range.start,
+        Read::Clock => return None,
+    };
+    Some(key::namespace_of(key))
+}
+
+impl Local {
+    /// Checks that the namespace of a read is in use, and that the caller may make it.
+    #[inline]
+    pub(super) fn judge_read(&self, method: &'static str, route: Route, read: &Read) -> Result<(), CallError> {
+        namespace_of(read).map_or(Ok(()), |id| self.this.check_namespace(id))?;
+        self.judge(method, Need::Read(route.partition, read))
+    }
+
+    /// As [`Local::group`], for a call that names no key: its caller needs a right in a namespace of that partition.
+    pub(super) async fn group_in_reach(&self, method: &'static str, route: Route) -> Result<Group, CallError> {
+        let group = self.group(route).await?;
+        let own = group.descriptor();
+        // After a split the caller is told of the new bounds, and not that it lacks a right.
+        if self.this.tenants().is_used() && own.epoch.bounds == route.epoch.bounds {
+            self.judge(method, Need::Within(&own.range))?;
+        }
+        Ok(group)
+    }
+
+    /// Lets a write in by the quotas and the share of its namespace.
+    pub(super) async fn admit_write(&self, txn: &Txn) -> Result<Option<Ticket<'_>>, CallError> {
+        let id = txn.namespace();
+        let ops = || txn.write.ops.iter().chain(txn.otherwise.iter().flatten());
+        if ops().any(|op| matches!(op, Op::Put { .. } | Op::PutFor { .. } | Op::Append { .. })) {
+            usage::check_room(&self.this, id).await?;
+        }
+        Ok(self.this.tenants().admit(id, Demand::of_write(ops().count(), txn.size_bytes())).await?)
+    }
+
+    pub(super) async fn namespaces_now(&self, selection: Selection) -> Result<NamespaceList, CallError> {
+        let Self { this, origin } = self;
+        access_change::newest(this).await?;
+        self.judge("Namespaces/List", Need::Known)?;
+        let only = if let Selection::Named(name) = &selection { Some(this.namespace_called(origin, name)?) } else { None };
+        let is_shown = |id: NamespaceId| only.map_or_else(|| this.sees(origin, id), |only| only == id);
+        let mut list = NamespaceList::default();
+        if selection == Selection::Measured {
+            list.usages = usage::total(this).await;
+            list.usages.retain(|id, _| is_shown(*id));
+        }
+        let policy = this.access().policy();
+        list.namespaces = policy.namespaces().all().filter(|namespace| is_shown(namespace.id)).cloned().collect();
+        if only.is_some() && list.namespaces.is_empty() {
+            return Err(CallError::unavailable("the namespace has changed meanwhile; ask again"));
+        }
+        (list.version, list.now_ms) = (policy.rules().head.version, this.wall_ms());
+        Ok(list)
+    }
+}

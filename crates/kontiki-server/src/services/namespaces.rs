@@ -1,0 +1,82 @@
+//! `kontiki.v1.Namespaces`: lists and changes namespaces, and tells their usage to other nodes.
+
+use std::time::Duration;
+
+use kontiki_client::{Client, Endpoint as _};
+use kontiki_proto::convert::namespace::usages_to;
+use kontiki_proto::v1::namespaces_server::Namespaces;
+use kontiki_proto::{error, v1};
+use kontiki_types::{CallError, Error};
+use tonic::{Request, Response, Status};
+
+use super::{administering, origin, time_for};
+use crate::local::Local;
+
+/// `kontiki.v1.Namespaces`.
+pub(crate) struct NamespacesService {
+    local: Local,
+    client: Client,
+}
+
+fn failed(error: impl Into<CallError>) -> Status {
+    error::to_status(&error.into())
+}
+
+fn client_failed(error: Error) -> Status {
+    error::error_to_status(&error)
+}
+
+impl NamespacesService {
+    /// Answers for `local`; what the leader must do goes through `client`.
+    pub(crate) fn new(local: Local, client: Client) -> Self {
+        Self { local, client }
+    }
+
+    /// This node for the caller of a request, the time that it has, and its message.
+    fn open<T>(&self, request: Request<T>) -> (Local, Duration, T) {
+        (self.local.called_from(origin(request.extensions())), time_for(&request), request.into_inner())
+    }
+
+    fn counted<T>(&self, method: &'static str, result: Result<T, Status>) -> Result<Response<T>, Status> {
+        self.local.this().metrics().grpc(method, &result);
+        result.map(Response::new)
+    }
+}
+
+#[tonic::async_trait]
+impl Namespaces for NamespacesService {
+    async fn list(&self, request: Request<v1::ListNamespacesRequest>) -> Result<Response<v1::ListNamespacesResponse>, Status> {
+        let (local, time, message) = self.open(request);
+        let list = if message.local_only {
+            local.namespaces(message.into(), time).await.map_err(failed)
+        } else {
+            administering(&self.client, &local, time).list_namespaces(message.into()).await.map_err(client_failed)
+        };
+        self.counted("Namespaces/List", list.map(Into::into))
+    }
+
+    async fn change(
+        &self,
+        request: Request<v1::ChangeNamespaceRequest>,
+    ) -> Result<Response<v1::ChangeNamespaceResponse>, Status> {
+        let (local, time, message) = self.open(request);
+        let changed = match (message.after_version, message.try_into()) {
+            (_, Err(reject)) => Err(failed(reject)),
+            (Some(after), Ok(change)) => {
+                local.change_namespace(change, after, time).await.map(|version| (version, vec![])).map_err(failed)
+            }
+            (None, Ok(change)) => {
+                let changed = administering(&self.client, &local, time).change_namespace(change).await.map_err(client_failed);
+                changed.map(|changed| (changed.version, changed.unconfirmed.iter().map(|node| node.0).collect()))
+            }
+        };
+        let response = |(version, unconfirmed_node_ids)| v1::ChangeNamespaceResponse { version, unconfirmed_node_ids };
+        self.counted("Namespaces/Change", changed.map(response))
+    }
+
+    async fn usage(&self, request: Request<v1::UsageRequest>) -> Result<Response<v1::UsageResponse>, Status> {
+        let (local, time, message) = self.open(request);
+        let usages = local.usages(message.into(), time).await.map_err(failed);
+        self.counted("Namespaces/Usage", usages.map(|usages| v1::UsageResponse { usages: usages_to(usages) }))
+    }
+}

@@ -1,0 +1,294 @@
+//! What each namespace takes of this node, and whether its next call may begin.
+//!
+//! ```text
+//!   call ── bytes ── rate ── share ──> Ticket ── dropped at the answer ──> counts, and the next call that waits
+//!            │        │       └─ waits in the queue of its namespace; `Overloaded` after a quarter of a second
+//!            │        └─ `Overloaded`, with the time until it has credit
+//!            └─ full: the caller measures again before it refuses
+//! ```
+//!
+//! **Invariant:** in a cluster that has never had namespaces or quotas, a call reads one atomic and nothing else.
+
+mod counts;
+mod rate;
+mod shares;
+mod window;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use kontiki_placement::load::price;
+use kontiki_types::namespace::{Namespace, Namespaces, Quotas, Usage, Usages};
+use kontiki_types::read::ReadData;
+use kontiki_types::{NamespaceId, Read, Retry, Row};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+
+pub(crate) use self::counts::{Counts, Kind, Limit};
+use self::rate::Rate;
+use self::shares::{Charge, Entry, Shares};
+
+/// A read counts once for so many bytes.
+const READ_UNIT_BYTES: u64 = 4096;
+/// A write counts once for so many bytes.
+const WRITE_UNIT_BYTES: u64 = 1024;
+/// How long a call waits for its turn.
+const WAITS_MAX: Duration = Duration::from_millis(250);
+/// When a caller that has not got its turn should come back, in ms.
+const RETRY_AFTER_MS: u64 = 100;
+/// The rows by which a page is priced at most. Their number is not known before it is read.
+const PRICED_ROWS_MAX: u32 = 1000;
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct Tenants {
+    is_used: AtomicBool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    all: BTreeMap<NamespaceId, Tenant>,
+    shares: Shares,
+}
+
+#[derive(Default)]
+struct Tenant {
+    name: String,
+    quotas: Quotas,
+    /// Its bytes on all nodes, as last heard.
+    bytes: u64,
+    reads: Rate,
+    writes: Rate,
+    /// What it has asked of this node since the last tick, and per second before that.
+    asking: Usage,
+    asked: Usage,
+    written_at: Option<Instant>,
+    /// By [`Crowd`]: each of its calls there holds a clone.
+    crowds: [Arc<()>; 2],
+    counts: Counts,
+}
+
+/// Where calls of one namespace gather outside of its share.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Crowd {
+    /// Puts that wait for a new estimate of its bytes.
+    Measuring,
+    /// Calls that this node makes to others for it.
+    Forwarded,
+}
+
+/// What a call takes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Demand {
+    kind: Kind,
+    price_ns: u64,
+    bytes: u64,
+}
+
+impl Demand {
+    /// Of a read. Its bytes are counted when it is answered.
+    pub(crate) fn of_read(read: &Read) -> Self {
+        let page = |rows_max: u32| (Kind::Scan, price::scan_ns(rows_max.min(PRICED_ROWS_MAX) as usize));
+        let (kind, price_ns) = match read {
+            Read::Get { keys } => (Kind::Read, price::read_ns(keys.len())),
+            Read::Clock => (Kind::Read, price::read_ns(0)),
+            Read::Scan(scan) => page(scan.rows_max),
+            Read::Changes(changes) => page(changes.rows_max),
+        };
+        Self { kind, price_ns, bytes: 0 }
+    }
+
+    /// Of a write of `keys` keys, with `bytes` in all.
+    pub(crate) fn of_write(keys: usize, bytes: usize) -> Self {
+        Self { kind: Kind::Write, price_ns: price::write_ns(keys, bytes), bytes: bytes as u64 }
+    }
+}
+
+impl Tenants {
+    /// Whether calls are counted and limited by namespace.
+    #[inline]
+    pub(crate) fn is_used(&self) -> bool {
+        self.is_used.load(Ordering::Acquire)
+    }
+
+    /// Takes the names and quotas of a new table.
+    pub(crate) fn adopt(&self, table: &Namespaces) {
+        let all = &mut self.state.lock().all;
+        all.retain(|id, _| table.is_used() && table.get(*id).is_some());
+        for Namespace { id, name, quotas, .. } in table.all().filter(|_| table.is_used()) {
+            let tenant = all.entry(*id).or_default();
+            tenant.name.clone_from(name);
+            tenant.quotas = *quotas;
+            tenant.reads.set_quota(quotas.reads);
+            tenant.writes.set_quota(quotas.writes);
+        }
+        self.is_used.store(table.is_used(), Ordering::Release);
+    }
+
+    /// Lets a call in, at once or when its turn has come. `None`: the namespace is not known.
+    pub(crate) async fn admit(&self, id: NamespaceId, demand: Demand) -> Result<Option<Ticket<'_>>, Retry> {
+        let arrived = Instant::now();
+        let entry = {
+            let State { all, shares } = &mut *self.state.lock();
+            let Some(tenant) = all.get_mut(&id) else { return Ok(None) };
+            tenant.take(demand, arrived)?;
+            shares.enter(id, tenant.quotas.weight, demand.kind, demand.price_ns, arrived)
+        };
+        let (charge, began) = match entry {
+            Entry::Now(charge) => (Some(charge), arrived),
+            Entry::Later(turn) => (timeout(WAITS_MAX, turn).await.ok().and_then(Result::ok), Instant::now()),
+            Entry::Full => (None, arrived),
+        };
+        let Some(charge) = charge else {
+            let name = self.with(id, |tenant| tenant.refuse(Limit::Share)).unwrap_or_default();
+            let what = format!("the wait in ms of the namespace {name}, which asks for more than its share of this node,");
+            return Err(Retry::Overloaded { what, limit: WAITS_MAX.as_millis() as u64, retry_after_ms: RETRY_AFTER_MS });
+        };
+        Ok(Some(Ticket { tenants: self, id, demand, charge, arrived, began }))
+    }
+
+    /// The bytes and the quota of a namespace that has reached it, by the last figures.
+    pub(crate) fn full(&self, id: NamespaceId) -> Option<(u64, u64)> {
+        self.with(id, |tenant| tenant.is_full().then_some((tenant.bytes, tenant.quotas.bytes)))?
+    }
+
+    /// All namespaces that have.
+    pub(crate) fn all_full(&self) -> Vec<NamespaceId> {
+        self.state.lock().all.iter().filter(|(_, tenant)| tenant.is_full()).map(|(id, _)| *id).collect()
+    }
+
+    /// A place in a crowd, for as long as it is held; `None`: the namespace has `most` already.
+    pub(crate) fn join(&self, id: NamespaceId, crowd: Crowd, most: usize) -> Option<Arc<()>> {
+        let place = self.with(id, |tenant| tenant.crowds[crowd as usize].clone()).unwrap_or_default();
+        (Arc::strong_count(&place) <= most + 1).then_some(place)
+    }
+
+    /// Counts a write that is refused for the bytes of its namespace, and returns the name of that.
+    pub(crate) fn refuse_bytes(&self, id: NamespaceId) -> String {
+        self.with(id, |tenant| tenant.refuse(Limit::Bytes)).unwrap_or_default()
+    }
+
+    /// Notes a write that has been let in on another node.
+    pub(crate) fn note_written(&self, id: NamespaceId) {
+        self.with(id, |tenant| tenant.written_at = Some(Instant::now()));
+    }
+
+    /// When the last write of a namespace began or ended here.
+    pub(crate) fn written_at(&self, id: NamespaceId) -> Option<Instant> {
+        self.with(id, |tenant| tenant.written_at)?
+    }
+
+    /// Ends a period of counting calls, and takes the bytes of the partitions that are led here.
+    pub(crate) fn tick(&self, elapsed: Duration, led: &Usages) {
+        let per_second = |count: u64| (count as f64 / elapsed.as_secs_f64().max(0.001)).round() as u64;
+        for (id, tenant) in &mut self.state.lock().all {
+            let Usage { reads, writes, load_us, .. } = std::mem::take(&mut tenant.asking);
+            let asked = &mut tenant.asked;
+            (asked.reads, asked.writes, asked.load_us) = (per_second(reads), per_second(writes), per_second(load_us));
+            tenant.counts.led_bytes = led.get(id).map_or(0, |usage| usage.bytes);
+        }
+    }
+
+    /// The calls per second of each namespace that has made any.
+    pub(crate) fn asked(&self) -> Usages {
+        let all = &self.state.lock().all;
+        all.iter().filter(|(_, tenant)| tenant.asked != Usage::default()).map(|(id, tenant)| (*id, tenant.asked)).collect()
+    }
+
+    /// Takes the usage of the limited namespaces on all `nodes`, this one among them, and derives its part of each rate.
+    pub(crate) fn hear(&self, total: &Usages, nodes: usize) {
+        for (id, tenant) in &mut self.state.lock().all {
+            let total = total.get(id).copied().unwrap_or_default();
+            tenant.bytes = total.bytes;
+            tenant.reads.divide(tenant.asked.reads, total.reads, nodes);
+            tenant.writes.divide(tenant.asked.writes, total.writes, nodes);
+        }
+    }
+
+    /// The name and the counts of each namespace.
+    pub(crate) fn counts(&self) -> Vec<(String, Counts)> {
+        self.state.lock().all.values().map(|tenant| (tenant.name.clone(), tenant.counts.clone())).collect()
+    }
+
+    fn with<T>(&self, id: NamespaceId, look: impl FnOnce(&mut Tenant) -> T) -> Option<T> {
+        self.state.lock().all.get_mut(&id).map(look)
+    }
+}
+
+impl Tenant {
+    fn is_full(&self) -> bool {
+        self.bytes >= self.quotas.bytes
+    }
+
+    /// Counts a call as asked for, and takes it from its rate.
+    fn take(&mut self, demand: Demand, now: Instant) -> Result<(), Retry> {
+        let (rate, asking, unit_bytes, what) = match demand.kind {
+            Kind::Write => (&mut self.writes, &mut self.asking.writes, WRITE_UNIT_BYTES, "writes"),
+            Kind::Read | Kind::Scan => (&mut self.reads, &mut self.asking.reads, READ_UNIT_BYTES, "reads"),
+        };
+        let (units, limit) = (demand.bytes.div_ceil(unit_bytes).max(1), rate.quota());
+        *asking += units;
+        if let Err(wait) = rate.take(units, now) {
+            let what = format!("the quota of {what} per second of the namespace {}", self.refuse(Limit::Rate));
+            return Err(Retry::Overloaded { what, limit, retry_after_ms: wait.as_millis() as u64 });
+        }
+        if demand.kind == Kind::Write {
+            self.written_at = Some(now);
+        }
+        Ok(())
+    }
+
+    fn refuse(&mut self, limit: Limit) -> String {
+        self.counts.refusals[limit as usize] += 1;
+        self.name.clone()
+    }
+}
+
+/// A call that was let in. Dropping it ends the call.
+pub(crate) struct Ticket<'a> {
+    tenants: &'a Tenants,
+    id: NamespaceId,
+    demand: Demand,
+    charge: Charge,
+    arrived: Instant,
+    /// When its turn came.
+    began: Instant,
+}
+
+impl Ticket<'_> {
+    /// Notes what a read returns.
+    pub(crate) fn answered(&mut self, data: &ReadData) {
+        let size = |row: &Row| row.key.len() + row.value.len();
+        let (bytes, rows): (usize, _) = match data {
+            ReadData::Values(rows) => (rows.iter().flatten().map(size).sum(), None),
+            ReadData::Page { rows, .. } => (rows.iter().map(size).sum(), Some(rows.len())),
+            ReadData::Changes { changes, .. } => {
+                let sizes = changes.iter().map(|change| change.key.len() + change.value.as_ref().map_or(0, |value| value.len()));
+                (sizes.sum(), Some(changes.len()))
+            }
+            ReadData::Clock => (0, None),
+        };
+        (self.demand.bytes, self.demand.price_ns) = (bytes as u64, rows.map_or(self.demand.price_ns, price::scan_ns));
+    }
+}
+
+impl Drop for Ticket<'_> {
+    fn drop(&mut self) {
+        let (now, Demand { kind, price_ns, bytes }) = (Instant::now(), self.demand);
+        let State { all, shares } = &mut *self.tenants.state.lock();
+        shares.leave(self.id, kind, self.charge, now - self.began, now);
+        let Some(tenant) = all.get_mut(&self.id) else { return };
+        tenant.counts.note(kind, bytes, now - self.arrived);
+        tenant.asking.load_us += price_ns / 1000;
+        if kind == Kind::Write {
+            tenant.written_at = Some(now);
+        } else {
+            let further = bytes.div_ceil(READ_UNIT_BYTES).saturating_sub(1);
+            tenant.asking.reads += further;
+            tenant.reads.owe(further);
+        }
+    }
+}

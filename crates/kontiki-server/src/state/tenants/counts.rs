@@ -1,0 +1,77 @@
+//! What a node counts of one namespace since its start, for the metrics.
+
+use std::time::Duration;
+
+/// The upper bound of the first bucket of times, in us; each further one is twice the one before.
+const FIRST_BUCKET_US: u128 = 50;
+/// From 50 us to 26 s, and one for all that is longer.
+const BUCKETS: usize = 21;
+
+/// The kinds of calls. Each has a share of its own, so no get waits behind the scans of its namespace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Read,
+    Scan,
+    Write,
+}
+
+impl Kind {
+    /// Each with its label, in the order of their numbers.
+    pub(crate) const NAMED: [(Self, &str); 3] = [(Self::Read, "read"), (Self::Scan, "scan"), (Self::Write, "write")];
+}
+
+/// What has refused a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Limit {
+    Bytes,
+    Rate,
+    Share,
+}
+
+impl Limit {
+    /// Each with its label, in the order of their numbers.
+    pub(crate) const NAMED: [(Self, &str); 3] = [(Self::Bytes, "bytes"), (Self::Rate, "rate"), (Self::Share, "share")];
+}
+
+/// See the module.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Counts {
+    /// By [`Kind`].
+    pub(crate) calls: [u64; 3],
+    /// By [`Kind`].
+    pub(crate) bytes: [u64; 3],
+    /// By [`Limit`].
+    pub(crate) refusals: [u64; 3],
+    /// Its size in the partitions that this node leads.
+    pub(crate) led_bytes: u64,
+    /// The time of all calls.
+    pub(crate) took: Duration,
+    by_time: [u64; BUCKETS],
+}
+
+impl Counts {
+    pub(super) fn note(&mut self, kind: Kind, bytes: u64, took: Duration) {
+        self.calls[kind as usize] += 1;
+        self.bytes[kind as usize] += bytes;
+        self.took += took;
+        let bucket = took.as_micros().div_ceil(FIRST_BUCKET_US).next_power_of_two().ilog2();
+        self.by_time[(bucket as usize).min(BUCKETS - 1)] += 1;
+    }
+
+    /// The calls that were timed.
+    pub(crate) fn timed(&self) -> u64 {
+        self.by_time.iter().sum()
+    }
+
+    /// Adds the times of another namespace.
+    pub(crate) fn add_times(&mut self, other: &Self) {
+        self.took += other.took;
+        self.by_time.iter_mut().zip(other.by_time).for_each(|(own, count)| *own += count);
+    }
+
+    /// The upper bound of each bucket in seconds, and its calls.
+    pub(crate) fn buckets(&self) -> Vec<(f64, u64)> {
+        let bound = |at: usize| if at == BUCKETS - 1 { f64::MAX } else { (FIRST_BUCKET_US << at) as f64 / 1e6 };
+        self.by_time.iter().enumerate().map(|(at, count)| (bound(at), *count)).collect()
+    }
+}

@@ -1,0 +1,100 @@
+//! A token bucket for this node's part of a rate that holds for the whole cluster.
+
+use std::time::Duration;
+
+use kontiki_types::namespace::Quotas;
+use tokio::time::Instant;
+
+/// Each node counts as asking for one part in this many of an even share, so that the first calls at an idle one pass.
+const RESERVE_PARTS: f64 = 10.0;
+/// The shortest and the longest wait that a refusal names, in seconds.
+const WAITS: (f64, f64) = (0.02, 1.0);
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Rate {
+    quota: u64,
+    /// This node's fraction of it.
+    fraction: f64,
+    /// Units in hand: at most those of a second, and below zero after a large call.
+    credit: f64,
+    filled: Option<Instant>,
+}
+
+impl Default for Rate {
+    fn default() -> Self {
+        Self { quota: Quotas::UNLIMITED, fraction: 1.0, credit: 0.0, filled: None }
+    }
+}
+
+impl Rate {
+    pub(super) fn quota(&self) -> u64 {
+        self.quota
+    }
+
+    /// A new quota forgives what is owed under the old one.
+    pub(super) fn set_quota(&mut self, quota: u64) {
+        if quota != self.quota {
+            (self.quota, self.filled) = (quota, None);
+        }
+    }
+
+    /// Takes the fraction of the quota that this node has of the demand on all `nodes`.
+    pub(super) fn divide(&mut self, own: u64, total: u64, nodes: usize) {
+        let (nodes, reserves) = (nodes.max(1) as f64, self.quota as f64 / RESERVE_PARTS);
+        self.fraction = (own as f64 + reserves / nodes) / (total.max(own) as f64 + reserves);
+    }
+
+    /// Takes units if there is any credit: a call that is larger than a second's passes too. Else says when to come back.
+    pub(super) fn take(&mut self, units: u64, now: Instant) -> Result<(), Duration> {
+        if self.quota == Quotas::UNLIMITED {
+            return Ok(());
+        }
+        let per_second = self.quota as f64 * self.fraction;
+        let earned = self.filled.replace(now).map(|filled| (now - filled).as_secs_f64() * per_second);
+        self.credit = earned.map_or(per_second, |earned| per_second.min(self.credit + earned));
+        if self.credit <= 0.0 {
+            return Err(Duration::from_secs_f64((-self.credit / per_second).clamp(WAITS.0, WAITS.1)));
+        }
+        self.owe(units);
+        Ok(())
+    }
+
+    /// Takes units, with or without credit.
+    pub(super) fn owe(&mut self, units: u64) {
+        self.credit -= units as f64;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The units that pass in ten seconds, of calls that come every ms.
+    fn passed(rate: &mut Rate, units: u64) -> u64 {
+        let start = Instant::now();
+        (0..10_000).filter(|ms| rate.take(units, start + Duration::from_millis(*ms)).is_ok()).count() as u64 * units
+    }
+
+    #[test]
+    fn the_nodes_together_pass_the_quota_and_one_second_of_it() {
+        let of_node = |own| {
+            let mut rate = Rate::default();
+            rate.set_quota(100);
+            rate.divide(own, 4000, 3);
+            passed(&mut rate, 1)
+        };
+        assert_eq!([3000, 1000, 0].map(of_node), [824, 276, 1]);
+    }
+
+    #[test]
+    fn a_large_call_passes_and_is_paid_off_unless_the_quota_changes() {
+        let mut rate = Rate::default();
+        assert_eq!(passed(&mut rate, 1), 10_000);
+        rate.set_quota(10);
+        assert_eq!(passed(&mut rate, 1000), 1000);
+        assert_eq!(rate.take(1, Instant::now()), Err(Duration::from_secs(1)));
+        rate.set_quota(20);
+        assert_eq!(rate.take(1, Instant::now()), Ok(()));
+    }
+}

@@ -1,0 +1,297 @@
+//! Namespaces as data: names, quotas, and the table of all. The table has the version of the rules and travels with them.
+//!
+//! ```text
+//!   create ──> in use ── delete ──> deleted: callers are refused ── 24 h ──> gone: no record; leaders delete its keys
+//!                 ^──── undelete ─────┘
+//! ```
+//!
+//! **Invariant:** an id is never given twice, so no caller reaches the keys or the grants of a namespace that is gone.
+
+mod change;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::change::NamespaceChange;
+use crate::limits::{NAMESPACE_NAME_BYTES_MAX, NAMESPACE_WEIGHT_MAX};
+use crate::{KeyRange, NamespaceId, Reject, key};
+
+/// The name of [`NamespaceId::DEFAULT`].
+pub const DEFAULT_NAME: &str = "default";
+/// The id of the first namespace that is created.
+const FIRST: NamespaceId = NamespaceId(2);
+
+/// Checks that a text can be the name of a namespace.
+pub fn check_name(name: &str) -> Result<(), Reject> {
+    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
+    if (1..=NAMESPACE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    let name = key::display(name.as_bytes());
+    Err(Reject::invalid(format!(
+        "`{name}` is no name of a namespace; give 1 to {NAMESPACE_NAME_BYTES_MAX} characters of a-z 0-9 . _ -"
+    )))
+}
+
+/// What a namespace may take of its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Quotas {
+    /// Bytes of keys and values of the newest versions. From there on, puts are refused.
+    pub bytes: u64,
+    /// Reads per second in the whole cluster. A read counts once for each 4 KiB that it returns.
+    pub reads: u64,
+    /// Writes per second in the whole cluster. A write counts once for each KiB.
+    pub writes: u64,
+    /// Its share of a busy node, relative to those of the others.
+    pub weight: u32,
+}
+
+impl Quotas {
+    /// The value of `bytes`, `reads` or `writes` that sets no limit.
+    pub const UNLIMITED: u64 = u64::MAX;
+
+    /// Whether any of the three has a limit.
+    pub fn has_limit(&self) -> bool {
+        self.bytes.min(self.reads).min(self.writes) < Self::UNLIMITED
+    }
+}
+
+/// No limits, and a weight of 1.
+impl Default for Quotas {
+    fn default() -> Self {
+        Self { bytes: Self::UNLIMITED, reads: Self::UNLIMITED, writes: Self::UNLIMITED, weight: 1 }
+    }
+}
+
+/// New values for some quotas; the others stay.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+#[must_use]
+pub struct QuotaChange {
+    /// See [`Quotas::bytes`].
+    pub bytes: Option<u64>,
+    /// See [`Quotas::reads`].
+    pub reads: Option<u64>,
+    /// See [`Quotas::writes`].
+    pub writes: Option<u64>,
+    /// See [`Quotas::weight`].
+    pub weight: Option<u32>,
+}
+
+impl QuotaChange {
+    /// Sets [`Quotas::bytes`].
+    pub fn bytes(self, bytes: u64) -> Self {
+        Self { bytes: Some(bytes), ..self }
+    }
+
+    /// Sets [`Quotas::reads`].
+    pub fn reads(self, reads: u64) -> Self {
+        Self { reads: Some(reads), ..self }
+    }
+
+    /// Sets [`Quotas::writes`].
+    pub fn writes(self, writes: u64) -> Self {
+        Self { writes: Some(writes), ..self }
+    }
+
+    /// Sets [`Quotas::weight`].
+    pub fn weight(self, weight: u32) -> Self {
+        Self { weight: Some(weight), ..self }
+    }
+
+    /// The quotas after this change.
+    pub fn applied_to(self, old: Quotas) -> Result<Quotas, Reject> {
+        if self.reads == Some(0) || self.writes == Some(0) {
+            return Err(Reject::invalid("a rate of 0 would make callers wait for ever; give 1 or more, or revoke the right"));
+        }
+        if let Some(weight) = self.weight.filter(|weight| !(1..=NAMESPACE_WEIGHT_MAX).contains(weight)) {
+            return Err(Reject::invalid(format!("the weight is {weight}; give 1 to {NAMESPACE_WEIGHT_MAX}")));
+        }
+        Ok(Quotas {
+            bytes: self.bytes.unwrap_or(old.bytes),
+            reads: self.reads.unwrap_or(old.reads),
+            writes: self.writes.unwrap_or(old.writes),
+            weight: self.weight.unwrap_or(old.weight),
+        })
+    }
+}
+
+/// The change that sets all four.
+impl From<Quotas> for QuotaChange {
+    fn from(Quotas { bytes, reads, writes, weight }: Quotas) -> Self {
+        Self::default().bytes(bytes).reads(reads).writes(writes).weight(weight)
+    }
+}
+
+impl fmt::Display for QuotaChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let all = [("bytes", self.bytes), ("reads", self.reads), ("writes", self.writes), ("weight", self.weight.map(u64::from))];
+        let shown = all.into_iter().filter_map(|(name, value)| match value? {
+            Quotas::UNLIMITED => Some(format!("{name} unlimited")),
+            value => Some(format!("{name} {value}")),
+        });
+        f.write_str(&shown.collect::<Vec<_>>().join(", "))
+    }
+}
+
+/// The record of one namespace.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Namespace {
+    /// The prefix of its internal keys.
+    pub id: NamespaceId,
+    /// Its name.
+    pub name: String,
+    /// Former names that still find it.
+    pub aliases: Vec<String>,
+    /// What it may take.
+    pub quotas: Quotas,
+    /// If it is deleted: when its keys go, in ms since the Unix epoch.
+    pub gone_at_ms: Option<u64>,
+}
+
+impl Namespace {
+    /// A namespace in use, without limits.
+    pub fn new(id: NamespaceId, name: impl Into<String>) -> Self {
+        Self { id, name: name.into(), aliases: Vec::new(), quotas: Quotas::default(), gone_at_ms: None }
+    }
+
+    /// Whether this is its name, or one of its aliases.
+    pub fn is_called(&self, name: &str) -> bool {
+        self.name == name || self.aliases.iter().any(|alias| alias == name)
+    }
+}
+
+/// What a namespace takes: of one node, or summed over all.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Usage {
+    /// An estimate, as [`Quotas::bytes`] counts.
+    pub bytes: u64,
+    /// Reads that were asked for in the last second, as [`Quotas::reads`] counts.
+    pub reads: u64,
+    /// The same of writes.
+    pub writes: u64,
+    /// Processor time by the price list of partitions, in us per second.
+    pub load_us: u64,
+}
+
+impl std::ops::AddAssign for Usage {
+    fn add_assign(&mut self, other: Self) {
+        self.bytes = self.bytes.saturating_add(other.bytes);
+        self.reads = self.reads.saturating_add(other.reads);
+        self.writes = self.writes.saturating_add(other.writes);
+        self.load_us = self.load_us.saturating_add(other.load_us);
+    }
+}
+
+/// The usage of each namespace that has any.
+pub type Usages = BTreeMap<NamespaceId, Usage>;
+
+/// Whose usage one node asks of another.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UsageQuery {
+    /// Only namespaces with a limit.
+    pub only_limited: bool,
+    /// The bytes of these are estimated again if they may have changed.
+    pub fresh: Vec<NamespaceId>,
+}
+
+/// Which namespaces a caller asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Selection {
+    /// The one with this name, if it is in use.
+    Named(String),
+    /// All.
+    All,
+    /// All, with their usage.
+    Measured,
+}
+
+/// The namespaces that a caller may use or observe, from the leader of the system partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NamespaceList {
+    /// The version of the rules.
+    pub version: u64,
+    /// By id.
+    pub namespaces: Vec<Namespace>,
+    /// Their usage on the nodes that answer, if it was asked for.
+    pub usages: Usages,
+    /// The leader's wall clock, in ms since the Unix epoch.
+    pub now_ms: u64,
+}
+
+/// All namespaces of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Namespaces {
+    next: NamespaceId,
+    /// Always has `default`.
+    records: BTreeMap<NamespaceId, Namespace>,
+}
+
+/// Only `default`, without limits.
+impl Default for Namespaces {
+    fn default() -> Self {
+        Self::of(FIRST, [])
+    }
+}
+
+impl Namespaces {
+    /// The table of stored records, in which the next namespace gets the id `next`.
+    pub fn of(next: NamespaceId, stored: impl IntoIterator<Item = Namespace>) -> Self {
+        let all = std::iter::once(Namespace::new(NamespaceId::DEFAULT, DEFAULT_NAME)).chain(stored);
+        Self { next: next.max(FIRST), records: all.map(|namespace| (namespace.id, namespace)).collect() }
+    }
+
+    /// The id of the next namespace.
+    pub fn next(&self) -> NamespaceId {
+        self.next
+    }
+
+    /// Whether a namespace was ever created, or `default` has quotas.
+    pub fn is_used(&self) -> bool {
+        self.next > FIRST || self.all().any(|namespace| namespace.quotas != Quotas::default())
+    }
+
+    /// All, by id; the deleted ones too.
+    pub fn all(&self) -> impl Iterator<Item = &Namespace> {
+        self.records.values()
+    }
+
+    /// The one with an id.
+    pub fn get(&self, id: NamespaceId) -> Option<&Namespace> {
+        self.records.get(&id)
+    }
+
+    /// The one with a name or an alias.
+    pub fn named(&self, name: &str) -> Option<&Namespace> {
+        self.all().find(|namespace| namespace.is_called(name))
+    }
+
+    /// Those whose keys may lie in a range.
+    pub fn within<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a Namespace> {
+        let from_first = self.records.range(key::namespace_of(&range.start)..).map(|(_, namespace)| namespace);
+        from_first.take_while(|namespace| KeyRange::namespace(namespace.id).overlaps(range))
+    }
+
+    /// Whether an id was given, and its record removed.
+    pub fn is_gone(&self, id: NamespaceId) -> bool {
+        (FIRST..self.next).contains(&id) && !self.records.contains_key(&id)
+    }
+
+    /// The internal keys of the namespaces that are gone, in order.
+    pub fn gone(&self) -> impl Iterator<Item = KeyRange> {
+        let ids = || self.records.keys().copied();
+        let gaps = ids().zip(ids().skip(1).chain([self.next]));
+        let gaps = gaps.map(|(before, after)| KeyRange::new(KeyRange::namespace(before).end, key::internal(after, b"")));
+        gaps.filter(|gap| !gap.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,180 @@
+//! The changes that administrators make to namespaces, and their limits.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use super::{Namespace, Namespaces, QuotaChange, Quotas, check_name};
+use crate::limits::{NAMESPACE_ALIASES_MAX, NAMESPACE_KEPT_MS, NAMESPACES_MAX};
+use crate::{NamespaceId, Reject};
+
+/// One change of one namespace.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub enum NamespaceChange {
+    /// Creates an empty namespace.
+    Create {
+        /// Its name.
+        name: String,
+        /// Its quotas.
+        quotas: QuotaChange,
+    },
+    /// Gives it another name. Clients that have looked it up go on.
+    Rename {
+        /// The namespace.
+        name: String,
+        /// The new name.
+        to: String,
+        /// Its former names stay valid too.
+        keep: bool,
+    },
+    /// Changes its quotas.
+    SetQuotas {
+        /// The namespace.
+        name: String,
+        /// The new values.
+        quotas: QuotaChange,
+    },
+    /// Refuses its callers, and has its keys go after a day.
+    Delete {
+        /// The namespace.
+        name: String,
+        /// Its keys go at once, and its name is free.
+        now: bool,
+    },
+    /// Takes a deletion back.
+    Undelete {
+        /// The namespace.
+        name: String,
+    },
+    /// Removes a deleted namespace whose day is over. The leader of the system partition makes this change.
+    Expire {
+        /// The namespace.
+        name: String,
+    },
+}
+
+impl NamespaceChange {
+    /// The name by which it finds its namespace.
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Create { name, .. }
+            | Self::Rename { name, .. }
+            | Self::SetQuotas { name, .. }
+            | Self::Delete { name, .. }
+            | Self::Undelete { name }
+            | Self::Expire { name } => name,
+        }
+    }
+
+    /// Checks what can be checked without the table.
+    pub fn check(&self) -> Result<(), Reject> {
+        check_name(self.name())?;
+        match self {
+            Self::Rename { to, .. } => check_name(to),
+            Self::SetQuotas { quotas, .. } if *quotas == QuotaChange::default() => {
+                Err(Reject::invalid("the change sets no quota; give bytes, reads, writes or a weight"))
+            }
+            Self::Create { quotas, .. } | Self::SetQuotas { quotas, .. } => quotas.applied_to(Quotas::default()).map(drop),
+            Self::Delete { .. } | Self::Undelete { .. } | Self::Expire { .. } => Ok(()),
+        }
+    }
+
+    /// Makes the change, and returns whose record is new, changed or removed. A refusal changes nothing.
+    pub fn apply(&self, table: &mut Namespaces, now_ms: u64) -> Result<NamespaceId, Reject> {
+        self.check()?;
+        let mut record = match self {
+            Self::Create { name, .. } => created(table, name)?,
+            _ => self.find(table)?.clone(),
+        };
+        let (id, name) = (record.id, self.name());
+        match self {
+            Self::Create { quotas, .. } | Self::SetQuotas { quotas, .. } => record.quotas = quotas.applied_to(record.quotas)?,
+            Self::Rename { to, keep, .. } => rename(table, &mut record, to, *keep)?,
+            Self::Delete { now: false, .. } => record.gone_at_ms = record.gone_at_ms.or(Some(now_ms + NAMESPACE_KEPT_MS)),
+            Self::Undelete { .. } => record.gone_at_ms = None,
+            Self::Expire { .. } if record.gone_at_ms.is_none_or(|at_ms| at_ms > now_ms) => {
+                return Err(Reject::invalid(format!("the namespace {name} is not due to go; delete it")));
+            }
+            Self::Delete { now: true, .. } | Self::Expire { .. } => {
+                table.records.remove(&id);
+                return Ok(id);
+            }
+        }
+        table.next = table.next.max(NamespaceId(id.0 + 1));
+        table.records.insert(id, record);
+        Ok(id)
+    }
+
+    fn find<'t>(&self, table: &'t Namespaces) -> Result<&'t Namespace, Reject> {
+        let name = self.name();
+        match table.named(name) {
+            None => Err(Reject::invalid(format!("there is no namespace {name}; `kontiki namespace list` shows those there are"))),
+            Some(found) if found.id == NamespaceId::DEFAULT && !matches!(self, Self::SetQuotas { .. }) => {
+                Err(Reject::invalid(format!("the namespace {name} is built in: only its quotas can be changed")))
+            }
+            Some(found) => Ok(found),
+        }
+    }
+}
+
+fn created(table: &Namespaces, name: &str) -> Result<Namespace, Reject> {
+    check_free(table, name)?;
+    if table.records.len() >= NAMESPACES_MAX {
+        let why = format!("the cluster has {NAMESPACES_MAX} namespaces, which is the limit; delete one with --now");
+        return Err(Reject::invalid(why));
+    }
+    // The keys of the last id would have no end.
+    if table.next.0 == u32::MAX {
+        return Err(Reject::invalid("the cluster has used up the ids of namespaces; restore it from a backup"));
+    }
+    Ok(Namespace::new(table.next, name))
+}
+
+fn check_free(table: &Namespaces, name: &str) -> Result<(), Reject> {
+    let why = match table.named(name) {
+        None => return Ok(()),
+        Some(other) if other.gone_at_ms.is_some() => {
+            format!(
+                "{name} is the name of a deleted namespace; undelete it, or free the name: kontiki namespace delete {name} --now"
+            )
+        }
+        Some(other) if other.name != name => {
+            format!("{name} is an alias of the namespace {}; choose another name, or rename that without --keep", other.name)
+        }
+        Some(_) => format!("the namespace {name} exists already; choose another name"),
+    };
+    Err(Reject::invalid(why))
+}
+
+fn rename(table: &Namespaces, record: &mut Namespace, to: &str, keep: bool) -> Result<(), Reject> {
+    if !record.is_called(to) {
+        check_free(table, to)?;
+    }
+    let former = std::mem::replace(&mut record.name, to.to_owned());
+    record.aliases.push(former);
+    record.aliases.retain(|alias| keep && alias != to);
+    match record.aliases.len() {
+        ..=NAMESPACE_ALIASES_MAX => Ok(()),
+        count => Err(Reject::invalid(format!(
+            "that would make {count} former names, the limit is {NAMESPACE_ALIASES_MAX}; rename it without --keep"
+        ))),
+    }
+}
+
+/// The text of its audit row.
+impl fmt::Display for NamespaceChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Create { name, quotas } if *quotas == QuotaChange::default() => write!(f, "create namespace {name}"),
+            Self::Create { name, quotas } => write!(f, "create namespace {name} with {quotas}"),
+            Self::Rename { name, to, keep: false } => write!(f, "rename namespace {name} to {to}"),
+            Self::Rename { name, to, keep: true } => write!(f, "rename namespace {name} to {to}, and keep its former names"),
+            Self::SetQuotas { name, quotas } => write!(f, "set the quotas of namespace {name}: {quotas}"),
+            Self::Delete { name, now: false } => write!(f, "delete namespace {name}"),
+            Self::Delete { name, now: true } => write!(f, "delete namespace {name} with its keys"),
+            Self::Undelete { name } => write!(f, "undelete namespace {name}"),
+            Self::Expire { name } => write!(f, "remove the deleted namespace {name} with its keys"),
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Namespaces that come and go. Each caller creates one under a name of its own, works in it, deletes it, and begins anew.
+//!
+//! It writes the keys that the registers of `default` have, so a write that strays shows in their history too. As the only
+//! writer of its namespace it knows which values each key may have.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::TryStreamExt as _;
+use kontiki_client::{Client, ScanOptions, WriteBatch};
+use kontiki_types::namespace::{NamespaceChange, QuotaChange};
+use kontiki_types::{Error, ErrorKind, NamespaceId, Row};
+use kontiki_workload::Caller as _;
+
+use super::Caller;
+use super::ledger::text;
+use crate::faults::Kind;
+
+/// Creates and deletes namespaces until the clients stop.
+pub(super) async fn run(caller: Caller) {
+    let root = caller.shared.connect_as(None, caller.shared.plan.seed ^ caller.id << 32).await;
+    let name = format!("team-{}", caller.id);
+    let mut team = Team { caller, root, name, newest: NamespaceId::DEFAULT, keys: BTreeMap::new() };
+    while team.caller.turn().await {
+        if team.live().await.is_none() {
+            team.name = format!("team-{}", team.caller.value());
+        }
+    }
+}
+
+struct Team {
+    caller: Caller,
+    root: Client,
+    name: String,
+    newest: NamespaceId,
+    keys: BTreeMap<String, Values>,
+}
+
+/// What one key may hold.
+#[derive(Debug, Default)]
+struct Values {
+    acknowledged: Option<String>,
+    /// Of writes that may be applied at any time.
+    open: BTreeSet<String>,
+}
+
+/// Its calls return `None` when the clients stop, or the state of the namespace is not known.
+impl Team {
+    async fn live(&mut self) -> Option<()> {
+        let quotas = QuotaChange::default().weight(self.caller.dice.between(1, 3) as u32);
+        let quotas = if self.caller.chance(1, 2) { quotas.bytes(1 << 20).writes(30).reads(30) } else { quotas };
+        self.change(NamespaceChange::Create { name: self.name.clone(), quotas }).await?;
+        let own = loop {
+            match self.caller.client.namespace(&self.name).await {
+                Ok(own) => break own,
+                Err(error) => self.note(&error),
+            }
+            self.caller.turn().await.then_some(())?;
+        };
+        if std::mem::replace(&mut self.newest, own.namespace_id()) >= own.namespace_id() {
+            self.caller.violated(format!("namespaces: {} gets the id {} again", self.name, self.newest));
+        }
+        self.keys.clear();
+        for _ in 0..self.caller.dice.between(3, 30) {
+            self.caller.turn().await.then_some(())?;
+            match self.caller.below(20) {
+                0 => self.rename().await?,
+                1 => self.delete(&own, false).await?,
+                2 => drop(self.root.in_namespace(own.namespace_id()).split_at(self.caller.key('r')).await),
+                3..10 => self.read(&own).await,
+                _ => self.write(&own).await,
+            }
+        }
+        self.read(&own).await;
+        self.delete(&own, true).await
+    }
+
+    /// Makes a change, and returns whether all members have confirmed it. After one that may still be applied, the caller
+    /// leaves the namespace as it is.
+    async fn change(&mut self, change: NamespaceChange) -> Option<bool> {
+        loop {
+            match self.root.change_namespace(change.clone()).await {
+                Ok(changed) => return Some(changed.unconfirmed.is_empty()),
+                Err(error) if error.kind() == ErrorKind::Ambiguous => return None,
+                Err(error) => self.note(&error),
+            }
+            self.caller.turn().await.then_some(())?;
+        }
+    }
+
+    async fn rename(&mut self) -> Option<()> {
+        let to = format!("team-{}", self.caller.value());
+        self.change(NamespaceChange::Rename { name: self.name.clone(), to: to.clone(), keep: false }).await?;
+        self.name = to;
+        Some(())
+    }
+
+    /// Deletes the namespace for good, or takes the deletion back.
+    async fn delete(&mut self, own: &Client, now: bool) -> Option<()> {
+        let is_confirmed = self.change(NamespaceChange::Delete { name: self.name.clone(), now }).await?;
+        // A node with a new or an older disk may serve without having been asked.
+        let plan = &self.caller.shared.plan;
+        let keeps_nodes = plan.spares == 0 && !plan.kinds.contains(&Kind::Wipe) && !plan.kinds.contains(&Kind::OldCopy);
+        if is_confirmed && keeps_nodes && own.get("a/r/0").await.is_ok() {
+            self.caller.violated(format!("namespaces: {} is read after all nodes have confirmed its deletion", self.name));
+        }
+        if !now && !self.change(NamespaceChange::Undelete { name: self.name.clone() }).await? {
+            // A node may refuse it for two more seconds.
+            tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+        }
+        Some(())
+    }
+
+    async fn write(&mut self, own: &Client) {
+        let (keys, value) = ([self.caller.key('r'), self.caller.key('r')], self.caller.value());
+        let written = own.write(keys.iter().fold(WriteBatch::new(), |batch, key| batch.put(key.clone(), value.clone()))).await;
+        for key in keys {
+            let values = self.keys.entry(key).or_default();
+            match &written {
+                Ok(_) => values.acknowledged = Some(value.clone()),
+                Err(error) if matches!(error.kind(), ErrorKind::Ambiguous | ErrorKind::Session) => {
+                    values.open.insert(value.clone());
+                }
+                Err(_) => {}
+            }
+        }
+        written.inspect_err(|error| self.note(error)).ok();
+    }
+
+    async fn read(&self, own: &Client) {
+        let rows: Vec<Row> = match own.scan(ScanOptions::all()).try_collect().await {
+            Ok(rows) => rows,
+            Err(error) => return self.note(&error),
+        };
+        let found: BTreeMap<_, _> = rows.iter().map(|row| (text(&row.key), text(&row.value))).collect();
+        let fits = |key: &String| {
+            let value = found.get(key);
+            let may_hold =
+                |may: &Values| value == may.acknowledged.as_ref() || value.is_some_and(|value| may.open.contains(value));
+            self.keys.get(key).is_some_and(may_hold)
+        };
+        if let Some(key) = found.keys().chain(self.keys.keys()).find(|key| !fits(key)) {
+            let (found, may) = (found.get(key), self.keys.get(key));
+            self.caller.violated(format!("namespaces: {key} of {} is {found:?}, and may be {may:?}", self.name));
+        }
+    }
+
+    /// Notes an error that no fault explains.
+    fn note(&self, error: &Error) {
+        use ErrorKind::{Denied, Internal, Invalid, NoNamespace, QuotaExceeded};
+        if matches!(error.kind(), Invalid | Internal | Denied | NoNamespace | QuotaExceeded) {
+            self.caller.violated(format!("namespaces: the caller of {} gets: {error}", self.name));
+        }
+    }
+}

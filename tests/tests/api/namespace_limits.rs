@@ -1,0 +1,140 @@
+//! Quotas of namespaces, their shares of a busy node, and their partitions, in simulated clusters.
+
+use std::time::Duration;
+
+use futures::future::{join_all, try_join_all};
+use kontiki::testing::{Cluster, Outcome};
+use kontiki::{Client, ErrorKind, KeyRange, NamespaceChange, QuotaChange, Quotas, WriteBatch};
+use tokio::time::{Instant, sleep};
+
+use crate::case::refused;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+async fn set(client: &Client, name: &str, quotas: QuotaChange) -> Outcome {
+    client.change_namespace(NamespaceChange::SetQuotas { name: name.into(), quotas }).await?;
+    Ok(())
+}
+
+/// Has callers put values of `bytes` under both letters for a time, and returns the puts a second.
+async fn puts_per_second(client: &Client, callers: usize, bytes: usize, time: Duration) -> f64 {
+    let until = Instant::now() + time;
+    let caller = async |number: usize| {
+        let mut done = 0_u32;
+        while Instant::now() < until {
+            let put = client.put(format!("{}{number}", ["a", "z"][number % 2]), vec![0; bytes]).await;
+            done += u32::from(put.is_ok() && Instant::now() < until);
+        }
+        done
+    };
+    f64::from(join_all((0..callers).map(caller)).await.into_iter().sum::<u32>()) / time.as_secs_f64()
+}
+
+#[test]
+fn a_full_namespace_refuses_puts_and_a_delete_makes_room_at_once() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?;
+        let orders = client.create_namespace("orders", QuotaChange::default().bytes(100_000)).await?;
+        orders.split_at("m").await?;
+        // Rewritten values take no room.
+        for _ in 0..100 {
+            orders.put("a", vec![0; 60_000]).await?;
+            sleep(SECOND / 20).await;
+        }
+        orders.put("z", vec![0; 60_000]).await?;
+        sleep(3 * SECOND).await;
+        let full = "the namespace orders holds about 120* bytes, its quota is 100000; delete something, or ask for more *";
+        refused(orders.put("b", "").await, ErrorKind::QuotaExceeded, full);
+        refused(orders.write(WriteBatch::new().put("b", "").put("y", "")).await, ErrorKind::QuotaExceeded, full);
+        assert!(orders.get("a").await?.is_some() && orders.get("b").await?.is_none());
+        client.put("b", "of another namespace").await?;
+        assert!((120_000..121_000).contains(&client.namespaces().await?.usages[&orders.namespace_id()].bytes));
+
+        // The delete and the put have different leaders.
+        let (leader, map) = (cluster.nodes()[0], client.refresh_map().await?);
+        for (key, node) in [(b"b", leader), (b"z", cluster.others(leader)[0])] {
+            let partition = map.lookup(&kontiki::key::internal(orders.namespace_id(), key)).ok_or("no partition")?.id;
+            client.transfer_leader(partition, node).await?;
+        }
+        orders.delete("z").await?;
+        orders.put("b", vec![0; 60_000]).await?;
+
+        sleep(3 * SECOND).await;
+        refused(orders.put("c", "").await, ErrorKind::QuotaExceeded, full);
+        set(&client, "orders", QuotaChange::default().bytes(Quotas::UNLIMITED)).await?;
+        orders.put("c", "").await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_rate_holds_for_the_whole_cluster_and_slows_callers_down() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?;
+        let orders = client.create_namespace("orders", QuotaChange::default().writes(40).reads(10)).await?;
+        orders.split_at("m").await?;
+        puts_per_second(&orders, 8, 10, 8 * SECOND).await;
+        let small = puts_per_second(&orders, 8, 10, 10 * SECOND).await;
+        let large = puts_per_second(&orders, 8, 4000, 10 * SECOND).await;
+        assert!((32.0..46.0).contains(&small) && (8.0..13.0).contains(&large), "{small} and {large} a second");
+
+        // 40 KiB count as ten reads.
+        orders.put("a", vec![0; 40_000]).await?;
+        let began = Instant::now();
+        for _ in 0..10 {
+            orders.get("a").await?;
+        }
+        assert!((7 * SECOND..15 * SECOND).contains(&began.elapsed()), "{:?}", began.elapsed());
+        let hasty = orders.with_timeout(SECOND / 10);
+        let words = "*the quota of reads per second of the namespace orders is at its limit of 10*";
+        refused(try_join_all([hasty.get("a"), hasty.get("a"), hasty.get("a")]).await, ErrorKind::Overloaded, words);
+
+        // A write that waits for its quota holds up none of another namespace in its partition.
+        let other = client.create_namespace("other", QuotaChange::default().writes(1)).await?;
+        let free = client.create_namespace("free", QuotaChange::default()).await?;
+        other.put("k", vec![0; 100_000]).await?;
+        let (held, done) = tokio::join!(other.put("k", ""), puts_per_second(&free, 8, 10, 3 * SECOND));
+        assert!(held.is_err() && done * 3.0 > 1500.0, "{done} a second");
+
+        set(&client, "orders", QuotaChange::default().writes(Quotas::UNLIMITED)).await?;
+        assert!(puts_per_second(&orders, 8, 10, SECOND).await > 200.0);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_busy_node_is_shared_by_weight_and_not_by_the_number_of_callers() {
+    Cluster::builder().nodes(1).fsync(Duration::from_millis(20)).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let noisy = client.create_namespace("noisy", QuotaChange::default()).await?;
+        let heavy = client.create_namespace("heavy", QuotaChange::default().weight(3)).await?;
+        let load = |client, callers| puts_per_second(client, callers, 4000, 2 * SECOND);
+        let (of_noisy, of_heavy, of_quiet) = tokio::join!(load(&noisy, 60), load(&heavy, 30), load(&client, 1));
+        assert!(of_heavy > 2.0 * of_noisy && of_quiet > of_noisy / 8.0, "{of_noisy}, {of_heavy} and {of_quiet} a second");
+        sleep(3 * SECOND).await;
+        let alone = load(&noisy, 60).await;
+        assert!(alone > 30.0 * of_quiet, "{alone} a second alone, {of_quiet} of one caller");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_busy_namespace_gets_a_partition_of_its_own_and_the_others_share() {
+    Cluster::builder().within(600 * SECOND).run(|cluster| async move {
+        let (client, mut all) = (cluster.client().await?, Vec::new());
+        for name in ["a", "busy", "c", "d"] {
+            all.push(client.create_namespace(name, QuotaChange::default()).await?);
+        }
+        for _ in 0..400 {
+            all[1].put("k", vec![0; 400_000]).await?;
+            if client.refresh_map().await?.partitions.len() == 4 {
+                break;
+            }
+            sleep(SECOND / 10).await;
+        }
+        sleep(5 * SECOND).await;
+        let map = client.refresh_map().await?;
+        assert_eq!((map.partitions.len(), &map.partitions[2].range), (4, &KeyRange::namespace(all[1].namespace_id())));
+        Ok(())
+    });
+}
