@@ -221,7 +221,7 @@ async fn one_older_node_holds_watches_and_leases_back_until_it_is_upgraded() -> 
 
     nodes[2].stop().await;
     let upgraded = start(3, Level::NEWEST).await?;
-    assert_eq!(level_risen(&client, PATIENCE).await?, Level::LEASES);
+    assert_eq!(level_risen(&client, PATIENCE).await?, Level::NEWEST);
     let mut reader = Reader::begin(&client, WatchOptions::all().after_version(version)).await;
     client.write(WriteBatch::new().put_for(ttl, "k", "timed")).await?;
     assert_eq!(told("", reader.take(1).await), ["k=timed"]);
