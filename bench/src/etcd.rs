@@ -111,28 +111,33 @@ impl EtcdServers {
 
     /// The node that leads, as soon as all nodes agree on it.
     pub async fn leader(&mut self) -> Result<u64, Failure> {
-        let start = Instant::now();
-        loop {
-            self.check()?;
-            if let Some(node) = self.agreed_leader().await {
-                return Ok(node);
-            }
-            if start.elapsed() > LEADER_WITHIN {
-                return Err(Failure::new(format!("etcd's nodes did not agree on a leader within {LEADER_WITHIN:?}")));
-            }
-            sleep(LOOK_EVERY).await;
-        }
+        leader_of(&self.clients, || self.children.check()).await
     }
+}
 
-    async fn agreed_leader(&self) -> Option<u64> {
-        let (mut nodes, mut leaders) = (BTreeMap::new(), Vec::new());
-        for (node, addr) in self.clients.all() {
-            let mut client = MaintenanceClient::new(channel(addr).await.ok()?);
-            let status = client.status(StatusRequest {}).await.ok()?.into_inner();
-            nodes.insert(status.header?.member_id, *node);
-            leaders.push(status.leader);
+/// The leader of nodes that speak etcd's protocol, as soon as all agree on it. `check` fails if one has ended.
+pub async fn leader_of(nodes: &Members, mut check: impl FnMut() -> Result<(), Failure>) -> Result<u64, Failure> {
+    let start = Instant::now();
+    loop {
+        check()?;
+        if let Some(node) = agreed_leader(nodes).await {
+            return Ok(node);
         }
-        leaders.dedup();
-        if let [leader] = leaders[..] { nodes.remove(&leader) } else { None }
+        if start.elapsed() > LEADER_WITHIN {
+            return Err(Failure::new(format!("the nodes did not agree on a leader within {LEADER_WITHIN:?}")));
+        }
+        sleep(LOOK_EVERY).await;
     }
+}
+
+async fn agreed_leader(all: &Members) -> Option<u64> {
+    let (mut nodes, mut leaders) = (BTreeMap::new(), Vec::new());
+    for (node, addr) in all.all() {
+        let mut client = MaintenanceClient::new(channel(addr).await.ok()?);
+        let status = client.status(StatusRequest {}).await.ok()?.into_inner();
+        nodes.insert(status.header?.member_id, *node);
+        leaders.push(status.leader);
+    }
+    leaders.dedup();
+    if let [leader] = leaders[..] { nodes.remove(&leader) } else { None }
 }

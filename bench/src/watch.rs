@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   events, leases   the parts: the same code measures both systems
+//!   front            the part in which one client of etcd calls both
 //!   audience         watchers, and what they have heard
 //!   writers          callers that put, as fast as they can or at a rate
 //!   store            a cluster of either system, and links to it
@@ -11,6 +12,7 @@
 
 mod audience;
 mod events;
+mod front;
 mod leases;
 mod score;
 mod store;
@@ -85,6 +87,8 @@ pub enum Part {
     Leases,
     /// The servers' memory while a tenth of the watchers read nothing
     Memory,
+    /// Kontiki's front end for etcd: puts, ranges and the delay of events, by the same client
+    Etcd,
 }
 
 impl Part {
@@ -96,6 +100,7 @@ impl Part {
             Self::Lock => "lock",
             Self::Leases => "leases",
             Self::Memory => "memory",
+            Self::Etcd => "etcd",
         }
     }
 }
@@ -149,7 +154,7 @@ impl Run<'_> {
     }
 
     async fn turn(&self, part: Part, etcd: Option<&Etcd>) -> Result<Vec<Sample>, Failure> {
-        let (plan, start) = (self.plan, async || Store::start(&self.server, etcd, &self.directory).await);
+        let (plan, start) = (self.plan, async || Store::start(&self.server, etcd, &self.directory, part == Part::Etcd).await);
         let measured = async {
             let store = &mut start().await?;
             match part {
@@ -159,6 +164,7 @@ impl Run<'_> {
                 Part::Lock => leases::lock(plan, store).await,
                 Part::Leases => leases::many(plan, store).await,
                 Part::Memory => events::memory(plan, store, true).await,
+                Part::Etcd => front::measure(plan, store).await,
             }
         };
         let what = format!("{}, {}", part.name(), if etcd.is_some() { "etcd" } else { "Kontiki" });

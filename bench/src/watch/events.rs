@@ -15,6 +15,8 @@ use crate::workload::VALUE_BYTES;
 
 /// Watchers of a link that is shared.
 const SHARING: u64 = 10;
+/// Puts a second that all watchers hear, and that both systems keep up with.
+const FANNED_RATE: u32 = 20;
 /// Between two puts while a leader is killed, and between two looks: how exactly the silence is known.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// Watchers that hear nothing by then never will.
@@ -38,18 +40,22 @@ struct Load {
     letter: char,
     links: u32,
     each: u64,
+    /// Each put is heard by one watcher in so many.
+    shares: u64,
     rate: Option<u32>,
+    times_lag: bool,
 }
 
-async fn cell(plan: &Plan, store: &mut Store, Load { letter, links, each, rate }: Load) -> Outcome<Cell> {
+async fn cell(plan: &Plan, store: &mut Store, Load { letter, links, each, shares, rate, times_lag }: Load) -> Outcome<Cell> {
     let watchers = match (links, each) {
         (1, 1) => "1 watcher".to_owned(),
         (_, 1) => format!("{links} watchers"),
         _ => format!("{} watchers on {links} connections", u64::from(links) * each),
     };
     let listening = store.links(links as usize, At::All).await?;
-    let mut audience = Audience::gather(&listening, each, |_| letter.into(), rate.is_some() && each == 1).await?;
-    let mut writers = Writers::start(&store.for_callers().await?, Rows { letter, shares: 1, value_bytes: VALUE_BYTES }, rate);
+    let rows = Rows { letter, shares, value_bytes: VALUE_BYTES };
+    let mut audience = Audience::gather(&listening, each, |number| rows.share(number), times_lag).await?;
+    let mut writers = Writers::start(&store.for_callers().await?, rows, rate);
     sleep(plan.window() / 4).await;
     audience.take()?;
     let (began, puts, used) = (Instant::now(), writers.done()?, Usage::of(&store.pids())?);
@@ -69,13 +75,15 @@ async fn cell(plan: &Plan, store: &mut Store, Load { letter, links, each, rate }
 }
 
 pub(super) async fn throughput(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
-    let alone = cell(plan, store, Load { letter: 'a', links: 0, each: 0, rate: None }).await?.puts_per_second;
+    let alone = cell(plan, store, Load { letter: 'a', links: 0, each: 0, shares: 1, rate: None, times_lag: false })
+        .await?
+        .puts_per_second;
     let mut samples = vec![Sample::new("puts without watchers", alone, "/s", Target::Own(Limit::None))];
     for (letter, links, each, times) in
         [('b', 1, 1, 3.0), ('c', plan.connections, 1, 2.0), ('d', plan.connections, SHARING, 10.0)]
     {
         let Cell { watchers, puts_per_second, events_per_second, .. } =
-            cell(plan, store, Load { letter, links, each, rate: None }).await?;
+            cell(plan, store, Load { letter, links, each, shares: 1, rate: None, times_lag: false }).await?;
         samples.push(Sample::new(format!("events to {watchers}"), events_per_second, "/s", Target::TimesEtcd(AtLeast(times))));
         if each == SHARING {
             let name = format!("puts beside {watchers}");
@@ -88,7 +96,7 @@ pub(super) async fn throughput(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sa
 pub(super) async fn lag(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
     let mut samples = Vec::new();
     for (letter, each, times) in [('a', 1, 0.7), ('b', SHARING, 0.2)] {
-        let load = Load { letter, links: plan.connections, each, rate: Some(plan.rate) };
+        let load = Load { letter, links: plan.connections, each, shares: 1, rate: Some(plan.rate), times_lag: each == 1 };
         let Cell { watchers, heard, events_per_second, cpu, .. } = cell(plan, store, load).await?;
         for (name, quantile) in [("median", 0.5), ("99 %", 0.99)].into_iter().filter(|_| each == 1) {
             let ms = heard.lags.value_at_quantile(quantile) as f64 / 1e3;
@@ -103,6 +111,19 @@ pub(super) async fn lag(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> 
         ));
         let share = 100.0 * events_per_second / (f64::from(plan.rate) * f64::from(plan.connections) * each as f64);
         samples.push(Sample::new(format!("events that {watchers} heard"), share, "% of those due", Target::Own(Limit::None)));
+    }
+    Ok(samples)
+}
+
+/// The median delay with ten watchers on each connection: when each hears all of few puts, and when each has keys of its own.
+pub(super) async fn delays(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
+    let (mut samples, links) = (Vec::new(), plan.connections);
+    let loads = [('w', 1, FANNED_RATE, "of one prefix"), ('x', u64::from(links) * SHARING, plan.rate, "of a prefix each")];
+    for (letter, shares, rate, what) in loads {
+        let load = Load { letter, links, each: SHARING, shares, rate: Some(rate), times_lag: true };
+        let Cell { watchers, heard, .. } = cell(plan, store, load).await?;
+        let (name, ms) = (format!("median to {watchers}, {what}"), heard.lags.value_at_quantile(0.5) as f64 / 1e3);
+        samples.push(Sample::new(name, ms, "ms", Target::TimesEtcd(AtMost(2.0))));
     }
     Ok(samples)
 }

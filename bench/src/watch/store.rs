@@ -1,4 +1,5 @@
-//! A new cluster of either system, and links to it. Kontiki has one partition, and is called through its client library.
+//! A new cluster of either system, and links to it. Kontiki has one partition, and is called through its client library
+//! or through its front end for etcd.
 
 use std::path::Path;
 
@@ -9,12 +10,12 @@ use tonic::transport::Channel;
 use super::Outcome;
 use crate::connection::etcd_v3::kv_client::KvClient;
 use crate::connection::{Connection, channel};
-use crate::etcd::{Etcd, EtcdServers};
+use crate::etcd::{Etcd, EtcdServers, leader_of};
 use crate::leaders;
 use crate::processes::{self, ClusterSettings, Members, Servers};
 
 /// Connections that the callers of etcd share. Those of Kontiki share one client.
-const ETCD_CONNECTIONS: usize = 12;
+pub(super) const ETCD_CONNECTIONS: usize = 12;
 
 /// What one process of an application would have.
 #[derive(Clone)]
@@ -42,6 +43,8 @@ pub(super) enum At {
 
 enum Nodes {
     Kontiki(Servers),
+    /// With the addresses of their front ends.
+    Front(Servers, Members),
     Etcd(EtcdServers),
 }
 
@@ -52,61 +55,69 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Starts etcd if it is given, else Kontiki.
-    pub(super) async fn start(server: &Path, etcd: Option<&Etcd>, directory: &Path) -> Outcome<Self> {
+    /// Starts etcd if it is given, else Kontiki; with `speaks_etcd`, links go to its front end.
+    pub(super) async fn start(server: &Path, etcd: Option<&Etcd>, directory: &Path, speaks_etcd: bool) -> Outcome<Self> {
         let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(directory)?;
         if let Some(etcd) = etcd {
             let mut nodes = etcd.start(directory.path())?;
             nodes.leader().await?;
             return Ok(Self { nodes: Nodes::Etcd(nodes), _directory: directory });
         }
+        let (members, fronts) = Members::on_loopback(6)?.halves();
         let settings = ClusterSettings {
             binary: server.to_owned(),
             directory: directory.path().into(),
             name: "watch".to_owned(),
-            members: Members::on_loopback(3)?,
+            members,
             partitions: 1,
             http: None,
             flags: vec![],
         };
-        let mut servers = Servers::start(settings, &[1, 2, 3])?;
+        let mut servers = Servers::start(settings, &[])?;
+        for (node, front) in fronts.all() {
+            if speaks_etcd {
+                servers.set_flags(&["--etcd", front]);
+            }
+            servers.start_node(*node)?;
+        }
         let client = connect(&mut servers).await?;
         processes::wait_until_served(&mut servers, &client, 3).await?;
-        Ok(Self { nodes: Nodes::Kontiki(servers), _directory: directory })
+        let nodes = if speaks_etcd { Nodes::Front(servers, fronts) } else { Nodes::Kontiki(servers) };
+        Ok(Self { nodes, _directory: directory })
     }
 
     /// New links, each with connections of its own.
     pub(super) async fn links(&mut self, count: usize, at: At) -> Outcome<Vec<Link>> {
         let mut links = Vec::new();
-        match &mut self.nodes {
+        let (leader, members) = match &mut self.nodes {
             Nodes::Kontiki(servers) => {
                 for _ in 0..count {
                     links.push(Link::Kontiki(connect(servers).await?));
                 }
+                return Ok(links);
             }
-            Nodes::Etcd(nodes) => {
-                let leader = nodes.leader().await?;
-                let chosen = nodes.members().all().iter().filter(|(node, _)| match at {
-                    At::All => true,
-                    At::Leader => *node == leader,
-                    At::Followers => *node != leader,
-                });
-                for (_, addr) in chosen.cycle().take(count) {
-                    links.push(Link::Etcd(channel(addr).await?));
-                }
-            }
+            Nodes::Front(servers, fronts) => (leader_of(fronts, || servers.check()).await?, &*fronts),
+            Nodes::Etcd(nodes) => (nodes.leader().await?, nodes.members()),
+        };
+        let chosen = members.all().iter().filter(|(node, _)| match at {
+            At::All => true,
+            At::Leader => *node == leader,
+            At::Followers => *node != leader,
+        });
+        for (_, addr) in chosen.cycle().take(count) {
+            links.push(Link::Etcd(channel(addr).await?));
         }
         Ok(links)
     }
 
     /// The links that many callers share.
     pub(super) async fn for_callers(&mut self) -> Outcome<Vec<Link>> {
-        self.links(if matches!(self.nodes, Nodes::Etcd(_)) { ETCD_CONNECTIONS } else { 1 }, At::Leader).await
+        self.links(if matches!(self.nodes, Nodes::Kontiki(_)) { 1 } else { ETCD_CONNECTIONS }, At::Leader).await
     }
 
     pub(super) fn pids(&self) -> Vec<u32> {
         match &self.nodes {
-            Nodes::Kontiki(servers) => servers.pids(),
+            Nodes::Kontiki(servers) | Nodes::Front(servers, _) => servers.pids(),
             Nodes::Etcd(nodes) => nodes.pids(),
         }
     }
@@ -117,6 +128,10 @@ impl Store {
             Nodes::Kontiki(servers) => {
                 let leading = leaders::of_user_partitions(&connect(servers).await?).await?;
                 Ok(servers.kill(*leading.first().ok_or("no node leads the user partition")?)?)
+            }
+            Nodes::Front(servers, fronts) => {
+                let leader = leader_of(fronts, || servers.check()).await?;
+                Ok(servers.kill(leader)?)
             }
             Nodes::Etcd(nodes) => {
                 let leader = nodes.leader().await?;

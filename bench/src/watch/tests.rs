@@ -24,7 +24,7 @@ async fn every_part_gives_its_figures() {
     let (figures, ended) = run.measure().await;
     ended.expect("no part fails");
     let counts = Part::value_variants().iter().map(|part| figures.iter().filter(|it| it.experiment == part.name()).count());
-    assert_eq!(counts.collect::<Vec<_>>(), [5, 6, 1, 1, 3, 4]);
+    assert_eq!(counts.collect::<Vec<_>>(), [5, 6, 1, 1, 3, 4, 6]);
     // Processor time comes in ticks and memory in pages: so short a run may see none of either.
     let mut counted = figures.iter().filter(|it| !["processor time", "growth"].iter().any(|name| it.name.starts_with(name)));
     assert!(counted.all(|figure| figure.value > 0.0 && figure.value.is_finite()), "{figures:#?}");

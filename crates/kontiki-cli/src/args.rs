@@ -4,6 +4,7 @@
 pub mod access;
 pub mod coordination;
 mod copies;
+pub mod etcd;
 pub mod high;
 pub mod low;
 pub mod namespace;

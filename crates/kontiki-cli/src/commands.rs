@@ -4,6 +4,7 @@ mod access;
 mod backup;
 mod cert;
 mod cluster;
+mod etcd;
 mod export;
 mod import;
 mod keys;
@@ -30,6 +31,7 @@ use kontiki::namespace::DEFAULT_NAME;
 use kontiki_client::{Client, ClientOptions};
 
 use crate::args::access::CertCommand;
+use crate::args::etcd::EtcdCommand;
 use crate::args::{HighArgs, LowArgs, Task};
 use crate::failure::Failure;
 use crate::output::{Output, Stop};
@@ -55,6 +57,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::User(command) => user::run(&connect().await?, namespace, output, command).await,
         Task::Access(command) => access::run(&connect().await?, output, command).await,
         Task::Namespace(change) => namespace::run(&connect().await?, output, change).await,
+        Task::Etcd(EtcdCommand::Import(asked)) => etcd::import(&connect().await?, namespace, output, asked).await,
         Task::Completions(shell) => completions(shell),
         Task::ManPages(dir) => man_pages::write(&dir),
         Task::Get { key, raw, level } => keys::get(&with_keys().await?, output, key, raw, level).await,

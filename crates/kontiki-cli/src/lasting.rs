@@ -4,8 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
-use kontiki::{Client, Error, Lifetime, Version, WriteBatch, key};
+use bytes::{Buf as _, Bytes};
+use kontiki::pinned::{NO_LEASE, Pair, Revision};
+use kontiki::{Client, Error, Lifetime, NamespaceId, Version, WriteBatch, key};
+
+/// The pinned namespaces of a copy, each with the revision of its pairs.
+pub type Pinned = BTreeMap<NamespaceId, Revision>;
 
 /// A row of a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +30,20 @@ impl Kept {
             Some(Lifetime::Timed { ttl_ms }) => Some(Self { key, value, ttl_ms: Some(ttl_ms) }),
             Some(Lifetime::Leased(_)) => None,
         }
+    }
+
+    /// Of a pair of a pinned namespace: `created`, `modified` and `version` stand before its value. `None` for a leased key.
+    pub fn of_pair(pair: Pair) -> Option<Self> {
+        let numbers = [pair.created, pair.modified, pair.version].map(i64::to_le_bytes);
+        let value = [numbers.as_flattened(), &pair.value].concat().into();
+        (pair.lease == NO_LEASE).then_some(Self { key: pair.key, value, ttl_ms: None })
+    }
+
+    /// The pair again; `None` if the value is too short for one.
+    pub fn into_pair(mut self) -> Option<Pair> {
+        let mut number = || self.value.try_get_i64_le().ok();
+        let (created, modified, version) = (number()?, number()?, number()?);
+        Some(Pair { key: self.key, value: self.value, created, modified, version, lease: NO_LEASE })
     }
 
     /// Adds its put to a batch.

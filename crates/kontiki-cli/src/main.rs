@@ -27,6 +27,7 @@ mod output;
 mod paths;
 mod rebuild;
 mod settings;
+mod signals;
 mod text;
 mod values;
 

@@ -28,8 +28,10 @@ use tokio::time::sleep;
 
 pub use self::fill::{Found, fill, send};
 use self::namespaces::Targets;
+pub use self::namespaces::create;
 use crate::backup::sync_folder;
 use crate::failure::Failure;
+use crate::lasting::Pinned;
 use crate::log::say;
 use crate::settings::Cut;
 
@@ -86,6 +88,8 @@ pub struct Plan {
     pub rules: Rules,
     /// Its namespaces, with the ids that rows, grants and cuts have.
     pub namespaces: Vec<Namespace>,
+    /// Those of them that are pinned.
+    pub pinned: Pinned,
     /// Its settings of splits and merges, and its users' cuts. Partitions are numbered anew, so the next id is not taken over.
     pub partitioning: Partitioning,
 }
@@ -173,10 +177,10 @@ impl Rebuild {
     pub async fn fill(&self, rows: mpsc::Receiver<Found>, took: impl FnMut(u64)) -> Result<u64, Failure> {
         let filled = async {
             self.prepare(self.plan.above).await?;
-            let mut targets = Targets::create(&self.client, self.plan.namespaces.clone()).await?;
+            let mut targets = Targets::create(&self.client, self.plan.namespaces.clone(), self.plan.pinned.clone()).await?;
             self.add_users(&targets).await?;
             self.set_partitioning(&targets).await?;
-            let count = fill(rows, async |old| targets.for_rows(old).await, took).await?;
+            let count = fill(rows, &self.plan.pinned, async |old| targets.for_rows(old).await, took).await?;
             targets.finish().await?;
             // Until now, partitions were small only because they were not filled yet.
             if self.plan.partitioning.settings.is_some_and(|settings| settings.merge) {

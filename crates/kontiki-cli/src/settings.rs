@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::ValueEnum as _;
-use kontiki::{NodeId, limits};
+use kontiki::{EtcdOptions, NodeId, limits};
 
 pub use credentials::{CredentialSources, Credentials};
 pub use file::Lines;
@@ -35,6 +35,8 @@ use crate::values::{amounts, node};
 const DEAD_AFTER: Duration = Duration::from_secs(600);
 /// Old versions can be read for so long, if nothing else is said.
 const RETENTION: Duration = Duration::from_millis(limits::RETENTION_MS);
+/// Where the clients of etcd look for it.
+const ETCD_PORT: u16 = 2379;
 
 /// The settings of one node, complete.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,6 +51,8 @@ pub struct ServerSettings {
     pub advertise: Option<String>,
     /// HTTP, if served.
     pub http: Option<String>,
+    /// The front end for clients of etcd.
+    pub etcd: EtcdOptions,
     /// First members; empty for a cluster of one.
     pub members: Vec<(NodeId, String)>,
     /// Nodes of a cluster to join; empty: none.
@@ -125,6 +129,7 @@ impl ServerSettings {
     fn merge(args: ServerArgs, file: SettingsFile, path: &Path, encoding: Encoding) -> Result<Self, Failure> {
         let from = Sources { from_environment: &args.from_environment, file: path };
         let credentials = CredentialSources::of_server(&args, &file, path)?;
+        let etcd = etcd_options(&args, &file, &from)?;
         let data = path_setting(args.data, file.data, path)?.ok_or_else(|| {
             Failure::config("no data directory is given: say --data DIR, KONTIKI_DATA, or data = \"DIR\" in the settings file")
         })?;
@@ -165,6 +170,7 @@ impl ServerSettings {
             advertise: read(advertise, |typed| addresses::called(typed, port))?,
             listen,
             http: read(http, |typed| addresses::listened(typed, None))?,
+            etcd,
             members: read(members, addresses::members)?.map_or_else(Vec::new, |Members(members)| members),
             join: read(join, addresses::list)?.map_or_else(Vec::new, |Addresses(join)| join),
             replicas: read(from.one("replicas", args.replicas, file.replicas), amounts::count)?,
@@ -183,6 +189,21 @@ impl ServerSettings {
             log_format: read(log_format, word)?,
         })
     }
+}
+
+fn etcd_options(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> Result<EtcdOptions, Failure> {
+    let one = |name, typed: &Option<String>, in_file: &Option<Line>| from.one(name, typed.clone(), in_file.clone());
+    let (mut etcd, word) = (EtcdOptions::default(), |typed: &str| Ok(bare(typed).to_owned()));
+    etcd.listen = read(one("etcd", &args.etcd, &file.etcd), |typed| addresses::listened(typed, Some(ETCD_PORT)))?;
+    let port = etcd.listen.as_deref().and_then(addresses::port_of).filter(|port| *port > 0);
+    etcd.advertise =
+        read(one("etcd_advertise", &args.etcd_advertise, &file.etcd_advertise), |typed| addresses::called(typed, port))?;
+    etcd.namespace = read(one("etcd_namespace", &args.etcd_namespace, &file.etcd_namespace), word)?.unwrap_or(etcd.namespace);
+    etcd.version = read(one("etcd_version", &args.etcd_version, &file.etcd_version), word)?.unwrap_or(etcd.version);
+    let progress_every = one("etcd_progress_every", &args.etcd_progress_every, &file.etcd_progress_every);
+    etcd.progress_every = read(progress_every, amounts::duration)?.unwrap_or(etcd.progress_every);
+    etcd.compact_after = read(one("etcd_compact_after", &args.etcd_compact_after, &file.etcd_compact_after), amounts::duration)?;
+    Ok(etcd)
 }
 
 fn read<T>(given: Option<Given>, parser: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Failure> {

@@ -53,6 +53,10 @@ struct Secured {
 }
 
 impl Dial for Secured {
+    fn guard(&self, credentials: Credentials) -> Result<Arc<dyn Guard>, Error> {
+        self.dial.guard(credentials)
+    }
+
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         if let Some(warning) = self.guard.own().warning
             && self.warned.lock().replace(warning.clone()).as_ref() != Some(&warning)

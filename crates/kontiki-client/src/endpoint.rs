@@ -22,7 +22,7 @@ use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
     CallError, ClusterId, KeyRange, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply, SessionId,
-    Version, Write, WriteReply,
+    Version, Write, WriteReply, pinned,
 };
 
 use self::cluster_change::{ClusterChange, Joined};
@@ -194,6 +194,11 @@ pub trait Endpoint: Send + Sync + 'static {
     /// What namespaces take of this node.
     fn usages(&self, _query: UsageQuery, _timeout: Duration) -> Answer<Usages> {
         without_namespaces()
+    }
+
+    /// Answers a call of a pinned partition. Changes, renewals and linearizable queries need its leader.
+    fn pinned(&self, _route: Route, _call: pinned::Call, _timeout: Duration) -> Answer<pinned::Answer> {
+        Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no pinned namespaces"))))
     }
 
     /// One page of the rows that end, at a version, with user keys.

@@ -71,7 +71,7 @@ pub use endpoint::cluster_change::{ClusterChange, Join, Joined};
 pub use endpoint::delivery::Delivery;
 pub use endpoint::status::{NodeStatus, PartitionStatus};
 pub use endpoint::{Answer, Answers, Contact, Endpoint};
-pub use kontiki_tls::{Certificates, Io, Issued, Pem, Secret, UserToken};
+pub use kontiki_tls::{Certificates, Credentials, Io, Issued, Pem, Secret, UserToken};
 pub use options::ClientOptions;
 pub use remote::Remote;
 

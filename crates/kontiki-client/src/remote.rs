@@ -31,6 +31,7 @@ use kontiki_proto::v1::access_client::AccessClient;
 use kontiki_proto::v1::cluster_client::ClusterClient;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::v1::partitioning_client::PartitioningClient;
+use kontiki_proto::v1::pinned_client::PinnedClient;
 use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::{CALLER_METADATA, CLUSTER_METADATA, NODE_METADATA, error};
@@ -321,6 +322,10 @@ impl Remote {
             Question::Write(message) => Answered::Write(kv.write(self.request(message, timeout)).await?.into_inner()),
             Question::Validate(message) => Answered::Validate(kv.validate(self.request(message, timeout)).await?.into_inner()),
             Question::Step(message) => Answered::Step(kv.step(self.request(message, timeout)).await?.into_inner()),
+            Question::Pinned(message) => {
+                let mut node = PinnedClient::new(self.node.channel.clone()).max_decoding_message_size(usize::MAX);
+                Answered::Pinned(node.call(self.request(message, timeout)).await?.into_inner())
+            }
             Question::Clock(message) => Answered::Clock(kv.clock(self.request(message, timeout)).await?.into_inner()),
         })
     }

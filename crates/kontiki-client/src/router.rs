@@ -18,6 +18,7 @@ mod map_cache;
 mod namespace;
 mod partitioning;
 pub(crate) mod peers;
+mod pinned;
 mod read;
 mod refresh;
 mod replaced;
@@ -185,7 +186,8 @@ impl Router {
     /// The time that the next attempt gets; an error if the call's time is over.
     fn attempt_time(&self, call: &Call) -> Result<Duration, CallError> {
         let left = call.left();
-        if left.is_zero() { Err(call.expired()) } else { Ok(left.min(self.attempt_timeout).min(call.attempt_max)) }
+        let usual = if call.is_patient { left } else { left.min(self.attempt_timeout) };
+        if left.is_zero() { Err(call.expired()) } else { Ok(usual.min(call.attempt_max)) }
     }
 
     /// Finds the partition on the map, which is refreshed if it has none for the request, and chooses a node.

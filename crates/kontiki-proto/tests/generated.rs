@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 
-const FILES: [&str; 9] = [
+const FILES: [&str; 10] = [
     "kontiki/v1/kv.proto",
     "kontiki/v1/cluster.proto",
     "kontiki/v1/peer.proto",
@@ -18,6 +18,7 @@ const FILES: [&str; 9] = [
     "kontiki/v1/watch.proto",
     "kontiki/v1/lease.proto",
     "kontiki/v1/namespace.proto",
+    "kontiki/v1/pinned.proto",
 ];
 
 /// Compiles the proto files into a folder with protox, a protobuf compiler in Rust.

@@ -32,6 +32,7 @@ mod txn;
 mod watch;
 
 pub use base::env;
+pub use base::etcd::EtcdOptions;
 pub use base::layout::IDENTITY_FILE;
 pub use base::options::{AdmissionOptions, LISTEN_ANYWHERE, NodeOptions};
 pub use base::security::SecurityOptions;

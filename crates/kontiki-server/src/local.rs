@@ -11,6 +11,7 @@
 mod access;
 mod lease;
 mod namespace;
+mod pinned;
 mod reshape;
 mod route;
 mod txn;
@@ -28,17 +29,18 @@ use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::pinned::{Answer as PinnedAnswer, Call as PinnedCall, Query};
 use kontiki_types::read::ReadData;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
-    Bytes, CallError, ClusterId, KeyRange, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply,
-    Retry, SessionId, Version, Write, WriteReply, limits,
+    Bytes, CallError, ClusterId, KeyRange, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject,
+    Reply, Retry, SessionId, Version, Write, WriteReply, limits,
 };
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::namespaces::usage;
+use crate::cluster::namespaces::{pinning, usage};
 use crate::cluster::{access_change, changes};
 use crate::state::origin::Origin;
 use crate::state::tenants::Demand;
@@ -243,7 +245,11 @@ impl Endpoint for Local {
 
     fn change_namespace(&self, change: NamespaceChange, after: u64, timeout: Duration) -> Answer<u64> {
         let local = self.clone();
-        let work = async move |local: &Self| access_change::change_namespace(&local.this, &local.origin, &change, after).await;
+        let work = async move |local: &Self| match &change {
+            NamespaceChange::Pin { name } => pinning::pin(&local.this, &local.origin, name).await,
+            NamespaceChange::Open { .. } => Err(Reject::invalid("only the cluster itself opens a pinned namespace").into()),
+            _ => access_change::change_namespace(&local.this, &local.origin, &change, after).await,
+        };
         async move { local.bounded("change_namespace", timeout, work(&local), CallError::ambiguous).await }.boxed()
     }
 
@@ -254,6 +260,17 @@ impl Endpoint for Local {
             Ok(usage::own(&local.this, &query).await)
         };
         async move { local.bounded("usages", timeout, work(&local), CallError::unavailable).await }.boxed()
+    }
+
+    fn pinned(&self, route: Route, call: PinnedCall, timeout: Duration) -> Answer<PinnedAnswer> {
+        let local = self.clone();
+        let (operation, late): (_, fn(String) -> CallError) = match call {
+            PinnedCall::Change(_) => ("pinned_change", CallError::ambiguous),
+            PinnedCall::Renew(_) => ("renew", CallError::unavailable),
+            PinnedCall::Query(Query::History(_), _) => ("pinned_history", CallError::unavailable),
+            PinnedCall::Query(..) => ("pinned_query", CallError::unavailable),
+        };
+        async move { local.bounded(operation, timeout, pin!(local.pinned_now(route, call, timeout)), late).await }.boxed()
     }
 
     fn lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {

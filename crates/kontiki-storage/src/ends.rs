@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_types::lease::{LeaseId, LeaseRef, LeaseStatus};
+use kontiki_types::limits::{PINNED_LEASED_BYTES_MAX, PINNED_LEASED_MAX};
 use kontiki_types::{Descriptor, Fault, KeyRange, PartitionId, Version, encoding};
 use parking_lot::{Mutex, MutexGuard};
 use serde::de::DeserializeOwned;
@@ -172,7 +173,7 @@ impl Table {
     }
 
     /// The keys that a lease has here, in order.
-    pub fn keys_of(&self, lease: LeaseId) -> impl ExactSizeIterator<Item = &Bytes> {
+    pub fn keys_of(&self, lease: LeaseId) -> impl ExactSizeIterator<Item = &Bytes> + DoubleEndedIterator {
         static NONE: BTreeSet<Bytes> = BTreeSet::new();
         self.leases.get(&lease).map_or(&NONE, |known| &known.keys).iter()
     }
@@ -249,6 +250,26 @@ impl Table {
         };
         self.grant(id, &at, ttl_ms, batch);
         ttl_ms
+    }
+
+    /// Makes a lease, or sets its TTL. It does not run before [`Table::start_all`].
+    pub(crate) fn grant_stopped(&mut self, id: LeaseId, at: &Bytes, ttl_ms: u64, batch: &mut Batch) {
+        let known = self.remove(id).unwrap_or_else(|| guest(at));
+        self.store(id, Lease { ttl_ms, deadline: u64::MAX, ..known }, batch);
+    }
+
+    /// Gives each lease its TTL from now on.
+    pub(crate) fn start_all(&mut self, batch: &mut Batch) {
+        for (_, id) in std::mem::take(&mut self.by_deadline) {
+            if let Some(known) = self.remove(id) {
+                self.store(id, Lease { deadline: self.led_ms().saturating_add(known.ttl_ms), ..known }, batch);
+            }
+        }
+    }
+
+    /// Whether a pinned partition takes no further lease or leased key.
+    pub(crate) fn is_full(&self) -> bool {
+        self.leases.len() + self.leased.len() >= PINNED_LEASED_MAX || self.bytes >= PINNED_LEASED_BYTES_MAX
     }
 
     /// Takes the deadline from a lease. It stays as a guest for as long as it has keys.

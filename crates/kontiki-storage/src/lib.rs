@@ -20,6 +20,7 @@ pub mod log;
 pub mod machine;
 pub mod mvcc;
 pub mod open_files;
+mod pinned;
 mod record;
 pub mod schema;
 pub mod sessions;

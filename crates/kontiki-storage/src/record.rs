@@ -5,15 +5,17 @@
 //!   01     01   00    "new"      a put
 //!   01     01   01    ttl:8 "v"  a put that ends after so many ms
 //!   01     01   02    id:8 "v"   a put that ends with a lease
+//!   01     01   08    created:8 version:8 lease:8 "v"    a put in a pinned namespace
 //!   01     02   00               a delete
 //!   01     02   04               a delete by the store: the key's time or lease has ended
 //! ```
 //!
-//! A record is a header of three bytes, a big-endian number if its flags say so, and then the value as the caller gave it.
+//! A record is a header of three bytes, big-endian numbers if its flags say so, and then the value as the caller gave it.
 //! A reader that meets an unknown flag refuses the record.
 
-use kontiki_types::Fault;
 use kontiki_types::lease::{LeaseId, Lifetime};
+use kontiki_types::pinned::{NO_LEASE, Pair};
+use kontiki_types::{Fault, Version};
 
 use crate::schema;
 
@@ -28,6 +30,9 @@ const NO_FLAGS: u8 = 0;
 const TIMED: u8 = 1;
 const LEASED: u8 = 2;
 const EXPIRED: u8 = 4;
+const PINNED: u8 = 8;
+/// Bytes of the numbers behind the header of a pinned put.
+const PINNED_BYTES: usize = 24;
 /// Bytes of the number behind the header of a put that ends.
 const LIFETIME_BYTES: usize = 8;
 
@@ -80,6 +85,24 @@ pub fn record_into(value: Option<&[u8]>, flags: Flags, out: &mut Vec<u8>) {
     }
 }
 
+/// Appends the record of a pair, or of its delete. Its key and `modified` are in the key of the record.
+pub(crate) fn pair_into(pair: &Pair, out: &mut Vec<u8>) {
+    if pair.is_deleted() {
+        return delete_into(out);
+    }
+    out.extend([RECORD_FORMAT, PUT, PINNED]);
+    [pair.created, pair.version, pair.lease].iter().for_each(|number| out.extend(number.to_be_bytes()));
+    out.extend_from_slice(&pair.value);
+}
+
+/// The pair of a pinned put that [`kind`] accepts; `None` for any other record.
+pub fn pair<'a>(key: &'a [u8], modified: Version, record: &'a [u8]) -> Option<Pair<&'a [u8]>> {
+    let (numbers, value) = record.strip_prefix(&[RECORD_FORMAT, PUT, PINNED])?.split_at_checked(PINNED_BYTES)?;
+    let &[created, version, lease] = numbers.as_chunks().0 else { return None };
+    let [created, version, lease] = [created, version, lease].map(i64::from_be_bytes);
+    Some(Pair { key, value, created, modified: modified.0.cast_signed(), version, lease })
+}
+
 /// The flags of a record that [`kind`] accepts.
 pub fn flags(record: &[u8]) -> Flags {
     let number = || record.get(HEADER_BYTES..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes));
@@ -87,6 +110,10 @@ pub fn flags(record: &[u8]) -> Flags {
         Some(&TIMED) => Flags::Ends(Lifetime::Timed { ttl_ms: number() }),
         Some(&LEASED) => Flags::Ends(Lifetime::Leased(LeaseId(number()))),
         Some(&EXPIRED) => Flags::Expired,
+        Some(&PINNED) => match pair(&[], Version::ZERO, record).map_or(NO_LEASE, |pair| pair.lease) {
+            NO_LEASE => Flags::None,
+            lease => Flags::Ends(Lifetime::Leased(LeaseId(lease.cast_unsigned()))),
+        },
         _ => Flags::None,
     }
 }
@@ -95,6 +122,7 @@ pub fn flags(record: &[u8]) -> Flags {
 pub fn value(record: &[u8]) -> &[u8] {
     match record {
         [_, _, TIMED | LEASED, rest @ ..] => rest.get(LIFETIME_BYTES..).unwrap_or_default(),
+        [_, _, PINNED, rest @ ..] => rest.get(PINNED_BYTES..).unwrap_or_default(),
         _ => record.get(HEADER_BYTES..).unwrap_or_default(),
     }
 }
@@ -108,7 +136,10 @@ pub fn kind(key: &[u8], record: &[u8]) -> Result<Kind, Fault> {
         [RECORD_FORMAT, PUT, NO_FLAGS] => Ok(Kind::Put),
         [RECORD_FORMAT, DELETE, NO_FLAGS | EXPIRED] => Ok(Kind::Delete),
         [RECORD_FORMAT, PUT, TIMED | LEASED] if record.len() >= HEADER_BYTES + LIFETIME_BYTES => Ok(Kind::Put),
-        [RECORD_FORMAT, PUT, TIMED | LEASED] => Err(Fault::corrupt(schema::place(key), "it is cut off before its value")),
+        [RECORD_FORMAT, PUT, PINNED] if record.len() >= HEADER_BYTES + PINNED_BYTES => Ok(Kind::Put),
+        [RECORD_FORMAT, PUT, TIMED | LEASED | PINNED] => {
+            Err(Fault::corrupt(schema::place(key), "it is cut off before its value"))
+        }
         [RECORD_FORMAT, PUT | DELETE, flags] => {
             Err(Fault::corrupt(schema::place(key), format!("its flags {flags:#04x} are unknown; upgrade this node")))
         }
@@ -150,6 +181,16 @@ mod tests {
             assert_eq!(kind(b"k", &record).expect("known") == Kind::Put, given.is_some());
         }
         assert!(kind(b"k", b"\x01\x01\x01short").is_err());
+    }
+
+    #[test]
+    fn golden_record_of_a_pair() {
+        let (given, mut record) =
+            (Pair { key: "k".into(), value: "v".into(), created: 2, modified: 5, version: 3, lease: -1 }, vec![]);
+        pair_into(&given, &mut record);
+        assert_eq!(hex::encode(&record), "01010800000000000000020000000000000003ffffffffffffffff76");
+        assert_eq!((pair(b"k", Version(5), &record), value(&record)), (Some(given.borrowed()), &b"v"[..]));
+        assert!(kind(b"k", &record).is_ok() && kind(b"k", &record[..26]).is_err());
     }
 
     #[test]

@@ -11,6 +11,8 @@
 //!   03 partition:8 ff*8 0a                              Led       the led time
 //!   03 partition:8 ff*8 0b lease:8                      Lease     a lease that lies here, or a guest
 //!   03 partition:8 ff*8 0c                              Shifts    how merges have moved the deadlines of timed keys
+//!   03 partition:8 ff*8 0d                              Pinned    members, import and trimming of a pinned namespace
+//!   03 partition:8 ff*8 0e revision:8 part:4            History   the keys that one of its revisions has changed
 //!   04 partition:8                                      Floor     where the snapshot ended that was installed last
 //!   05 partition:8                                      Tombstone the newest replica that was here and was removed
 //!   10 namespace:4 escape(user key) 00 00 !version:8    Data      one version of one key
@@ -46,6 +48,8 @@ const INHERITANCE: u8 = 0x09;
 const LED: u8 = 0x0a;
 const LEASE: u8 = 0x0b;
 const SHIFTS: u8 = 0x0c;
+const PINNED: u8 = 0x0d;
+const HISTORY: u8 = 0x0e;
 const DATA: u8 = 0x10;
 const TIMED: u8 = 0x11;
 const LEASED: u8 = 0x12;
@@ -148,6 +152,20 @@ pub enum Key<B> {
         /// The internal key.
         key: B,
     },
+    /// What a pinned partition keeps beside its keys: see `pinned`, as for the following.
+    Pinned {
+        /// The partition.
+        partition: PartitionId,
+    },
+    /// Keys that one revision has changed, in order.
+    History {
+        /// The partition.
+        partition: PartitionId,
+        /// The revision.
+        revision: Version,
+        /// From 0: a revision with many keys has several records.
+        part: u32,
+    },
 }
 
 impl<B: AsRef<[u8]>> Key<B> {
@@ -184,6 +202,12 @@ impl<B: AsRef<[u8]>> Key<B> {
                 out.extend(lease.0.to_be_bytes());
             }
             Self::Shifts { partition } => put_after_sessions(out, SHIFTS, *partition),
+            Self::Pinned { partition } => put_after_sessions(out, PINNED, *partition),
+            Self::History { partition, revision, part } => {
+                put_after_sessions(out, HISTORY, *partition);
+                out.extend(revision.0.to_be_bytes());
+                out.extend(part.to_be_bytes());
+            }
             Self::Timed { key } => out.extend([&[TIMED], key.as_ref()].concat()),
             Self::Leased { key } => out.extend([&[LEASED], key.as_ref()].concat()),
         }
@@ -212,6 +236,11 @@ impl Key<Bytes> {
                         [LED] => Some(Self::Led { partition }),
                         [LEASE, lease @ ..] => number(lease).map(|lease| Self::Lease { partition, lease: LeaseId(lease) }),
                         [SHIFTS] => Some(Self::Shifts { partition }),
+                        [PINNED] => Some(Self::Pinned { partition }),
+                        [HISTORY, revision @ .., a, b, c, d] => {
+                            let part = u32::from_be_bytes([*a, *b, *c, *d]);
+                            Some(Self::History { partition, revision: Version(number(revision)?), part })
+                        }
                         _ => parse_txn(partition, opened),
                     };
                 }
@@ -297,7 +326,7 @@ pub fn transactions(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
 
 /// The led time, the leases and the shifts of a partition: `[from, to)`.
 pub fn ends(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
-    (Key::<&[u8]>::Led { partition }.encode(), sessions(partition).1)
+    (Key::<&[u8]>::Led { partition }.encode(), Key::<&[u8]>::Pinned { partition }.encode())
 }
 
 /// The deadlines of the keys in `range`: `[from, to)`.

@@ -90,7 +90,7 @@ impl Remembered {
         let carried = match &self.outcome {
             Outcome::Applied(reply) | Outcome::Otherwise(reply) => reply.results.iter().map(result_bytes).sum(),
             Outcome::Rejected(Reject::ConditionFailed { key, .. }) => key.len(),
-            Outcome::Rejected(_) | Outcome::Aborted(_) => 0,
+            Outcome::Rejected(_) | Outcome::Aborted(_) | Outcome::Pinned(_) => 0,
         };
         REPLY_BYTES + carried
     }
@@ -192,10 +192,15 @@ impl Sessions {
 
     /// Opens a session at the version that the opening command got.
     pub fn open(&mut self, opened: Version, kind: ClockKind) -> SessionId {
+        self.open_at(opened, opened, kind)
+    }
+
+    /// Opens a session with a number that no other one of the partition has had, while the clock is at `now`.
+    pub(crate) fn open_at(&mut self, opened: Version, now: Version, kind: ClockKind) -> SessionId {
         let id = SessionId { partition: self.partition, opened };
-        self.insert(id, Session::new(opened));
+        self.insert(id, Session::new(now));
         self.dirty.insert(id);
-        self.evict(opened, kind, Some(id));
+        self.evict(now, kind, Some(id));
         id
     }
 

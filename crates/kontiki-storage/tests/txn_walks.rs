@@ -284,6 +284,7 @@ impl Walk {
             (Outcome::Rejected(Reject::SessionExpired { .. }), _) => return self.sessions.retain(|_, known| known != session),
             (_, Some(first)) => assert_eq!(outcome, *first, "a repeat gets the first answer"),
             (Outcome::Aborted(_), None) => return,
+            (Outcome::Pinned(_), None) => unreachable!("no partition of a walk is pinned"),
             (Outcome::Applied(reply), None) => self.judge.apply(txn, Branch::Then, reply),
             (Outcome::Otherwise(reply), None) => self.judge.apply(txn, Branch::Else, reply),
             (Outcome::Rejected(reject), None) => assert!(matches!(reject, Reject::ConditionFailed { .. }), "{reject}"),

@@ -54,7 +54,7 @@ pub struct NodeCredentials {
     pub store: StoreId,
     /// Its own addresses, `host:port`.
     pub addrs: Vec<String>,
-    /// The application protocol of its port, as ALPN names it.
+    /// The application protocols of its port, as ALPN names them, with commas between.
     pub protocol: &'static str,
     /// Its wall clock, in ms since the Unix epoch.
     pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,

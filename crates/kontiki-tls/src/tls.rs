@@ -182,7 +182,7 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock) -> 
     let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13]).map_err(unusable)?;
     let server = credentials.node.as_ref().zip(shown).map(|(node, shown)| {
         let mut server = server.with_client_cert_verifier(verifier.clone()).with_cert_resolver(shown);
-        server.alpn_protocols = vec![node.protocol.into()];
+        server.alpn_protocols = node.protocol.split(',').map(Into::into).collect();
         (server.session_storage, server.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
         Arc::new(server)
     });

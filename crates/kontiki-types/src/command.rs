@@ -205,6 +205,7 @@ impl<B> Command<B> {
         match self {
             Self::Writes { writes, .. } => writes.iter().map(Write::level).max().unwrap_or_default(),
             Self::Steps { .. } => Level::TRANSACTIONS,
+            Self::Reshape(reshape) if matches!(**reshape, Reshape::Pin { .. }) => Level::PINNED,
             Self::Reshape(_) => Level::SPLITS,
             Self::Led { .. } => Level::LEASES,
             Self::OpenSession { .. } | Self::AdvanceClock { .. } | Self::SetDescriptor { .. } | Self::AdvanceHorizon { .. } => {

@@ -4,12 +4,12 @@
 //! Decoding is total: any bytes give a value or an error, never a panic or an allocation beyond the input's size;
 //! trailing bytes are an error. Decoding into `&[u8]` borrows from the input.
 
-use bincode::config::{Configuration, Limit, LittleEndian, Varint};
+use bincode::config::{Config, Configuration, Limit, LittleEndian, Varint};
 use serde::Serialize;
 use serde::de::Deserialize;
 use thiserror::Error;
 
-use crate::limits::LOG_RECORD_BYTES_MAX;
+use crate::limits::{LOG_RECORD_BYTES_MAX, PINNED_ANSWER_BYTES_MAX};
 
 /// The format byte of this program. It refuses newer ones.
 pub const FORMAT: u8 = 1;
@@ -56,12 +56,22 @@ pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) {
 
 /// Decodes a value. Bytes that follow it are an error.
 pub fn decode<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeError> {
+    decode_by(bytes, CONFIG)
+}
+
+/// As [`decode`], for a node's answer to a pinned call, which may be far larger than any request.
+pub fn decode_answer<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeError> {
+    decode_by(bytes, CONFIG.with_limit::<{ 2 * PINNED_ANSWER_BYTES_MAX }>())
+}
+
+#[inline]
+fn decode_by<'de, T: Deserialize<'de>>(bytes: &'de [u8], config: impl Config) -> Result<T, DecodeError> {
     let (format, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
     if *format != FORMAT {
         return Err(DecodeError::Format { found: *format });
     }
     let (value, used) =
-        bincode::serde::borrow_decode_from_slice(body, CONFIG).map_err(|error| DecodeError::Malformed(error.to_string()))?;
+        bincode::serde::borrow_decode_from_slice(body, config).map_err(|error| DecodeError::Malformed(error.to_string()))?;
     match body.len() - used {
         0 => Ok(value),
         left => Err(DecodeError::Trailing(left)),

@@ -140,6 +140,11 @@ impl KeyRange {
         !self.end.is_empty() && self.start >= self.end
     }
 
+    /// Whether it holds exactly one key: its start.
+    pub fn is_one_key(&self) -> bool {
+        self.end.strip_suffix(&[0]) == Some(&self.start)
+    }
+
     /// Whether the start lies after the end: a caller's mistake, not merely an empty range.
     pub fn is_reversed(&self) -> bool {
         !self.end.is_empty() && self.start > self.end

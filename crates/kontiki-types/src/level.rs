@@ -59,8 +59,10 @@ impl Level {
     /// Namespaces: their service, their fields in requests and grants, their system keys and their part of the file
     /// `ACCESS`, and splits at their bounds.
     pub const NAMESPACES: Self = Self(8);
+    /// Pinned namespaces: their service, `Step::Pinned`, `Reshape::Pin`, and the records of pairs, history and members.
+    pub const PINNED: Self = Self(9);
     /// The newest level that this program knows.
-    pub const NEWEST: Self = Self::NAMESPACES;
+    pub const NEWEST: Self = Self::PINNED;
 }
 
 /// A node that announces no level knows the first one.

@@ -33,6 +33,7 @@ pub mod lineage;
 pub mod namespace;
 pub mod partition;
 pub mod partitioning;
+pub mod pinned;
 pub mod read;
 pub mod reply;
 pub mod reshape;

@@ -192,6 +192,21 @@ pub const UPDATE_BYTES_MAX: usize = 1024 * 1024;
 /// Bytes of the newest rows that a node keeps in memory for watchers. Its watched partitions get equal shares.
 pub const TAIL_BYTES_MAX: usize = 64 * 1024 * 1024;
 
+/// Entries of the longest list of a pinned transaction, summed over its nesting: etcd's default.
+pub const PINNED_OPS_MAX: usize = 128;
+/// Payload bytes of a pinned transaction in the log. etcd's 1.5 MiB on the wire grow: a single key counts as a range.
+pub const PINNED_REQUEST_BYTES_MAX: usize = REQUEST_BYTES_MAX;
+/// Bytes of the pairs that one pinned call reads into memory: half of what etcd's clients take.
+pub const PINNED_ANSWER_BYTES_MAX: usize = 1024 * 1024 * 1024;
+/// Bytes of one step of an import: its pairs are returned one at a time in answers of `ANSWER_BYTES_MAX`.
+pub const PINNED_IMPORT_BYTES_MAX: usize = ANSWER_BYTES_MAX - 64 * 1024;
+/// Leases and leased keys of a pinned namespace together: they lie in memory.
+pub const PINNED_LEASED_MAX: usize = 4 * 1024 * 1024;
+/// Bytes of these keys.
+pub const PINNED_LEASED_BYTES_MAX: usize = 512 * 1024 * 1024;
+/// Bytes of the URLs of one member of a pinned namespace: all members are one record.
+pub const PINNED_MEMBER_BYTES_MAX: usize = 4096;
+
 /// Refuses a size above its limit. `what` names it with its unit.
 pub fn at_most(what: &str, actual: usize, limit: usize) -> Result<(), Reject> {
     if actual <= limit {

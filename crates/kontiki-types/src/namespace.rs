@@ -22,6 +22,8 @@ use crate::{KeyRange, NamespaceId, Reject, key};
 pub const DEFAULT_NAME: &str = "default";
 /// The id of the first namespace that is created.
 const FIRST: NamespaceId = NamespaceId(2);
+/// Stands in `gone_at_ms` of a namespace that waits for its pinned partition: it counts as deleted, and never goes.
+const RESERVED: u64 = u64::MAX;
 
 /// Checks that a text can be the name of a namespace.
 pub fn check_name(name: &str) -> Result<(), Reject> {
@@ -157,6 +159,11 @@ impl Namespace {
     /// A namespace in use, without limits.
     pub fn new(id: NamespaceId, name: impl Into<String>) -> Self {
         Self { id, name: name.into(), aliases: Vec::new(), quotas: Quotas::default(), gone_at_ms: None }
+    }
+
+    /// Whether it waits for its pinned partition.
+    pub fn is_reserved(&self) -> bool {
+        self.gone_at_ms == Some(RESERVED)
     }
 
     /// Whether this is its name, or one of its aliases.

@@ -19,7 +19,7 @@ pub enum ClockKind {
     /// Milliseconds and counter: comparable between partitions.
     #[default]
     Hybrid,
-    /// Last + 1: dense, comparable only inside the partition.
+    /// Last + 1: dense, comparable only inside the partition. It holds a pinned namespace.
     Counter,
 }
 
@@ -102,6 +102,11 @@ impl Descriptor {
     /// Whether replicas are joining or leaving. A partition has one such change at a time.
     pub fn is_changing(&self) -> bool {
         self.replicas.iter().any(|replica| replica.role != Role::Voter)
+    }
+
+    /// Whether it holds a pinned namespace.
+    pub fn is_pinned(&self) -> bool {
+        self.clock == ClockKind::Counter
     }
 
     /// The node that holds a replica.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::Route;
 use crate::key::{self, NAMESPACE_PREFIX_BYTES};
-use crate::{ClockKind, Descriptor, Epoch, KeyRange, NodeId, PartitionId, Reject};
+use crate::{ClockKind, Descriptor, Epoch, KeyRange, NamespaceId, NodeId, PartitionId, Reject};
 
 /// A command that changes bounds, or prepares that. Each names the whole epoch for which it was decided.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +41,15 @@ pub enum Reshape {
         right: PartitionId,
         /// Its seal.
         seal: Seal,
+    },
+    /// As `Split`, but the child is pinned: it gets one whole namespace that was never written, and counts its changes.
+    Pin {
+        /// Where, and how.
+        split: Split,
+        /// As in `Split`.
+        position: Bytes,
+        /// As in `Split`.
+        membership: Bytes,
     },
 }
 
@@ -114,6 +123,8 @@ pub enum ReshapeStep {
         /// The seal.
         seal: Option<Seal>,
     },
+    /// On the leader: proposes [`Reshape::Pin`].
+    Pin(Split),
 }
 
 impl Split {
@@ -135,6 +146,16 @@ impl Split {
         child.replicas.sort_by_key(|replica| replica.node != self.first);
         Ok((parent, child))
     }
+
+    /// As [`Split::halves`], for [`Reshape::Pin`].
+    pub fn pinned_halves(&self, of: &Descriptor) -> Result<(Descriptor, Descriptor), Reject> {
+        let (parent, child) = self.halves(of)?;
+        let namespace = key::namespace_of(&child.range.start);
+        if namespace <= NamespaceId::DEFAULT || child.range != KeyRange::namespace(namespace) {
+            return Err(Reject::invalid(format!("a pinned partition holds one created namespace, and {} is none", child.range)));
+        }
+        Ok((parent, Descriptor { clock: ClockKind::Counter, ..child }))
+    }
 }
 
 /// Checks what splits and merges alike demand of a partition.
@@ -144,7 +165,7 @@ pub fn check_may_reshape(descriptor: &Descriptor, epoch: Epoch) -> Result<(), Re
         return Err(Reject::StaleEpoch { partition: id, descriptors: vec![descriptor.clone()] });
     }
     if id == PartitionId::SYSTEM || descriptor.clock == ClockKind::Counter {
-        return Err(Reject::invalid(format!("{id} keeps its bounds: it is the system partition, or counts its writes")));
+        return Err(Reject::invalid(format!("{id} keeps its bounds: it is the system partition, or holds a pinned namespace")));
     }
     if descriptor.is_changing() {
         return Err(Reject::invalid(format!("{id} is moving a replica; ask again in a moment")));

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 pub use self::spans::Spans;
 use crate::NamespaceId;
 use crate::lease::EndStep;
+use crate::pinned::{Answer, PinnedStep, Refusal, Revision};
 use crate::read::{Changes, Read};
 use crate::{Condition, Epoch, KeyRange, Level, Op, OpResult, PartitionId, Reject, SessionId, Version, Write, WriteReply};
 
@@ -161,6 +162,8 @@ pub enum Step<B> {
     Txn(Epoch, Box<TxnStep>),
     /// A step about leases and timed keys, with the epoch for which it was decided.
     Ends(Epoch, Box<EndStep>),
+    /// A change of a pinned namespace, whose bounds never change.
+    Pinned(Box<PinnedStep>),
 }
 
 impl<B> Step<B> {
@@ -172,6 +175,7 @@ impl<B> Step<B> {
                 step.part().into_iter().flat_map(Part::ops).map(Op::level).fold(Level::TRANSACTIONS, Level::max)
             }
             Self::Ends(..) => Level::LEASES,
+            Self::Pinned(_) => Level::PINNED,
         }
     }
 
@@ -181,6 +185,7 @@ impl<B> Step<B> {
             Self::Write(write) => write.ops.iter().any(Op::needs_time),
             Self::Txn(_, step) => step.part().into_iter().flat_map(Part::ops).any(Op::needs_time),
             Self::Ends(..) => true,
+            Self::Pinned(step) => step.change.needs_time(),
         }
     }
 }
@@ -192,6 +197,7 @@ impl Step<Bytes> {
             Self::Write(write) => write.size_bytes(),
             Self::Txn(_, step) => step.size_bytes(),
             Self::Ends(_, step) => step.size_bytes(),
+            Self::Pinned(step) => step.change.size_bytes(),
         }
     }
 }
@@ -284,6 +290,8 @@ pub enum Outcome {
     Otherwise(WriteReply),
     /// No attempt up to this one commits; a later one may.
     Aborted(u32),
+    /// A pinned change was made on top of this revision, from which its reply follows; or it was refused.
+    Pinned(Result<Revision, Refusal>),
 }
 
 /// What applying one [`Step`] returns.
@@ -316,6 +324,8 @@ pub enum StepReply {
         /// Timed keys.
         keys: u64,
     },
+    /// To `Pinned`. Its term is 0, for the leader to set.
+    Pinned(Box<Answer>),
 }
 
 /// A transaction under way, as the leader of one partition sees it.

@@ -41,6 +41,8 @@
 //! [`NodeBuilder`]). To join an existing cluster, give a node `listen` and `join`. A program that only calls a cluster
 //! needs just the crate `kontiki-client`. This crate re-exports the others, and has no code of its own.
 //!
+//! The feature `etcd` lets a node answer the programs that are written for etcd: [`NodeBuilder::etcd`].
+//!
 //! The feature `testing`, for `dev-dependencies`, adds the module `testing`: a whole cluster inside one test, in
 //! simulated time, with faults.
 
@@ -50,8 +52,8 @@ pub use kontiki_client::{
     Transaction, Update, UserToken, Watch, WatchOptions, WriteBatch,
 };
 pub use kontiki_server::{
-    AdmissionOptions, HistoryOptions, LISTEN_ANYWHERE, LogOptions, LogRetention, Node, NodeBuilder, NodeOptions, RaftOptions,
-    RocksOptions, SecurityOptions, SnapshotOptions, env, offline,
+    AdmissionOptions, EtcdOptions, HistoryOptions, LISTEN_ANYWHERE, LogOptions, LogRetention, Node, NodeBuilder, NodeOptions,
+    RaftOptions, RocksOptions, SecurityOptions, SnapshotOptions, env, offline,
 };
 pub use kontiki_types::command::Route;
 pub use kontiki_types::lease::{LeaseId, LeaseStatus, Lifetime};
@@ -63,7 +65,7 @@ pub use kontiki_types::watch::{Event, Mark};
 pub use kontiki_types::{
     Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error, ErrorKind, KeyRange, Level, NamespaceId,
     NodeId, NodeInfo, NodeState, OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica, ReplicaId, RequestId, Role,
-    Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits, namespace,
+    Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits, namespace, pinned,
 };
 
 /// A cluster inside one test, for the tests of applications.

@@ -206,7 +206,7 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
     let founders = &names[..plan.nodes];
     let founds = index < plan.nodes;
     let members = founders.iter().zip(1..).map(|(name, id)| (NodeId(id), addr(name)));
-    let options = NodeOptions {
+    let mut options = NodeOptions {
         data_dir: format!("/{name}").into(),
         node_id: NodeId(if founds { index as u64 + 1 } else { 1 }),
         cluster_name: "simulated".to_owned(),
@@ -227,6 +227,10 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
         },
         ..NodeOptions::default()
     };
+    if plan.extras.contains(&Extra::Etcd) {
+        options.etcd.listen = Some(format!("0.0.0.0:{}", workload::etcd::PORT));
+        options.etcd.progress_every = Duration::from_millis(300);
+    }
     let host = Host::new(plan.seed, name, options, plan.pace, Arc::clone(&shared.story));
     if plan.kinds.contains(&Kind::Automatic) {
         host.measure_over(PERIODS);

@@ -67,6 +67,7 @@ impl Judgement {
             (ledger.ends.check(), format!("keys of {} leases and timed puts seen to end", ledger.ends.lives.len())),
             (ledger.turns.check_lock(&ledger.ends.upsets), "holders of the lock".to_owned()),
             (ledger.turns.check_queue(), "jobs of the queue".to_owned()),
+            (ledger.etcd.check(), "events told to watchers of etcd".to_owned()),
         ];
         for (verdict, what) in verdicts {
             match verdict {

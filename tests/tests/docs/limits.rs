@@ -26,6 +26,12 @@ fn constants() -> BTreeMap<&'static str, u64> {
         ("NODES_MAX", limits::NODES_MAX as u64),
         ("NODES_EVER_MAX", limits::NODES_EVER_MAX as u64),
         ("PARTITIONS_MAX", u64::from(limits::PARTITIONS_MAX)),
+        ("PINNED_ANSWER_BYTES_MAX", limits::PINNED_ANSWER_BYTES_MAX as u64),
+        ("PINNED_LEASED_BYTES_MAX", limits::PINNED_LEASED_BYTES_MAX as u64),
+        ("PINNED_LEASED_MAX", limits::PINNED_LEASED_MAX as u64),
+        ("PINNED_MEMBER_BYTES_MAX", limits::PINNED_MEMBER_BYTES_MAX as u64),
+        ("PINNED_OPS_MAX", limits::PINNED_OPS_MAX as u64),
+        ("PINNED_REQUEST_BYTES_MAX", limits::PINNED_REQUEST_BYTES_MAX as u64),
         ("PROPOSALS_QUEUED_MAX", limits::PROPOSALS_QUEUED_MAX as u64),
         ("PROPOSAL_BYTES_QUEUED_MAX", limits::PROPOSAL_BYTES_QUEUED_MAX as u64),
         ("READS_QUEUED_MAX", limits::READS_QUEUED_MAX as u64),
@@ -114,7 +120,7 @@ fn the_limits_table_says_what_the_code_does() {
 }
 
 /// Limits that no caller ever meets: how the node works inside.
-const INSIDE: [&str; 18] = [
+const INSIDE: [&str; 19] = [
     "APPENDS_UNANSWERED_MAX",
     "APPEND_BYTES_UNANSWERED_MAX",
     "LINK_ANSWERS_MAX",
@@ -130,6 +136,7 @@ const INSIDE: [&str; 18] = [
     "LOG_RECORD_BYTES_MAX",
     "LOG_STATE_BYTES_MAX",
     "PEER_MESSAGE_BYTES_MAX",
+    "PINNED_IMPORT_BYTES_MAX",
     "SEGMENTS_SPARE_MAX",
     "SEGMENT_BYTES",
     "STREAM_PACK_BYTES_MAX",

@@ -22,11 +22,12 @@ const LAYERS: &[(&str, &[&str])] = &[
             "kontiki-proto",
             "kontiki-raft",
             "kontiki-client",
+            "kontiki-etcd",
         ],
     ),
     ("kontiki", &["kontiki-server", "kontiki-client", "kontiki-testing", "kontiki-types"]),
     ("kontiki-recipes", &["kontiki-client", "kontiki-types"]),
-    ("kontiki-cli", &["kontiki", "kontiki-client", "kontiki-recipes"]),
+    ("kontiki-cli", &["kontiki", "kontiki-client", "kontiki-etcd", "kontiki-recipes"]),
     ("kontiki-etcd", &["kontiki-client", "kontiki-types"]),
     (
         "kontiki-chaos",
@@ -39,6 +40,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "kontiki-checker",
             "kontiki-client",
+            "kontiki-etcd",
             "kontiki-raft",
             "kontiki-recipes",
             "kontiki-server",
@@ -57,6 +59,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "kontiki-checker",
             "kontiki-cli",
             "kontiki-client",
+            "kontiki-etcd",
             "kontiki-placement",
             "kontiki-proto",
             "kontiki-raft",
@@ -107,8 +110,11 @@ const NEVER: &[(&[&str], &[&str], &str)] = &[
     ),
 ];
 
-/// The one feature that a crate of ours has: it re-exports the test kit to applications, and its only content is that
-/// dependency.
+/// The features of the front end for etcd, with their crates and their contents: an embedder need not compile it.
+const ETCD: [(&str, &str, &str); 2] =
+    [("kontiki", "etcd", "kontiki-server/etcd"), ("kontiki-server", "etcd", "dep:kontiki-etcd")];
+
+/// The other feature: it re-exports the test kit to applications, and its only content is that dependency.
 const TESTING: (&str, &str, &str, &str) = ("kontiki", "testing", "kontiki-testing", "dep:kontiki-testing");
 
 /// The crates that have lints of their own: each must say `unsafe` in one file (`tests/chaos/src/kernel.rs`), and
@@ -243,14 +249,16 @@ pub fn check_shape(manifests: &[Manifest]) -> Vec<String> {
     violations
 }
 
-/// No crate has a feature, but for the one that re-exports the test kit; and nobody gets that one without asking.
+/// No crate has a feature, but for those that add a whole crate; and nobody gets the test kit without asking.
 fn check_features(manifest: &Manifest) -> Vec<String> {
     let (home, testing, kit, content) = TESTING;
     let mut violations = Vec::new();
     for (feature, contents) in &manifest.features {
-        if (manifest.name.as_str(), feature.as_str()) != (home, testing) || *contents != [content] {
+        let is_this =
+            |(name, known, content): &(&str, &str, &str)| *name == manifest.name && known == feature && *contents == [*content];
+        if !ETCD.iter().chain([&(home, testing, content)]).any(is_this) {
             violations.push(format!(
-                "{} has feature {feature} = {contents:?}: there is one build of production code; only {home} has {testing} = [{content:?}], which re-exports",
+                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}` and `etcd` exist, which each add one crate",
                 manifest.name
             ));
         }

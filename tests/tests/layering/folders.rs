@@ -15,6 +15,7 @@ use crate::sources::{Source, code, only_in_tests};
 /// For each crate, its folders from top to bottom.
 const FOLDERS: &[(&str, &[&str])] = &[
     ("kontiki-client", &["client", "remote", "router", "endpoint", "dial", "options"]),
+    ("kontiki-etcd", &["import", "front", "http", "services", "store", "convert", "error", "host", "pb", "generated"]),
     ("kontiki-raft", &["upkeep", "node", "replica", "adapter", "snapshot", "log", "base"]),
     ("kontiki-recipes", &["queue", "registry", "watched", "election", "lock", "line", "live", "mirror", "tenancy", "calls"]),
     (
@@ -26,6 +27,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
         &[
             "system",
             "machine",
+            "pinned",
             "sessions",
             "locks",
             "ends",

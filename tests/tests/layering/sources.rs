@@ -60,6 +60,7 @@ pub fn code(text: &str) -> String {
             ['/', '/', ..] => rest.iter().position(|c| *c == '\n').unwrap_or(rest.len()),
             ['/', '*', ..] => block_comment(rest),
             ['r', '"' | '#', ..] if !out.ends_with(|c: char| c.is_alphanumeric() || c == '_') => raw_string(rest).unwrap_or(0),
+            ['b', 'r', '"' | '#', ..] => raw_string(&rest[1..]).map_or(0, |length| length + 1),
             ['"', ..] => string(rest),
             ['\'', '\\', ..] => 2 + rest[2..].iter().skip(1).position(|c| *c == '\'').map_or(1, |end| end + 2),
             ['\'', _, '\'', ..] => 3,

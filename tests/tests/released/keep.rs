@@ -17,7 +17,7 @@ use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::{program, progress};
 
 use crate::left::{self, CUTS, Left};
-use crate::released;
+use crate::{pinned, released};
 
 fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64
@@ -52,6 +52,10 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     if has_namespaces {
         left::namespaces(&client).await;
     }
+    let has_pinned = level >= Level::PINNED;
+    if has_pinned {
+        pinned::begin(&client).await;
+    }
     if has_ends {
         left::ends(&client, left::HALVES[0]).await;
     }
@@ -62,7 +66,10 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     if has_ends {
         left::ends(&client, left::HALVES[1]).await;
     }
-    let mut left = Left { has_ends, has_namespaces, ..left::end(&client, cluster.addrs(), now_ms()).await };
+    if has_pinned {
+        pinned::end(&client).await;
+    }
+    let mut left = Left { has_ends, has_namespaces, has_pinned, ..left::end(&client, cluster.addrs(), now_ms()).await };
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("incremental"), Some(&folder.join("full"))).await;
     }

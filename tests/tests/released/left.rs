@@ -45,6 +45,9 @@ pub(crate) struct Left {
     /// Whether [`namespaces`] was a part of the first half.
     #[serde(default)]
     pub(crate) has_namespaces: bool,
+    /// Whether `pinned` was a part of both halves.
+    #[serde(default)]
+    pub(crate) has_pinned: bool,
 }
 
 /// A request that was answered, and is repeated.
@@ -122,6 +125,7 @@ pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Le
         is_reshaped: false,
         has_ends: false,
         has_namespaces: false,
+        has_pinned: false,
     }
 }
 
@@ -192,7 +196,7 @@ pub(crate) async fn namespaces(client: &Client) {
 /// Looks for what [`namespaces`] has left.
 pub(crate) async fn has_namespaces(client: &Client) {
     let all = client.namespaces().await.expect("listed").namespaces;
-    let [_, kept] = &all[..] else { panic!("{all:?}") };
+    let ([_, kept] | [_, kept, _]) = &all[..] else { panic!("{all:?}") };
     assert_eq!((kept.name.as_str(), kept.is_called("first"), kept.quotas.bytes, kept.quotas.weight), ("kept", true, 1 << 30, 2));
     assert_eq!(client.namespace_of(kept).get("k").await.expect("get").expect("it is there").value, "kept");
     assert_eq!(client.users().await.expect("listed").users["tenant"].grants, [Right::Write.on_namespace(kept.id)]);
@@ -225,6 +229,9 @@ impl Left {
         }
         if self.has_namespaces {
             has_namespaces(client).await;
+        }
+        if self.has_pinned {
+            crate::pinned::is_in(client, false).await;
         }
     }
 

@@ -18,6 +18,7 @@ mod closing;
 mod keep;
 mod left;
 mod open;
+mod pinned;
 mod upgrade;
 
 use std::path::PathBuf;

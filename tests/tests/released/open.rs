@@ -96,8 +96,8 @@ async fn has_its_user(node: &Node, left: &Left) {
     let client = node.client().with_timeout(DEADLINE);
     let kept = client.users().await.expect("listed").users.remove("kept").expect("the user");
     assert_eq!((kept.keys.len(), kept.grants), (1, vec![Right::Read.on_prefix("a/")]));
-    let rows: Vec<_> =
-        client.audit(if left.has_namespaces { 7 } else { 1 }, false).map_ok(|row| row.change).try_collect().await.expect("read");
+    let before = 1 + 6 * u64::from(left.has_namespaces) + 2 * u64::from(left.has_pinned);
+    let rows: Vec<_> = client.audit(before, false).map_ok(|row| row.change).try_collect().await.expect("read");
     let mut expected = vec!["grant read on `a/` to kept"];
     if left.is_reshaped {
         expected.extend([
@@ -174,6 +174,9 @@ async fn holds_the_rows(data: &Path, left: &Left) {
     }
     if left.has_namespaces {
         left::has_namespaces(&node.client().with_timeout(DEADLINE)).await;
+    }
+    if left.has_pinned {
+        crate::pinned::is_in(&node.client().with_timeout(DEADLINE), true).await;
     }
     node.stop().await;
 }

@@ -6,11 +6,13 @@
 //!   rules     when changes take effect; audit rows; nodes that are cut off
 //!   watches   watches and leases: whose keys they show, and what a revocation ends
 //!   namespaces   what a team may do and see of the others
+//!   etcd      the front end for its clients
 //!   files     the program, with certificates of openssl; a change of secret; a flood
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test with real files, sockets and processes")]
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail as these do")]
 
+mod etcd;
 mod files;
 mod matrix;
 mod methods;
@@ -88,7 +90,11 @@ fn remote(node: &Node, token: Option<&UserToken>) -> Remote {
 
 /// A connection for generated gRPC code.
 fn channel(node: &Node, credentials: &Credentials) -> Channel {
-    let (addr, guard) = (node.addr().to_owned(), (!credentials.is_empty()).then(|| TcpDial.guard(credentials.clone()).unwrap()));
+    channel_to(node.addr(), credentials)
+}
+
+fn channel_to(addr: &str, credentials: &Credentials) -> Channel {
+    let (addr, guard) = (addr.to_owned(), (!credentials.is_empty()).then(|| TcpDial.guard(credentials.clone()).unwrap()));
     Endpoint::from_static("http://node").connect_with_connector_lazy(tower::service_fn(move |_| {
         let (addr, guard) = (addr.clone(), guard.clone());
         async move {

@@ -271,6 +271,7 @@ impl Wire {
         };
         match question {
             Question::Validate(_) | Question::Step(_) => unreachable!("see `transactions`"),
+            Question::Pinned(_) => unreachable!("see `etcd`"),
             question if self.in_stream => self.streamed(question, Bytes::new()).await,
             Question::Get(message) => kv.get(self.request(message)).await.map(drop),
             Question::BatchGet(message) => kv.batch_get(self.request(message)).await.map(drop),

@@ -11,6 +11,7 @@ use kontiki_client::{Answer, Client, ClientOptions, Endpoint, NodeStatus, TcpDia
 use kontiki_types::command::Route;
 use kontiki_types::partition::{even_boundaries, initial_partitions};
 use kontiki_types::read::ReadData;
+use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{
     Bytes, CallError, NodeId, OpResult, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Row, SessionId, Version, Write,
     WriteReply,
@@ -38,8 +39,12 @@ fn not_asked<T: Send + 'static>() -> Answer<T> {
 }
 
 impl Endpoint for Willing {
-    fn write(&self, _route: Route, write: Write<Bytes>, _timeout: Duration) -> Answer<WriteReply> {
-        now(Ok(WriteReply { version: VERSION, results: vec![OpResult::Put; write.ops.len()] }))
+    fn write(&self, _route: Route, _write: Write<Bytes>, _timeout: Duration) -> Answer<WriteReply> {
+        not_asked()
+    }
+
+    fn commit(&self, _route: Route, txn: Txn, _timeout: Duration) -> Answer<(Branch, WriteReply)> {
+        now(Ok((Branch::Then, WriteReply { version: VERSION, results: vec![OpResult::Put; txn.write.ops.len()] })))
     }
 
     fn open_session(&self, route: Route, _timeout: Duration) -> Answer<SessionId> {

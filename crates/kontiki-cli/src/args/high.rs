@@ -62,6 +62,8 @@ pub enum Task {
     Access(AccessCommand),
     /// Change a namespace; `None`: list them.
     Namespace(Option<NamespaceChange>),
+    /// Take over an etcd.
+    Etcd(super::etcd::EtcdCommand),
     /// Make certificate files.
     Cert(CertCommand),
     /// Read one key.
@@ -329,6 +331,7 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
         Command::Node(NodeCommand::Remove(low)) => Task::RemoveNode { node: low.node, force: low.force },
         Command::TransferLeader(args) => Task::TransferLeader { partition: args.partition, node: args.node },
         Command::Namespace(command) => Task::Namespace(command.change()),
+        Command::Etcd(command) => Task::Etcd(command),
         Command::Secret => Task::Secret,
         Command::User(command) => Task::User(command),
         Command::Access { command } => Task::Access(command.unwrap_or(AccessCommand::Status)),

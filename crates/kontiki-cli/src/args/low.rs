@@ -8,6 +8,7 @@ use kontiki::{NodeId, PartitionId, ReadLevel, limits};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
+use super::etcd::EtcdCommand;
 use super::namespace::{self, NamespaceCommand};
 use super::partition::PartitionCommand;
 use super::server::ServerArgs;
@@ -192,6 +193,9 @@ pub enum Command {
     /// Create, list, rename and delete namespaces, and set their quotas
     #[command(subcommand)]
     Namespace(NamespaceCommand),
+    /// Take over a running etcd; `server --etcd` then answers its clients
+    #[command(subcommand)]
+    Etcd(EtcdCommand),
     /// Print a new secret, with which the nodes of a cluster encrypt their traffic and keep strangers out
     Secret,
     /// Add and remove users, grant and revoke rights

@@ -29,6 +29,24 @@ pub struct ServerArgs {
     /// Address to serve /metrics, /livez and /readyz on [default: not served]
     #[arg(long, env = "KONTIKI_HTTP", hide_env_values = true, value_name = "ADDR")]
     pub http: Option<String>,
+    /// Address to answer the clients of etcd on, such as 127.0.0.1:2379 [default: not served]
+    #[arg(long, env = "KONTIKI_ETCD", hide_env_values = true, value_name = "ADDR")]
+    pub etcd: Option<String>,
+    /// Address at which these clients reach this node, if it differs from --etcd
+    #[arg(long, env = "KONTIKI_ETCD_ADVERTISE", hide_env_values = true, value_name = "ADDR")]
+    pub etcd_advertise: Option<String>,
+    /// Namespace that holds their keys, created if it is not there; the same on every node [default: etcd]
+    #[arg(long, env = "KONTIKI_ETCD_NAMESPACE", hide_env_values = true, value_name = "NAME")]
+    pub etcd_namespace: Option<String>,
+    /// Version of etcd that they are told [default: 3.5.33]
+    #[arg(long, env = "KONTIKI_ETCD_VERSION", hide_env_values = true, value_name = "VERSION")]
+    pub etcd_version: Option<String>,
+    /// Time between the progress notifications of their quiet watchers; Kubernetes runs with 5s [default: 10m]
+    #[arg(long, env = "KONTIKI_ETCD_PROGRESS_EVERY", hide_env_values = true, value_name = "TIME")]
+    pub etcd_progress_every: Option<String>,
+    /// Age from which their history is compacted [default: only they compact it, as in etcd]
+    #[arg(long, env = "KONTIKI_ETCD_COMPACT_AFTER", hide_env_values = true, value_name = "TIME")]
+    pub etcd_compact_after: Option<String>,
     /// All initial members of a new cluster, this node included: 1=HOST:PORT,2=HOST:PORT,... The same on every node [default: this node alone]
     #[arg(long, env = "KONTIKI_MEMBERS", hide_env_values = true, value_name = "ID=ADDR")]
     pub members: Vec<String>,

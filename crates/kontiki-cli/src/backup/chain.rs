@@ -156,6 +156,7 @@ impl Chain {
             let is_wanted = move |entry: &Entry| wanted.contains(&key::namespace_of(&entry.key));
             let entries: Source<'_> = Box::new(entries.filter(move |entry| entry.as_ref().map_or(true, &is_wanted)));
             sources.insert(0, entries.peekable());
+            namespaces = &namespaces - &manifest.pinned().into_keys().collect();
         }
         Rows { sources, failed: false }
     }

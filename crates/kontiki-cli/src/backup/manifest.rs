@@ -14,13 +14,16 @@ use serde::{Deserialize, Serialize};
 use super::tenancy::{SavedNamespace, SavedRules};
 use super::{Header, Part, failed, replace};
 use crate::failure::Failure;
+use crate::lasting::Pinned;
 
 /// What a cluster is called that was given no name.
 const DEFAULT_NAME: &str = "kontiki";
 const MANIFEST: &str = "MANIFEST";
 const PROGRESS: &str = "PROGRESS";
-/// The newest format that is known. Only a backup with namespaces or users has it.
-const FORMAT: u32 = 4;
+/// The newest format that is known. Only a backup with a pinned namespace has it.
+const FORMAT: u32 = 5;
+/// The format of whatever has namespaces or users.
+const FORMAT_WITH_TENANTS: u32 = 4;
 /// The format of whatever has timed keys.
 const FORMAT_WITH_TTLS: u32 = 3;
 /// The format of whatever has a `cluster_name`.
@@ -108,9 +111,25 @@ impl Manifest {
     #[must_use]
     pub fn of_namespaces(mut self, namespaces: &[Namespace], of_one: bool) -> Self {
         if of_one || namespaces != self.namespaces() {
-            (self.format, self.namespaces, self.of_one) = (FORMAT, Some(namespaces.iter().map(Into::into).collect()), of_one);
+            (self.format, self.namespaces, self.of_one) =
+                (self.format.max(FORMAT_WITH_TENANTS), Some(namespaces.iter().map(Into::into).collect()), of_one);
         }
         self
+    }
+
+    /// With the revisions of those of its namespaces that are pinned.
+    #[must_use]
+    pub fn with_pinned(mut self, pinned: &Pinned) -> Self {
+        for saved in self.namespaces.iter_mut().flatten() {
+            saved.revision = pinned.get(&Namespace::from(&*saved).id).copied();
+            self.format = if saved.revision.is_some() { FORMAT } else { self.format };
+        }
+        self
+    }
+
+    /// Its pinned namespaces. It holds each of them whole, also if it is an increment.
+    pub fn pinned(&self) -> Pinned {
+        self.namespaces.iter().flatten().filter_map(|saved| Some((Namespace::from(saved).id, saved.revision?))).collect()
     }
 
     /// The one namespace that was asked for; `None`: all were.
@@ -127,7 +146,7 @@ impl Manifest {
     #[must_use]
     pub fn with_users(mut self, users: Option<Users>) -> Self {
         if let Some(users) = users.filter(|users| users.mode == Mode::Closed || !users.users.is_empty()) {
-            (self.format, self.rules) = (FORMAT, Some(users.into()));
+            (self.format, self.rules) = (self.format.max(FORMAT_WITH_TENANTS), Some(users.into()));
         }
         self
     }

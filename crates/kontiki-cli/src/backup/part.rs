@@ -33,13 +33,13 @@ const END: u32 = u32::MAX;
 /// A block is ended after this many bytes.
 const BLOCK_BYTES: usize = 256 * 1024;
 /// No block is larger: one more entry than it needed.
-const BLOCK_BYTES_MAX: usize = BLOCK_BYTES + ENTRY_HEAD_BYTES + TTL_BYTES + KEY_BYTES_MAX + limits::VALUE_BYTES_MAX;
+const BLOCK_BYTES_MAX: usize = BLOCK_BYTES + ENTRY_HEAD_BYTES + TTL_BYTES + ROW_BYTES_MAX;
 const PUT: u8 = 1;
 const REMOVED: u8 = 2;
 /// Only in backups whose manifest has format 3.
 const TIMED: u8 = 3;
-/// With its namespace.
-const KEY_BYTES_MAX: usize = kontiki::key::NAMESPACE_PREFIX_BYTES + limits::KEY_BYTES_MAX;
+/// Key and value together: those of a pinned namespace have no limits of their own.
+const ROW_BYTES_MAX: usize = limits::PINNED_REQUEST_BYTES_MAX;
 
 /// What a backup says of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -349,7 +349,7 @@ fn parse(block: &mut Bytes) -> Option<Entry> {
     if head[0] == TIMED {
         ttl_ms = Some(block.try_get_u64_le().ok().filter(|ttl_ms| limits::check_ttl(*ttl_ms).is_ok())?);
     }
-    if key_bytes == 0 || key_bytes > KEY_BYTES_MAX || block.len() < key_bytes.checked_add(value_bytes)? {
+    if key_bytes == 0 || key_bytes > ROW_BYTES_MAX || block.len() < key_bytes.checked_add(value_bytes)? {
         return None;
     }
     let (key, value) = (block.split_to(key_bytes), block.split_to(value_bytes));

@@ -19,13 +19,25 @@ pub struct SavedNamespace {
     reads: Option<u64>,
     writes: Option<u64>,
     weight: u32,
+    /// If it is pinned: the revision of its pairs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<i64>,
 }
 
 impl From<&Namespace> for SavedNamespace {
     fn from(Namespace { id, name, aliases, quotas, .. }: &Namespace) -> Self {
         let [bytes, reads, writes] =
             [quotas.bytes, quotas.reads, quotas.writes].map(|quota| (quota != Quotas::UNLIMITED).then_some(quota));
-        Self { id: id.0, name: name.clone(), aliases: aliases.clone(), bytes, reads, writes, weight: quotas.weight }
+        Self {
+            id: id.0,
+            name: name.clone(),
+            aliases: aliases.clone(),
+            bytes,
+            reads,
+            writes,
+            weight: quotas.weight,
+            revision: None,
+        }
     }
 }
 

@@ -70,6 +70,7 @@ fn cells(one: &Namespace, usage: Usage, now_ms: u64) -> Vec<String> {
 
 fn remark(one: &Namespace, now_ms: u64) -> Option<String> {
     match one.gone_at_ms {
+        _ if one.is_reserved() => Some("being pinned".to_owned()),
         Some(at_ms) => Some(format!("deleted: its keys go {}", relative_time(at_ms.max(now_ms + 1000), now_ms))),
         None => (!one.aliases.is_empty()).then(|| format!("also called {}", one.aliases.join(", "))),
     }

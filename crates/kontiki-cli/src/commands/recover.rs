@@ -52,10 +52,13 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     let lines = lines(&survey.pieces, output.encoding);
     let cluster_name = asked.cluster_name.unwrap_or_else(|| survey.cluster_name.clone());
     let policy = survey.policy(has_credentials);
-    let (rules, namespaces) = (policy.rules().clone(), policy.namespaces().all().cloned().collect());
+    let namespaces = policy.namespaces().all().filter(|namespace| !namespace.is_reserved()).cloned().collect();
+    let (rules, mut pinned, table) = (policy.rules().clone(), survey.pinned(), policy.namespaces());
+    pinned.retain(|id, _| !table.is_gone(*id) && table.get(*id).is_none_or(|namespace| !namespace.is_reserved()));
     let start = start_with(&asked.to, rules.head.mode);
     let (cut, partitioning) = (Cut::At(boundaries(&survey.pieces)), survey.partitioning.clone());
-    let plan = Plan { cluster_name, cut, replicas: asked.replicas, above: survey.clock(), rules, namespaces, partitioning };
+    let plan =
+        Plan { cluster_name, cut, replicas: asked.replicas, above: survey.clock(), rules, namespaces, pinned, partitioning };
     let old = survey.cluster;
     let to = asked.to.display().to_string();
     let incomplete = |failure: Failure| failure.with_advice(format!("{to} is not complete, and the same command begins anew"));

@@ -8,7 +8,7 @@ use std::path::Path;
 use kontiki::access::Mode;
 use kontiki::namespace::{DEFAULT_NAME, Namespace, Selection};
 use kontiki::offline::Partitioning;
-use kontiki::{Client, NamespaceChange, NamespaceId, QuotaChange};
+use kontiki::{Client, NamespaceChange, NamespaceId};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -16,8 +16,9 @@ use super::import::bar;
 use crate::args::{Restore, RestoreInto};
 use crate::backup::Chain;
 use crate::failure::Failure;
+use crate::lasting::Pinned;
 use crate::output::{Output, Stop};
-use crate::rebuild::{Found, Place, Plan, Rebuild, fill, send};
+use crate::rebuild::{Found, Place, Plan, Rebuild, create, fill, send};
 use crate::settings::Cut;
 use crate::text::for_shell;
 use crate::values::show_rows;
@@ -49,6 +50,7 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
         above: newest.version,
         rules,
         namespaces: newest.namespaces(),
+        pinned: newest.pinned(),
         partitioning: Partitioning::default(),
     };
     let incomplete = |failure: Failure| {
@@ -107,8 +109,10 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
     for left in existing.iter().filter(|namespace| namespace.name.starts_with(&drafts)) {
         remove(&left.name).await?;
     }
-    let target = client.create_namespace(&draft, QuotaChange::default()).await?;
-    let filling = feed(chain, [source.id].into(), async |rows, took| fill(rows, async |_| Ok(target.clone()), took).await);
+    let pinned: Pinned = newest.pinned().into_iter().filter(|(id, _)| *id == source.id).collect();
+    let target = create(client, &draft, !pinned.is_empty()).await?;
+    let filling =
+        feed(chain, [source.id].into(), async |rows, took| fill(rows, &pinned, async |_| Ok(target.clone()), took).await);
     let filled = tokio::select! {
         filled = filling => filled,
         Ok(()) = tokio::signal::ctrl_c() => Err(Failure::interrupted("interrupted")),

@@ -3,36 +3,12 @@
 
 use kontiki::{Error, HistoryOptions, Node, NodeOptions, SecurityOptions};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::unheeded::{self, Given};
 use crate::failure::Failure;
 use crate::output::Stop;
 use crate::settings::{Credentials, Cut, ServerSettings};
-
-/// SIGINT and SIGTERM, from the moment this exists.
-struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl Signals {
-    fn listen() -> Result<Self, Failure> {
-        let fail = |error| Failure::file("listening for signals", &error);
-        Ok(Self {
-            interrupt: signal(SignalKind::interrupt()).map_err(fail)?,
-            terminate: signal(SignalKind::terminate()).map_err(fail)?,
-        })
-    }
-
-    /// The next one, by name.
-    async fn next(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.interrupt.recv() => "SIGINT",
-            _ = self.terminate.recv() => "SIGTERM",
-        }
-    }
-}
+use crate::signals::Signals;
 
 fn options(settings: ServerSettings) -> NodeOptions {
     let mut options = NodeOptions::default();
@@ -54,6 +30,7 @@ fn options(settings: ServerSettings) -> NodeOptions {
         listen: settings.listen,
         advertise: settings.advertise,
         http_listen: settings.http,
+        etcd: settings.etcd,
         members: settings.members,
         join: settings.join,
         zone: settings.zone,
@@ -71,8 +48,14 @@ fn options(settings: ServerSettings) -> NodeOptions {
 
 /// The node names its options as a program does that embeds it. A person knows them by their flags.
 fn by_flags(error: Error) -> Failure {
+    const ETCD_FLAGS: [&str; 5] = ["advertise", "namespace", "version", "progress_every", "compact_after"];
+    let by_flag =
+        |text: String, name: &&str| text.replace(&format!("etcd.{name}"), &format!("--etcd-{}", name.replace('_', "-")));
     let failure = Failure::from(error);
-    Failure { message: failure.message.replace("http_listen", "http"), ..failure }
+    Failure {
+        message: ETCD_FLAGS.iter().fold(failure.message.replace("http_listen", "http").replace("etcd.listen", "--etcd"), by_flag),
+        ..failure
+    }
 }
 
 /// Lets the process have as many files and connections open as it may: the soft limit is low for the sake of programs

@@ -1,13 +1,16 @@
 //! Writes rows in key order into namespaces, in batches that stay inside one partition.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki::{Client, NamespaceId, WriteBatch, key};
+use kontiki_etcd::import::Target;
 use tokio::sync::mpsc;
 
 use crate::failure::Failure;
-use crate::lasting::Kept;
+use crate::lasting::{Kept, Pinned};
 
 /// One write: several fit into a log entry.
 const BATCH_BYTES: usize = 512 * 1024;
@@ -15,6 +18,9 @@ const BATCH_BYTES: usize = 512 * 1024;
 const BATCH_ROWS: usize = 2048;
 /// Writes under way at once: they share fsyncs.
 const WRITES_AT_ONCE: usize = 16;
+/// A pinned namespace goes on so far above the revision of its copy. Its clients may have seen later ones, which must not
+/// come again: their watches now end as compacted, and they list anew.
+const REVISIONS_SKIPPED: i64 = 1_000_000_000;
 
 /// A row, with the namespace that it had.
 pub type Found = Result<(NamespaceId, Kept), Failure>;
@@ -23,12 +29,26 @@ pub type Found = Result<(NamespaceId, Kept), Failure>;
 /// how many are durable.
 pub async fn fill(
     mut rows: mpsc::Receiver<Found>,
+    pinned: &Pinned,
     mut target: impl AsyncFnMut(NamespaceId) -> Result<Client, Failure>,
     mut took: impl FnMut(u64),
 ) -> Result<u64, Failure> {
+    let mut imports = BTreeMap::new();
+    for (id, revision) in pinned {
+        imports.insert(*id, Target::begin(target(*id).await?, 0, revision.saturating_add(REVISIONS_SKIPPED)).await?);
+    }
     let (mut open, mut under_way, mut count) = (None::<(NamespaceId, Batch)>, FuturesUnordered::new(), 0);
     while let Some(row) = rows.recv().await {
         let (namespace, row) = row?;
+        if let Some(import) = imports.get_mut(&namespace) {
+            // Nothing polls the writes under way meanwhile, and their time runs.
+            while let Some(rows) = under_way.next().await {
+                count += rows?;
+            }
+            import.push(row.into_pair().ok_or_else(|| Failure::bad_file("a row of a pinned namespace is cut off"))?).await?;
+            count += 1;
+            continue;
+        }
         let batch = match open.take() {
             Some((of, batch)) if of == namespace && batch.takes(&row) => batch,
             full => {
@@ -46,6 +66,10 @@ pub async fn fill(
     while let Some(rows) = under_way.next().await {
         count += rows?;
         took(count);
+    }
+    for mut import in imports.into_values() {
+        import.flush().await?;
+        import.finish().await?;
     }
     Ok(count)
 }

@@ -3,30 +3,37 @@
 use std::collections::BTreeMap;
 
 use kontiki::namespace::Namespace;
-use kontiki::{Client, NamespaceChange, NamespaceId, QuotaChange, Quotas};
+use kontiki::{Client, Error, NamespaceChange, NamespaceId, QuotaChange, Quotas};
 
 use crate::failure::Failure;
+use crate::lasting::Pinned;
 use crate::log::say;
 
 /// The new namespaces, by their old ids.
 pub struct Targets {
     default: Client,
     old: Vec<Namespace>,
+    pinned: Pinned,
     clients: BTreeMap<NamespaceId, Client>,
+}
+
+/// Creates a namespace without quotas.
+pub async fn create(client: &Client, name: &str, is_pinned: bool) -> Result<Client, Error> {
+    if is_pinned { client.pin_namespace(name).await } else { client.create_namespace(name, QuotaChange::default()).await }
 }
 
 impl Targets {
     /// Creates each with its names, and without quotas: those must not hold up its rows.
-    pub async fn create(default: &Client, old: Vec<Namespace>) -> Result<Self, Failure> {
+    pub async fn create(default: &Client, old: Vec<Namespace>, pinned: Pinned) -> Result<Self, Failure> {
         let mut clients = BTreeMap::from([(NamespaceId::DEFAULT, default.clone())]);
         for Namespace { id, name, aliases, .. } in old.iter().filter(|namespace| namespace.id != NamespaceId::DEFAULT) {
             let first = aliases.first().unwrap_or(name);
-            clients.insert(*id, default.create_namespace(first, QuotaChange::default()).await?);
+            clients.insert(*id, create(default, first, pinned.contains_key(id)).await?);
             for to in aliases.iter().chain([name]).skip(1) {
                 default.change_namespace(NamespaceChange::Rename { name: first.clone(), to: to.clone(), keep: true }).await?;
             }
         }
-        Ok(Self { default: default.clone(), old, clients })
+        Ok(Self { default: default.clone(), old, pinned, clients })
     }
 
     /// The client of a namespace that the old cluster is known to have had.
@@ -41,7 +48,7 @@ impl Targets {
         }
         let name = format!("recovered-{old}");
         say(&format!("kontiki: the name of the namespace {old} is lost; its keys are in {name}"));
-        let client = self.default.create_namespace(&name, QuotaChange::default()).await?;
+        let client = create(&self.default, &name, self.pinned.contains_key(&old)).await?;
         self.clients.insert(old, client.clone());
         Ok(client)
     }

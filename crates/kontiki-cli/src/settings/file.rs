@@ -21,6 +21,17 @@ pub struct SettingsFile {
     pub listen: Option<Line>,
     pub advertise: Option<Line>,
     pub http: Option<Line>,
+    pub etcd: Option<Line>,
+    #[serde(alias = "etcd-advertise")]
+    pub etcd_advertise: Option<Line>,
+    #[serde(alias = "etcd-namespace")]
+    pub etcd_namespace: Option<Line>,
+    #[serde(alias = "etcd-version")]
+    pub etcd_version: Option<Line>,
+    #[serde(alias = "etcd-progress-every")]
+    pub etcd_progress_every: Option<Line>,
+    #[serde(alias = "etcd-compact-after")]
+    pub etcd_compact_after: Option<Line>,
     pub members: Option<Lines>,
     pub join: Option<Lines>,
     pub zone: Option<Line>,

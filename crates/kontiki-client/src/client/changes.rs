@@ -127,6 +127,11 @@ impl Pager {
                 *self.version.insert(newest)
             }
         };
+        // Nothing is written at this version, and the protocol takes it for "the newest".
+        if version == Version::ZERO && self.left.after == Version::ZERO {
+            self.done = true;
+            return Ok(ChangesPage { changes: Vec::new(), resume: None, version, token: Token::default() });
+        }
         let page = router.changes_page(&self.left, version, self.client.call()).await;
         let (served, cut) = page.map_err(Failure::into_call)?;
         let (partition, seen) = (served.partition, served.seen(&ReadLevel::Snapshot(version)));

@@ -3,7 +3,7 @@
 use kontiki_types::namespace::{
     DEFAULT_NAME, Namespace, NamespaceChange, NamespaceList, QuotaChange, Selection, UsageQuery, Usages, check_name,
 };
-use kontiki_types::{CallError, Error, ErrorKind, NamespaceId, NodeId};
+use kontiki_types::{CallError, Descriptor, Error, ErrorKind, KeyRange, NamespaceId, NodeId, pinned};
 
 use super::Client;
 use super::access::AccessChanged;
@@ -48,6 +48,24 @@ impl Client {
         self.namespace(name).await
     }
 
+    /// Creates a pinned namespace unless it is there, and returns its client. That reads and watches; the clients of etcd
+    /// write it (`docs/etcd.md`).
+    pub async fn pin_namespace(&self, name: &str) -> Result<Self, Error> {
+        if let Ok(known) = self.namespace(name).await
+            && known.is_pinned().await?
+        {
+            return Ok(known);
+        }
+        self.change_namespace(NamespaceChange::Pin { name: name.to_owned() }).await?;
+        self.namespace(name).await
+    }
+
+    /// Whether the client's namespace is pinned. It stays so from its creation on.
+    pub async fn is_pinned(&self) -> Result<bool, Error> {
+        let start = KeyRange::namespace(self.namespace).start;
+        Ok(self.refresh_map().await?.lookup(&start).is_some_and(Descriptor::is_pinned))
+    }
+
     /// Changes a namespace, and waits up to 5 s for all members to know it.
     pub async fn change_namespace(&self, change: NamespaceChange) -> Result<AccessChanged, Error> {
         let version = self.router().change_namespace(&change, self.call()).await.map_err(|error| self.failed(error))?;
@@ -61,6 +79,11 @@ impl Client {
     /// The same client for an id. The cluster must be at `Level::NAMESPACES` unless it is that of `default`.
     pub fn in_namespace(&self, id: NamespaceId) -> Self {
         Self { namespace: id.max(NamespaceId::DEFAULT), ..self.clone() }
+    }
+
+    /// Makes a call of the client's namespace, which is pinned.
+    pub async fn pinned(&self, call: pinned::Call) -> Result<pinned::Answer, CallError> {
+        self.router().pinned(self.namespace, call, self.call()).await
     }
 
     /// What namespaces take of one node.

@@ -20,7 +20,7 @@ use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
     CallError, ClusterId, KeyRange, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Reply,
-    SessionId, Version, Write, WriteReply, encoding,
+    SessionId, Version, Write, WriteReply, encoding, pinned,
 };
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -257,6 +257,23 @@ impl Endpoint for Remote {
 
     fn lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {
         self.send_lifetimes(route, range, at, timeout)
+    }
+
+    fn pinned(&self, route: Route, call: pinned::Call, timeout: Duration) -> Answer<pinned::Answer> {
+        let (this, applies) = (self.clone(), matches!(call, pinned::Call::Change(_)));
+        let question =
+            Question::Pinned(v1::PinnedRequest { call: encoding::encode(&call).into(), route: Some(convert::route_to(route)) });
+        let is_small = call.is_small();
+        Box::pin(async move {
+            let answered = match is_small {
+                true => this.ask(question, timeout, applies).await,
+                false => Box::pin(this.call(timeout, applies, this.ask_alone(question, timeout))).await,
+            };
+            match answered? {
+                Answered::Pinned(response) => encoding::decode_answer(&response.answer).map_err(|_| mixed_up(applies)),
+                _ => Err(mixed_up(applies)),
+            }
+        })
     }
 
     fn on_behalf(&self, callers: &Arc<OnBehalf>) -> Option<Arc<dyn Endpoint>> {

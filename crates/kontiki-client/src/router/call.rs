@@ -19,6 +19,8 @@ pub(crate) struct Call {
     pub(super) deadline: Instant,
     /// The longest time of one attempt, where that is less than the client's own.
     pub(super) attempt_max: Duration,
+    /// Whether an attempt may take longer than the client's own time for one: its work has no bound.
+    pub(super) is_patient: bool,
     /// The callers whose rights count, if not the client's own.
     pub(super) on_behalf: Option<Arc<OnBehalf>>,
     /// Attempts made so far.
@@ -44,6 +46,7 @@ impl Call {
             timeout,
             deadline: Instant::now() + timeout,
             attempt_max: timeout,
+            is_patient: false,
             on_behalf: None,
             attempts: 0,
             pauses: 0,

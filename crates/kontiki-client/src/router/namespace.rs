@@ -22,7 +22,10 @@ impl Router {
     /// Changes a namespace exactly once, and returns the version of the rules.
     pub(crate) async fn change_namespace(&self, change: &NamespaceChange, mut call: Call) -> Result<u64, CallError> {
         change.check()?;
-        self.await_namespaces(&mut call).await?;
+        match change {
+            NamespaceChange::Pin { .. } => self.await_level(Level::PINNED, "pinned namespaces", &mut call).await?,
+            _ => self.await_namespaces(&mut call).await?,
+        }
         self.change_rules(call, |endpoint, after, time| endpoint.change_namespace(change.clone(), after, time)).await
     }
 

@@ -18,7 +18,7 @@
 //!
 //! A caller that stops waiting gives its number up. If the write arrives later, the partition refuses it as too old.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kontiki_types::limits::SESSION_REPLIES_MAX;
@@ -116,7 +116,7 @@ pub(crate) type Place = (PartitionId, NamespaceId);
 /// The sessions of one client.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    slots: Mutex<HashMap<Place, Arc<Slot>>>,
+    slots: Mutex<BTreeMap<Place, Arc<Slot>>>,
 }
 
 impl Sessions {

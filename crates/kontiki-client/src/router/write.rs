@@ -98,7 +98,13 @@ impl Router {
     }
 
     /// A number in the client's session with the target's partition.
-    async fn ticket(&self, call: &Call, target: &Target, namespace: NamespaceId, time: Duration) -> Result<Ticket, CallError> {
+    pub(super) async fn ticket(
+        &self,
+        call: &Call,
+        target: &Target,
+        namespace: NamespaceId,
+        time: Duration,
+    ) -> Result<Ticket, CallError> {
         let open = async || limited(time, target.endpoint.open_session(target.route, time), false).await;
         let begin = self.sessions.begin((target.partition, namespace), open);
         match tokio::time::timeout_at(call.deadline, begin).await {
@@ -113,7 +119,7 @@ impl Router {
 
     /// The partition does not know the session. A write that was certainly not applied goes on under a new session. Any
     /// other write ends here: under a new session it could be applied a second time.
-    fn renew(
+    pub(super) fn renew(
         &self,
         call: &Call,
         place: (PartitionId, NamespaceId),

@@ -79,7 +79,7 @@ impl Service {
     async fn answer(self, call: v1::StreamCall) -> v1::StreamAnswer {
         assert!(call.timeout_ms > 0, "the client states how long it waits");
         let result = match call.request.expect("a known kind") {
-            Question::Validate(_) | Question::Step(_) => unreachable!("not sent at cluster level 1"),
+            Question::Validate(_) | Question::Step(_) | Question::Pinned(_) => unreachable!("not sent at cluster level 1"),
             Question::Get(message) => self.get(Request::new(message)).await.map(|answer| Answer::Get(answer.into_inner())),
             Question::BatchGet(message) => {
                 self.batch_get(Request::new(message)).await.map(|answer| Answer::BatchGet(answer.into_inner()))

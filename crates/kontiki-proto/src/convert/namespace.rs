@@ -30,6 +30,7 @@ pub fn change_request(change: NamespaceChange, after: u64) -> Result<v1::ChangeN
         NamespaceChange::Delete { now, .. } => Change::Delete(Delete { now }),
         NamespaceChange::Undelete { .. } => Change::Undelete(Empty {}),
         NamespaceChange::Expire { .. } => Change::Expire(Empty {}),
+        NamespaceChange::Pin { .. } => Change::Pin(Empty {}),
         other => return Err(Reject::invalid(format!("gRPC has no message for the change `{other}`"))),
     };
     Ok(v1::ChangeNamespaceRequest { name, change: Some(change), after_version: Some(after) })
@@ -46,6 +47,7 @@ impl TryFrom<v1::ChangeNamespaceRequest> for NamespaceChange {
             Change::Delete(Delete { now }) => Self::Delete { name, now },
             Change::Undelete(Empty {}) => Self::Undelete { name },
             Change::Expire(Empty {}) => Self::Expire { name },
+            Change::Pin(Empty {}) => Self::Pin { name },
         })
     }
 }

@@ -579,6 +579,23 @@ pub struct StepRequest {
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
 }
+/// A call of a pinned namespace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PinnedRequest {
+    /// A `pinned::Call`, encoded as in the log.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub call: ::prost::bytes::Bytes,
+    /// The partition.
+    #[prost(message, optional, tag = "15")]
+    pub route: ::core::option::Option<Route>,
+}
+/// The answer to a call of a pinned namespace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PinnedResponse {
+    /// An encoded `pinned::Answer`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub answer: ::prost::bytes::Bytes,
+}
 /// The answer to `Step`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StepResponse {
@@ -870,7 +887,7 @@ pub struct StreamCall {
     #[prost(bytes = "bytes", tag = "15")]
     pub on_behalf: ::prost::bytes::Bytes,
     /// What is asked, exactly as in the call of that name.
-    #[prost(oneof = "stream_call::Request", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "stream_call::Request", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub request: ::core::option::Option<stream_call::Request>,
 }
 /// Nested message and enum types in `StreamCall`.
@@ -902,6 +919,9 @@ pub mod stream_call {
         /// As `Step`.
         #[prost(message, tag = "10")]
         Step(super::StepRequest),
+        /// As `Pinned.Call`, if the answer holds one pair at most.
+        #[prost(message, tag = "11")]
+        Pinned(super::PinnedRequest),
     }
 }
 /// Some answers of a stream: those that were ready at the same time.
@@ -919,7 +939,7 @@ pub struct StreamAnswer {
     #[prost(uint64, tag = "1")]
     pub id: u64,
     /// The response of the call of that name, or how it failed.
-    #[prost(oneof = "stream_answer::Response", tags = "3, 4, 5, 6, 7, 8, 9, 10, 15")]
+    #[prost(oneof = "stream_answer::Response", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 15")]
     pub response: ::core::option::Option<stream_answer::Response>,
 }
 /// Nested message and enum types in `StreamAnswer`.
@@ -951,6 +971,9 @@ pub mod stream_answer {
         /// To a `step`.
         #[prost(message, tag = "10")]
         Step(super::StepResponse),
+        /// To `pinned`.
+        #[prost(message, tag = "11")]
+        Pinned(super::PinnedResponse),
         /// The call failed.
         #[prost(message, tag = "15")]
         Failure(super::Failure),
@@ -7720,7 +7743,7 @@ pub struct ChangeNamespaceRequest {
     #[prost(uint64, optional, tag = "15")]
     pub after_version: ::core::option::Option<u64>,
     /// What is changed.
-    #[prost(oneof = "change_namespace_request::Change", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "change_namespace_request::Change", tags = "2, 3, 4, 5, 6, 7, 8")]
     pub change: ::core::option::Option<change_namespace_request::Change>,
 }
 /// Nested message and enum types in `ChangeNamespaceRequest`.
@@ -7766,6 +7789,9 @@ pub mod change_namespace_request {
         /// Removes it if it is deleted and its day is over, as the cluster does by itself.
         #[prost(message, tag = "7")]
         Expire(Empty),
+        /// Creates it as a pinned namespace, unless it is one (docs/etcd.md). Needs cluster level 9.
+        #[prost(message, tag = "8")]
+        Pin(Empty),
     }
 }
 /// The change is committed.
@@ -8234,6 +8260,287 @@ pub mod namespaces_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "kontiki.v1.Namespaces";
     impl<T> tonic::server::NamedService for NamespacesServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod pinned_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Needs cluster level 9.
+    #[derive(Debug, Clone)]
+    pub struct PinnedClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> PinnedClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> PinnedClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            PinnedClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Answers one call at this node's replica. The answer has no limit of size: `Kv.Stream` takes only calls with small ones.
+        pub async fn call(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PinnedRequest>,
+        ) -> std::result::Result<tonic::Response<super::PinnedResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kontiki.v1.Pinned/Call");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Pinned", "Call"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod pinned_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with PinnedServer.
+    #[async_trait]
+    pub trait Pinned: std::marker::Send + std::marker::Sync + 'static {
+        /// Answers one call at this node's replica. The answer has no limit of size: `Kv.Stream` takes only calls with small ones.
+        async fn call(
+            &self,
+            request: tonic::Request<super::PinnedRequest>,
+        ) -> std::result::Result<tonic::Response<super::PinnedResponse>, tonic::Status>;
+    }
+    /// Needs cluster level 9.
+    #[derive(Debug)]
+    pub struct PinnedServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> PinnedServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for PinnedServer<T>
+    where
+        T: Pinned,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/kontiki.v1.Pinned/Call" => {
+                    #[allow(non_camel_case_types)]
+                    struct CallSvc<T: Pinned>(pub Arc<T>);
+                    impl<T: Pinned> tonic::server::UnaryService<super::PinnedRequest>
+                    for CallSvc<T> {
+                        type Response = super::PinnedResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PinnedRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Pinned>::call(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CallSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for PinnedServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "kontiki.v1.Pinned";
+    impl<T> tonic::server::NamedService for PinnedServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

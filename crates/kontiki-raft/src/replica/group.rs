@@ -2,6 +2,7 @@
 //! linearizable reads in the read index. Other reads go to the state machine without touching Raft.
 
 mod ends;
+mod pinned;
 mod read;
 mod reshape;
 mod write;

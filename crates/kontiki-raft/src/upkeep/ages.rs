@@ -7,7 +7,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::node::groups::Groups;
 
-/// For each group, where something that only grows ended at some moment: the end of its log, or its clock.
+/// For each group, where its log ended at some moment.
 #[derive(Default)]
 pub(crate) struct Ages {
     marks: HashMap<PartitionId, (Instant, u64)>,

@@ -21,7 +21,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_storage::engine::Part;
 use kontiki_storage::schema;
-use kontiki_types::{CallError, ClockKind, Command, Fault, PartitionId, Reply, Version};
+use kontiki_types::{CallError, Command, Fault, PartitionId, Reply, Version};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -29,7 +29,6 @@ use crate::base::options::HistoryOptions;
 use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
 use crate::replica::group::{Group, unexpected};
-use crate::upkeep::ages::Ages;
 
 /// Old versions are kept for at most one part in this many longer than the retention.
 const ROUNDS_PER_RETENTION: u64 = 8;
@@ -81,9 +80,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 /// What is remembered from round to round.
 #[derive(Default)]
 struct Keeper {
-    /// For clocks that count writes: where they stood a while ago.
-    ages: Ages,
-    /// For the others: where they stood at each round of the last retention.
+    /// Where the clocks stood at each round of the last retention.
     clocks: BTreeMap<PartitionId, VecDeque<(Instant, Version)>>,
     /// How many parts the last rounds have looked at, of all that there are.
     next_part: usize,
@@ -98,7 +95,6 @@ impl Keeper {
         if timeout(ADVANCE_WITHIN, moved).await.is_err() {
             tracing::debug!("not every horizon was moved in time; it is tried again");
         }
-        self.ages.keep_only(groups);
         self.clocks.retain(|partition, _| groups.get(*partition).is_some());
         if let Err(fault) = self.reclaim(groups).await {
             tracing::warn!(%fault, "old versions were not removed from disk; it is tried again");
@@ -109,16 +105,13 @@ impl Keeper {
     fn due(&mut self, groups: &Groups, group: &Group) -> Option<Version> {
         let (reader, retention_ms) = (group.reader(), groups.config().history.retention_ms);
         let clock = reader.clock();
+        // Only the callers of a pinned namespace compact it.
+        if reader.descriptor().is_pinned() {
+            return None;
+        }
         // Also on followers: this node may be the next leader.
-        let age = Duration::from_millis(retention_ms);
-        let counted = Version(self.ages.older_than(group.partition(), clock.0, Instant::now(), age));
-        let target = match reader.descriptor().clock {
-            ClockKind::Hybrid => {
-                let stood = self.stood(group.partition(), clock, Instant::now(), age);
-                Version::from_ms(groups.wall_ms().saturating_sub(retention_ms)).min(stood)
-            }
-            ClockKind::Counter => counted,
-        };
+        let stood = self.stood(group.partition(), clock, Instant::now(), Duration::from_millis(retention_ms));
+        let target = Version::from_ms(groups.wall_ms().saturating_sub(retention_ms)).min(stood);
         (group.is_leader() && reader.seal().is_none() && target.min(clock) > reader.horizon()).then_some(target)
     }
 

@@ -3,6 +3,7 @@
 pub(crate) mod blocking;
 pub(crate) mod counted_exec;
 pub mod env;
+pub(crate) mod etcd;
 pub(crate) mod layout;
 pub(crate) mod options;
 pub(crate) mod remote;

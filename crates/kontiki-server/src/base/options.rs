@@ -12,6 +12,7 @@ use kontiki_types::limits::{self, NODES_MAX, PARTITIONS_MAX};
 use kontiki_types::partition::even_boundaries;
 use kontiki_types::{Bytes, Error, ErrorKind, Level, NodeId};
 
+use crate::base::etcd::EtcdOptions;
 use crate::base::security::SecurityOptions;
 
 /// The address a node listens on if it is told nothing: loopback, any free port. Right for a lone embedded node.
@@ -95,6 +96,8 @@ pub struct NodeOptions {
     pub security: SecurityOptions,
     /// Whether the node opens a port for gRPC. Without one it serves only its own process, and must be alone. Default true.
     pub network: bool,
+    /// The front end for clients of etcd.
+    pub etcd: EtcdOptions,
 }
 
 /// Bounds of what a node takes on at once. Beyond them the answer is `Overloaded`, at once.
@@ -144,6 +147,7 @@ impl Default for NodeOptions {
             level_max: Level::NEWEST,
             security: SecurityOptions::default(),
             network: true,
+            etcd: EtcdOptions::default(),
         }
     }
 }
@@ -172,6 +176,7 @@ impl NodeOptions {
             return Err(config(format!("level_max is {}; this program knows the levels {first} to {newest}", self.level_max)));
         }
         self.security.check()?;
+        self.etcd.check()?;
         self.log_retention.check()?;
         self.history.check()?;
         self.snapshots.check()?;
@@ -186,6 +191,13 @@ impl NodeOptions {
                 return Err(config(format!("listen and http_listen are both {http}; give HTTP a port of its own")));
             }
         }
+        if let Some(etcd) = &self.etcd.listen
+            && host_and_port("etcd.listen", etcd)?.1 != 0
+            && (*etcd == self.listen || Some(etcd) == self.http_listen.as_ref())
+        {
+            return Err(config(format!("etcd.listen is {etcd}, as is listen or http_listen; give etcd a port of its own")));
+        }
+        self.etcd.advertise.iter().try_for_each(|addr| reachable("etcd.advertise", addr))?;
         if let Some(advertise) = &self.advertise {
             reachable("advertise", advertise)?;
         } else if self.members.is_empty() && is_wildcard(listen_host) {

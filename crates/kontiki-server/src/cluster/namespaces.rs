@@ -6,7 +6,10 @@
 //!   purge    each leader deletes the keys of namespaces that are gone
 //!   upkeep   the leader of the system partition removes deleted namespaces, and gives large ones partitions of their own
 //! ```
+//!
+//! `pinning` creates pinned namespaces, and drops their compacted history.
 
+pub(crate) mod pinning;
 mod purge;
 mod sizes;
 mod upkeep;

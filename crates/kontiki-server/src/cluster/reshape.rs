@@ -58,8 +58,18 @@ impl<'a> Reshaper<'a> {
     pub(crate) async fn split(
         &self,
         parent: &Descriptor,
+        how: (Bytes, bool, NodeId),
+        reason: &'static str,
+    ) -> Result<Vec<Descriptor>, CallError> {
+        self.bear(parent, how, reason, ReshapeStep::Split).await
+    }
+
+    async fn bear(
+        &self,
+        parent: &Descriptor,
         (at, child_is_left, first): (Bytes, bool, NodeId),
         reason: &'static str,
+        step: fn(Split) -> ReshapeStep,
     ) -> Result<Vec<Descriptor>, CallError> {
         let (_turn, held) = self.turn(&[parent]).await?;
         let count = held.map.partitions.len();
@@ -72,7 +82,7 @@ impl<'a> Reshaper<'a> {
         let split = Split { epoch: parent.epoch, at, child_is_left, child, first };
         split.halves(parent)?;
         self.take_id(child).await?;
-        let Reply::Split(halves) = self.step(parent, ReshapeStep::Split(split)).await? else { return Err(mixed_up()) };
+        let Reply::Split(halves) = self.step(parent, step(split)).await? else { return Err(mixed_up()) };
         self.this.metrics().partitions().split(reason);
         tracing::info!(parent = %halves[0].id, child = %child, keys = %halves[1].range, reason, "a partition was split");
         let mut halves = Vec::from(*halves);

@@ -16,6 +16,7 @@ pub use kontiki_storage::system::partitioning::Partitioning;
 use kontiki_types::access::{Policy, Rules};
 use kontiki_types::lease::Lifetime;
 use kontiki_types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX};
+use kontiki_types::pinned::{self, Pair, Query};
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::reshape::Seal;
 pub use kontiki_types::txn::{Decision, TxnId};
@@ -169,6 +170,20 @@ impl Replayed {
                     .map(|(end, key, value)| (rows.namespace, key, value, end)),
             )
         })
+    }
+
+    /// The pairs of a pinned partition, in key order.
+    pub fn pairs(self) -> impl Iterator<Item = Result<Pair, Error>> {
+        let mut left = Some(pinned::Range::first_page(0));
+        let pages = std::iter::from_fn(move || {
+            let asked = left.take()?;
+            let page = self.reader.query(&Query::Read(pinned::Op::Range(asked.clone()).into()), None).map_err(not_refused);
+            let page = page
+                .and_then(|answer| answer.into_page().map_err(|refusal| Error::new(ErrorKind::Internal, format!("{refusal:?}"))));
+            left = page.as_ref().ok().and_then(|page| asked.next_page(page));
+            Some(page)
+        });
+        pages.flat_map(|page| page.map_or_else(|error| vec![Err(error)], |page| page.pairs.into_iter().map(Ok).collect()))
     }
 
     fn rows_of(self, keys: &KeyRange) -> Rows {

@@ -39,7 +39,14 @@ impl Local {
                 record_time(&group, None).await?;
                 group.split(split).await
             }
-            ReshapeStep::Propose(Reshape::Split { .. }) => Err(Reject::invalid("a split is a step of its own").into()),
+            ReshapeStep::Pin(split) => {
+                self.check_is_new(groups, &group, &split).await?;
+                record_time(&group, None).await?;
+                group.pin(split).await
+            }
+            ReshapeStep::Propose(Reshape::Split { .. } | Reshape::Pin { .. }) => {
+                Err(Reject::invalid("a split is a step of its own").into())
+            }
             ReshapeStep::Propose(command) => {
                 match command {
                     Reshape::Absorb { right, seal } => {

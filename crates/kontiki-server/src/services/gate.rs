@@ -38,6 +38,7 @@ const METHODS: &[(&str, Need<'static>)] = &[
     ("Kv/OpenSession", Need::Known),
     ("Kv/Stream", Need::Known),
     ("Kv/Validate", Need::Known),
+    ("Pinned/Call", Need::Known),
     ("Kv/Step", Need::Node),
     ("Kv/Transactions", Need::Admin),
     ("Watch/Stream", Need::Known),
@@ -199,7 +200,7 @@ mod tests {
         // judged again where it is answered: `tests/tests/security/transactions.rs` holds that.
         let call = files.iter().flat_map(|file| &file.message_type).find(|message| message.name() == "StreamCall").unwrap();
         for kind in call.field.iter().filter(|field| field.oneof_index.is_some() && field.name() != "step") {
-            let name = kind.type_name().replace(".kontiki.v1.", "Kv/").replace("Request", "");
+            let name = kind.type_name().replace(".kontiki.v1.", "Kv/").replace("Request", "").replace("Kv/Pinned", "Pinned/Call");
             assert!(METHODS.iter().any(|(method, need)| *method == name && matches!(need, Need::Known)), "{name}");
         }
     }

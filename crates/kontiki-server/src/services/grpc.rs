@@ -13,6 +13,7 @@ use kontiki_proto::v1::leases_server::LeasesServer;
 use kontiki_proto::v1::namespaces_server::NamespacesServer;
 use kontiki_proto::v1::partitioning_server::PartitioningServer;
 use kontiki_proto::v1::peer_server::PeerServer;
+use kontiki_proto::v1::pinned_server::PinnedServer;
 use kontiki_proto::v1::watch_server::WatchServer;
 use kontiki_types::limits::{ANSWER_BYTES_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 use kontiki_types::{Error, ErrorKind};
@@ -68,6 +69,9 @@ impl Services {
         let kv = KvServer::new(KvService::new(local.clone(), client.clone()))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(ANSWER_BYTES_MAX);
+        let pinned =
+            PinnedServer::new(KvService::new(local.clone(), client.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let pinned = Relay::new(pinned, this.clone(), peers.clone());
         let access = AccessServer::new(AccessService::new(local.clone(), client.clone()));
         let access = Relay::new(access, this.clone(), peers.clone());
         let partitioning = PartitioningServer::new(PartitioningService::new(local.clone(), client.clone()));
@@ -94,6 +98,7 @@ impl Services {
             .add_service(InterceptedService::new(watch, only_this_cluster.clone()))
             .add_service(InterceptedService::new(leases, only_this_cluster.clone()))
             .add_service(InterceptedService::new(namespaces, only_this_cluster.clone()))
+            .add_service(InterceptedService::new(pinned, only_this_cluster.clone()))
             .add_service(InterceptedService::new(cluster, only_this_cluster))
             .add_service(
                 peer.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX).max_encoding_message_size(PEER_MESSAGE_BYTES_MAX),

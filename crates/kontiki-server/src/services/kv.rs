@@ -22,6 +22,7 @@ use kontiki_client::{ChangesOptions, Client, Endpoint, ScanOptions};
 use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::convert::{self, Answerer, Space, header_with_token};
 use kontiki_proto::v1::kv_server::Kv;
+use kontiki_proto::v1::pinned_server::Pinned;
 use kontiki_proto::{error, v1};
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, Txn};
@@ -191,6 +192,14 @@ impl KvService {
 
 type Scanned = BoxStream<'static, Result<v1::ScanResponse, Status>>;
 type Changed = BoxStream<'static, Result<v1::ChangesResponse, Status>>;
+
+#[tonic::async_trait]
+impl Pinned for KvService {
+    async fn call(&self, request: Request<v1::PinnedRequest>) -> Result<Response<v1::PinnedResponse>, Status> {
+        let (service, time) = (self.caller(&request), time_for(&request));
+        service.answer_pinned(request.into_inner(), time).await.map(Response::new)
+    }
+}
 
 #[tonic::async_trait]
 impl Kv for KvService {

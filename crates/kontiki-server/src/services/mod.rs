@@ -3,6 +3,8 @@
 
 mod access;
 mod cluster;
+#[cfg(feature = "etcd")]
+pub(crate) mod etcd;
 mod gate;
 pub(crate) mod grpc;
 pub(crate) mod http;

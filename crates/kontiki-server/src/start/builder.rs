@@ -57,6 +57,12 @@ impl NodeBuilder {
         self
     }
 
+    /// Where to answer the programs that are written for etcd, `host:port`. Needs the cargo feature `etcd`.
+    pub fn etcd(mut self, addr: impl Into<String>) -> Self {
+        self.options.etcd.listen = Some(addr.into());
+        self
+    }
+
     /// The members that the cluster is created with, this node included; the same list on all of them.
     pub fn members<I: Into<NodeId>, A: Into<String>>(mut self, members: impl IntoIterator<Item = (I, A)>) -> Self {
         self.options.members = members.into_iter().map(|(id, addr)| (id.into(), addr.into())).collect();

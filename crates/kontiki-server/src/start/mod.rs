@@ -2,6 +2,8 @@
 
 pub(crate) mod builder;
 pub(crate) mod ending;
+#[cfg(feature = "etcd")]
+mod etcd;
 pub(crate) mod joining;
 pub(crate) mod node;
 pub(crate) mod running;

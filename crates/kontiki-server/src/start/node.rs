@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use kontiki_client::{Client, ClientOptions, Endpoint, NodeStatus};
 use kontiki_raft::Groups;
-use kontiki_types::access::{Facts as _, Policy};
+use kontiki_types::access::Policy;
 use kontiki_types::{ClusterLevel, Error, ErrorKind, NodeId, PartitionId, StoreId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -34,7 +34,7 @@ use crate::local::Local;
 use crate::services::http::Probes;
 use crate::services::{grpc, http};
 use crate::start::running::{Ground, Running};
-use crate::start::sockets::Sockets;
+use crate::start::sockets::{Sockets, acceptor};
 use crate::start::{ending, joining, watchdog};
 use crate::state::access::Access;
 use crate::state::admission::Admission;
@@ -60,6 +60,7 @@ pub struct Node {
     client: Client,
     addr: String,
     http_addr: Option<String>,
+    etcd_addr: Option<String>,
     running: Mutex<Option<Running>>,
 }
 
@@ -199,17 +200,18 @@ impl Node {
         running.tasks.push(tokio::spawn(map_sync::keep_members(this.clone(), dir.clone(), last_members)));
         running.tasks.push(tokio::spawn(measure::run(this.clone(), env.data_dirs.measuring())));
         running.tasks.push(tokio::spawn(namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)));
-        running.tasks.push(tokio::spawn(watchdog::run(this.clone(), env, dir)));
+        running.tasks.push(tokio::spawn(watchdog::run(this.clone(), env.clone(), dir)));
         running.tasks.push(tokio::spawn(map_sync::run(this.clone())));
         running.tasks.push(tokio::spawn(map_sync::inform(this.clone(), [client.clone(), for_steps])));
         running.tasks.push(tokio::spawn(ping::run(this.clone(), peers.clone())));
         running.tasks.push(tokio::spawn(membership::run(this.clone(), peers.clone(), changes.clone())));
         // From here on things run: whatever fails must end them.
-        let starting = Starting { this: &this, client: &client, metrics, peers, options: &options, members };
+        let etcd_addr = sockets.etcd.as_ref().map(|(_, addr)| addr.clone());
+        let starting = Starting { env: &env, this: &this, client: &client, metrics, peers, options: &options, members };
         match starting.run(sockets, changes, &mut running).await {
             Ok(addr) => {
                 tracing::info!(node = %this.node(), cluster = %this.identity().cluster, %addr, "the node has started");
-                Ok(Self { addr, http_addr, running: Mutex::new(Some(running)), this, client })
+                Ok(Self { addr, http_addr, etcd_addr, running: Mutex::new(Some(running)), this, client })
             }
             Err(error) => {
                 let _ = running.abandon().await;
@@ -261,6 +263,11 @@ impl Node {
     /// Where the node serves `/metrics`, `/livez` and `/readyz`, if anywhere.
     pub fn http_addr(&self) -> Option<&str> {
         self.http_addr.as_deref()
+    }
+
+    /// Where the node answers the clients of etcd, if anywhere.
+    pub fn etcd_addr(&self) -> Option<&str> {
+        self.etcd_addr.as_deref()
     }
 
     /// This node's number in its cluster.
@@ -326,14 +333,6 @@ fn http_acceptor(env: &Env, options: &NodeOptions, sockets: &Sockets) -> Result<
     }))
 }
 
-fn grpc_acceptor(this: &ThisNode, options: &NodeOptions) -> Option<Acceptor> {
-    let guard = this.access().guard.clone()?;
-    let (of, clock, mut told) = (this.clone(), this.clone(), options.node_addrs());
-    told.push(this.info().addr);
-    let members = Box::new(move || [of.map_copy().others(of.node()), told.clone()].concat());
-    Some(Acceptor { guard, warned: Mutex::default(), members, wall_ms: Arc::new(move || clock.now_ms()) })
-}
-
 /// A locked data directory.
 struct Opened {
     last_members: Vec<(NodeId, String)>,
@@ -358,6 +357,8 @@ async fn open_dir(env: &Env, options: &NodeOptions) -> Result<Opened, Error> {
 
 /// The second half of a start, which starts the loops and services.
 struct Starting<'a> {
+    #[cfg_attr(not(feature = "etcd"), expect(dead_code, reason = "only the port of etcd makes a guard so late"))]
+    env: &'a Env,
     this: &'a ThisNode,
     client: &'a Client,
     metrics: Metrics,
@@ -369,7 +370,7 @@ struct Starting<'a> {
 impl Starting<'_> {
     /// Starts loops and services, and hands back the address that is served.
     async fn run(self, sockets: Sockets, changes: watch::Receiver<u64>, running: &mut Running) -> Result<String, Error> {
-        let Self { this, client, metrics, peers, options, members } = self;
+        let Self { this, client, metrics, peers, options, members, .. } = self;
         this.identity().check_members(options, &this.map_copy().current())?;
         if !options.network && !this.map_copy().others(this.node()).is_empty() {
             return Err(Error::new(ErrorKind::Config, "the node has no network, but its cluster has other members; give it one"));
@@ -403,8 +404,13 @@ impl Starting<'_> {
             tokio::spawn(address_discovery::run(this.clone(), address_discovery::told(options))),
             tokio::spawn(placement::run(this.clone(), own, client.clone(), options.balance, options.dead_after)),
         ]);
-        let incoming =
-            Incoming::new(sockets.grpc, grpc_acceptor(this, options), sockets.descriptors_max / GRPC_SHARE, cut.clone());
+        let places = sockets.descriptors_max / GRPC_SHARE / (1 + u64::from(sockets.etcd.is_some()));
+        #[cfg(feature = "etcd")]
+        if let Some((listener, addr)) = sockets.etcd {
+            let port = (listener, addr, places);
+            tasks.push(tokio::spawn(super::etcd::start(self.env, options, this, client, port)?));
+        }
+        let incoming = Incoming::new(sockets.grpc, acceptor(this.access().guard.clone(), this, options), places, cut.clone());
         tasks.push(tokio::spawn(grpc::report_health(this.clone(), services.health(), HEALTH_EVERY)));
         tasks.push(tokio::spawn(services.serve(incoming, this.stopping().clone())));
         Ok(sockets.addr)

@@ -2,26 +2,33 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use kontiki_tls::Guard;
 use kontiki_types::{Error, ErrorKind};
+use parking_lot::Mutex;
 
 use crate::base::env::{Accepted, Env, Listener};
 use crate::base::options::{LISTEN_ANYWHERE, NodeOptions};
+use crate::state::this_node::ThisNode;
+use crate::transport::handshake::Acceptor;
 
 /// The sockets that a node listens on.
 pub(super) struct Sockets {
     pub grpc: Box<dyn Listener>,
     pub addr: String,
     pub http: Option<(Box<dyn Listener>, String)>,
+    pub etcd: Option<(Box<dyn Listener>, String)>,
     /// How many files and connections the process may have open.
     pub descriptors_max: u64,
 }
 
 impl Sockets {
-    /// The address for gRPC, if other machines can reach it.
+    /// The address for gRPC, or that for etcd, if other machines can reach it.
     pub(super) fn exposed(&self) -> Option<String> {
-        self.addr.parse::<SocketAddr>().is_ok_and(|addr| !addr.ip().to_canonical().is_loopback()).then(|| self.addr.clone())
+        let is_exposed = |addr: &&String| addr.parse::<SocketAddr>().is_ok_and(|addr| !addr.ip().to_canonical().is_loopback());
+        [&self.addr].into_iter().chain(self.etcd.as_ref().map(|(_, addr)| addr)).find(is_exposed).cloned()
     }
 
     pub(super) async fn take(env: &Env, options: &NodeOptions) -> Result<Self, Error> {
@@ -34,8 +41,20 @@ impl Sockets {
             Some(address) => Some(listen(env, "http_listen", address).await?),
             None => None,
         };
-        Ok(Self { grpc, addr, http, descriptors_max: env.listen.descriptors_max() })
+        let etcd = match &options.etcd.listen {
+            Some(address) => Some(listen(env, "etcd.listen", address).await?),
+            None => None,
+        };
+        Ok(Self { grpc, addr, http, etcd, descriptors_max: env.listen.descriptors_max() })
     }
+}
+
+/// Answers the handshakes at a port of a running node, if it has a guard.
+pub(super) fn acceptor(guard: Option<Arc<dyn Guard>>, this: &ThisNode, options: &NodeOptions) -> Option<Acceptor> {
+    let (of, clock, mut told) = (this.clone(), this.clone(), options.node_addrs());
+    told.push(this.info().addr);
+    let members = Box::new(move || [of.map_copy().others(of.node()), told.clone()].concat());
+    Some(Acceptor { guard: guard?, warned: Mutex::default(), members, wall_ms: Arc::new(move || clock.wall_ms()) })
 }
 
 async fn listen(env: &Env, option: &str, address: &str) -> Result<(Box<dyn Listener>, String), Error> {

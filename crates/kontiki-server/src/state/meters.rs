@@ -87,6 +87,15 @@ impl Meters {
         }
     }
 
+    /// Counts a call of a pinned partition: a write of so many bytes, else a read. It samples no key: nothing is cut there.
+    pub(crate) fn pinned(&self, partition: PartitionId, keys: usize, written: Option<usize>) {
+        match (self.led.load().get(&partition), written) {
+            (Some(meter), Some(bytes)) => meter.write(keys, bytes, std::iter::empty()),
+            (Some(meter), None) => meter.count(price::read_ns(keys), std::iter::empty()),
+            (None, _) => {}
+        }
+    }
+
     /// Counts a read that was answered with `data`.
     pub(crate) fn read(&self, partition: PartitionId, read: &Read, data: &ReadData) {
         let led = self.led.load();

@@ -21,6 +21,8 @@ pub(crate) struct Reshaping {
     asked: Arc<Semaphore>,
     /// Held by the split or merge that this node drives.
     pub(crate) one_at_a_time: tokio::sync::Mutex<()>,
+    /// Held while this node pins a namespace.
+    pub(crate) pinning: tokio::sync::Mutex<()>,
     /// The settings as the leader of the system partition has told them.
     pub(crate) told: Mutex<PartitionSettings>,
     /// The partitions that a user has last asked to merge, and when.
@@ -29,8 +31,8 @@ pub(crate) struct Reshaping {
 
 impl Default for Reshaping {
     fn default() -> Self {
-        let (one_at_a_time, told, wanted) = Default::default();
-        Self { asked: Arc::new(Semaphore::new(ASKED_MAX)), one_at_a_time, told, wanted }
+        let (one_at_a_time, pinning, told, wanted) = Default::default();
+        Self { asked: Arc::new(Semaphore::new(ASKED_MAX)), one_at_a_time, pinning, told, wanted }
     }
 }
 

@@ -271,6 +271,11 @@ impl Ticket<'_> {
             }
             ReadData::Clock => (0, None),
         };
+        self.returned(bytes, rows);
+    }
+
+    /// The same by its bytes, and by its rows if it is a page.
+    pub(crate) fn returned(&mut self, bytes: usize, rows: Option<usize>) {
         (self.demand.bytes, self.demand.price_ns) = (bytes as u64, rows.map_or(self.demand.price_ns, price::scan_ns));
     }
 }

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use kontiki_client::{Dial, Io};
-use kontiki_tls::{Guard, READ_BUFFER_BYTES, TLS_FIRST_BYTE};
+use kontiki_tls::{Credentials, Guard, READ_BUFFER_BYTES, TLS_FIRST_BYTE};
+use kontiki_types::Error;
 use kontiki_types::access::{Caller, Proof};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -81,6 +82,10 @@ struct Secured {
 }
 
 impl Dial for Secured {
+    fn guard(&self, credentials: Credentials) -> Result<Arc<dyn Guard>, Error> {
+        self.dial.guard(credentials)
+    }
+
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         let Self { dial, guard, access, plain } = self.clone();
         Box::pin(async move {

@@ -39,7 +39,7 @@ const NEWCOMER_TIME: Duration = Duration::from_millis(250);
 const REFUSED_TIME: Duration = Duration::from_secs(2);
 /// Of the descriptors, gRPC has one in so many...
 pub(crate) const GRPC_SHARE: u64 = 2;
-/// ...and HTTP one in so many. Tables of the engine have a quarter.
+/// ...and HTTP one in so many. Tables of the engine have a quarter. The port of etcd takes half of gRPC's.
 pub(crate) const HTTP_SHARE: u64 = 16;
 
 /// Closes every connection at once while this node cannot answer. The caller learns that there is nothing to wait for:

@@ -139,6 +139,9 @@ impl Coordinator {
                     Err(CallError::ambiguous(expired.to_string()))
                 }
                 Outcome::Rejected(reject) => Err(reject.into()),
+                Outcome::Pinned(_) => {
+                    Err(CallError::ambiguous("the anchor has answered the commit as a call of a pinned namespace"))
+                }
                 Outcome::Aborted(attempt) => {
                     this.metrics().txn().aborts.inc();
                     if error.is_none() && !caller.is_closed() && self.started.elapsed() < self.within / 2 {

@@ -14,6 +14,7 @@ use kontiki_types::{
 use super::overlay::Overlay;
 use super::{Applied, Entry, Machine, State};
 use crate::engine::{Batch, Engine};
+use crate::pinned::Pending;
 use crate::schema::Key;
 
 /// One apply on its way: the state that it changes, and the batch that it fills. `'e` is the life of the entries, into
@@ -64,7 +65,9 @@ pub(super) struct Changed {
     /// Whether a system key was written.
     pub(super) system: bool,
     descriptor: bool,
-    horizon: bool,
+    pub(super) horizon: bool,
+    /// What was written in a pinned namespace.
+    pub(super) pinned: Pending,
     /// Other replicas of this engine that were born or absorbed.
     pub(super) replicas: Vec<Effect>,
 }
@@ -206,6 +209,10 @@ impl Machine {
     /// Publishes to readers what the engine has taken.
     fn publish(&self, done: Done) -> Applied {
         let Done { batch, replies, changed, .. } = done;
+        // Before the clock: a watcher that sees a revision finds it in memory.
+        if self.state.pinned.is_some() {
+            self.published.recent.write().extend(changed.pinned.revisions);
+        }
         self.published.publish(&self.state, &batch);
         // After publishing: what is dropped must be refused to every reader that begins, and noticed by every reader
         // that has begun.
@@ -292,7 +299,7 @@ impl<'e> ApplyContext<'_, 'e> {
                 self.state.has_ends = true;
                 self.steps(*stamp_ms, *after, steps)
             }
-            Command::OpenSession { stamp_ms } => Ok(self.open_session(*stamp_ms)),
+            Command::OpenSession { stamp_ms } => Ok(self.open_session(index, *stamp_ms)),
             Command::AdvanceClock { to } => Ok(self.advance_clock(*to)),
             Command::SetDescriptor { descriptor } => Ok(self.set_descriptor(descriptor)),
             Command::AdvanceHorizon { to } => Ok(self.advance_horizon(*to)),
@@ -306,6 +313,7 @@ impl<'e> ApplyContext<'_, 'e> {
             Step::Write(write) => self.write(stamp_ms, write),
             Step::Txn(epoch, step) => self.txn_step(stamp_ms, *epoch, step),
             Step::Ends(epoch, step) => self.end_step(stamp_ms, *epoch, step),
+            Step::Pinned(step) => self.pinned_step(step),
         });
         replies.map(|reply| reply.or_else(Stop::into_reply)).collect::<Result<_, _>>().map(Reply::Steps)
     }
@@ -322,7 +330,11 @@ impl<'e> ApplyContext<'_, 'e> {
         self.state.sessions.remember(request, fingerprint, outcome, self.state.clock, self.state.descriptor.clock);
     }
 
-    fn open_session(&mut self, stamp_ms: u64) -> Reply {
+    fn open_session(&mut self, index: u64, stamp_ms: u64) -> Reply {
+        // Only a change of keys moves a revision.
+        if self.state.pinned.is_some() {
+            return Reply::SessionOpened(self.state.sessions.open_at(Version(index), self.state.clock, ClockKind::Counter));
+        }
         match self.next_version(stamp_ms) {
             Err(reject) => Reply::Rejected(reject),
             Ok(version) => {
@@ -353,7 +365,8 @@ impl<'e> ApplyContext<'_, 'e> {
     /// Nor beyond a lock, whose rows may appear at any version above its own.
     fn advance_horizon(&mut self, to: Version) -> Reply {
         let reached = to.min(self.state.locks.oldest().unwrap_or(self.state.clock));
-        if reached > self.state.horizon {
+        // A pinned partition's horizon is its compacted revision, which only its callers move.
+        if reached > self.state.horizon && self.state.pinned.is_none() {
             self.state.horizon = reached;
             self.changed.horizon = true;
         }

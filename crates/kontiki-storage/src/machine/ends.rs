@@ -27,7 +27,7 @@ impl ApplyContext<'_, '_> {
                 let mut ended = (0, 0);
                 for lease in leases {
                     let is_over = self.state.ends.lock().is_over(*lease);
-                    ended.0 += u64::from(is_over && self.end_lease(*lease, version));
+                    ended.0 += u64::from(is_over && self.end_lease(*lease, version)?);
                 }
                 for key in keys {
                     ended.1 += u64::from(self.expire_key(key, version)?);
@@ -39,7 +39,7 @@ impl ApplyContext<'_, '_> {
                 let mut ended = 0;
                 for lease in leases {
                     let is_meant = self.state.ends.lock().is_guest_since(*lease, *asked_at);
-                    ended += u64::from(is_meant && self.end_lease(*lease, version));
+                    ended += u64::from(is_meant && self.end_lease(*lease, version)?);
                 }
                 Ok(StepReply::Ended { leases: ended, keys: 0 })
             }
@@ -55,14 +55,17 @@ impl ApplyContext<'_, '_> {
     }
 
     /// Ends a lease with its keys, unless a transaction holds one of them.
-    fn end_lease(&mut self, lease: LeaseId, version: Version) -> bool {
+    fn end_lease(&mut self, lease: LeaseId, version: Version) -> Result<bool, Fault> {
+        if self.state.pinned.is_some() {
+            return self.revoke(lease).map(|()| true);
+        }
         let keys: Vec<Bytes> = self.state.ends.lock().keys_of(lease).cloned().collect();
         if self.check_keys_free(keys.iter()).is_err() {
-            return false;
+            return Ok(false);
         }
         keys.iter().for_each(|key| self.expire(key, version));
         self.state.ends.lock().end(lease, &mut self.batch);
-        true
+        Ok(true)
     }
 
     /// Drops the record of a timed key that is over. Returns whether the key has gone with it.

@@ -10,7 +10,7 @@
 //!   reads ◄── MachineReader, any thread, beside apply
 //! ```
 //!
-//! - `apply` decodes and runs entries (with `write`, `txn`, `plan`, `ends`, `conditions`, `reshape`), seeing its own
+//! - `apply` decodes and runs entries (with `write`, `txn`, `plan`, `ends`, `conditions`, `reshape`, `pinned`), seeing its own
 //!   earlier writes through `overlay`.
 //! - `export` and `import` carry a whole replica to another node, `destroy` removes one.
 //! - `read` answers at a version. Records above the published clock exist for a moment before they are published; no
@@ -30,6 +30,7 @@ mod export;
 mod header;
 mod import;
 mod overlay;
+mod pinned;
 mod plan;
 mod read;
 mod reshape;
@@ -41,12 +42,14 @@ mod write;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kontiki_types::pinned::FIRST_REVISION;
 use kontiki_types::reshape::Seal;
 use kontiki_types::{Descriptor, Effect, Fault, PartitionId, ReplicaId, Reply, Version, encoding};
 
 use crate::ends::Ends;
 use crate::engine::{Batch, Engine};
 use crate::locks::{self, Decisions, Locks};
+use crate::pinned::{Head, version_of};
 use crate::schema::{self, Key};
 use crate::sessions::Sessions;
 pub use apply::Held;
@@ -97,6 +100,8 @@ struct State {
     ends: Ends,
     /// Whether `ends` is used: a put in another partition takes no lock.
     has_ends: bool,
+    /// Of a pinned partition.
+    pinned: Option<Arc<Head>>,
     /// Set while the partition waits to be absorbed.
     seal: Option<Seal>,
     /// The child of the last split since this replica was opened: a hint for callers, and not stored.
@@ -153,8 +158,9 @@ impl Machine {
         let state = State {
             ends: Ends::new(&descriptor),
             has_ends: false,
+            pinned: descriptor.is_pinned().then(Arc::default),
+            clock: if descriptor.is_pinned() { version_of(FIRST_REVISION) } else { Version::ZERO },
             descriptor: Arc::new(descriptor),
-            clock: Version::ZERO,
             horizon: Version::ZERO,
             applied_index: 0,
             position: None,
@@ -190,7 +196,9 @@ impl Machine {
         let seal = header::load_value(&get, &Key::Seal { partition })?;
         let sessions = Sessions::load(engine, partition)?;
         let (locks, decisions) = locks::load(engine, partition)?;
+        let head = || header::load_value(&get, &Key::Pinned { partition }).map(|head| Arc::new(head.unwrap_or_default()));
         let state = State {
+            pinned: descriptor.is_pinned().then(head).transpose()?,
             descriptor: Arc::new(descriptor),
             clock,
             horizon,

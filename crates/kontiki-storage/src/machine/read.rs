@@ -1,6 +1,7 @@
 //! Reading, beside apply and without its lock: a reader takes the published clock once and reads everything at that
 //! version, so the keys of one call are of one moment.
 
+mod pinned;
 mod watch;
 
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use crate::ends::Ends;
 use crate::engine::{Batch, Engine};
 use crate::locks::{Decisions, Locks};
 use crate::mvcc;
+use crate::pinned::{Counts, Head, Recent};
 
 /// What readers see of the state: set after each engine batch, all of it at once.
 pub(super) struct Published {
@@ -29,6 +31,10 @@ pub(super) struct Published {
     /// Follows `view`, so it may be one batch behind. Taken before it.
     tail: RwLock<Option<Tail>>,
     ends: RwLock<Ends>,
+    /// Of a pinned partition. It may be one batch ahead of `view`.
+    pub(super) recent: RwLock<Recent>,
+    /// Of a pinned partition.
+    counts: Counts,
 }
 
 /// Where readers find the data.
@@ -51,6 +57,7 @@ struct View {
     decisions: Decisions,
     has_state: bool,
     has_ends: bool,
+    pinned: Option<Arc<Head>>,
     seal: Option<Seal>,
     child: Option<Arc<Descriptor>>,
 }
@@ -67,6 +74,7 @@ impl View {
             decisions: state.decisions.clone(),
             has_state: state.position.is_some(),
             has_ends: state.has_ends,
+            pinned: state.pinned.clone(),
             seal: state.seal,
             child: state.child.clone(),
         }
@@ -85,7 +93,15 @@ impl Published {
     pub(super) fn new(state: &State, engine: Arc<dyn Engine>) -> Self {
         let cache = RowCache::new(state.clock, Arc::clone(engine.cache_budget()));
         let (tail, ends) = (RwLock::default(), RwLock::new(state.ends.clone()));
-        Self { view: RwLock::new(View::of(state)), gate: RwLock::new(Gate::Open(engine)), cache, tail, ends }
+        Self {
+            view: RwLock::new(View::of(state)),
+            gate: RwLock::new(Gate::Open(engine)),
+            cache,
+            tail,
+            ends,
+            recent: RwLock::default(),
+            counts: Counts::default(),
+        }
     }
 
     /// Shows readers what a batch did that the engine has taken.

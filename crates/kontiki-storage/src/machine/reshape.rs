@@ -7,12 +7,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_types::command::Route;
+use kontiki_types::pinned::FIRST_REVISION;
 use kontiki_types::reshape::{Reshape, Seal, Split, check_may_reshape, merged};
-use kontiki_types::{Descriptor, Effect, Epoch, Fault, PartitionId, Reject, Reply, encoding};
+use kontiki_types::{Descriptor, Effect, Epoch, Fault, PartitionId, Reject, Reply, Version, encoding};
 
 use super::apply::{ApplyContext, Stop};
 use super::{Machine, Opened, State};
+use crate::pinned::version_of;
 use crate::schema::{self, Key};
+use crate::sessions::Sessions;
 
 impl ApplyContext<'_, '_> {
     /// Runs the command of the entry `index`.
@@ -21,7 +24,8 @@ impl ApplyContext<'_, '_> {
             (Reshape::Unseal { seal }, _) => Ok(self.unseal(*seal)),
             (Reshape::Seal { into, .. }, Some(seal)) if seal.into == *into => Ok(Reply::Sealed(seal)),
             (_, Some(_)) => Err(self.stale_epoch().into()),
-            (Reshape::Split { split, position, membership }, None) => self.split(split, position, membership),
+            (Reshape::Split { split, position, membership }, None) => self.split(split, false, position, membership),
+            (Reshape::Pin { split, position, membership }, None) => self.split(split, true, position, membership),
             (Reshape::Seal { epoch, into }, None) => self.seal(*epoch, *into, index),
             (Reshape::Absorb { right, seal }, None) => self.absorb(*right, *seal),
         }
@@ -29,8 +33,12 @@ impl ApplyContext<'_, '_> {
 
     /// Gives the child the state as of this entry: replicas cut their chunks differently, so that of the chunk's end
     /// would differ between them.
-    fn split(&mut self, split: &Split, position: &Bytes, membership: &Bytes) -> Result<Reply, Stop> {
-        let (parent, child) = split.halves(&self.state.descriptor)?;
+    fn split(&mut self, split: &Split, pins: bool, position: &Bytes, membership: &Bytes) -> Result<Reply, Stop> {
+        let (parent, child) =
+            if pins { split.pinned_halves(&self.state.descriptor) } else { split.halves(&self.state.descriptor) }?;
+        if pins && !self.live_keys(&child.range, 1)?.is_empty() {
+            return Err(Reject::invalid(format!("{} has keys, and cannot be pinned; pin a new namespace", child.range)).into());
+        }
         if self.state.locks.appends_across(&split.at) {
             return Err(
                 Reject::invalid(format!("a transaction appends to {} at that key; ask again in a moment", parent.id)).into()
@@ -57,9 +65,13 @@ impl ApplyContext<'_, '_> {
             decisions: state.decisions.split(parent.id, &child, batch),
             ends: state.ends.lock().split(&parent, &child, batch),
             has_ends: state.has_ends,
+            pinned: pins.then(Arc::default),
             seal: None,
             child: None,
         };
+        if pins {
+            (born.clock, born.horizon, born.sessions) = (version_of(FIRST_REVISION), Version::ZERO, Sessions::new(child.id));
+        }
         born.sessions.write_changes(batch);
         born.put_replica(self.replica, batch);
         born.put_applied(batch);

@@ -40,12 +40,17 @@ impl<'e> ApplyContext<'_, 'e> {
     pub(super) fn write(&mut self, stamp_ms: u64, write: &Write<&'e [u8]>) -> Result<StepReply, Stop> {
         self.check_epoch(write.epoch)?;
         self.check_shape(write.conditions.iter(), write.ops.iter())?;
+        if self.state.pinned.is_some() {
+            return Err(
+                Reject::invalid("the namespace is pinned; write it with a client of etcd, at a node's --etcd address").into()
+            );
+        }
         let Some(request) = &write.request else { return self.execute(stamp_ms, write).map(StepReply::Written) };
         let fingerprint = fingerprint(write);
         match self.state.sessions.admit(request, fingerprint) {
             Admission::Known(Outcome::Applied(reply) | Outcome::Otherwise(reply)) => return Ok(StepReply::Written(reply)),
             Admission::Known(Outcome::Rejected(reject)) | Admission::Refused(reject) => return Err(reject.into()),
-            Admission::New | Admission::Known(Outcome::Aborted(_)) => {}
+            Admission::New | Admission::Known(Outcome::Aborted(_) | Outcome::Pinned(_)) => {}
         }
         let written = self.execute(stamp_ms, write);
         // Only what the state decided is remembered. Other refusals are texts, which may differ between programs.

@@ -19,7 +19,7 @@ use kontiki_types::{Fault, Version};
 use crate::engine::Engine;
 use crate::schema;
 
-pub use crate::record::{Flags, HEADER_BYTES, Kind, RECORD_FORMAT, delete_into, flags, kind, put_into, record_into, value};
+pub use crate::record::{Flags, HEADER_BYTES, Kind, RECORD_FORMAT, delete_into, flags, kind, pair, put_into, record_into, value};
 pub use changes::changes;
 pub use history::{Between, Events, history, lifetimes, page_of_rows};
 pub use scan::{Forward, Page, page};

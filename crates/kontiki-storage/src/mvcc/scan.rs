@@ -65,7 +65,7 @@ impl<'a> Forward<'a> {
 
     /// Steps behind the next key, and shows `take` the record that counts at the version, if there is one. `false` at
     /// the end.
-    pub(super) fn pass(&mut self, mut take: impl FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault>) -> Result<bool, Fault> {
+    pub(crate) fn pass(&mut self, mut take: impl FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault>) -> Result<bool, Fault> {
         if !self.cursor.valid() {
             return Ok(false);
         }

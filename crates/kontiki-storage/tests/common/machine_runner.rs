@@ -320,6 +320,8 @@ impl MachineRunner {
                 | schema::Key::Led { .. }
                 | schema::Key::Lease { .. }
                 | schema::Key::Shifts { .. }
+                | schema::Key::Pinned { .. }
+                | schema::Key::History { .. }
                 | schema::Key::Timed { .. }
                 | schema::Key::Leased { .. } => writeln!(out, "{} {}", hex::encode(cursor.key()), hex::encode(cursor.value()))?,
                 schema::Key::Session { partition, session } => {

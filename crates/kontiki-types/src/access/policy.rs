@@ -51,6 +51,8 @@ pub enum Need<'a> {
     WriteRange(&'a KeyRange),
     /// Any right in a namespace that has keys in a range.
     Within(&'a KeyRange),
+    /// To write any key of such a namespace.
+    WriteWithin(&'a KeyRange),
 }
 
 /// The rules and the namespaces of one version, prepared for quick decisions.
@@ -268,6 +270,7 @@ impl Rights {
             },
             Need::Write(write) => self.check_write(write),
             Need::WriteRange(range) => on_range(&self.write, Right::Write, range),
+            Need::WriteWithin(range) => unless(self.write.has_any(&whole_namespaces(range)), "write in that namespace"),
             Need::Within(range) => {
                 let whole = whole_namespaces(range);
                 unless(

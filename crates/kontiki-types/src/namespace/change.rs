@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::{Namespace, Namespaces, QuotaChange, Quotas, check_name};
+use super::{Namespace, Namespaces, QuotaChange, Quotas, RESERVED, check_name};
 use crate::limits::{NAMESPACE_ALIASES_MAX, NAMESPACE_KEPT_MS, NAMESPACES_MAX};
 use crate::{NamespaceId, Reject};
 
@@ -52,6 +52,17 @@ pub enum NamespaceChange {
         /// The namespace.
         name: String,
     },
+    /// Creates a pinned namespace, unless it is there. In the table this reserves the name: callers are refused until
+    /// the namespace has its partition.
+    Pin {
+        /// Its name.
+        name: String,
+    },
+    /// Lets callers into a reserved namespace. The leader of the system partition makes this change.
+    Open {
+        /// The namespace.
+        name: String,
+    },
 }
 
 impl NamespaceChange {
@@ -63,7 +74,9 @@ impl NamespaceChange {
             | Self::SetQuotas { name, .. }
             | Self::Delete { name, .. }
             | Self::Undelete { name }
-            | Self::Expire { name } => name,
+            | Self::Expire { name }
+            | Self::Pin { name }
+            | Self::Open { name } => name,
         }
     }
 
@@ -76,7 +89,7 @@ impl NamespaceChange {
                 Err(Reject::invalid("the change sets no quota; give bytes, reads, writes or a weight"))
             }
             Self::Create { quotas, .. } | Self::SetQuotas { quotas, .. } => quotas.applied_to(Quotas::default()).map(drop),
-            Self::Delete { .. } | Self::Undelete { .. } | Self::Expire { .. } => Ok(()),
+            Self::Delete { .. } | Self::Undelete { .. } | Self::Expire { .. } | Self::Pin { .. } | Self::Open { .. } => Ok(()),
         }
     }
 
@@ -84,7 +97,7 @@ impl NamespaceChange {
     pub fn apply(&self, table: &mut Namespaces, now_ms: u64) -> Result<NamespaceId, Reject> {
         self.check()?;
         let mut record = match self {
-            Self::Create { name, .. } => created(table, name)?,
+            Self::Create { name, .. } | Self::Pin { name } => created(table, name)?,
             _ => self.find(table)?.clone(),
         };
         let (id, name) = (record.id, self.name());
@@ -92,7 +105,14 @@ impl NamespaceChange {
             Self::Create { quotas, .. } | Self::SetQuotas { quotas, .. } => record.quotas = quotas.applied_to(record.quotas)?,
             Self::Rename { to, keep, .. } => rename(table, &mut record, to, *keep)?,
             Self::Delete { now: false, .. } => record.gone_at_ms = record.gone_at_ms.or(Some(now_ms + NAMESPACE_KEPT_MS)),
+            Self::Undelete { .. } if record.is_reserved() => {
+                return Err(Reject::invalid(format!(
+                    "the namespace {name} is being pinned; start a node with --etcd, which completes that"
+                )));
+            }
             Self::Undelete { .. } => record.gone_at_ms = None,
+            Self::Pin { .. } => record.gone_at_ms = Some(RESERVED),
+            Self::Open { .. } => record.gone_at_ms = record.gone_at_ms.filter(|at_ms| *at_ms != RESERVED),
             Self::Expire { .. } if record.gone_at_ms.is_none_or(|at_ms| at_ms > now_ms) => {
                 return Err(Reject::invalid(format!("the namespace {name} is not due to go; delete it")));
             }
@@ -175,6 +195,8 @@ impl fmt::Display for NamespaceChange {
             Self::Delete { name, now: true } => write!(f, "delete namespace {name} with its keys"),
             Self::Undelete { name } => write!(f, "undelete namespace {name}"),
             Self::Expire { name } => write!(f, "remove the deleted namespace {name} with its keys"),
+            Self::Pin { name } => write!(f, "create the pinned namespace {name}"),
+            Self::Open { name } => write!(f, "open the pinned namespace {name}"),
         }
     }
 }

@@ -164,6 +164,6 @@ fn entry_of(bytes: &[u8]) -> Option<Entry> {
         Reshape::Split { .. } => Some(Entry::Split),
         Reshape::Seal { .. } => Some(Entry::Seal),
         Reshape::Absorb { .. } => Some(Entry::Absorb),
-        Reshape::Unseal { .. } => None,
+        Reshape::Unseal { .. } | Reshape::Pin { .. } => None,
     }
 }

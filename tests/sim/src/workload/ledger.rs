@@ -15,6 +15,8 @@ pub struct Ledger {
     pub ends: Ends,
     /// The lock and the queue.
     pub turns: Turns,
+    /// The clients of etcd.
+    pub etcd: super::etcd::judge::Seen,
 }
 
 /// A key or a value as the judges take it.

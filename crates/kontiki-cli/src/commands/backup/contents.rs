@@ -4,12 +4,14 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki::access::{Mode, Users};
 use kontiki::namespace::{DEFAULT_NAME, Namespace, Selection};
-use kontiki::{Client, ClusterId, ErrorKind, Level, NamespaceId, PartitionSettings, Quotas, Version, key};
+use kontiki::pinned::{Call, Freshness, Query};
+use kontiki::{Client, ClusterId, Descriptor, Error, ErrorKind, Level, NamespaceId, PartitionSettings, Quotas, Version, key};
 
 use crate::backup::{Base, Manifest};
 use crate::commands::access::unless_denied;
 use crate::commands::partition::set_with;
 use crate::failure::Failure;
+use crate::lasting::Pinned;
 use crate::log::say;
 use crate::values::show_bytes;
 
@@ -33,7 +35,12 @@ pub async fn manifest(client: &Client, only: Option<&str>, cluster: ClusterId, b
         Err(error) if error.kind() == ErrorKind::NoNamespace => Ok(Version::ZERO),
         version => version,
     };
-    let versions = stream::iter(&namespaces).map(version_of);
+    let (map, mut pinned) = (client.refresh_map().await?, Pinned::new());
+    for namespace in namespaces.iter().filter(|one| map.lookup(&key::internal(one.id, b"")).is_some_and(Descriptor::is_pinned)) {
+        let newest = client.namespace_of(namespace).pinned(Call::Query(Query::Members, Freshness::Linearizable)).await;
+        pinned.insert(namespace.id, newest.map_err(Error::from)?.revision);
+    }
+    let versions = stream::iter(namespaces.iter().filter(|namespace| !pinned.contains_key(&namespace.id))).map(version_of);
     let version = versions.buffer_unordered(ASKED_AT_ONCE).try_fold(Version::ZERO, async |all, one| Ok(all.max(one))).await?;
     // The newest write of the base may be of a namespace that has gone since.
     let version = version.max(base.as_ref().map_or(Version::ZERO, |base| base.version));
@@ -45,7 +52,7 @@ pub async fn manifest(client: &Client, only: Option<&str>, cluster: ClusterId, b
         mention_settings(client).await;
     }
     let manifest = Manifest::new(cluster, version, base, cuts.map(|(_, user)| Bytes::copy_from_slice(user)).collect());
-    Ok(manifest.of_cluster_called(name).of_namespaces(&namespaces, only.is_some()).with_users(users))
+    Ok(manifest.of_cluster_called(name).of_namespaces(&namespaces, only.is_some()).with_pinned(&pinned).with_users(users))
 }
 
 async fn namespaces(client: &Client, only: Option<&str>) -> Result<Vec<Namespace>, Failure> {

@@ -3,10 +3,13 @@
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki::{Change, ChangesOptions, Client, Error, ErrorKind, Lifetime, NamespaceId, ReadLevel, ScanOptions, Version, key};
+use kontiki::pinned::{Call, Freshness, Op, Query, Range, Revision};
+use kontiki::{
+    Change, ChangesOptions, Client, Error, ErrorKind, KeyRange, Lifetime, NamespaceId, ReadLevel, ScanOptions, Version, key,
+};
 
 use crate::backup::{Entry, Manifest};
-use crate::lasting::lifetimes;
+use crate::lasting::{Kept, lifetimes};
 use crate::log::say;
 
 /// One page on its way to the disk: its entries, and the key at which the next page starts (empty: there is none).
@@ -24,7 +27,7 @@ pub fn pages(client: &Client, manifest: &Manifest, base: Option<&Manifest>, from
     let (version, after, is_internal) = (manifest.version, manifest.after(), manifest.has_internal_keys());
     let (from, continued) = (manifest.internal(from), base.map(Manifest::namespace_ids).unwrap_or_default());
     let (lowest, is_of_all) = (*manifest.header(1).versions().start(), manifest.only().is_none());
-    let (first, all) = (key::namespace_of(&from), manifest.namespaces());
+    let (first, all, pinned) = (key::namespace_of(&from), manifest.namespaces(), manifest.pinned());
     let following = all.iter().skip(1).map(|next| key::internal(next.id, b"")).chain([Bytes::new()]);
     let left = all.iter().zip(following).filter(|(namespace, _)| namespace.id >= first);
     let each: Vec<_> = left.map(|(namespace, following)| (client.namespace_of(namespace), following)).collect();
@@ -47,9 +50,35 @@ pub fn pages(client: &Client, manifest: &Manifest, base: Option<&Manifest>, from
         let until_error = |has_failed: &mut bool, read: Result<Page, Error>| {
             std::future::ready((!std::mem::replace(has_failed, read.is_err())).then_some(read))
         };
-        of_namespace(client, start, continued.contains(&id).then_some(after), version).scan(false, until_error).map(page)
+        let read = match pinned.get(&id) {
+            Some(revision) => of_pinned(client, start, *revision),
+            None => of_namespace(client, start, continued.contains(&id).then_some(after), version),
+        };
+        read.scan(false, until_error).map(page)
     };
     stream::iter(each).flat_map(of_one).boxed()
+}
+
+/// With user keys: all pairs at a revision.
+fn of_pinned(client: Client, from: Bytes, revision: Revision) -> Pages {
+    let first = Range { range: KeyRange::new(from, ""), ..Range::first_page(revision) };
+    let read = async |(client, asked): (Client, Option<Range>)| {
+        let Some(asked) = asked else { return Ok(None) };
+        let answer =
+            client.pinned(Call::Query(Query::Read(Op::Range(asked.clone()).into()), Freshness::AtLeast(asked.revision))).await?;
+        let remedy = "back it up alone with --namespace, or have its clients compact less often";
+        let compacted = |_| {
+            let what = format!("revision {} of a pinned namespace is compacted during the backup", asked.revision);
+            Error::new(ErrorKind::Version, format!("{what}; {remedy}"))
+        };
+        let found = answer.into_page().map_err(compacted)?;
+        let next = asked.next_page(&found);
+        let entry = |Kept { key, value, ttl_ms }| Entry { key, value: Some(value), version: Version::ZERO, ttl_ms };
+        let changes = found.pairs.into_iter().filter_map(Kept::of_pair).map(entry).collect();
+        let page = Page { changes, next: next.as_ref().map(|next| next.range.start.clone()).unwrap_or_default(), deleted: None };
+        Ok(Some((page, (client, next))))
+    };
+    stream::try_unfold((client, Some(first)), read).boxed()
 }
 
 /// With user keys: all rows at `version`, or the changes after another one.

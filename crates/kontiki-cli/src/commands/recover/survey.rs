@@ -14,12 +14,12 @@ use std::path::{Path, PathBuf};
 
 use kontiki::access::{Mode, Policy, Rules};
 use kontiki::offline::{Decision, Partitioning, Replayed, Survivor, TxnId};
-use kontiki::{ClusterId, Descriptor, Error, NodeId, PartitionId, Version, env};
+use kontiki::{ClusterId, Descriptor, Error, NodeId, PartitionId, Version, env, key};
 
 use super::choice::{self, Held, Piece};
 use super::copy::{copy, of_source};
 use crate::failure::Failure;
-use crate::lasting::Kept;
+use crate::lasting::{Kept, Pinned};
 use crate::log::say;
 use crate::rebuild::Found;
 
@@ -161,7 +161,14 @@ impl Survey {
     /// The highest version that any replica has reached.
     pub fn clock(&self) -> Version {
         let decided = self.decisions.values().map(|decision| decision.version);
-        self.held.iter().map(|held| held.clock).chain(decided).max().unwrap_or_default()
+        self.held.iter().filter(|held| !held.now.is_pinned()).map(|held| held.clock).chain(decided).max().unwrap_or_default()
+    }
+
+    /// The pinned namespaces, each with the highest revision of its replicas.
+    pub fn pinned(&self) -> Pinned {
+        let mut all: Vec<_> = self.held.iter().filter(|held| held.now.is_pinned()).collect();
+        all.sort_by_key(|held| held.clock);
+        all.into_iter().map(|held| (key::namespace_of(&held.now.range.start), held.clock.0.cast_signed())).collect()
     }
 
     /// All rows of users but those of leases, in key order.
@@ -169,15 +176,19 @@ impl Survey {
         let taken =
             self.pieces.iter().filter(|piece| !piece.is_system()).filter_map(|piece| Some((piece.source.as_ref()?, &piece.keys)));
         taken.flat_map(|(source, keys)| {
-            let (rows, failed) = match self.survivors[&source.node].resolve(source.now.id, &self.decisions) {
-                Ok(resolved) => (Some(resolved.rows_of_all(keys)), None),
-                Err(error) => (None, Some(Err(error))),
+            let namespace = key::namespace_of(&keys.start);
+            let rows: Box<dyn Iterator<Item = _>> = match self.survivors[&source.node].resolve(source.now.id, &self.decisions) {
+                Ok(resolved) if source.now.is_pinned() => {
+                    Box::new(resolved.pairs().map(move |pair| pair.map(|pair| (namespace, Kept::of_pair(pair)))))
+                }
+                Ok(resolved) => Box::new(
+                    resolved
+                        .rows_of_all(keys)
+                        .map(|row| row.map(|(id, key, value, lifetime)| (id, Kept::of(key, value, lifetime)))),
+                ),
+                Err(error) => Box::new(std::iter::once(Err(error))),
             };
-            failed.into_iter().chain(rows.into_iter().flatten()).filter_map(|row| {
-                row.map(|(namespace, key, value, lifetime)| Some((namespace, Kept::of(key, value, lifetime)?)))
-                    .map_err(Failure::from)
-                    .transpose()
-            })
+            rows.filter_map(|row| row.map(|(id, kept)| Some((id, kept?))).map_err(Failure::from).transpose())
         })
     }
 }

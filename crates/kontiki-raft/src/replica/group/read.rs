@@ -66,7 +66,7 @@ impl Group {
     }
 
     /// Waits until this leader has applied everything that was acknowledged before the call.
-    async fn confirm(&self, wait: Duration) -> Result<(), CallError> {
+    pub(super) async fn confirm(&self, wait: Duration) -> Result<(), CallError> {
         self.leads().await?;
         let passed = timeout(wait, self.inner.read_index.wait()).await;
         match passed.map_err(|_| self.late("a majority did not confirm the read", wait))? {
@@ -88,7 +88,7 @@ impl Group {
         let at = reader.clock();
         for read in reads.iter().filter(|read| read.since < at) {
             let mut left = read.clone();
-            let is_one_key = read.range.end.strip_suffix(&[0]) == Some(&read.range.start);
+            let is_one_key = read.range.is_one_key();
             loop {
                 // A page of a range may take milliseconds: other tasks run between two.
                 if is_one_key {
@@ -151,7 +151,7 @@ impl Group {
 
     /// Waits until this replica's clock has reached `version`, and returns whether it has. `None`: the replica was shut
     /// down.
-    async fn reached(&self, version: Version, wait: Duration) -> Option<bool> {
+    pub(super) async fn reached(&self, version: Version, wait: Duration) -> Option<bool> {
         let reader = &self.inner.reader;
         let mut applied = self.inner.applied.clone();
         match timeout(wait, applied.wait_for(|_| reader.clock() >= version)).await {
@@ -162,7 +162,7 @@ impl Group {
     }
 
     /// As [`Group::reached`], with an error if it has not.
-    async fn wait_clock(&self, version: Version, wait: Duration) -> Result<(), CallError> {
+    pub(super) async fn wait_clock(&self, version: Version, wait: Duration) -> Result<(), CallError> {
         match self.reached(version, wait).await {
             Some(true) => Ok(()),
             None => Err(self.stopped(&"it was shut down")),

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use kontiki_types::reshape::{Reshape, Split};
 use kontiki_types::{CallError, Command, Descriptor, Epoch, Reply};
 
@@ -15,7 +16,16 @@ const LAG_ENTRIES_MAX: u64 = 256;
 impl Group {
     /// Splits the partition, and returns `Reply::Split`. Refuses while a majority is far behind: the child's keys would
     /// stand still until it has caught up.
-    pub async fn split(&self, mut split: Split) -> Result<Reply, CallError> {
+    pub async fn split(&self, split: Split) -> Result<Reply, CallError> {
+        self.bear(split, |split, position, membership| Reshape::Split { split, position, membership }).await
+    }
+
+    /// As [`Group::split`], with a pinned child.
+    pub async fn pin(&self, split: Split) -> Result<Reply, CallError> {
+        self.bear(split, |split, position, membership| Reshape::Pin { split, position, membership }).await
+    }
+
+    async fn bear(&self, mut split: Split, command: fn(Split, Bytes, Bytes) -> Reshape) -> Result<Reply, CallError> {
         self.leads().await?;
         let (parent, now) = (self.descriptor(), self.membership());
         split.halves(&parent)?;
@@ -31,7 +41,7 @@ impl Group {
         let nodes = parent.replicas.iter().map(|replica| (replica.id.0, ReplicaNode { node: replica.node.0 }));
         let founders = Membership::from(nodes.collect::<std::collections::BTreeMap<_, _>>());
         let membership = codec::encode_stored_membership(&StoredMembership::new(Some(birth_position()), founders));
-        let command = Reshape::Split { split, position: codec::encode_log_id(&birth_position()), membership };
+        let command = command(split, codec::encode_log_id(&birth_position()), membership);
         // A task of its own keeps the count right if the caller gives up.
         let this = self.clone();
         let proposed = tokio::spawn(async move {

@@ -74,7 +74,7 @@ impl Group {
             let claim = || match &step {
                 Step::Write(write) => Some(self.claim(write.ops.iter())),
                 Step::Txn(_, step) => step.part().map(|part| self.claim(part.ops())),
-                Step::Ends(..) => None,
+                Step::Ends(..) | Step::Pinned(_) => None,
             };
             let until = waiting.get_or_insert_with(|| (Instant::now() + wait.min(LOCK_WAIT_MAX), claim())).0;
             if Instant::now() >= until || Box::pin(self.await_locks(until, |locks| locks.get(&holder).is_none())).await.is_err() {

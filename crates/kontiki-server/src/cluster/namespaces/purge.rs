@@ -7,10 +7,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kontiki_raft::Group;
+use kontiki_types::pinned::{self, Change, Delete, Import, PinnedStep};
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::{Bytes, CallError, KeyRange, Op, OpResult, Read, Write};
 use tokio::time::sleep;
 
+use super::pinning;
 use crate::state::this_node::ThisNode;
 
 /// Ticks between two rounds. A namespace is purged in the round after the one that has seen it gone: writes under way have
@@ -49,6 +51,9 @@ async fn purge(this: &ThisNode, group: &Group, gone: &[KeyRange]) -> bool {
 }
 
 async fn delete(this: &ThisNode, group: &Group, mut left: KeyRange) -> Result<(), CallError> {
+    if group.descriptor().is_pinned() {
+        return empty(group).await;
+    }
     while let Some(start) = first_key(this, group, left.clone()).await? {
         let ops = vec![Op::DeleteRange { start, end: left.end.clone() }];
         let reply = group.write(Write { epoch: group.descriptor().epoch, request: None, conditions: Vec::new(), ops }).await?;
@@ -57,6 +62,15 @@ async fn delete(this: &ThisNode, group: &Group, mut left: KeyRange) -> Result<()
         sleep(PAGE_PAUSE).await;
     }
     Ok(())
+}
+
+/// Deletes the keys of a pinned partition, and compacts it. The partition stays.
+async fn empty(group: &Group) -> Result<(), CallError> {
+    let change = async |change| group.change_pinned(PinnedStep { request: None, change }).await;
+    change(Change::Import(Import::Finish)).await?;
+    let all = pinned::Op::Delete(Delete { range: KeyRange::all(), with_previous: false });
+    change(Change::Compact(change(Change::Txn(all.into())).await?.revision)).await?;
+    pinning::trim(group).await
 }
 
 /// Looks without a log entry: most ranges are empty already.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use kontiki_placement::first_leader;
 use kontiki_storage::system::partitioning::{delete_cut, put_cut};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
-use kontiki_types::reshape::{Bound, Reshaped};
-use kontiki_types::{Bytes, CallError, Descriptor, Level, NodeId, PartitionMap, key, limits};
+use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
+use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, NodeId, PartitionMap, Reject, key, limits};
 use tokio::time::{Instant, sleep};
 
 use super::{Reshaper, map_update, reports};
@@ -89,6 +89,29 @@ impl Reshaper<'_> {
             let first = self.first_leader(parent, &reports).await?;
             Reshaped::new(true, self.split(parent, (at.clone(), writes_at_end, first), reason).await?)
         })
+    }
+
+    /// Gives the keys of a reserved namespace a pinned partition, unless they have one.
+    pub(crate) async fn pin(&self, keys: &KeyRange) -> Result<(), CallError> {
+        let (Around { own, .. }, _) = self.settled(&key::successor(&keys.start), Bound::Add).await?;
+        if own.is_pinned() {
+            return Ok(());
+        }
+        if own.range.start != keys.start && own.range.end != keys.end {
+            self.cut(&keys.start, "namespace").await?;
+        }
+        let (Around { own, .. }, reports) = self.settled(&key::successor(&keys.start), Bound::Add).await?;
+        let (at, child_is_left) = match (own.range.start == keys.start, own.range.end == keys.end) {
+            _ if own.is_pinned() => return Ok(()),
+            (true, false) => (keys.end.clone(), true),
+            (false, true) => (keys.start.clone(), false),
+            _ => {
+                let why = "the namespace has got a partition that is not pinned; delete it with --now, and it is made anew";
+                return Err(Reject::invalid(why).into());
+            }
+        };
+        let first = self.first_leader(&own, &reports).await?;
+        self.bear(&own, (at, child_is_left, first), "namespace", ReshapeStep::Pin).await.map(drop)
     }
 
     async fn split_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {

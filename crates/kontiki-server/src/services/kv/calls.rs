@@ -39,6 +39,7 @@ impl KvService {
             Some(Question::Clock(request)) => self.answer_clock(request, time).await.map(Answer::Clock),
             Some(Question::Validate(request)) => self.answer_validate(request, time).await.map(Answer::Validate),
             Some(Question::Step(request)) => self.answer_step(request, time).await.map(Answer::Step),
+            Some(Question::Pinned(request)) => self.answer_pinned(request, time).await.map(Answer::Pinned),
             None => Err(refused(Reject::invalid(
                 "the call has no request that this node knows; give it one of get, batch_get, put, delete, write, clock, validate",
             ))),
@@ -167,6 +168,16 @@ impl KvService {
                 .map_err(|error| refused(Reject::invalid(format!("the step cannot be read: {error}"))))?;
             let reply = self.local.step(route_of(request.route)?, step, request.waits, time).await.map_err(failed)?;
             Ok(v1::StepResponse { reply: encoding::encode(&reply).into() })
+        })
+        .await
+    }
+
+    pub(super) async fn answer_pinned(&self, request: v1::PinnedRequest, time: Duration) -> Result<v1::PinnedResponse, Status> {
+        self.count("Pinned/Call", async {
+            let call = encoding::decode(&request.call)
+                .map_err(|error| refused(Reject::invalid(format!("the call cannot be read: {error}"))))?;
+            let answer = self.local.pinned(route_of(request.route)?, call, time).await.map_err(failed)?;
+            Ok(v1::PinnedResponse { answer: encoding::encode(&answer).into() })
         })
         .await
     }

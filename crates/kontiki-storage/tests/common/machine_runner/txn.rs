@@ -87,7 +87,7 @@ pub(super) fn show_step(reply: &StepReply) -> String {
         StepReply::Written(reply) => written(reply),
         StepReply::Rejected(reject) => show_reject(reject),
         StepReply::Locked(txn) => format!("locked by {}", name(*txn)),
-        StepReply::Renewed(_) | StepReply::Ended { .. } => format!("{reply:?}"),
+        StepReply::Renewed(_) | StepReply::Ended { .. } | StepReply::Pinned(_) => format!("{reply:?}"),
         StepReply::Voted(Vote { version, unmet, results }) => {
             let results = results.iter().flatten().map(|(_, result)| result.clone()).collect();
             let unmet = unmet.as_ref().map(|unmet| format!(" (condition {} fails)", unmet.index));
@@ -99,6 +99,7 @@ pub(super) fn show_step(reply: &StepReply) -> String {
                 Outcome::Otherwise(reply) => format!("else {}", written(reply)),
                 Outcome::Rejected(reject) => show_reject(reject),
                 Outcome::Aborted(attempt) => format!("aborted up to attempt {attempt}"),
+                Outcome::Pinned(_) => format!("{outcome:?}"),
             };
             format!(
                 "{outcome}; {}",

@@ -1,0 +1,56 @@
+//! The part about the front end for etcd. Callers are spread over all nodes, as a client with all endpoints spreads them, and
+//! then all at the leader.
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use tokio::time::Instant;
+
+use super::score::{Sample, Target};
+use super::store::{At, ETCD_CONNECTIONS, Link, Store};
+use super::writers::CALLERS;
+use super::{Outcome, Plan, events};
+use crate::figure::Limit::AtLeast;
+use crate::workload::{Source, VALUE_BYTES, key, mix};
+
+/// Keys that are put and read.
+const KEYS: u64 = 100_000;
+
+/// Calls a second: puts, or linearizable ranges of one key that was put.
+async fn per_second(plan: &Plan, links: &[Link], pool: &Bytes, puts: bool) -> Outcome<f64> {
+    let from = Instant::now() + plan.window() / 4;
+    let until = from + plan.window();
+    let caller = |(number, link): (u64, &Link)| {
+        let (mut connection, pool) = (link.connection(), pool.clone());
+        tokio::spawn(async move {
+            let (mut done, own) = (0_u32, key(number));
+            connection.put(own.clone(), pool.slice(..VALUE_BYTES)).await?;
+            let mut dice = number;
+            while Instant::now() < until || done == 0 {
+                dice = mix(dice);
+                if puts {
+                    let at = dice as usize % (pool.len() - VALUE_BYTES);
+                    connection.put(key(dice % KEYS), pool.slice(at..at + VALUE_BYTES)).await?;
+                } else {
+                    connection.get(own.clone()).await?.ok_or("a key that was put is absent")?;
+                }
+                done += u32::from(Instant::now() >= from);
+            }
+            Outcome::Ok(done)
+        })
+    };
+    let done = try_join_all((0..).zip(links.iter().cycle().take(CALLERS)).map(caller)).await?;
+    Ok(f64::from(done.into_iter().sum::<Outcome<u32>>()?) / from.elapsed().as_secs_f64())
+}
+
+pub(super) async fn measure(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
+    let (mut samples, pool) = (Vec::new(), Source::pool(1));
+    for (at, place) in [(At::All, "all nodes"), (At::Leader, "the leader")] {
+        let links = store.links(ETCD_CONNECTIONS, at).await?;
+        for (what, puts, times) in [("puts", true, 1.5), ("ranges", false, 2.0)] {
+            let rate = per_second(plan, &links, &pool, puts).await?;
+            samples.push(Sample::new(format!("{what} at {place}"), rate, "/s", Target::TimesEtcd(AtLeast(times))));
+        }
+    }
+    samples.extend(events::delays(plan, store).await?);
+    Ok(samples)
+}

@@ -1,0 +1,107 @@
+//! `etcd import`: takes over a running etcd, tells how far it is, and when its clients may be switched.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use kontiki::{Certificates, Client, Dial, EtcdOptions, Pem, TcpDial};
+use kontiki_etcd::import::{self, Imported, Progress, Source, SourceOptions};
+use serde_json::json;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::args::etcd::EtcdImport;
+use crate::failure::Failure;
+use crate::log::say;
+use crate::output::{Output, Stop};
+use crate::signals::Signals;
+use crate::text;
+
+/// Between two lines of progress that say the same but for their numbers.
+const TELL_EVERY: Duration = Duration::from_secs(2);
+/// The same once it keeps up: it may be left so for hours.
+const TELL_AGAIN_EVERY: Duration = Duration::from_secs(60);
+
+fn pem(path: Option<&PathBuf>) -> Result<Option<String>, Failure> {
+    let Some(path) = path else { return Ok(None) };
+    let bytes = std::fs::read(path).map_err(|error| Failure::file(format!("reading {}", path.display()), &error))?;
+    let text = text::decode(&bytes).map_err(|why| Failure::bad_file(format!("{} cannot be read: {why}", path.display())))?;
+    Ok(Some(text.to_string()))
+}
+
+fn source(asked: &EtcdImport) -> Result<Source, Failure> {
+    let mut options = SourceOptions::default();
+    options.endpoints = asked.from.iter().filter(|url| !url.trim().is_empty()).cloned().collect();
+    if asked.from_ca.is_some() {
+        let (certificate, key, authorities) =
+            (pem(asked.from_cert.as_ref())?, pem(asked.from_key.as_ref())?, pem(asked.from_ca.as_ref())?);
+        options.certificates = Some(Certificates::from_pem(&Pem { certificate, key, authorities })?);
+    }
+    if let Some(user) = asked.from_user.as_ref().filter(|user| !user.is_empty()) {
+        let (name, password) =
+            user.split_once(':').ok_or_else(|| Failure::usage("--from-user has no password; give NAME:PASSWORD"))?;
+        options.user = Some((name.to_owned(), password.to_owned()));
+    }
+    Ok(Source::new(&(Arc::new(TcpDial) as Arc<dyn Dial>), options)?)
+}
+
+/// The kind of a line of progress, the line, and how long another one of its kind waits.
+fn line(progress: &Progress, once: bool) -> (u8, String, Duration) {
+    match progress {
+        Progress::Copying { keys, total } => (u8::from(keys == total), format!("copied {keys} of {total} keys"), TELL_EVERY),
+        Progress::Following { revision, keeps_up: true } if !once => {
+            let advice = "you can switch now: stop the writers of etcd, press Ctrl-C here, and point its clients at Kontiki";
+            (2, format!("caught up at revision {revision}, and following; {advice}"), TELL_AGAIN_EVERY)
+        }
+        Progress::Following { revision, .. } => (3, format!("catching up with etcd, at revision {revision}"), TELL_EVERY),
+        Progress::Delayed(why) => (4, why.clone(), TELL_EVERY),
+        _ => (5, format!("{progress:?}"), TELL_EVERY),
+    }
+}
+
+/// Imports until it is told to finish.
+pub async fn import(client: &Client, namespace: Option<&str>, output: Output, asked: EtcdImport) -> Result<(), Stop> {
+    let (mut source, name) = (source(&asked)?, namespace.map_or_else(|| EtcdOptions::default().namespace, str::to_owned));
+    let (client, mut signals) = (client.pin_namespace(&name).await?, Signals::listen()?);
+    let (finish, is_following, mut told) = (CancellationToken::new(), AtomicBool::new(false), None::<(u8, Instant)>);
+    let mut tell = |progress: Progress| {
+        if !matches!(progress, Progress::Delayed(_)) {
+            is_following.store(matches!(progress, Progress::Following { .. }), Ordering::Relaxed);
+        }
+        let (kind, text, waits) = line(&progress, asked.once);
+        if told.is_none_or(|(last, at)| last != kind || at.elapsed() >= waits) {
+            say(&format!("kontiki: {text}"));
+            told = Some((kind, Instant::now()));
+        }
+    };
+    if asked.once {
+        finish.cancel();
+    }
+    let interrupted = async {
+        signals.next().await;
+        if is_following.load(Ordering::Relaxed) && !finish.is_cancelled() {
+            say("kontiki: finishing; another Ctrl-C leaves the import unfinished");
+            finish.cancel();
+            signals.next().await;
+        }
+        Failure::interrupted("interrupted").with_advice("the namespace takes no writes until the same command has finished")
+    };
+    let Imported { revision, copied, leases, source_revision, .. } = tokio::select! {
+        imported = import::import(&mut source, &client, &finish, &mut tell) => imported?,
+        failure = interrupted => return Err(failure.into()),
+    };
+    let verdict = match source_revision {
+        Some(newer) if newer > revision => format!(
+            "etcd is still written, and at revision {newer}: what came after {revision} is not here. To import again, run first: \
+             kontiki namespace delete {name} --now"
+        ),
+        Some(_) => "etcd has nothing newer: switch its clients to the nodes' --etcd addresses now".to_owned(),
+        None => "etcd does not answer any more, and has told of nothing newer: switch its clients to the nodes' --etcd addresses"
+            .to_owned(),
+    };
+    output.confirm(
+        || format!("imported into the namespace {name} up to revision {revision}, with {leases} leases\n{verdict}"),
+        || json!({ "namespace": name, "revision": revision, "copied": copied, "leases": leases, "source_revision": source_revision }),
+    )
+}

@@ -1,0 +1,54 @@
+//! The calls of a pinned namespace. Its one partition answers them all.
+
+use kontiki_types::pinned::{self, Answer, Change, Freshness, PinnedStep};
+use kontiki_types::{CallError, KeyRange, NamespaceId, PartitionMap};
+
+use super::session::Ticket;
+use super::{Aim, Call, Failure, Next, Place, Router, Target};
+
+/// The partition of a namespace, if the map knows that it is pinned.
+fn place(map: &PartitionMap, namespace: NamespaceId) -> Place<()> {
+    let at = map.index_of(&KeyRange::namespace(namespace).start).filter(|at| map.partitions[*at].is_pinned());
+    at.map_or(Place::Nowhere, |at| Place::At(at, ()))
+}
+
+impl Router {
+    /// Makes a call. A change is applied exactly once, or the error says that its outcome is not known.
+    pub(crate) async fn pinned(&self, namespace: NamespaceId, asked: pinned::Call, mut call: Call) -> Result<Answer, CallError> {
+        call.is_patient = !asked.is_small();
+        let aim = match asked {
+            pinned::Call::Change(step) => return self.change_pinned(namespace, step.change, call).await,
+            pinned::Call::Query(_, Freshness::AtLeast(_)) => Aim::Any,
+            pinned::Call::Query(_, Freshness::Linearizable) | pinned::Call::Renew(_) => Aim::Leader,
+        };
+        let send = |target: &Target, (), time| target.endpoint.pinned(target.route, asked.clone(), time);
+        Ok(self.perform(&mut call, aim, |map| place(map, namespace), send).await.map_err(Failure::into_call)?.1)
+    }
+
+    async fn change_pinned(&self, namespace: NamespaceId, change: Change, mut call: Call) -> Result<Answer, CallError> {
+        change.check_size()?;
+        let mut ticket = None::<Ticket>;
+        loop {
+            let (target, ()) =
+                self.target(&mut call, Aim::Leader, |map| place(map, namespace)).await.map_err(Failure::into_call)?;
+            if ticket.is_none() {
+                match self.ticket(&call, &target, namespace, self.attempt_time(&call)?).await {
+                    Ok(given) => ticket = Some(given),
+                    Err(error) => {
+                        self.after(&mut call, &target, error, false).await?;
+                        continue;
+                    }
+                }
+            }
+            let step = PinnedStep { request: ticket.as_ref().map(Ticket::request_id), change: change.clone() };
+            let send = |time| target.endpoint.pinned(target.route, pinned::Call::Change(step), time);
+            match self.attempt(&mut call, &target, Aim::Leader, true, send).await? {
+                Ok(answer) => return Ok(answer),
+                Err(Next::Again) => {}
+                Err(Next::NewSession(session)) => {
+                    self.renew(&call, (target.partition, namespace), session, None, ticket.take())?
+                }
+            }
+        }
+    }
+}

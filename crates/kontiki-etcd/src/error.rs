@@ -1,0 +1,83 @@
+//! etcd's errors. The Go client looks each text up in a table, so no letter of them may change.
+
+use kontiki_types::limits::PINNED_ANSWER_BYTES_MAX;
+use kontiki_types::pinned::Refusal;
+use kontiki_types::{CallError, Denial, Error, ErrorKind, Reject, Retry};
+use tonic::{Code, Status};
+
+pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+const NO_SPACE: &str = "mvcc: database space exceeded";
+
+/// An error of etcd's own, whose texts all begin alike.
+pub(crate) fn etcd(code: Code, text: &str) -> Status {
+    Status::new(code, format!("etcdserver: {text}"))
+}
+
+pub(crate) fn invalid(text: &str) -> Status {
+    etcd(Code::InvalidArgument, text)
+}
+
+pub(crate) fn no_leader() -> Status {
+    etcd(Code::Unavailable, "no leader")
+}
+
+/// Clients take it for "may have been applied".
+pub(crate) fn timed_out() -> Status {
+    etcd(Code::Unavailable, "request timed out")
+}
+
+pub(crate) fn stopped() -> Status {
+    etcd(Code::Unavailable, "server stopped")
+}
+
+/// The partition has answered a call with the body of another.
+pub(crate) fn mixed_up() -> Status {
+    Status::internal("kontiki: the answer is of another kind than the request")
+}
+
+pub(crate) fn refused(refusal: Refusal) -> Status {
+    match refusal {
+        Refusal::Compacted => Status::out_of_range(COMPACTED),
+        Refusal::FutureRevision => etcd(Code::OutOfRange, "mvcc: required revision is a future revision"),
+        Refusal::KeyNotFound => invalid("key not found"),
+        Refusal::LeaseNotFound => etcd(Code::NotFound, "requested lease not found"),
+        Refusal::LeaseExists => etcd(Code::FailedPrecondition, "lease already exists"),
+        Refusal::EmptyKey => invalid("key is not provided"),
+        Refusal::DuplicateKey => invalid("duplicate key given in txn request"),
+        Refusal::TooManyOps => invalid("too many operations in txn request"),
+        Refusal::RequestTooLarge => invalid("request is too large"),
+        Refusal::TableFull => etcd(Code::ResourceExhausted, NO_SPACE),
+        Refusal::AnswerTooLarge => Status::resource_exhausted(format!(
+            "kontiki: the answer would have more than {PINNED_ANSWER_BYTES_MAX} bytes; read the range in pages, with a limit"
+        )),
+        Refusal::Importing | Refusal::NotEmpty | Refusal::OutOfStep => Status::unavailable(
+            "kontiki: an import is under way, and nothing else is written; finish `kontiki etcd import`, or run it again if it was cut off",
+        ),
+    }
+}
+
+pub(crate) fn failed(error: CallError) -> Status {
+    tracing::debug!(%error, "a call of etcd has failed");
+    match error {
+        CallError::Retry(Retry::Overloaded { .. }) => etcd(Code::ResourceExhausted, "too many requests"),
+        CallError::Denied(denied) => match denied.reason {
+            Denial::Unauthenticated => invalid("user name is empty"),
+            Denial::PermissionDenied => etcd(Code::PermissionDenied, "permission denied"),
+            Denial::QuotaExceeded => etcd(Code::ResourceExhausted, NO_SPACE),
+            _ => Status::unavailable(format!("kontiki: {denied}")),
+        },
+        CallError::Reject(reject @ (Reject::Invalid { .. } | Reject::TooLarge { .. })) => {
+            Status::invalid_argument(format!("kontiki: {reject}"))
+        }
+        _ => timed_out(),
+    }
+}
+
+/// Of a change of the cluster, for which etcd has no text.
+pub(crate) fn not_changed(error: Error) -> Status {
+    match error.kind() {
+        ErrorKind::Denied => etcd(Code::PermissionDenied, "permission denied"),
+        ErrorKind::Invalid => Status::failed_precondition(format!("kontiki: {}", error.message())),
+        _ => Status::unavailable(format!("kontiki: {}", error.message())),
+    }
+}

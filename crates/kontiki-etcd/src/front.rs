@@ -1,0 +1,81 @@
+//! One node's front end: finds its namespace, creates it if need be, and serves connections from it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use kontiki_client::{Client, Io};
+use kontiki_types::ErrorKind;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::host::{Caller, Host, Settings};
+use crate::http;
+use crate::services::{Current, Opened};
+use crate::store::Store;
+
+/// Between two attempts to find the namespace.
+const AGAIN_AFTER: Duration = Duration::from_millis(100);
+/// The same after a refusal that only an operator can lift.
+const REFUSED_AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// A new cluster has its namespace by then. The log tells of one that has not, and again after ten times as long.
+const TELL_AFTER: Duration = Duration::from_secs(10);
+
+/// The front end of one node. Cheap to clone.
+#[derive(Clone)]
+pub struct Front {
+    client: Client,
+    current: Arc<Current>,
+}
+
+impl Front {
+    /// A front end that calls through the node's own `client`, until `stopping` is set.
+    pub fn new(host: Arc<dyn Host>, client: Client, settings: Settings, stopping: CancellationToken) -> Self {
+        Self { client, current: Arc::new(Current::new(host, settings, stopping)) }
+    }
+
+    /// Keeps the namespace open until the node stops. One that is deleted with its keys is created anew.
+    pub async fn run(self) {
+        let Current { host, settings, stopping, opened } = &*self.current;
+        let run = async {
+            loop {
+                let client = self.find().await;
+                let store = Arc::new(Store::new(host.clone(), settings.clone(), client, stopping.child_token()));
+                let denied = store.keep_up(|| drop(opened.send_replace(Opened::Yes(store.clone())))).await;
+                tracing::warn!("the namespace of etcd is not served any more: {denied}");
+                opened.send_replace(Opened::Refused(denied.to_string()));
+                store.ended.cancel();
+                sleep(REFUSED_AGAIN_AFTER).await;
+            }
+        };
+        stopping.run_until_cancelled(Box::pin(run)).await;
+    }
+
+    async fn find(&self) -> Client {
+        let Current { host, settings: Settings { namespace, .. }, opened, .. } = &*self.current;
+        let mut tell_at = Instant::now() + TELL_AFTER;
+        loop {
+            if let Some(id) = host.pinned(namespace) {
+                return self.client.in_namespace(id);
+            }
+            let error = match self.client.pin_namespace(namespace).await {
+                Ok(client) => return client,
+                Err(error) => error,
+            };
+            let (is_refused, why) =
+                (matches!(error.kind(), ErrorKind::Invalid | ErrorKind::NoNamespace), error.message().to_owned());
+            let was_refused = matches!(*opened.borrow(), Opened::Refused(_));
+            if Instant::now() >= tell_at || (is_refused && !was_refused) {
+                tracing::warn!(namespace, "the clients of etcd are not served yet: {why}");
+                tell_at = Instant::now() + 10 * TELL_AFTER;
+            }
+            opened.send_replace(if is_refused { Opened::Refused(why) } else { Opened::NotYet(why) });
+            sleep(if is_refused { REFUSED_AGAIN_AFTER } else { AGAIN_AFTER }).await;
+        }
+    }
+
+    /// Serves one connection, with HTTP/1 or HTTP/2, until it ends or the node stops.
+    pub fn serve(self, io: impl Io, caller: Arc<dyn Caller>) -> BoxFuture<'static, ()> {
+        Box::pin(http::serve(io, self.current, caller))
+    }
+}

@@ -1,0 +1,84 @@
+//! One port for gRPC, the JSON gateway and the plain pages, over HTTP/1 and HTTP/2.
+
+mod authority;
+mod gateway;
+mod grpc;
+mod json;
+mod pages;
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::header::CONTENT_TYPE;
+use http::{Request, Response, Version};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use kontiki_client::Io;
+use tonic::body::Body;
+
+use self::authority::AnyAuthority;
+use crate::host::Caller;
+use crate::services::Current;
+
+/// Bytes of a request in protobuf: etcd's default.
+const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Calls at once on one connection: a client may give each of its watchers a stream.
+const STREAMS_MAX: u32 = 64 * 1024;
+/// What a client may send ahead, on one stream and on all.
+const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
+const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
+/// A client that has gone without a word holds its watchers and its place in a line for these two together.
+const PING_EVERY: Duration = Duration::from_secs(60);
+const PING_WITHIN: Duration = Duration::from_secs(60);
+
+/// One connection.
+#[derive(Clone)]
+struct Connection {
+    current: Arc<Current>,
+    caller: Arc<dyn Caller>,
+}
+
+impl Connection {
+    async fn answer(self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+        let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+        Ok(if is_grpc && request.version() == Version::HTTP_2 {
+            grpc::answer(self, request).await
+        } else if gateway::path_of(request.uri().path()).is_some() {
+            Box::pin(gateway::answer(self, request)).await
+        } else {
+            Box::pin(pages::answer(self, request)).await
+        })
+    }
+}
+
+/// Serves a connection until it ends. When the node stops, it takes no more calls.
+pub(crate) async fn serve(io: impl Io, current: Arc<Current>, caller: Arc<dyn Caller>) {
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder.http1().title_case_headers(true);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(PING_EVERY)
+        .keep_alive_timeout(PING_WITHIN)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+    let (stopping, connection) = (current.stopping.clone(), Connection { current, caller });
+    let service = service_fn(move |request| connection.clone().answer(request));
+    let mut serving = pin!(builder.serve_connection(TokioIo::new(AnyAuthority::new(io)), service));
+    let ended = match stopping.run_until_cancelled(serving.as_mut()).await {
+        Some(ended) => ended,
+        None => {
+            serving.as_mut().graceful_shutdown();
+            serving.await
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, "a connection of etcd has broken");
+    }
+}

@@ -1,0 +1,133 @@
+//! The JSON gateway: `POST /v3/...` with the methods of gRPC behind it.
+
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::Incoming;
+use prost_reflect::MessageDescriptor;
+use serde_json::Value;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use super::json::{self, Requests};
+use super::{Connection, pages};
+use crate::error::mixed_up;
+use crate::services::{self, Handler, METHODS, Messages};
+
+/// The starts of paths that etcd has, and that are not answered here.
+const UNANSWERED: [&str; 7] = [
+    "auth/enable",
+    "auth/disable",
+    "auth/user/",
+    "auth/role/",
+    "maintenance/hash",
+    "maintenance/snapshot",
+    "maintenance/downgrade",
+];
+
+/// What follows the version in a path of the gateway.
+pub(super) fn path_of(path: &str) -> Option<&str> {
+    ["/v3/", "/v3beta/"].iter().find_map(|version| path.strip_prefix(version))
+}
+
+fn http_status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+/// Has the text twice: older clients read `error`, newer ones `message`.
+fn failure(status: &Status) -> Response<Body> {
+    let (text, code) = (Value::from(status.message()), status.code() as i32);
+    pages::page(http_status(status.code()), "application/json", format!(r#"{{"error":{text},"code":{code},"message":{text}}}"#))
+}
+
+pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -> Response<Body> {
+    let path = path_of(request.uri().path()).unwrap_or_default();
+    let method = METHODS.iter().find(|method| method.paths.contains(&path));
+    if method.is_none() && !UNANSWERED.iter().any(|start| path.starts_with(start)) {
+        return pages::refusal(StatusCode::NOT_FOUND, "Not Found");
+    }
+    if request.method() != Method::POST {
+        return pages::refusal(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+    }
+    let Some(method) = method else {
+        return failure(&Status::unimplemented(format!("kontiki: {path} is not answered (docs/etcd.md)")));
+    };
+    let answered = call(&connection, method, request).await;
+    connection.current.host.count(method.name, &answered.as_ref().map(drop).map_err(Status::clone));
+    let mut response = match answered {
+        Ok(body) => Response::new(body),
+        Err(status) => return failure(&status),
+    };
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response.headers_mut().insert("grpc-metadata-content-type", HeaderValue::from_static("application/grpc"));
+    response
+}
+
+async fn call(connection: &Connection, method: &services::Method, request: Request<Incoming>) -> Result<Body, Status> {
+    let needs_leader = request.headers().get("grpc-metadata-hasleader").is_some_and(|value| value == "true");
+    let call = connection.current.begin(connection.caller.clone(), method.name, needs_leader).await?;
+    let kinds = json::method(method.name).ok_or_else(mixed_up)?;
+    let mut requests = requests(kinds.input(), request.into_body());
+    // The first one decides the status of HTTP. An empty body is an empty request.
+    let first = requests.try_next().await?.unwrap_or_default();
+    match method.handler {
+        Handler::Unary(answer) => {
+            // hyper closes a connection whose body was not read to its end.
+            while let Some(Ok(_)) = requests.next().await {}
+            Ok(pages::whole(json::text(kinds.output(), answer(call, first).await?)?))
+        }
+        Handler::Stream(answer) => {
+            let (kind, answers) = (kinds.output(), answer(call, stream::iter([Ok(first)]).chain(requests).boxed()));
+            let lines = answers.map(move |answer| line(answer.and_then(|message| json::text(kind.clone(), message))));
+            let until_error = lines.scan(false, |is_over, (line, is_error)| {
+                std::future::ready((!std::mem::replace(is_over, is_error)).then_some(Ok::<_, Infallible>(Frame::data(line))))
+            });
+            Ok(Body::new(StreamBody::new(until_error)))
+        }
+    }
+}
+
+fn requests(kind: MessageDescriptor, body: Incoming) -> Messages {
+    let next = async |(mut requests, mut body, mut is_over): (Requests, Incoming, bool)| loop {
+        match requests.next(is_over)? {
+            Some(request) => return Ok(Some((request, (requests, body, is_over)))),
+            None if is_over => return Ok(None),
+            None => {}
+        }
+        match body.frame().await.transpose().map_err(|error| Status::cancelled(format!("the body has broken off: {error}")))? {
+            Some(frame) => requests.push(frame.data_ref().map_or(&[], |data| data)),
+            None => is_over = true,
+        }
+    };
+    stream::try_unfold((Requests::new(kind), body, false), next).fuse().boxed()
+}
+
+/// One line of a stream, and whether it is an error. Each is a chunk of its own: some clients parse chunks.
+fn line(answer: Result<Vec<u8>, Status>) -> (Bytes, bool) {
+    match answer {
+        Ok(text) => ([&br#"{"result":"#[..], &text, b"}\n"].concat().into(), false),
+        Err(status) => {
+            let (code, http, text) = (status.code() as i32, http_status(status.code()).as_u16(), Value::from(status.message()));
+            let error = format!(r#"{{"grpc_code":{code},"http_code":{http},"code":{code},"message":{text}}}"#);
+            (format!("{{\"error\":{error}}}\n").into(), true)
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Answers gRPC from the table of methods, and the standard health service.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderValue, Request, Response};
+use http_body::Frame;
+use hyper::body::Incoming;
+use prost::Message as _;
+use tonic::body::Body;
+use tonic::codec::{BufferSettings, DecodeBuf, Decoder};
+use tonic::{Code, Status, Streaming};
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+
+use super::{Connection, MESSAGE_BYTES_MAX};
+use crate::services::{Handler, METHODS, Messages};
+
+/// The first buffer of a request: it fits a usual one, and malloc caches it per thread.
+const BUFFER_BYTES: usize = 1024;
+/// Bytes of responses that are ready together, after which they are written.
+const WRITE_BYTES: usize = 64 * 1024;
+/// The flag of compression and the length, before each message.
+const PREFIX_BYTES: usize = 5;
+
+/// Leaves messages encoded.
+struct Encoded;
+
+impl Decoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        // A copy: what a replica keeps of a request must not keep a stream's buffer.
+        let mut message = BytesMut::with_capacity(buffer.remaining());
+        message.put(buffer);
+        Ok(Some(message.freeze()))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, WRITE_BYTES)
+    }
+}
+
+/// tonic calls a message that is too large out of range; Go, and so etcd's clients, exhausted.
+fn as_in_go(status: Status) -> Status {
+    match status.code() {
+        Code::OutOfRange => Status::resource_exhausted(format!("grpc: received message larger than max ({MESSAGE_BYTES_MAX})")),
+        _ => status,
+    }
+}
+
+async fn only(requests: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
+    requests.message().await.map_err(as_in_go)?.ok_or_else(|| Status::internal("grpc: the call has no request"))
+}
+
+pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -> Response<Body> {
+    let (head, body) = request.into_parts();
+    let (name, mut requests) =
+        (head.uri.path().trim_start_matches('/'), Streaming::new_request(Encoded, body, None, Some(MESSAGE_BYTES_MAX)));
+    let Some(method) = METHODS.iter().find(|method| method.name == name) else {
+        return response(Box::pin(other(name, &mut requests)).await);
+    };
+    let needs_leader = head.headers.get("hasleader").is_some_and(|value| value == "true");
+    let Connection { current, caller } = connection;
+    let answered = async {
+        if head.headers.get("grpc-encoding").is_some_and(|encoding| encoding != "identity") {
+            return Err(Status::unimplemented("kontiki: compressed requests are not taken; send them plain"));
+        }
+        let call = current.begin(caller, method.name, needs_leader).await?;
+        Ok(match method.handler {
+            Handler::Unary(answer) => Answers::one(&answer(call, only(&mut requests).await?).await?),
+            Handler::Stream(answer) => Answers::many(answer(call, requests.map_err(as_in_go).boxed())),
+        })
+    };
+    let answered = answered.await;
+    current.host.count(method.name, &answered.as_ref().map(drop).map_err(Status::clone));
+    response(answered)
+}
+
+/// Answers what is no method of etcd's. A node serves as long as it answers at all.
+async fn other(name: &str, requests: &mut Streaming<Bytes>) -> Result<Answers, Status> {
+    let Some(method @ ("Check" | "Watch")) = name.strip_prefix("grpc.health.v1.Health/") else {
+        return Err(Status::unimplemented(format!("kontiki: the method {name} is not answered (docs/etcd.md)")));
+    };
+    let asked = HealthCheckRequest::decode(only(requests).await?).map_err(|error| Status::internal(error.to_string()))?;
+    let status = if asked.service.is_empty() { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
+    let told = Bytes::from(HealthCheckResponse { status: status.into() }.encode_to_vec());
+    match method {
+        "Watch" => Ok(Answers::many(stream::iter([Ok(told)]).chain(stream::pending()).boxed())),
+        _ if status == ServingStatus::Serving => Ok(Answers::one(&told)),
+        _ => Err(Status::not_found("unknown service")),
+    }
+}
+
+fn response(answered: Result<Answers, Status>) -> Response<Body> {
+    answered.map_or_else(Status::into_http, |answers| {
+        let mut response = Response::new(Body::new(answers));
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        response
+    })
+}
+
+/// The body of a response: messages, those that are ready together in one frame, and then the status.
+struct Answers {
+    buffer: BytesMut,
+    coming: Option<Messages>,
+    /// `None` once it is sent.
+    end: Option<Result<(), Status>>,
+}
+
+impl Answers {
+    fn one(message: &[u8]) -> Self {
+        let mut answers = Self { buffer: BytesMut::new(), coming: None, end: Some(Ok(())) };
+        answers.push(message);
+        answers
+    }
+
+    fn many(messages: Messages) -> Self {
+        Self { buffer: BytesMut::new(), coming: Some(messages), end: Some(Ok(())) }
+    }
+
+    fn push(&mut self, message: &[u8]) {
+        let Ok(length) = u32::try_from(message.len()) else {
+            (self.coming, self.end) = (None, Some(Err(Status::resource_exhausted("grpc: the response has more than 4 GiB"))));
+            return;
+        };
+        self.buffer.reserve(PREFIX_BYTES + message.len());
+        self.buffer.put_u8(0);
+        self.buffer.put_u32(length);
+        self.buffer.put_slice(message);
+    }
+}
+
+impl http_body::Body for Answers {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let this = &mut *self;
+        while let Some(coming) = this.coming.as_mut().filter(|_| this.buffer.len() < WRITE_BYTES) {
+            match coming.poll_next_unpin(cx) {
+                Poll::Ready(Some(Ok(message))) => this.push(&message),
+                Poll::Ready(end) => (this.coming, this.end) = (None, Some(end.transpose().map(drop))),
+                Poll::Pending if this.buffer.is_empty() => return Poll::Pending,
+                Poll::Pending => break,
+            }
+        }
+        if !this.buffer.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut this.buffer).freeze()))));
+        }
+        Poll::Ready(this.end.take().map(|end| {
+            let mut trailers = HeaderMap::with_capacity(2);
+            match end {
+                Ok(()) => drop(trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"))),
+                // Only a text that is no header fails, and tonic escapes all.
+                Err(status) => drop(status.add_header(&mut trailers)),
+            }
+            Ok(Frame::trailers(trailers))
+        }))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.end.is_none()
+    }
+}

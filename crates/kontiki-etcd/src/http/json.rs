@@ -1,0 +1,147 @@
+//! Converts between the JSON of the gateway and encoded messages.
+
+use std::sync::LazyLock;
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use prost::Message as _;
+use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
+use serde_json::Value;
+use tonic::Status;
+
+use super::MESSAGE_BYTES_MAX;
+use crate::pb::FILE_DESCRIPTOR_SET;
+
+/// Bytes of a request in JSON: the largest message in base64, with its names.
+const TEXT_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
+/// Bytes up to which a request of a stream is found as soon as it is whole. None that makes sense is longer.
+const EAGER_BYTES_MAX: usize = 16 * 1024;
+/// What some editors put before a text in UTF-8.
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+static POOL: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(FILE_DESCRIPTOR_SET).expect("invariant: the generated descriptors parse"));
+
+/// The method with a path of gRPC.
+pub(super) fn method(name: &str) -> Option<MethodDescriptor> {
+    let (service, method) = name.split_once('/')?;
+    POOL.get_service_by_name(service)?.methods().find(|known| known.name() == method)
+}
+
+/// Writes a message as etcd does: the names of the proto files, numbers of 64 bits as strings, no default values.
+pub(super) fn text(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
+    let unwritten = |why: String| Status::internal(format!("kontiki: the response cannot be written as JSON: {why}"));
+    let (message, mut text) = (DynamicMessage::decode(kind, message).map_err(|error| unwritten(error.to_string()))?, Vec::new());
+    let options = SerializeOptions::new().use_proto_field_name(true);
+    message
+        .serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options)
+        .map_err(|error| unwritten(error.to_string()))?;
+    Ok(text)
+}
+
+/// Cuts a body into its requests as its bytes come.
+pub(super) struct Requests {
+    kind: MessageDescriptor,
+    text: BytesMut,
+    /// The bytes of `text` when it was last found incomplete.
+    tried: usize,
+}
+
+impl Requests {
+    pub(super) fn new(kind: MessageDescriptor) -> Self {
+        Self { kind, text: BytesMut::new(), tried: 0 }
+    }
+
+    pub(super) fn push(&mut self, bytes: &[u8]) {
+        self.text.extend_from_slice(bytes);
+    }
+
+    /// The next request, encoded; `None` if its bytes have not come. `is_over`: no more will.
+    pub(super) fn next(&mut self, is_over: bool) -> Result<Option<Bytes>, Status> {
+        let unmarked = self.text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&self.text);
+        self.text.advance(self.text.len() - unmarked.trim_ascii_start().len());
+        // Only a brace completes an object. A long text that comes in small pieces is parsed again only when it has doubled.
+        let is_worth_it = self.tried < EAGER_BYTES_MAX || self.text.len() >= 2 * self.tried;
+        let may_be_whole = is_over || (is_worth_it && self.text.get(self.tried..).is_some_and(|new| new.contains(&b'}')));
+        let mut values = serde_json::Deserializer::from_slice(&self.text).into_iter::<Value>();
+        match may_be_whole.then(|| values.next()).flatten() {
+            Some(Ok(value)) => {
+                let used = values.byte_offset();
+                self.text.advance(used);
+                self.tried = 0;
+                self.encoded(value).map(Some)
+            }
+            Some(Err(error)) if is_over || !error.is_eof() => Err(not_json(&error, &self.text)),
+            _ if self.text.len() > TEXT_BYTES_MAX => Err(too_large()),
+            tried => {
+                self.tried = if tried.is_some() { self.text.len() } else { self.tried };
+                Ok(None)
+            }
+        }
+    }
+
+    fn encoded(&self, value: Value) -> Result<Bytes, Status> {
+        let options = DeserializeOptions::new().deny_unknown_fields(false);
+        let message =
+            DynamicMessage::deserialize_with_options(self.kind.clone(), value, &options).map_err(|error| no_message(&error))?;
+        if message.encoded_len() > MESSAGE_BYTES_MAX { Err(too_large()) } else { Ok(message.encode_to_vec().into()) }
+    }
+}
+
+fn too_large() -> Status {
+    Status::resource_exhausted(format!("grpc: received message larger than max ({MESSAGE_BYTES_MAX})"))
+}
+
+/// The two most frequent mistakes get Go's texts, which people search for.
+fn not_json(error: &serde_json::Error, text: &[u8]) -> Status {
+    Status::invalid_argument(match text.first().filter(|first| !b"{[\"".contains(first)) {
+        Some(first) => format!("invalid character '{}' looking for beginning of value", first.escape_ascii()),
+        None => format!("the body is no JSON: {error}"),
+    })
+}
+
+fn no_message(error: &serde_json::Error) -> Status {
+    let why = error.to_string();
+    let offset = why.rsplit_once("offset ").map(|(_, rest)| rest.trim_end_matches('.')).filter(|_| why.contains("base64"));
+    Status::invalid_argument(offset.map_or(why.clone(), |offset| format!("illegal base64 data at input byte {offset}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// All requests of a body that comes in pieces of a size, up to the first error.
+    fn all(body: &[u8], piece: usize) -> Result<Vec<Bytes>, String> {
+        let (mut requests, mut found) = (Requests::new(method("etcdserverpb.KV/Txn").unwrap().input()), Vec::new());
+        for (bytes, is_over) in body.chunks(piece).map(|bytes| (bytes, false)).chain([(&[][..], true)]) {
+            requests.push(bytes);
+            while let Some(request) = requests.next(is_over).map_err(|status| format!("{:?}", status.code()))? {
+                found.push(request);
+            }
+        }
+        Ok(found)
+    }
+
+    #[test]
+    fn both_spellings_of_names_and_numbers_are_one_request() {
+        let body = br#"{"compare":[{"key":"YQ==","target":"MOD","modRevision":7}]} {"x":"}","compare":[{"key":"YQ","target":2,"mod_revision":"7"}]}"#;
+        let found = all(&[BYTE_ORDER_MARK, body, b"\r\n"].concat(), 1000).unwrap();
+        assert!(found.len() == 2 && found[0] == found[1] && found[0].len() > 5, "{found:?}");
+    }
+
+    proptest! {
+        #[test]
+        fn the_pieces_of_a_body_do_not_matter(
+            body in r#"(\{\}|\{"success":\[\{"request_put":\{"key":"[A-Za-z}]{0,4}"\}\}\]\}|[ \n]|[{}\[\]":,x1]){0,8}"#,
+            piece in 1..9_usize,
+        ) {
+            prop_assert_eq!(all(body.as_bytes(), piece), all(body.as_bytes(), 1000));
+        }
+
+        #[test]
+        fn any_bytes_have_an_answer(body: Vec<u8>) {
+            prop_assert!(all(&body, 3).err().is_none_or(|code| code == "InvalidArgument"));
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! The etcd that is imported, as a client of its gRPC.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Uri;
+use http::uri::PathAndQuery;
+use hyper_util::rt::TokioIo;
+use kontiki_client::{Certificates, Credentials, Dial};
+use kontiki_types::{Error, ErrorKind};
+use prost::Message;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::client::Grpc;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status, Streaming};
+use tonic_prost::ProstCodec;
+
+use crate::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+
+/// One attempt: a page of some MiB over a slow network.
+const ATTEMPT_WITHIN: Duration = Duration::from_secs(30);
+/// All attempts of a call: etcd has elected a leader by then.
+const CALL_WITHIN: Duration = Duration::from_secs(5);
+const AGAIN_AFTER: Duration = Duration::from_millis(250);
+/// Between two pings: etcd ends the connection of a client that sends them more often than each 5 s.
+const PING_EVERY: Duration = Duration::from_secs(10);
+
+/// How an etcd is reached.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct SourceOptions {
+    /// Its client URLs, or `host:port`. The next one is taken when one does not answer.
+    pub endpoints: Vec<String>,
+    /// For TLS: the authorities that are trusted, and the certificate that is shown.
+    pub certificates: Option<Certificates>,
+    /// Name and password of a user that may read all keys.
+    pub user: Option<(String, String)>,
+}
+
+/// See the module.
+pub struct Source {
+    /// The first is the one that is called.
+    channels: Vec<(String, Channel)>,
+    user: Option<(String, String)>,
+    token: Option<AsciiMetadataValue>,
+}
+
+fn channel(dial: &Arc<dyn Dial>, endpoint: &str, certificates: Option<&Certificates>) -> Result<Channel, Error> {
+    let wrong = |why: &str| Error::new(ErrorKind::Config, format!("the etcd at `{endpoint}` {why}"));
+    let (scheme, addr) = endpoint.trim().trim_end_matches('/').split_once("://").unwrap_or(("", endpoint.trim()));
+    let uri = format!("http://{addr}").parse::<Uri>().ok().filter(|uri| uri.port().is_some() && uri.path() == "/");
+    let uri = uri.ok_or_else(|| wrong("has no such address; give http://host:port"))?;
+    let guard = match (scheme, certificates) {
+        ("http", _) | ("", None) => None,
+        ("https" | "", Some(files)) => {
+            Some(dial.guard(Credentials { certificates: Some(files.clone()), ..Credentials::default() })?)
+        }
+        ("https", None) => return Err(wrong("speaks TLS; give the authority of its certificate (--from-ca)")),
+        _ => return Err(wrong("has an unknown scheme; give http or https")),
+    };
+    let (dial, addr) = (dial.clone(), addr.to_owned());
+    let connector = tower::service_fn(move |_: Uri| {
+        let (dialling, guard, addr) = (dial.dial(addr.clone()), guard.clone(), addr.clone());
+        async move {
+            let io = dialling.await?;
+            Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io }))
+        }
+    });
+    let endpoint =
+        Channel::builder(uri).connect_timeout(CALL_WITHIN).http2_keep_alive_interval(PING_EVERY).http2_adaptive_window(true);
+    Ok(endpoint.connect_with_connector_lazy(connector))
+}
+
+/// Whether another attempt may succeed.
+pub(super) fn passes(status: &Status) -> bool {
+    matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal)
+}
+
+impl Source {
+    /// Connects with the first call.
+    pub fn new(dial: &Arc<dyn Dial>, options: SourceOptions) -> Result<Self, Error> {
+        let one = |endpoint: &String| Ok((endpoint.clone(), channel(dial, endpoint, options.certificates.as_ref())?));
+        let channels = options.endpoints.iter().map(one).collect::<Result<Vec<_>, Error>>()?;
+        if channels.is_empty() {
+            return Err(Error::new(ErrorKind::Config, "no etcd is named; give its URL, such as http://127.0.0.1:2379"));
+        }
+        Ok(Self { channels, user: options.user, token: None })
+    }
+
+    /// The error for the person who imports.
+    pub(super) fn failed(&self, status: &Status) -> Error {
+        let all = self.channels.iter().map(|(endpoint, _)| endpoint.as_str()).collect::<Vec<_>>().join(", ");
+        let causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
+        let why = causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string);
+        let (kind, advice) = match status.code() {
+            _ if passes(status) => (ErrorKind::Unavailable, "look whether it runs, and whether it demands TLS"),
+            Code::Unimplemented => (ErrorKind::Config, "give the client URL of an etcd of version 3.4 or later"),
+            _ => (ErrorKind::Denied, "give a user that may read all keys (--from-user), or its certificate (--from-cert)"),
+        };
+        Error::new(kind, format!("the etcd at {all} has failed: {why}; {advice}"))
+    }
+
+    /// Opens a stream, with one request.
+    pub(super) async fn stream<Q, A>(&self, method: &'static str, request: Q) -> Result<Streaming<A>, Status>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        let mut grpc = Grpc::new(self.channels[0].1.clone()).max_decoding_message_size(usize::MAX);
+        let mut request = Request::new(request);
+        request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
+        self.token.iter().for_each(|token| drop(request.metadata_mut().insert("token", token.clone())));
+        grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
+        Ok(grpc.server_streaming(request, PathAndQuery::from_static(method), ProstCodec::default()).await?.into_inner())
+    }
+
+    /// Makes one attempt of a call.
+    pub(super) async fn attempt<Q, A>(&self, method: &'static str, request: Q) -> Result<A, Status>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        let answer =
+            async { self.stream(method, request).await?.message().await?.ok_or_else(|| Status::unavailable("no answer")) };
+        timeout(ATTEMPT_WITHIN, answer)
+            .await
+            .unwrap_or_else(|_| Err(Status::unavailable(format!("no answer within {ATTEMPT_WITHIN:?}"))))
+    }
+
+    /// Makes a call, at one endpoint after the other, with a new token if it needs one.
+    pub(super) async fn call<Q, A>(&mut self, method: &'static str, request: Q) -> Result<A, Status>
+    where
+        Q: Message + Clone + 'static,
+        A: Message + Default + 'static,
+    {
+        let (until, mut left) = (Instant::now() + CALL_WITHIN, self.channels.len());
+        loop {
+            let answer = match self.log_in().await {
+                Ok(()) => self.attempt(method, request.clone()).await,
+                Err(status) => Err(status),
+            };
+            left = left.saturating_sub(1);
+            match answer {
+                Err(status) if Instant::now() >= until && left == 0 => return Err(status),
+                Err(status) if status.code() == Code::Unauthenticated && self.token.take().is_some() => {}
+                Err(status) if passes(&status) => self.channels.rotate_left(1),
+                answer => return answer,
+            }
+            sleep(AGAIN_AFTER).await;
+        }
+    }
+
+    async fn log_in(&mut self) -> Result<(), Status> {
+        let Some((name, password)) = self.user.clone().filter(|_| self.token.is_none()) else { return Ok(()) };
+        match self.attempt("/etcdserverpb.Auth/Authenticate", AuthenticateRequest { name, password }).await {
+            Ok(AuthenticateResponse { token, .. }) => self.token = token.parse().ok(),
+            Err(off) if off.code() == Code::FailedPrecondition => self.user = None,
+            Err(status) => return Err(status),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,131 @@
+//! etcd's methods in one table, for gRPC and for the gateway. They take and return encoded messages.
+
+mod call;
+mod cluster;
+mod kv;
+mod lease;
+mod line;
+mod maintenance;
+mod watch;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use prost::Message;
+use tonic::Status;
+
+pub(crate) use self::call::{Call, Current, Opened};
+pub(crate) use self::maintenance::check_health;
+
+/// Encoded messages, in either direction.
+pub(crate) type Messages = BoxStream<'static, Result<Bytes, Status>>;
+
+/// What answers a method.
+#[derive(Clone, Copy)]
+pub(crate) enum Handler {
+    /// One request, one response.
+    Unary(fn(Call, Bytes) -> BoxFuture<'static, Result<Bytes, Status>>),
+    /// Any number of each.
+    Stream(fn(Call, Messages) -> Messages),
+}
+
+/// One method.
+pub(crate) struct Method {
+    /// Its path in gRPC, without the first slash.
+    pub(crate) name: &'static str,
+    /// Its paths in the gateway, behind `/v3/`.
+    pub(crate) paths: &'static [&'static str],
+    pub(crate) handler: Handler,
+}
+
+fn decoded<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
+    M::decode(bytes).map_err(|error| Status::internal(format!("grpc: error unmarshalling request: {error}")))
+}
+
+fn encoded(message: &impl Message) -> Bytes {
+    message.encode_to_vec().into()
+}
+
+macro_rules! unary {
+    ($name:literal, $paths:expr, $answer:path) => {
+        Method {
+            name: $name,
+            paths: &$paths,
+            handler: Handler::Unary(|call, bytes| async move { Ok(encoded(&$answer(&call, decoded(bytes)?).await?)) }.boxed()),
+        }
+    };
+}
+
+macro_rules! stream {
+    ($name:literal, $paths:expr, $answer:path) => {
+        Method {
+            name: $name,
+            paths: &$paths,
+            handler: Handler::Stream(|call, requests| {
+                let requests = requests.and_then(|bytes| std::future::ready(decoded(bytes))).boxed();
+                call.until_cut_off($answer(call.clone(), requests))
+            }),
+        }
+    };
+}
+
+/// The methods that are answered, the most frequent first.
+pub(crate) const METHODS: &[Method] = &[
+    unary!("etcdserverpb.KV/Range", ["kv/range"], kv::range),
+    unary!("etcdserverpb.KV/Put", ["kv/put"], kv::put),
+    unary!("etcdserverpb.KV/Txn", ["kv/txn"], kv::txn),
+    unary!("etcdserverpb.KV/DeleteRange", ["kv/deleterange"], kv::delete_range),
+    unary!("etcdserverpb.KV/Compact", ["kv/compaction"], kv::compact),
+    stream!("etcdserverpb.Watch/Watch", ["watch"], watch::watch),
+    unary!("etcdserverpb.Lease/LeaseGrant", ["lease/grant"], lease::grant),
+    unary!("etcdserverpb.Lease/LeaseRevoke", ["lease/revoke", "kv/lease/revoke"], lease::revoke),
+    stream!("etcdserverpb.Lease/LeaseKeepAlive", ["lease/keepalive"], lease::keep_alive),
+    unary!("etcdserverpb.Lease/LeaseTimeToLive", ["lease/timetolive", "kv/lease/timetolive"], lease::time_to_live),
+    unary!("etcdserverpb.Lease/LeaseLeases", ["lease/leases", "kv/lease/leases"], lease::leases),
+    unary!("v3lockpb.Lock/Lock", ["lock/lock"], line::lock),
+    unary!("v3lockpb.Lock/Unlock", ["lock/unlock"], line::unlock),
+    unary!("v3electionpb.Election/Campaign", ["election/campaign"], line::campaign),
+    unary!("v3electionpb.Election/Proclaim", ["election/proclaim"], line::proclaim),
+    unary!("v3electionpb.Election/Leader", ["election/leader"], line::leader),
+    stream!("v3electionpb.Election/Observe", ["election/observe"], line::observe),
+    unary!("v3electionpb.Election/Resign", ["election/resign"], line::resign),
+    unary!("etcdserverpb.Cluster/MemberList", ["cluster/member/list"], cluster::list),
+    unary!("etcdserverpb.Cluster/MemberAdd", ["cluster/member/add"], cluster::add),
+    unary!("etcdserverpb.Cluster/MemberRemove", ["cluster/member/remove"], cluster::remove),
+    unary!("etcdserverpb.Cluster/MemberUpdate", ["cluster/member/update"], cluster::update),
+    unary!("etcdserverpb.Cluster/MemberPromote", ["cluster/member/promote"], cluster::promote),
+    unary!("etcdserverpb.Maintenance/Status", ["maintenance/status"], maintenance::status),
+    unary!("etcdserverpb.Maintenance/Alarm", ["maintenance/alarm"], maintenance::alarm),
+    unary!("etcdserverpb.Maintenance/Defragment", ["maintenance/defragment"], maintenance::defragment),
+    unary!("etcdserverpb.Maintenance/HashKV", ["maintenance/hashkv"], maintenance::hash_kv),
+    unary!("etcdserverpb.Maintenance/MoveLeader", ["maintenance/transfer-leadership"], maintenance::move_leader),
+    unary!("etcdserverpb.Auth/AuthStatus", ["auth/status"], maintenance::auth_status),
+    unary!("etcdserverpb.Auth/Authenticate", ["auth/authenticate"], maintenance::authenticate),
+    unary!("etcdserverpb.Auth/UserList", ["auth/user/list"], maintenance::user_list),
+    unary!("etcdserverpb.Auth/RoleList", ["auth/role/list"], maintenance::role_list),
+];
+
+#[cfg(test)]
+mod tests {
+    use prost_reflect::DescriptorPool;
+
+    use super::*;
+
+    #[test]
+    fn each_method_has_one_row_of_its_kind() {
+        let pool = DescriptorPool::decode(crate::pb::FILE_DESCRIPTOR_SET).unwrap();
+        let of_service = |service: prost_reflect::ServiceDescriptor| {
+            let named = |method: prost_reflect::MethodDescriptor| {
+                (format!("{}/{}", service.full_name(), method.name()), method.is_server_streaming())
+            };
+            service.methods().map(named).collect::<Vec<_>>()
+        };
+        let mut methods: Vec<_> = pool.services().flat_map(of_service).collect();
+        let mut rows: Vec<_> =
+            METHODS.iter().map(|row| (row.name.to_owned(), matches!(row.handler, Handler::Stream(_)))).collect();
+        methods.sort();
+        rows.sort();
+        assert_eq!(methods, rows);
+    }
+}

@@ -1,0 +1,135 @@
+//! What every call passes: the caller is known, the namespace is open, and there is a leader if the caller demands one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use kontiki_client::Client;
+use kontiki_types::access::Need;
+use kontiki_types::pinned::{Body, Change, Query, Revision};
+use kontiki_types::txn::ReadRange;
+use kontiki_types::{KeyRange, PartitionId, Version};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::Messages;
+use crate::error::{failed, no_leader, stopped};
+use crate::host::{Caller, Host, Settings};
+use crate::pb::etcdserverpb::ResponseHeader;
+use crate::store::{CALL_WITHIN, Store};
+
+/// A stream that demands a leader ends after so long without one: three elections of etcd.
+const LEADERLESS_MAX: Duration = Duration::from_secs(3);
+
+/// Whether a node serves its namespace.
+#[derive(Clone)]
+pub(crate) enum Opened {
+    /// It may in a moment; this is in the way.
+    NotYet(String),
+    /// An operator has to remove this cause.
+    Refused(String),
+    Yes(Arc<Store>),
+}
+
+/// What outlasts a namespace.
+pub(crate) struct Current {
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) settings: Settings,
+    pub(crate) stopping: CancellationToken,
+    pub(crate) opened: watch::Sender<Opened>,
+}
+
+impl Current {
+    pub(crate) fn new(host: Arc<dyn Host>, settings: Settings, stopping: CancellationToken) -> Self {
+        Self { host, settings, stopping, opened: watch::Sender::new(Opened::NotYet("the node is starting".to_owned())) }
+    }
+
+    /// The namespace. Waits for that of a node that starts.
+    pub(crate) async fn store(&self) -> Result<Arc<Store>, Status> {
+        if matches!(*self.opened.borrow(), Opened::NotYet(_)) {
+            let mut opened = self.opened.subscribe();
+            let decided = opened.wait_for(|opened| !matches!(opened, Opened::NotYet(_)));
+            // What is known afterwards is the answer.
+            let _ = Box::pin(self.stopping.run_until_cancelled(timeout(CALL_WITHIN, decided))).await.map(drop);
+        }
+        match &*self.opened.borrow() {
+            _ if self.stopping.is_cancelled() => Err(stopped()),
+            Opened::Yes(store) => Ok(store.clone()),
+            Opened::NotYet(why) | Opened::Refused(why) => Err(Status::unavailable(format!("kontiki: etcd is not served: {why}"))),
+        }
+    }
+
+    /// Lets a call in. `needs_leader`: it has the metadata `hasleader`.
+    pub(crate) async fn begin(&self, caller: Arc<dyn Caller>, method: &'static str, needs_leader: bool) -> Result<Call, Status> {
+        caller.judge(method, Need::Known).map_err(failed)?;
+        let store = self.store().await?;
+        if needs_leader && store.leader.borrow().is_none() {
+            return Err(no_leader());
+        }
+        Ok(Call { client: caller.client(&store.client), store, caller, needs_leader })
+    }
+}
+
+/// One call of one caller. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Call {
+    pub(super) store: Arc<Store>,
+    /// It has the caller's rights.
+    pub(super) client: Client,
+    pub(super) caller: Arc<dyn Caller>,
+    needs_leader: bool,
+}
+
+impl Call {
+    pub(super) async fn change(&self, change: Change) -> Result<(Revision, Body), Status> {
+        self.store.change(&self.client, change).await
+    }
+
+    pub(super) async fn query(&self, query: Query, is_serializable: bool) -> Result<(Revision, Body), Status> {
+        if is_serializable {
+            Box::pin(self.store.query_near(&self.client, query)).await
+        } else {
+            self.store.query(&self.client, query).await
+        }
+    }
+
+    pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
+        self.store.header(revision)
+    }
+
+    /// What [`Call::check_read`] takes for a range of user keys.
+    pub(super) fn read_of(&self, range: &KeyRange) -> kontiki_types::Read {
+        let range = KeyRange::in_namespace(self.client.namespace_id(), &range.start, &range.end);
+        ReadRange { range, since: Version::ZERO }.first_change()
+    }
+
+    /// Checks the right to read where the partition does not: the feed reads for all watchers.
+    pub(super) fn check_read(&self, read: &kontiki_types::Read) -> Result<(), Status> {
+        self.caller.judge("etcdserverpb.Watch/Watch", Need::Read(PartitionId::default(), read)).map_err(failed)
+    }
+
+    /// Ends a stream with an error on which clients reconnect: when the node stops, or has lost the leader that the
+    /// caller demands.
+    pub(super) fn until_cut_off(&self, answers: Messages) -> Messages {
+        let (store, needs_leader) = (self.store.clone(), self.needs_leader);
+        let cut_off = Box::pin(async move {
+            let mut leader = store.leader.subscribe();
+            let leaderless = async {
+                loop {
+                    // The sender lives as long as the store.
+                    let _ = leader.wait_for(|leader| needs_leader && leader.is_none()).await.map(drop);
+                    if timeout(LEADERLESS_MAX, leader.wait_for(Option::is_some)).await.is_err() {
+                        return no_leader();
+                    }
+                }
+            };
+            store.ended.run_until_cancelled(leaderless).await.unwrap_or_else(stopped)
+        });
+        let mut until = answers.take_until(cut_off);
+        let ended =
+            stream::poll_fn(move |cx| until.poll_next_unpin(cx).map(|next| next.or_else(|| until.take_result().map(Err))));
+        ended.boxed()
+    }
+}

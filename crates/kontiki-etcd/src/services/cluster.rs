@@ -1,0 +1,90 @@
+//! `etcdserverpb.Cluster`. A node joins by itself (`--join`), so adding a member only announces it. Removing one
+//! decommissions its node.
+
+use kontiki_types::ErrorKind;
+use kontiki_types::access::Need;
+use kontiki_types::pinned::{Change, Member, Query};
+use tonic::{Code, Status};
+
+use super::Call;
+use crate::error::{etcd, failed, invalid, not_changed};
+use crate::pb::etcdserverpb as pb;
+use crate::store::{Listed, host_and_port};
+
+async fn members(call: &Call) -> Result<Vec<pb::Member>, Status> {
+    Ok(call.store.members(&call.client).await?.into_iter().map(|listed| call.store.member(listed)).collect())
+}
+
+async fn find(call: &Call, id: u64) -> Result<Listed, Status> {
+    call.caller.judge("etcdserverpb.Cluster", Need::Admin).map_err(failed)?;
+    let found = call.store.members(&call.client).await?.into_iter().find(|listed| listed.record.id == id);
+    found.ok_or_else(|| etcd(Code::NotFound, "member not found"))
+}
+
+/// Checks the peer URLs that a member is to have.
+async fn check_urls(call: &Call, id: u64, urls: &[String]) -> Result<(), Status> {
+    let addrs = urls.iter().map(|url| host_and_port(url)).collect::<Option<Vec<_>>>().filter(|addrs| !addrs.is_empty());
+    let (addrs, all) = (addrs.ok_or_else(|| invalid("given member URLs are invalid"))?, members(call).await?);
+    let mut taken =
+        all.iter().filter(|other| other.id != id).flat_map(|other| &other.peer_ur_ls).filter_map(|url| host_and_port(url));
+    if taken.any(|addr| addrs.contains(&addr)) { Err(etcd(Code::FailedPrecondition, "Peer URLs already exists")) } else { Ok(()) }
+}
+
+pub(super) async fn list(call: &Call, request: pb::MemberListRequest) -> Result<pb::MemberListResponse, Status> {
+    if request.linearizable {
+        call.query(Query::Members, false).await?;
+    }
+    Ok(pb::MemberListResponse { members: members(call).await?, header: call.header(0) })
+}
+
+pub(super) async fn add(call: &Call, request: pb::MemberAddRequest) -> Result<pb::MemberAddResponse, Status> {
+    let record =
+        Member { id: call.store.draw(), peer_urls: request.peer_ur_ls, is_learner: request.is_learner, ..Member::default() };
+    check_urls(call, record.id, &record.peer_urls).await?;
+    call.change(Change::SetMember(record.clone())).await?;
+    let member = Some(call.store.member(Listed { record, node: None }));
+    Ok(pb::MemberAddResponse { header: call.header(0), member, members: members(call).await? })
+}
+
+pub(super) async fn remove(call: &Call, request: pb::MemberRemoveRequest) -> Result<pb::MemberRemoveResponse, Status> {
+    match find(call, request.id).await?.node {
+        None => drop(call.change(Change::RemoveMember(request.id)).await?),
+        // A node that still answers is not removed, and hands its replicas over first.
+        Some(node) => match call.client.remove_node(node.id, false).await {
+            Err(error) if error.kind() == ErrorKind::Invalid => call.client.decommission(node.id).await.map_err(not_changed)?,
+            removed => removed.map_err(not_changed)?,
+        },
+    }
+    let members = members(call).await?.into_iter().filter(|member| member.id != request.id).collect();
+    Ok(pb::MemberRemoveResponse { header: call.header(0), members })
+}
+
+pub(super) async fn update(call: &Call, request: pb::MemberUpdateRequest) -> Result<pb::MemberUpdateResponse, Status> {
+    let Listed { record, node } = find(call, request.id).await?;
+    check_urls(call, request.id, &request.peer_ur_ls).await?;
+    match node {
+        None => drop(call.change(Change::SetMember(Member { peer_urls: request.peer_ur_ls, ..record })).await?),
+        Some(node) if request.peer_ur_ls.iter().any(|url| host_and_port(url) == Some(&node.addr)) => {}
+        Some(node) => {
+            let why =
+                format!("kontiki: {} is at {}, and tells its address itself; restart it with --advertise", node.id, node.addr);
+            return Err(Status::failed_precondition(why));
+        }
+    }
+    Ok(pb::MemberUpdateResponse { header: call.header(0), members: members(call).await? })
+}
+
+/// Takes the mark of a learner from a node that has joined. The cluster gives its replicas their votes by itself.
+pub(super) async fn promote(call: &Call, request: pb::MemberPromoteRequest) -> Result<pb::MemberPromoteResponse, Status> {
+    let Listed { record, node } = find(call, request.id).await?;
+    if !record.is_learner {
+        return Err(etcd(Code::FailedPrecondition, "can only promote a learner member"));
+    }
+    let is_joining =
+        |id| call.store.host.map().partitions.iter().filter_map(|of| of.replica_on(id)).any(|replica| !replica.votes());
+    if node.is_none_or(|node| is_joining(node.id)) {
+        return Err(etcd(Code::FailedPrecondition, "can only promote a learner member which is in sync with leader"));
+    }
+    call.change(Change::SetMember(Member { is_learner: false, ..record })).await?;
+    Ok(pb::MemberPromoteResponse { header: call.header(0), members: members(call).await? })
+}

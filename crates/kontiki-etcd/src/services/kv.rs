@@ -1,0 +1,68 @@
+//! `etcdserverpb.KV`. Each call but `Compact` is one transaction of the partition.
+
+use kontiki_types::pinned::{Body, Change, Op, OpReply, Query, Refusal, Revision, Txn, TxnReply};
+use prost::Message;
+use tonic::Status;
+
+use super::Call;
+use crate::convert;
+use crate::error::{mixed_up, refused};
+use crate::pb::etcdserverpb as pb;
+use crate::pb::etcdserverpb::response_op::Response;
+
+/// Bytes of a request that writes: etcd's default.
+const WRITE_BYTES_MAX: usize = 1536 * 1024;
+
+pub(super) fn check_size(request: &impl Message) -> Result<(), Status> {
+    if request.encoded_len() > WRITE_BYTES_MAX { Err(refused(Refusal::RequestTooLarge)) } else { Ok(()) }
+}
+
+/// Runs a transaction. One that cannot change a key needs no log entry.
+pub(super) async fn run(call: &Call, txn: Txn, is_serializable: bool) -> Result<(Revision, TxnReply), Status> {
+    txn.check().map_err(refused)?;
+    let answer =
+        if txn.writes() { call.change(Change::Txn(txn)).await } else { call.query(Query::Read(txn), is_serializable).await };
+    if let (revision, Body::Txn(reply)) = answer? { Ok((revision, reply)) } else { Err(mixed_up()) }
+}
+
+pub(super) async fn run_one(call: &Call, op: Op, is_serializable: bool) -> Result<OpReply, Status> {
+    run(call, op.into(), is_serializable).await?.1.replies.pop().ok_or_else(mixed_up)
+}
+
+pub(super) async fn range(call: &Call, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
+    let (is_serializable, asked) = (request.serializable, convert::range(request)?);
+    let OpReply::Range(revision, page) = run_one(call, Op::Range(asked), is_serializable).await? else { return Err(mixed_up()) };
+    Ok(convert::range_response(call.header(revision), page))
+}
+
+pub(super) async fn put(call: &Call, request: pb::PutRequest) -> Result<pb::PutResponse, Status> {
+    check_size(&request)?;
+    match convert::response(run_one(call, convert::put(request)?, false).await?, |revision| call.header(revision)) {
+        Response::ResponsePut(response) => Ok(response),
+        _ => Err(mixed_up()),
+    }
+}
+
+pub(super) async fn delete_range(call: &Call, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Status> {
+    check_size(&request)?;
+    match convert::response(run_one(call, convert::delete(request)?, false).await?, |revision| call.header(revision)) {
+        Response::ResponseDeleteRange(response) => Ok(response),
+        _ => Err(mixed_up()),
+    }
+}
+
+pub(super) async fn txn(call: &Call, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
+    let (fits, (txn, is_serializable)) = (check_size(&request), convert::txn(request)?);
+    if txn.writes() {
+        fits?;
+    }
+    let (revision, reply) = run(call, txn, is_serializable).await?;
+    Ok(convert::txn_response(call.header(revision), reply))
+}
+
+/// `physical` waits until the history is dropped. The engine gives the space back when it next rewrites its files.
+pub(super) async fn compact(call: &Call, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Status> {
+    let (revision, _) = call.change(Change::Compact(request.revision)).await?;
+    while request.physical && call.change(Change::Trim).await?.1 != Body::Trimmed(true) {}
+    Ok(pb::CompactionResponse { header: call.header(revision) })
+}

@@ -1,0 +1,124 @@
+//! `etcdserverpb.Maintenance`, health, and what `etcdserverpb.Auth` answers while etcd's own users are off.
+
+use std::time::Duration;
+
+use kontiki_types::pinned::{self, Body, Freshness, Query, Revision};
+use kontiki_types::{KeyRange, NodeId};
+use tonic::{Code, Status};
+
+use super::{Call, Current};
+use crate::error::{etcd, failed, mixed_up, not_changed};
+use crate::pb::etcdserverpb::alarm_request::AlarmAction;
+use crate::pb::etcdserverpb::{self as pb, AlarmType};
+use crate::store::Listed;
+
+/// What an empty etcd reports. Tools divide by the size.
+const BYTES_MIN: u64 = 20 * 1024;
+/// The time of a health check.
+const HEALTHY_WITHIN: Duration = Duration::from_secs(3);
+
+async fn own_status(call: &Call) -> Result<(Revision, pinned::Status), Status> {
+    if let (revision, Body::Status(status)) = call.query(Query::Status, true).await? {
+        Ok((revision, status))
+    } else {
+        Err(mixed_up())
+    }
+}
+
+fn is_on(listed: &Listed, node: Option<NodeId>) -> bool {
+    node.is_some() && listed.node.as_ref().map(|own| own.id) == node
+}
+
+pub(super) async fn status(call: &Call, _: pb::StatusRequest) -> Result<pb::StatusResponse, Status> {
+    let (members, (revision, status)) = (call.store.members(&call.client).await?, own_status(call).await?);
+    let record_of = |node| members.iter().find(|listed| is_on(listed, node)).map(|listed| &listed.record);
+    let (header, db_size) = (call.header(revision), status.bytes.max(BYTES_MIN).cast_signed());
+    let own = header.unwrap_or_default();
+    let mut errors = Vec::from_iter(status.leader.is_none().then(|| "etcdserver: no leader".to_owned()));
+    errors.extend(status.is_full.then(|| format!("memberID:{} alarm:NOSPACE", own.member_id)));
+    Ok(pb::StatusResponse {
+        header,
+        version: call.store.settings.version.clone(),
+        db_size,
+        db_size_in_use: db_size,
+        leader: record_of(status.leader).map_or(0, |record| record.id),
+        raft_index: status.committed_index,
+        raft_term: own.raft_term,
+        raft_applied_index: status.applied_index,
+        is_learner: record_of(Some(call.store.host.identity().1)).is_some_and(|record| record.is_learner),
+        errors,
+        ..pb::StatusResponse::default()
+    })
+}
+
+/// The one alarm follows the namespace's quota of bytes, and clears itself.
+pub(super) async fn alarm(call: &Call, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
+    if request.action() == AlarmAction::Activate && request.alarm() != AlarmType::None {
+        return Err(Status::unimplemented("kontiki: alarms are not raised by hand; set a quota with `kontiki namespace set`"));
+    }
+    let (revision, status) = own_status(call).await?;
+    let header = call.header(revision);
+    let full = pb::AlarmMember { member_id: header.unwrap_or_default().member_id, alarm: AlarmType::Nospace.into() };
+    let is_shown = status.is_full && request.action() == AlarmAction::Get && request.alarm() != AlarmType::Corrupt;
+    Ok(pb::AlarmResponse { header, alarms: is_shown.then_some(full).into_iter().collect() })
+}
+
+/// The engine rewrites its files by itself.
+pub(super) async fn defragment(_: &Call, _: pb::DefragmentRequest) -> Result<pb::DefragmentResponse, Status> {
+    Ok(pb::DefragmentResponse::default())
+}
+
+pub(super) async fn hash_kv(call: &Call, request: pb::HashKvRequest) -> Result<pb::HashKvResponse, Status> {
+    let (revision, Body::Hash(hash)) = call.query(Query::Hash(request.revision), true).await? else { return Err(mixed_up()) };
+    let compact_revision = Some(call.store.compacted()).filter(|compacted| *compacted > 0).unwrap_or(-1);
+    // The field came with etcd 3.6.
+    let is_told = !["3.4.", "3.5."].iter().any(|older| call.store.settings.version.starts_with(older));
+    let hash_revision = if !is_told {
+        0
+    } else if request.revision > 0 {
+        request.revision
+    } else {
+        revision
+    };
+    Ok(pb::HashKvResponse { header: call.header(revision), hash, compact_revision, hash_revision })
+}
+
+pub(super) async fn move_leader(call: &Call, request: pb::MoveLeaderRequest) -> Result<pb::MoveLeaderResponse, Status> {
+    let (host, leader) = (&call.store.host, own_status(call).await?.1.leader);
+    if leader != Some(host.identity().1) {
+        return Err(etcd(Code::FailedPrecondition, "not leader"));
+    }
+    let (members, map) = (call.store.members(&call.client).await?, host.map());
+    let target = members.into_iter().find(|listed| listed.record.id == request.target_id).and_then(|listed| listed.node);
+    let partition = map.lookup(&KeyRange::namespace(call.client.namespace_id()).start);
+    let voter = partition.zip(target).filter(|(of, node)| of.replica_on(node.id).is_some_and(|replica| replica.votes()));
+    let (partition, node) = voter.ok_or_else(|| etcd(Code::FailedPrecondition, "bad leader transferee"))?;
+    if Some(node.id) != leader {
+        call.client.transfer_leader(partition.id, node.id).await.map_err(not_changed)?;
+    }
+    Ok(pb::MoveLeaderResponse::default())
+}
+
+pub(super) async fn auth_status(call: &Call, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Status> {
+    Ok(pb::AuthStatusResponse { header: call.header(own_status(call).await?.0), enabled: false, auth_revision: 1 })
+}
+
+/// A client that has a password goes on without a token after exactly this error.
+pub(super) async fn authenticate(_: &Call, _: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Status> {
+    Err(etcd(Code::FailedPrecondition, "authentication is not enabled"))
+}
+
+pub(super) async fn user_list(call: &Call, _: pb::AuthUserListRequest) -> Result<pb::AuthUserListResponse, Status> {
+    Ok(pb::AuthUserListResponse { header: call.header(own_status(call).await?.0), users: Vec::new() })
+}
+
+pub(super) async fn role_list(call: &Call, _: pb::AuthRoleListRequest) -> Result<pb::AuthRoleListResponse, Status> {
+    Ok(pb::AuthRoleListResponse { header: call.header(own_status(call).await?.0), roles: Vec::new() })
+}
+
+/// Checks that the namespace answers a read: a linearizable one, or one at the nearest replica.
+pub(crate) async fn check_health(current: &Current, is_serializable: bool) -> Result<(), Status> {
+    let (store, freshness) =
+        (current.store().await?, if is_serializable { Freshness::AtLeast(0) } else { Freshness::Linearizable });
+    store.ask(&store.client, pinned::Call::Query(Query::Members, freshness), Some(HEALTHY_WITHIN)).await.map(drop).map_err(failed)
+}

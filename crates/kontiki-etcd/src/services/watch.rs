@@ -1,0 +1,343 @@
+//! `etcdserverpb.Watch`: one stream with its watchers. It makes responses only when its connection takes them, so a slow
+//! reader holds no memory: its watchers fall behind, and read the history.
+//!
+//! **Invariant:** responses leave in the order in which they are made, and progress is made only for watchers that are
+//! not due. So no event follows the progress of its revision.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use futures::stream::{self, BoxStream, Fuse};
+use futures::{FutureExt as _, StreamExt as _};
+use kontiki_types::limits::{UPDATE_BYTES_MAX, WATCHES_MAX};
+use kontiki_types::pinned::{self, Answer, Body, Freshness, History, Query, Refusal, Revision};
+use kontiki_types::{KeyRange, Read};
+use prost::Message as _;
+use tokio::sync::Notify;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
+use tonic::{Code, Status};
+
+use super::{Call, Messages, encoded};
+use crate::convert;
+use crate::error::{COMPACTED, timed_out};
+use crate::pb::etcdserverpb::watch_create_request::FilterType;
+use crate::pb::etcdserverpb::watch_request::RequestUnion;
+use crate::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::store::hub::{Item, Items, by_revision, revision_of};
+use crate::store::{CALL_WITHIN, REACHED_WITHIN};
+
+/// Names no watcher: in a refused creation, and in the progress of a whole stream.
+const NO_WATCHER: i64 = -1;
+/// Bytes of a fragment: etcd's limit of a message, less room for the header.
+const FRAGMENT_BYTES_MAX: usize = 2 * 1024 * 1024 - 256;
+/// Revisions of one response, as in etcd.
+const RESPONSE_REVISIONS_MAX: usize = 1000;
+/// A watcher that is no further behind gets a response for each revision, as from etcd. Further behind, one for all saves
+/// both sides most of their work.
+const APART_REVISIONS_MAX: usize = 4;
+
+struct Watcher {
+    range: KeyRange,
+    /// The same, as rights are judged.
+    read: Read,
+    asked: WatchCreateRequest,
+    /// Its first revision.
+    start: Revision,
+    /// Whether it has had all events up to the feed's revision once.
+    has_caught_up: bool,
+    /// Whether it was sent events since the last progress notification was due.
+    had_events: bool,
+}
+
+impl Watcher {
+    fn wants(&self, Item { event, .. }: &Item) -> bool {
+        let filter = if event.pair.is_deleted() { FilterType::Nodelete } else { FilterType::Noput };
+        self.range.contains(&event.pair.key) && !self.asked.filters.contains(&filter.into())
+    }
+
+    /// Whether progress up to a revision would not lead its caller back before its start.
+    fn has_begun_at(&self, upto: Revision) -> bool {
+        upto >= self.start - Revision::from(self.asked.start_revision == 0)
+    }
+}
+
+struct Stream {
+    call: Call,
+    number: u64,
+    wake: Arc<Notify>,
+    requests: Fuse<BoxStream<'static, Result<WatchRequest, Status>>>,
+    watchers: BTreeMap<i64, Watcher>,
+    next_id: i64,
+    /// The watchers that lack events up to `upto`, each with the first revision that it may lack.
+    due: BTreeMap<i64, Revision>,
+    /// The watcher that was served last: they take turns.
+    served: i64,
+    upto: Revision,
+    /// The revision from which on a request for progress is answered.
+    progress_from: Option<Revision>,
+    ticks: Interval,
+    ready: VecDeque<Bytes>,
+}
+
+/// Answers the requests of a stream. Their end does not end it.
+pub(super) fn watch(call: Call, requests: BoxStream<'static, Result<WatchRequest, Status>>) -> Messages {
+    let (wake, every) = (Arc::<Notify>::default(), call.store.settings.progress_every);
+    let mut ticks = interval_at(Instant::now() + every, every);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let stream = Stream {
+        number: call.store.hub.open(wake.clone()),
+        call,
+        wake,
+        requests: requests.fuse(),
+        watchers: BTreeMap::new(),
+        next_id: 0,
+        due: BTreeMap::new(),
+        served: 0,
+        upto: 0,
+        progress_from: None,
+        ticks,
+        ready: VecDeque::new(),
+    };
+    stream::try_unfold(Box::new(stream), async |mut stream| Ok(Some((stream.next().await?, stream)))).boxed()
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        let hub = &self.call.store.hub;
+        self.watchers.iter().for_each(|(id, watcher)| hub.remove((self.number, *id), &watcher.range));
+        hub.close(self.number);
+    }
+}
+
+impl Stream {
+    async fn next(&mut self) -> Result<Bytes, Status> {
+        loop {
+            if let Some(response) = self.ready.pop_front() {
+                return Ok(response);
+            }
+            tokio::task::consume_budget().await;
+            if let Some(Some(request)) = self.requests.next().now_or_never() {
+                Box::pin(self.answer(request?)).await?;
+            }
+            self.take_marks();
+            let turn = self.due.range(self.served.saturating_add(1)..).next().or_else(|| self.due.first_key_value());
+            if let Some((&id, &from)) = turn {
+                self.serve(id, from).await?;
+            } else if self.progress_from.is_some_and(|from| self.may_tell_progress(from)) {
+                self.progress_from = None;
+                self.send(self.upto, WatchResponse { watch_id: NO_WATCHER, ..WatchResponse::default() });
+            } else if self.ready.is_empty() {
+                self.wait().await?;
+            }
+        }
+    }
+
+    async fn wait(&mut self) -> Result<(), Status> {
+        let (hub, upto, awaits_feed) = (&self.call.store.hub, self.upto, self.progress_from.is_some());
+        let fed = async { hub.upto.subscribe().wait_for(|now| *now > upto).await.is_ok() };
+        tokio::select! {
+            biased;
+            () = self.wake.notified() => {}
+            Some(request) = self.requests.next() => Box::pin(self.answer(request?)).await?,
+            true = fed, if awaits_feed => {}
+            _ = self.ticks.tick() => self.notify_progress(),
+        }
+        Ok(())
+    }
+
+    fn take_marks(&mut self) {
+        let marks;
+        (marks, self.upto) = self.call.store.hub.take(self.number);
+        for (id, from) in marks {
+            if let Some(watcher) = self.watchers.get(&id).filter(|watcher| watcher.start <= self.upto) {
+                self.due.entry(id).or_insert(from.max(watcher.start));
+            }
+        }
+    }
+
+    fn may_tell_progress(&self, from: Revision) -> bool {
+        self.upto >= from.max(1) && self.watchers.values().all(|watcher| watcher.has_begun_at(self.upto))
+    }
+
+    fn notify_progress(&mut self) {
+        self.take_marks();
+        for (id, watcher) in &mut self.watchers {
+            let is_quiet = !std::mem::take(&mut watcher.had_events) && !self.due.contains_key(id);
+            if watcher.asked.progress_notify && is_quiet && watcher.has_begun_at(self.upto) {
+                let response = WatchResponse { header: self.call.header(self.upto), watch_id: *id, ..WatchResponse::default() };
+                self.ready.push_back(encoded(&response));
+            }
+        }
+    }
+
+    fn send(&mut self, revision: Revision, response: WatchResponse) {
+        self.ready.push_back(encoded(&WatchResponse { header: self.call.header(revision), ..response }));
+    }
+
+    async fn answer(&mut self, request: WatchRequest) -> Result<(), Status> {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(asked)) => {
+                let current = self.current().await?;
+                if let Err(cancel_reason) = self.create(asked, current)? {
+                    let refusal = WatchResponse {
+                        watch_id: NO_WATCHER,
+                        created: true,
+                        canceled: true,
+                        cancel_reason,
+                        ..Default::default()
+                    };
+                    self.send(current, refusal);
+                }
+            }
+            Some(RequestUnion::CancelRequest(asked)) => {
+                self.cancel(asked.watch_id, self.call.store.revision(), WatchResponse::default())
+            }
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.progress_from = self.progress_from.or(Some(self.call.store.revision()))
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// The revision that counts as now: none that this node has answered is higher. Waits a moment for the feed to reach it.
+    async fn current(&mut self) -> Result<Revision, Status> {
+        let (seen, mut upto) = (self.call.store.revision(), self.call.store.hub.upto.subscribe());
+        if !timeout(CALL_WITHIN, upto.wait_for(|upto| *upto > 0)).await.is_ok_and(|fed| fed.is_ok()) {
+            return Err(timed_out());
+        }
+        // A feed that is cut off only delays the events.
+        let _ = timeout(REACHED_WITHIN, upto.wait_for(|upto| *upto >= seen)).await.map(drop);
+        Ok(seen.max(*upto.borrow()))
+    }
+
+    /// The inner error is the reason of a refusal.
+    fn create(&mut self, asked: WatchCreateRequest, current: Revision) -> Result<Result<(), String>, Status> {
+        // The bounds are copied: they would keep the buffer of the request.
+        let key = if asked.key.is_empty() { Bytes::from_static(&[0]) } else { Bytes::copy_from_slice(&asked.key) };
+        let range = convert::keys(key, Bytes::copy_from_slice(&asked.range_end));
+        let read = self.call.read_of(&range);
+        while asked.watch_id == 0 && self.watchers.contains_key(&self.next_id) {
+            self.next_id += 1;
+        }
+        let id = if asked.watch_id == 0 { self.next_id } else { asked.watch_id };
+        let refusal = match self.denial(&read)? {
+            _ if asked.start_revision < 0 => COMPACTED.to_owned(),
+            _ if range.is_empty() => "mvcc: watcher range is empty".to_owned(),
+            Some(denial) => denial,
+            None if self.watchers.contains_key(&id) => "mvcc: duplicate watch ID provided on the WatchStream".to_owned(),
+            None => String::new(),
+        };
+        if !refusal.is_empty() {
+            return Ok(Err(refusal));
+        }
+        let Some(marked_above) = self.call.store.hub.add((self.number, id), &range) else {
+            return Ok(Err(format!("kontiki: the node has {WATCHES_MAX} watchers, which is the limit; watch at another node")));
+        };
+        self.next_id += i64::from(asked.watch_id == 0);
+        let current = current.max(marked_above);
+        let start = if asked.start_revision == 0 { current + 1 } else { asked.start_revision };
+        self.due.extend((start <= marked_above).then_some((id, start)));
+        let asked = WatchCreateRequest { key: Bytes::new(), range_end: Bytes::new(), ..asked };
+        self.watchers.insert(id, Watcher { range, read, asked, start, has_caught_up: start > marked_above, had_events: false });
+        self.send(current, WatchResponse { watch_id: id, created: true, ..WatchResponse::default() });
+        Ok(Ok(()))
+    }
+
+    /// The reason with which a watcher is canceled whose caller may not read.
+    fn denial(&self, read: &Read) -> Result<Option<String>, Status> {
+        match self.call.check_read(read) {
+            Ok(()) => Ok(None),
+            Err(unsure) if unsure.code() == Code::Unavailable => Err(unsure),
+            Err(denied) => Ok(Some(format!("rpc error: code = {:?} desc = {}", denied.code(), denied.message()))),
+        }
+    }
+
+    fn cancel(&mut self, id: i64, revision: Revision, response: WatchResponse) {
+        if let Some(watcher) = self.watchers.remove(&id) {
+            self.call.store.hub.remove((self.number, id), &watcher.range);
+            self.due.remove(&id);
+            self.send(revision, WatchResponse { watch_id: id, canceled: true, ..response });
+        }
+    }
+
+    /// Makes the next responses of a watcher that is due.
+    async fn serve(&mut self, id: i64, from: Revision) -> Result<(), Status> {
+        self.served = id;
+        self.due.remove(&id);
+        let Some(watcher) = self.watchers.get(&id) else { return Ok(()) };
+        let (store, upto) = (&self.call.store, self.upto);
+        let kept = if watcher.has_caught_up { store.hub.kept(from, upto, RESPONSE_REVISIONS_MAX) } else { None };
+        let found = match kept {
+            Some(kept) => Ok((kept.last().map_or(upto, |last| revision_of(last)), kept)),
+            None if from < store.compacted() => Err(store.compacted()),
+            None => {
+                let (range, with_previous) = (watcher.range.clone(), watcher.asked.prev_kv);
+                Box::pin(history(&self.call, History { range, from, upto, with_previous, is_live: false })).await?
+            }
+        };
+        match (self.denial(&self.watchers[&id].read)?, found) {
+            (Some(cancel_reason), _) => self.cancel(id, upto, WatchResponse { cancel_reason, ..WatchResponse::default() }),
+            (None, Err(compact_revision)) => self.cancel(id, 0, WatchResponse { compact_revision, ..WatchResponse::default() }),
+            (None, Ok((reached, revisions))) => {
+                let reached = self.deliver(id, &revisions).unwrap_or(reached);
+                self.due.extend((reached < upto).then_some((id, reached + 1)));
+                self.watchers.entry(id).and_modify(|watcher| watcher.has_caught_up |= reached >= upto);
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes responses of whole revisions. Returns the last one if it has left others out.
+    fn deliver(&mut self, id: i64, revisions: &[Items]) -> Option<Revision> {
+        let watcher = self.watchers.get_mut(&id)?;
+        let is_apart = watcher.has_caught_up && revisions.len() <= APART_REVISIONS_MAX;
+        let (mut fields, mut bytes, mut last) = (Vec::new(), 0, 0);
+        for (at, items) in revisions.iter().enumerate() {
+            for field in items.iter().filter(|item| watcher.wants(item)).map(|item| item.encoded(watcher.asked.prev_kv)) {
+                (bytes, last) = (bytes + field.len(), revision_of(items));
+                fields.push(field);
+            }
+            let is_full = bytes >= UPDATE_BYTES_MAX;
+            if !fields.is_empty() && (is_apart || is_full || at + 1 == revisions.len()) {
+                let header = self.call.header(if watcher.has_caught_up { last } else { self.upto });
+                let head = WatchResponse { header, watch_id: id, ..WatchResponse::default() };
+                responses(head, &std::mem::take(&mut fields), watcher.asked.fragment, &mut self.ready);
+                watcher.had_events = true;
+            }
+            if is_full {
+                return Some(revision_of(items));
+            }
+        }
+        None
+    }
+}
+
+/// One page of the history, with the revision up to which it is all; or the compacted revision.
+async fn history(call: &Call, asked: History) -> Result<Result<(Revision, Vec<Items>), Revision>, Status> {
+    let (store, from, has_all) = (&call.store, asked.from, Freshness::AtLeast(asked.upto));
+    match store.ask(&store.client, pinned::Call::Query(Query::History(asked), has_all), None).await {
+        Ok(Answer { body: Ok(Body::Events(events, reached)), .. }) => Ok(Ok((reached, by_revision(events)))),
+        // The events of the revision at which an import has begun are not there either.
+        Ok(Answer { body: Err(Refusal::Compacted), compacted, .. }) => Ok(Err(compacted.max(from + 1))),
+        _ => Err(timed_out()),
+    }
+}
+
+/// Puts encoded events behind a head: in one response, or in fragments.
+fn responses(mut head: WatchResponse, mut fields: &[&Bytes], may_cut: bool, ready: &mut VecDeque<Bytes>) {
+    while !fields.is_empty() {
+        let (mut count, mut bytes) = (0, 0);
+        while let Some(next) = fields.get(count).filter(|next| !may_cut || count == 0 || bytes + next.len() <= FRAGMENT_BYTES_MAX)
+        {
+            (count, bytes) = (count + 1, bytes + next.len());
+        }
+        head.fragment = count < fields.len();
+        let mut response = BytesMut::with_capacity(head.encoded_len() + bytes);
+        head.encode_raw(&mut response);
+        fields[..count].iter().for_each(|field| response.extend_from_slice(field));
+        ready.push_back(response.freeze());
+        fields = &fields[count..];
+    }
+}

@@ -1,0 +1,138 @@
+//! The pinned namespace as one node has seen it. Every answer passes here, so that no later one is older.
+
+mod feed;
+pub(crate) mod hub;
+mod members;
+mod upkeep;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::time::Duration;
+
+use kontiki_client::Client;
+use kontiki_types::pinned::{self, Answer, Body, Change, Freshness, PinnedStep, Query, Revision};
+use kontiki_types::{CallError, NodeId};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use self::hub::Hub;
+pub(crate) use self::members::{Listed, host_and_port};
+use crate::error::{failed, refused};
+use crate::host::{Host, Settings};
+use crate::pb::etcdserverpb::ResponseHeader;
+
+/// The time of a call, as in etcd with its default timers.
+pub(crate) const CALL_WITHIN: Duration = Duration::from_secs(7);
+/// The same of a call that walks a range.
+const WALK_WITHIN: Duration = Duration::from_secs(30);
+/// How long a replica may take to reach what this node has seen.
+pub(crate) const REACHED_WITHIN: Duration = Duration::from_secs(1);
+
+/// See the module.
+pub(crate) struct Store {
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) settings: Settings,
+    /// The node's own client of the namespace: it has all rights.
+    pub(crate) client: Client,
+    pub(crate) hub: Hub,
+    /// The leader, as the nearest replica has last said.
+    pub(crate) leader: watch::Sender<Option<NodeId>>,
+    /// Set when the node stops, or the namespace is deleted.
+    pub(crate) ended: CancellationToken,
+    cluster_id: u64,
+    member_id: AtomicU64,
+    revision: AtomicI64,
+    compacted: AtomicI64,
+    term: AtomicU64,
+    drawn: AtomicU64,
+}
+
+/// Mixes a number (SplitMix64) into a positive one of 16 hexadecimal digits.
+fn mixed(number: u64) -> u64 {
+    let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    (number ^ (number >> 31)) >> 1 | 1 << 60
+}
+
+impl Store {
+    pub(crate) fn new(host: Arc<dyn Host>, settings: Settings, client: Client, ended: CancellationToken) -> Self {
+        let (cluster, node) = host.identity();
+        let of_cluster = cluster.0.iter().fold(0, |sum, byte| mixed(sum + u64::from(*byte)));
+        let cluster_id = mixed(of_cluster + u64::from(client.namespace_id().0));
+        Self {
+            drawn: AtomicU64::new(mixed(settings.seed ^ mixed(node.0))),
+            host,
+            settings,
+            client,
+            hub: Hub::default(),
+            leader: watch::Sender::new(None),
+            ended,
+            cluster_id,
+            member_id: AtomicU64::new(mixed(cluster_id.wrapping_add(node.0))),
+            revision: AtomicI64::new(0),
+            compacted: AtomicI64::new(0),
+            term: AtomicU64::new(0),
+        }
+    }
+
+    /// A number for a lease or a member.
+    pub(crate) fn draw(&self) -> u64 {
+        mixed(self.drawn.fetch_add(1, Relaxed))
+    }
+
+    /// The highest revision of any answer.
+    pub(crate) fn revision(&self) -> Revision {
+        self.revision.load(Relaxed)
+    }
+
+    /// The same of the compacted revision.
+    pub(crate) fn compacted(&self) -> Revision {
+        self.compacted.load(Relaxed)
+    }
+
+    pub(crate) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
+        let (member_id, raft_term) = (self.member_id.load(Relaxed), self.term.load(Relaxed));
+        Some(ResponseHeader { cluster_id: self.cluster_id, member_id, revision, raft_term })
+    }
+
+    /// Makes a call with the rights of a client, within a time or within the usual one.
+    pub(crate) async fn ask(&self, client: &Client, call: pinned::Call, within: Option<Duration>) -> Result<Answer, CallError> {
+        let within = within.unwrap_or_else(|| if call.is_small() { CALL_WITHIN } else { WALK_WITHIN });
+        let answer = client.with_timeout(within).pinned(call).await?;
+        self.revision.fetch_max(answer.revision, Relaxed);
+        self.compacted.fetch_max(answer.compacted, Relaxed);
+        self.term.fetch_max(answer.term, Relaxed);
+        Ok(answer)
+    }
+
+    /// As [`Store::ask`], with etcd's errors. Returns the revision of the answer too.
+    pub(crate) async fn call(&self, client: &Client, call: pinned::Call) -> Result<(Revision, Body), Status> {
+        body_of(self.ask(client, call, None).await)
+    }
+
+    pub(crate) async fn change(&self, client: &Client, change: Change) -> Result<(Revision, Body), Status> {
+        self.call(client, pinned::Call::Change(PinnedStep { request: None, change })).await
+    }
+
+    /// Asks the leader.
+    pub(crate) async fn query(&self, client: &Client, query: Query) -> Result<(Revision, Body), Status> {
+        self.call(client, pinned::Call::Query(query, Freshness::Linearizable)).await
+    }
+
+    /// Asks the nearest replica. Unless that is cut off, it has all that this node has answered.
+    pub(crate) async fn query_near(&self, client: &Client, query: Query) -> Result<(Revision, Body), Status> {
+        let has_all = pinned::Call::Query(Query::Members, Freshness::AtLeast(self.revision()));
+        if self.leader.borrow().is_some() {
+            // A replica that does not reach it answers with what it has.
+            let _ = self.ask(&self.client, has_all, Some(REACHED_WITHIN)).await;
+        }
+        self.call(client, pinned::Call::Query(query, Freshness::AtLeast(0))).await
+    }
+}
+
+fn body_of(answer: Result<Answer, CallError>) -> Result<(Revision, Body), Status> {
+    let Answer { revision, body, .. } = answer.map_err(failed)?;
+    Ok((revision, body.map_err(refused)?))
+}

@@ -1,0 +1,43 @@
+//! Reads the events of all keys from the nearest replica into the hub, for as long as this node has watchers.
+
+use std::time::Duration;
+
+use kontiki_types::pinned::{Answer, Body, Call, Freshness, History, Query, Refusal, Revision};
+use kontiki_types::{CallError, KeyRange};
+use tokio::time::sleep;
+
+use super::Store;
+
+/// After a call that has failed at once.
+const AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+impl Store {
+    /// Never ends.
+    pub(super) async fn feed(&self) {
+        loop {
+            while self.hub.rests() {
+                self.hub.wanted.notified().await;
+            }
+            if let Err(error) = self.feed_once().await {
+                tracing::debug!(%error, "the watchers of etcd are not fed at present");
+                sleep(AGAIN_AFTER).await;
+            }
+        }
+    }
+
+    async fn feed_once(&self) -> Result<(), CallError> {
+        let upto = *self.hub.upto.borrow();
+        let history = History { range: KeyRange::all(), from: upto + 1, upto: Revision::MAX, with_previous: true, is_live: true };
+        let query = if upto == 0 { Query::Members } else { Query::History(history) };
+        let Answer { revision, body, .. } = self.ask(&self.client, Call::Query(query, Freshness::AtLeast(0)), None).await?;
+        match body {
+            Ok(Body::Events(events, reached)) if reached > upto => self.hub.push(events, reached),
+            // Of a revision that is too large, each watcher reads only what it asks for.
+            Ok(Body::Members(_)) | Err(Refusal::Compacted | Refusal::AnswerTooLarge) if revision > upto => {
+                self.hub.jump(revision)
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,97 @@
+//! etcd's members: the nodes of the map, and those that were announced and have not started.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use kontiki_client::Client;
+use kontiki_types::pinned::{Body, Change, Member, Query};
+use kontiki_types::{NodeId, NodeInfo};
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::{REACHED_WITHIN, Store, mixed};
+use crate::error::mixed_up;
+use crate::pb::etcdserverpb as pb;
+
+/// One member.
+#[derive(Clone, Debug)]
+pub(crate) struct Listed {
+    /// Its record, or the one that it would get.
+    pub(crate) record: Member,
+    /// `None`: it has not started.
+    pub(crate) node: Option<NodeInfo>,
+}
+
+/// The `host:port` of a URL of HTTP or HTTPS that has nothing else.
+pub(crate) fn host_and_port(url: &str) -> Option<&str> {
+    let addr = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"))?;
+    let authority = addr.parse::<http::uri::Authority>().ok()?;
+    (authority.port_u16().is_some() && !authority.host().is_empty()).then_some(addr)
+}
+
+impl Store {
+    /// The number of a node that has no record.
+    fn id_of(&self, node: NodeId) -> u64 {
+        mixed(self.cluster_id.wrapping_add(node.0))
+    }
+
+    /// The records, from the leader if it answers soon.
+    async fn records(&self, client: &Client) -> Result<Vec<Member>, Status> {
+        let answer = match timeout(REACHED_WITHIN, self.query(client, Query::Members)).await {
+            Ok(answer) => answer,
+            Err(_) => self.query_near(client, Query::Members).await,
+        };
+        if let (_, Body::Members(records)) = answer? { Ok(records) } else { Err(mixed_up()) }
+    }
+
+    /// All members, by number.
+    pub(crate) async fn members(&self, client: &Client) -> Result<Vec<Listed>, Status> {
+        Ok(self.listed(self.records(client).await?))
+    }
+
+    fn listed(&self, mut records: Vec<Member>) -> Vec<Listed> {
+        let (map, mut all) = (self.host.map(), Vec::new());
+        for node in map.nodes.iter().filter(|node| node.state.is_member()) {
+            let is_awaited = |record: &Member| {
+                record.node.is_none() && record.peer_urls.iter().any(|url| host_and_port(url) == Some(&node.addr))
+            };
+            let at =
+                records.iter().position(|record| record.node == Some(node.id)).or_else(|| records.iter().position(is_awaited));
+            let record = at.map_or_else(|| Member { id: self.id_of(node.id), ..Member::default() }, |at| records.remove(at));
+            all.push(Listed { record, node: Some(node.clone()) });
+        }
+        all.extend(records.into_iter().filter(|record| record.node.is_none()).map(|record| Listed { record, node: None }));
+        all.sort_by_key(|listed| listed.record.id);
+        all
+    }
+
+    /// A member as etcd's clients see it. A node that is alone has the name of an etcd that was given none.
+    pub(crate) fn member(&self, Listed { record, node }: Listed) -> pb::Member {
+        let scheme = if self.settings.url.starts_with("https:") { "https" } else { "http" };
+        let (name, peer_ur_ls) = match node {
+            Some(node) => {
+                let name = if self.host.map().nodes.len() == 1 { "default".to_owned() } else { node.id.to_string() };
+                (name, vec![format!("{scheme}://{}", node.addr)])
+            }
+            None => (String::new(), record.peer_urls),
+        };
+        pb::Member { id: record.id, name, peer_ur_ls, client_ur_ls: record.client_urls, is_learner: record.is_learner }
+    }
+
+    /// Stores where this node's front end is reached, and drops the records of nodes that have left.
+    pub(super) async fn announce(&self) -> Result<(), Status> {
+        let (_, Body::Members(records)) = self.query(&self.client, Query::Members).await? else { return Err(mixed_up()) };
+        let (map, (_, own)) = (self.host.map(), self.host.identity());
+        let has_left = |record: &&Member| record.node.and_then(|node| map.node(node)).is_some_and(|node| !node.state.is_member());
+        for record in records.iter().filter(has_left) {
+            self.change(&self.client, Change::RemoveMember(record.id)).await?;
+        }
+        let listed = self.listed(records).into_iter().find(|listed| listed.node.as_ref().is_some_and(|node| node.id == own));
+        let known = listed.ok_or_else(|| Status::unavailable("the map does not name this node yet"))?.record;
+        self.member_id.store(known.id, Relaxed);
+        let record = Member { node: Some(own), client_urls: vec![self.settings.url.clone()], ..known.clone() };
+        if record != known {
+            self.change(&self.client, Change::SetMember(record)).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,86 @@
+//! What a node does for its front end without a caller: it follows the leader, announces itself, feeds its watchers, and
+//! compacts if it is told to.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use kontiki_types::pinned::{Answer, Body, Call, Change, Freshness, Query};
+use kontiki_types::{CallError, Denial, Denied};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{REACHED_WITHIN, Store};
+
+/// Between two questions for the leader.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// The same while there is none.
+const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
+/// How long a start waits for a leader, so that the first callers find this node among the members.
+const ANNOUNCED_WITHIN: Duration = Duration::from_secs(2);
+/// History is kept for at most one part in this many longer than it has to be.
+const COMPACTIONS_PER_AGE: u32 = 10;
+
+impl Store {
+    /// Calls `serve` when callers may come. Returns why the namespace is of no use any more.
+    pub(crate) async fn keep_up(&self, serve: impl FnOnce()) -> Denied {
+        let start = async {
+            let mut announced = Box::pin(async {
+                while let Err(status) = self.announce().await {
+                    tracing::debug!(%status, "the front end of etcd is not announced yet");
+                    sleep(LOOK_EVERY).await;
+                }
+                // The sender lives as long as the store.
+                let _ = self.leader.subscribe().wait_for(Option::is_some).await.map(drop);
+            });
+            let is_late = timeout(ANNOUNCED_WITHIN, &mut announced).await.is_err();
+            serve();
+            if is_late {
+                announced.await;
+            }
+        };
+        let others = async {
+            tokio::join!(start, self.feed(), self.compact_by_age());
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            denied = self.follow_leader() => denied,
+            never = others => never,
+        }
+    }
+
+    /// Ends when the namespace is deleted or renamed: all nodes must serve the one that has the name now.
+    async fn follow_leader(&self) -> Denied {
+        let (name, mut was_known) = (&self.settings.namespace, false);
+        loop {
+            let is_known = self.host.pinned(name) == Some(self.client.namespace_id());
+            if std::mem::replace(&mut was_known, is_known) && !is_known {
+                return Denied { reason: Denial::NoNamespace, message: format!("the namespace {name} is renamed or deleted") };
+            }
+            let leader =
+                match self.ask(&self.client, Call::Query(Query::Status, Freshness::AtLeast(0)), Some(REACHED_WITHIN)).await {
+                    Ok(Answer { body: Ok(Body::Status(status)), .. }) => status.leader,
+                    Err(CallError::Denied(denied)) if denied.reason == Denial::NoNamespace => return denied,
+                    _ => None,
+                };
+            self.leader.send_if_modified(|known| std::mem::replace(known, leader) != leader);
+            sleep(if leader.is_some() { LOOK_EVERY } else { LOOK_AGAIN_AFTER }).await;
+        }
+    }
+
+    /// Each node with the setting compacts; a refusal says that another one was first.
+    async fn compact_by_age(&self) {
+        let Some(age) = self.settings.compact_after else { return };
+        let mut seen = VecDeque::new();
+        loop {
+            sleep(age / COMPACTIONS_PER_AGE).await;
+            seen.push_back((Instant::now(), self.revision()));
+            let old = seen.iter().take_while(|(at, _)| at.elapsed() >= age).count();
+            let due = seen.drain(..old).next_back().map(|(_, revision)| revision);
+            if let Some(revision) = due.filter(|revision| *revision > self.compacted())
+                && let Err(status) = self.change(&self.client, Change::Compact(revision)).await
+            {
+                tracing::debug!(revision, %status, "the history of etcd was not compacted");
+            }
+        }
+    }
+}

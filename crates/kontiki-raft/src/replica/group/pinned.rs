@@ -1,0 +1,71 @@
+//! The calls of a pinned partition.
+
+use kontiki_types::pinned::{Answer, Body, Freshness, PinnedStep, Query};
+use kontiki_types::txn::{Step, StepReply};
+use kontiki_types::{CallError, Reply, Version};
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::Duration;
+
+use super::{Group, Inner, unexpected};
+use crate::log::exec::run_blocking;
+
+/// How long a watcher that keeps up waits for the next revision. It then learns of the term, and asks again.
+const NEXT_REVISION_WITHIN: Duration = Duration::from_secs(1);
+/// A replica whose state is older than this has no leader. With one, it learns its age each second.
+const LED_WITHIN: Duration = Duration::from_millis(2500);
+
+impl Group {
+    /// Replicates and applies one change. Only the leader can; limits are the caller's to check.
+    pub async fn change_pinned(&self, step: PinnedStep) -> Result<Answer, CallError> {
+        self.leads().await?;
+        match self.propose_step(Step::Pinned(Box::new(step)), Version::ZERO, Duration::ZERO).await? {
+            StepReply::Pinned(answer) => Ok(Answer { term: self.term(), ..*answer }),
+            other => Err(unexpected(Reply::Steps(vec![other]))),
+        }
+    }
+
+    /// Answers a query. Waits at most `wait` for what its freshness demands. `is_small`: it needs no walk.
+    pub async fn query_pinned(
+        &self,
+        query: Query,
+        (freshness, is_small): (Freshness, bool),
+        wait: Duration,
+    ) -> Result<Answer, CallError> {
+        let version = |revision: i64| Version(revision.max(0).cast_unsigned());
+        match freshness {
+            Freshness::Linearizable => self.confirm(wait).await?,
+            Freshness::AtLeast(revision) => self.wait_clock(version(revision), wait).await?,
+        }
+        let Inner { waits, exec, reader, .. } = &*self.inner;
+        let is_in_memory = match &query {
+            Query::History(asked) if asked.is_live => {
+                let reached = self.reached(version(asked.from), NEXT_REVISION_WITHIN.min(wait / 2)).await;
+                reached.ok_or_else(|| self.stopped(&"it was shut down"))?;
+                reader.has_recent(asked)
+            }
+            Query::Members => true,
+            _ => false,
+        };
+        let led_ms = if let Query::Lease { .. } = query { self.turn_led_time() } else { None };
+        let mut answer = if is_in_memory {
+            reader.query(&query, led_ms)?
+        } else if is_small && query != Query::Status && !waits.are_likely() {
+            waits.during(|| reader.query(&query, led_ms))?
+        } else {
+            let (waits, reader) = (waits.clone(), reader.clone());
+            let read =
+                move || if is_small { waits.during(|| reader.query(&query, led_ms)) } else { reader.query(&query, led_ms) };
+            run_blocking(exec.as_ref(), read).await.ok_or_else(|| self.stopped(&"the executor has stopped"))??
+        };
+        if let Ok(Body::Status(status)) = &mut answer.body {
+            status.leader = self.leader().filter(|_| self.age().is_some_and(|age| age <= LED_WITHIN));
+            status.committed_index = self.status().committed_next.saturating_sub(1).max(status.applied_index);
+        }
+        Ok(Answer { term: self.term(), ..answer })
+    }
+
+    /// The term of this replica.
+    pub fn term(&self) -> u64 {
+        self.inner.raft.server_metrics().borrow_watched().vote.leader_id.term
+    }
+}

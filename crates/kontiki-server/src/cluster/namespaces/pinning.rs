@@ -1,0 +1,50 @@
+//! Creates pinned namespaces on the leader of the system partition, and drops their compacted history on their own leaders.
+//!
+//! ```text
+//!   reserve the name ── split its keys off, as a pinned partition ── open it to callers
+//! ```
+//!
+//! **Invariant:** no caller writes a namespace before it is pinned: a counter must not begin below the versions of rows.
+//! A step that is cut off leaves the namespace reserved, and the next call goes on there.
+
+use kontiki_raft::Group;
+use kontiki_types::access::Need;
+use kontiki_types::namespace::NamespaceChange;
+use kontiki_types::pinned::{Body, Change, PinnedStep};
+use kontiki_types::{CallError, Descriptor, KeyRange, Level, Reject};
+
+use crate::cluster::access_change::{change_namespace, newest};
+use crate::cluster::reshape::Reshaper;
+use crate::state::origin::Origin;
+use crate::state::this_node::ThisNode;
+
+/// Creates a pinned namespace unless it is there. Returns the version of the rules that has it.
+pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str) -> Result<u64, CallError> {
+    this.level().check(Level::PINNED)?;
+    this.judge(origin, "Namespaces/Change", Need::Admin)?;
+    let _one_at_a_time = this.reshaping().pinning.lock().await;
+    let system = newest(this).await?;
+    let change = async |change| change_namespace(this, origin, &change, this.access().version()).await;
+    let known = || this.access().policy().namespaces().named(name).cloned();
+    if known().is_none() {
+        change(NamespaceChange::Pin { name: name.to_owned() }).await?;
+    }
+    let namespace = known().ok_or_else(|| CallError::unavailable("the namespace has changed meanwhile; ask again"))?;
+    let keys = KeyRange::namespace(namespace.id);
+    if namespace.is_reserved() {
+        Reshaper::new(this, &system)?.pin(&keys).await?;
+        return change(NamespaceChange::Open { name: name.to_owned() }).await;
+    }
+    if !this.held(&system).await?.map.lookup(&keys.start).is_some_and(Descriptor::is_pinned) {
+        let why =
+            format!("the namespace {name} is there, and is not pinned; rename it, or choose another name (--etcd-namespace)");
+        return Err(Reject::invalid(why).into());
+    }
+    Ok(this.access().version())
+}
+
+/// Drops all compacted history, one entry at a time. The next compaction drops what a lost leadership leaves.
+pub(crate) async fn trim(group: &Group) -> Result<(), CallError> {
+    while group.change_pinned(PinnedStep { request: None, change: Change::Trim }).await?.body == Ok(Body::Trimmed(false)) {}
+    Ok(())
+}

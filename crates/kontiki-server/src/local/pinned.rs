@@ -1,0 +1,179 @@
+//! The calls of [`Local`] about pinned namespaces.
+
+use std::time::Duration;
+
+use kontiki_raft::Group;
+use kontiki_types::access::Need;
+use kontiki_types::command::Route;
+use kontiki_types::lease::LeaseId;
+use kontiki_types::pinned::{
+    Answer, Body, Call, Change, Freshness, Import, Lease, NO_LEASE, Op, OpReply, Pair, PinnedStep, Query, Txn, TxnReply,
+};
+use kontiki_types::txn::ReadRange;
+use kontiki_types::{Bytes, CallError, KeyRange, Level, NamespaceId, Read, Reject, Version, key};
+
+use super::Local;
+use crate::cluster::namespaces::{pinning, usage};
+use crate::state::tenants::Demand;
+
+/// How many pairs a reply holds, and their bytes.
+fn returned(reply: &TxnReply) -> (usize, usize) {
+    let of_pairs = |pairs: &[Pair]| (pairs.len(), pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum());
+    let each = reply.replies.iter().map(|reply| match reply {
+        OpReply::Range(_, page) => of_pairs(&page.pairs),
+        OpReply::Block(inner) => returned(inner),
+        OpReply::Put(..) | OpReply::Delete(..) => (0, 0),
+    });
+    each.fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1))
+}
+
+impl Local {
+    pub(super) async fn pinned_now(&self, route: Route, call: Call, wait: Duration) -> Result<Answer, CallError> {
+        self.this.level().check(Level::PINNED)?;
+        self.judge("Pinned/Call", Need::Partition(route.partition))?;
+        let group = self.group(route).await?;
+        let own = group.descriptor();
+        if !own.is_pinned() {
+            return Err(Reject::invalid(format!("{} holds no pinned namespace", own.id)).into());
+        }
+        let (namespace, is_small) = (key::namespace_of(&own.range.start), call.is_small());
+        self.this.check_namespace(namespace)?;
+        let judged_by = self.this.access().version();
+        self.judge_pinned(&group, namespace, &call)?;
+        match call {
+            Call::Change(step) => self.change_pinned(&group, namespace, step).await,
+            Call::Renew(lease) => {
+                let ttls = group.renew(route.epoch, vec![LeaseId(lease.cast_unsigned())]).await?;
+                self.this.metrics().leases().renewals.inc();
+                let lease =
+                    ttls.first().filter(|ttl_ms| **ttl_ms > 0).map(|&ttl_ms| Lease { ttl_ms, left_ms: ttl_ms, keys: Vec::new() });
+                let answer = group.query_pinned(Query::Members, (Freshness::AtLeast(0), true), wait).await?;
+                Ok(Answer { body: Ok(Body::Lease(lease)), ..answer })
+            }
+            Call::Query(query, freshness) => {
+                let again = (!self.this.is_exempt(&self.origin)).then(|| Call::Query(query.clone(), freshness));
+                let answer = self.query_pinned(&group, namespace, query, (freshness, is_small), wait).await?;
+                // A query may wait, and must not return what was written after a revocation.
+                if let Some(call) = again.filter(|_| judged_by != self.this.access().version()) {
+                    self.judge_pinned(&group, namespace, &call)?;
+                }
+                Ok(answer)
+            }
+        }
+    }
+
+    async fn change_pinned(&self, group: &Group, namespace: NamespaceId, step: PinnedStep) -> Result<Answer, CallError> {
+        step.change.check_size()?;
+        let (keys, grows) = match &step.change {
+            Change::Txn(txn) => {
+                if let Err(refusal) = txn.check() {
+                    return Ok(Answer { revision: 0, compacted: 0, term: 0, body: Err(refusal) });
+                }
+                (txn.ops().count(), txn.ops().any(|op| matches!(op, Op::Put(_))))
+            }
+            Change::Import(Import::Copy { pairs, .. } | Import::Follow { changes: pairs }) => (pairs.len(), true),
+            change => (0, matches!(change, Change::Grant { .. })),
+        };
+        if grows {
+            usage::check_room(&self.this, namespace).await?;
+        }
+        let (bytes, compacts) =
+            (step.change.size_bytes(), matches!(step.change, Change::Compact(_) | Change::Import(Import::Finish)));
+        let _ticket = self.this.tenants().admit(namespace, Demand::of_write(keys, bytes)).await?;
+        let _admitted = self.this.admission().write(bytes)?;
+        self.this.meters().pinned(group.partition(), keys, Some(bytes));
+        let answer = group.change_pinned(step).await?;
+        if compacts && answer.body.is_ok() {
+            let group = group.clone();
+            tokio::spawn(self.this.stopping().clone().run_until_cancelled_owned(async move { pinning::trim(&group).await }));
+        }
+        Ok(answer)
+    }
+
+    async fn query_pinned(
+        &self,
+        group: &Group,
+        namespace: NamespaceId,
+        query: Query,
+        how: (Freshness, bool),
+        wait: Duration,
+    ) -> Result<Answer, CallError> {
+        // Watches and questions about the cluster count toward no quota. The others count as a get or as a small page.
+        let like = if how.1 { Read::Clock } else { ReadRange { range: KeyRange::all(), since: Version::ZERO }.first_change() };
+        let is_counted = matches!(query, Query::Read(_) | Query::Hash(_));
+        let mut ticket = if is_counted { self.this.tenants().admit(namespace, Demand::of_read(&like)).await? } else { None };
+        let is_waiting = matches!(&query, Query::History(asked) if asked.is_live);
+        let _admitted = self.this.admission().read(if is_waiting { &Read::Clock } else { &like })?;
+        let mut answer = group.query_pinned(query, how, wait).await?;
+        match &mut answer.body {
+            Ok(Body::Txn(reply)) => {
+                let (pairs, bytes) = returned(reply);
+                self.this.meters().pinned(group.partition(), pairs, None);
+                ticket.iter_mut().for_each(|ticket| ticket.returned(bytes, (!how.1).then_some(pairs)));
+            }
+            Ok(Body::Lease(Some(lease))) if !self.this.is_exempt(&self.origin) => {
+                let may_read = |user: &Bytes| Read::Get { keys: vec![key::internal(namespace, user)] };
+                lease.keys.retain(|user| self.this.may(&self.origin, Need::Read(group.partition(), &may_read(user))));
+            }
+            Ok(Body::Status(status)) => status.is_full = self.this.tenants().full(namespace).is_some(),
+            _ => {}
+        }
+        Ok(answer)
+    }
+
+    /// Checks the rights for both branches of a transaction, as etcd does. A lease is granted to whoever may write
+    /// in the namespace; to use, renew or end it needs write on its keys.
+    fn judge_pinned(&self, group: &Group, namespace: NamespaceId, call: &Call) -> Result<(), CallError> {
+        if self.this.is_exempt(&self.origin) {
+            return Ok(());
+        }
+        let (judge, whole) = (|need: Need<'_>| self.judge("Pinned/Call", need), KeyRange::namespace(namespace));
+        let internal = |user: &KeyRange| KeyRange::in_namespace(namespace, &user.start, &user.end);
+        let read = |user: &KeyRange| {
+            judge(Need::Read(group.partition(), &ReadRange { range: internal(user), since: Version::ZERO }.first_change()))
+        };
+        let write = |user: &KeyRange, with_previous: bool| {
+            judge(Need::WriteRange(&internal(user))).and_then(|()| if with_previous { read(user) } else { Ok(()) })
+        };
+        let of_lease = |lease: i64| {
+            judge(Need::WriteWithin(&whole))?;
+            let (ends, lease) = (group.reader().ends(), LeaseId(lease.cast_unsigned()));
+            let span = {
+                let table = ends.lock();
+                let bounds = table.keys_of(lease).next().zip(table.keys_of(lease).next_back());
+                bounds.map(|(first, last)| KeyRange::new(first.clone(), key::successor(last)))
+            };
+            // One grant covers the keys of most leases, however many they are.
+            if span.is_none_or(|span| self.this.may(&self.origin, Need::WriteRange(&span))) {
+                return Ok(());
+            }
+            let keys: Vec<_> = ends.lock().keys_of(lease).cloned().collect();
+            keys.iter().try_for_each(|key| judge(Need::WriteRange(&KeyRange::of_key(key))))
+        };
+        let of_txn = |txn: &Txn| {
+            txn.compares().try_for_each(|compare| read(&compare.range))?;
+            txn.ops().try_for_each(|op| match op {
+                Op::Range(range) => read(&range.range),
+                Op::Put(put) => write(&KeyRange::of_key(&put.key), put.with_previous)
+                    .and_then(|()| put.lease.filter(|lease| *lease != NO_LEASE).map_or(Ok(()), of_lease)),
+                Op::Delete(delete) => write(&delete.range, delete.with_previous),
+                Op::Block(_) => Ok(()),
+            })
+        };
+        judge(Need::Within(&whole))?;
+        match call {
+            Call::Change(PinnedStep { change, .. }) => match change {
+                Change::Txn(txn) => of_txn(txn),
+                Change::Grant { .. } => judge(Need::WriteWithin(&whole)),
+                Change::Revoke(lease) => of_lease(*lease),
+                Change::Compact(_) | Change::Trim | Change::Import(_) => judge(Need::WriteRange(&whole)),
+                Change::SetMember(_) | Change::RemoveMember(_) => judge(Need::Admin),
+            },
+            Call::Query(Query::Read(txn), _) => of_txn(txn),
+            Call::Query(Query::History(asked), _) => read(&asked.range),
+            Call::Query(Query::Hash(_), _) => read(&KeyRange::all()),
+            Call::Renew(lease) => of_lease(*lease),
+            Call::Query(Query::Lease { .. } | Query::Leases | Query::Members | Query::Status, _) => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Applies the changes of a pinned namespace.
+//!
+//! **Invariant:** only a change of keys moves the revision, by one. An import alone lets it jump.
+
+mod import;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kontiki_types::lease::LeaseId;
+use kontiki_types::limits::NODES_EVER_MAX;
+use kontiki_types::pinned::{Answer, Body, Change, Event, NO_LEASE, Pair, PinnedStep, Refusal, Revision, Txn};
+use kontiki_types::txn::StepReply;
+use kontiki_types::{Fault, NamespaceId, Reject, RequestId, encoding, key};
+
+use super::apply::{ApplyContext, Stop};
+use crate::pinned::{self, Head, Pairs, RECENT_BYTES_MAX, Ran, Stage, revision_of, version_of};
+use crate::record;
+use crate::schema::Key;
+use crate::sessions::{Admission, Outcome};
+
+/// Revisions of which one step drops the history: some milliseconds of apply. Part of the format.
+const TRIM_REVISIONS: Revision = 4096;
+/// Records of members: they are one record of the engine. Part of the format.
+const MEMBERS_MAX: usize = NODES_EVER_MAX / 16;
+
+type Made = Result<Result<Body, Refusal>, Fault>;
+
+impl ApplyContext<'_, '_> {
+    /// Runs one step.
+    pub(super) fn pinned_step(&mut self, PinnedStep { request, change }: &PinnedStep) -> Result<StepReply, Stop> {
+        if self.state.pinned.is_none() {
+            return Err(Reject::invalid(format!("{} holds no pinned namespace", self.state.descriptor.id)).into());
+        }
+        // Another change under the same number is refused: it must not pass for a retry, and be answered without being made.
+        let (before, fingerprint) = (self.revision(), crc32fast::hash(&encoding::encode(change)));
+        if let Some(request) = request {
+            match self.state.sessions.admit(request, fingerprint) {
+                Admission::Known(Outcome::Pinned(first)) => return self.repeat(request, change, first),
+                Admission::Refused(reject) => return Err(reject.into()),
+                Admission::New | Admission::Known(_) => {}
+            }
+        }
+        let body = self.change(change)?;
+        if let Some(request) = request {
+            self.remember(request, fingerprint, Outcome::Pinned(body.as_ref().map(|_| before).map_err(|refusal| *refusal)));
+        }
+        Ok(self.answer(self.revision(), body))
+    }
+
+    /// Answers a retry. The reply of a transaction may be too large to be remembered, and follows from its revision.
+    fn repeat(&self, request: &RequestId, change: &Change, first: Result<Revision, Refusal>) -> Result<StepReply, Stop> {
+        let (Change::Txn(txn), Ok(before)) = (change, first) else {
+            return Ok(self.answer(self.revision(), first.map(|_| Body::Done)));
+        };
+        let ran = if before < self.compacted() { Err(Refusal::Compacted) } else { self.run_at(before, txn, &|_| Ok(()))? };
+        let (reply, events) = ran.map_err(|_| Reject::SessionExpired { session: request.session, sequence: request.sequence })?;
+        Ok(self.answer(self.revision().min(before + Revision::from(!events.is_empty())), Ok(Body::Txn(reply))))
+    }
+
+    fn answer(&self, revision: Revision, body: Result<Body, Refusal>) -> StepReply {
+        StepReply::Pinned(Box::new(Answer { revision, compacted: self.compacted(), term: 0, body }))
+    }
+
+    fn revision(&self) -> Revision {
+        revision_of(self.state.clock)
+    }
+
+    fn compacted(&self) -> Revision {
+        revision_of(self.state.horizon)
+    }
+
+    fn namespace(&self) -> NamespaceId {
+        key::namespace_of(&self.state.descriptor.range.start)
+    }
+
+    fn pairs(&self) -> Pairs<'_> {
+        Pairs { engine: self.engine, namespace: self.namespace(), pending: &self.changed.pinned }
+    }
+
+    fn importing(&self) -> Option<u64> {
+        self.state.pinned.as_ref().and_then(|head| head.importing)
+    }
+
+    fn change_head<T>(&mut self, change: impl FnOnce(&mut Head) -> T) -> T {
+        let head = Arc::make_mut(self.state.pinned.get_or_insert_default());
+        let changed = change(head);
+        self.batch.put(&Key::<&[u8]>::Pinned { partition: self.state.descriptor.id }.encode(), &encoding::encode(head));
+        changed
+    }
+
+    fn has_lease(&self, lease: i64) -> bool {
+        self.state.ends.lock().place_of(LeaseId(lease.cast_unsigned())).is_some()
+    }
+
+    fn check_room(&self) -> Result<(), Refusal> {
+        if self.state.ends.lock().is_full() { Err(Refusal::TableFull) } else { Ok(()) }
+    }
+
+    fn run_at(&self, revision: Revision, txn: &Txn, check_lease: &dyn Fn(i64) -> Result<(), Refusal>) -> Result<Ran, Fault> {
+        pinned::run(&Stage { pairs: self.pairs(), revision, compacted: self.compacted(), check_lease }, txn)
+    }
+
+    fn change(&mut self, change: &Change) -> Made {
+        let refusal = match change {
+            Change::Import(step) => return Ok(self.import(step)?.map(|()| Body::Done)),
+            Change::Trim => return self.trim().map(|is_done| Ok(Body::Trimmed(is_done))),
+            Change::SetMember(member) => self.change_head(|Head { members, .. }| {
+                members.retain(|known| known.id != member.id);
+                let has_room = members.len() < MEMBERS_MAX;
+                members.extend(has_room.then(|| member.clone()));
+                members.sort_by_key(|known| known.id);
+                (!has_room).then_some(Refusal::TableFull)
+            }),
+            Change::RemoveMember(id) => self.change_head(|head| {
+                head.members.retain(|known| known.id != *id);
+                None
+            }),
+            _ if self.importing().is_some() => Some(Refusal::Importing),
+            Change::Txn(txn) => return self.transact(txn),
+            Change::Compact(revision) => self.compact(*revision).err(),
+            Change::Grant { lease, ttl_ms } => self.grant(*lease, *ttl_ms).err(),
+            Change::Revoke(lease) if !self.has_lease(*lease) => Some(Refusal::LeaseNotFound),
+            Change::Revoke(lease) => self.revoke(LeaseId(lease.cast_unsigned())).map(|()| None)?,
+        };
+        Ok(refusal.map_or(Ok(Body::Done), Err))
+    }
+
+    fn transact(&mut self, txn: &Txn) -> Made {
+        let check_lease = |lease| if self.has_lease(lease) { self.check_room() } else { Err(Refusal::LeaseNotFound) };
+        Ok(self.run_at(self.revision(), txn, &check_lease)?.map(|(reply, events)| {
+            self.make_revision(events);
+            Body::Txn(reply)
+        }))
+    }
+
+    fn compact(&mut self, revision: Revision) -> Result<(), Refusal> {
+        // Before the first compaction, 0 is not compacted.
+        if revision < 0 || (self.compacted() > 0 && revision <= self.compacted()) {
+            return Err(Refusal::Compacted);
+        }
+        if revision > self.revision() {
+            return Err(Refusal::FutureRevision);
+        }
+        (self.state.horizon, self.changed.horizon) = (version_of(revision), true);
+        Ok(())
+    }
+
+    /// Returns whether no compacted history is left.
+    fn trim(&mut self) -> Result<bool, Fault> {
+        let from = self.state.pinned.as_ref().map_or(0, |head| head.trimmed);
+        let to = self.compacted().min(from + TRIM_REVISIONS).max(from);
+        pinned::trim_history(self.engine, self.state.descriptor.id, (from, to), &self.changed.pinned, &mut self.batch)?;
+        self.change_head(|head| head.trimmed = to);
+        Ok(to >= self.compacted())
+    }
+
+    fn grant(&mut self, lease: i64, ttl_ms: u64) -> Result<(), Refusal> {
+        if lease == NO_LEASE || self.has_lease(lease) {
+            return Err(Refusal::LeaseExists);
+        }
+        self.check_room()?;
+        let at = &self.state.descriptor.range.start;
+        self.state.ends.lock().grant(LeaseId(lease.cast_unsigned()), at, ttl_ms.max(1), &mut self.batch);
+        self.state.has_ends = true;
+        Ok(())
+    }
+
+    /// Ends a lease. Its keys go in one revision, in order.
+    pub(super) fn revoke(&mut self, lease: LeaseId) -> Result<(), Fault> {
+        let keys: Vec<Bytes> =
+            self.state.ends.lock().keys_of(lease).map(|key| key.slice(key::NAMESPACE_PREFIX_BYTES..)).collect();
+        self.make_revision(self.events_of(keys.into_iter().map(|key| Pair::deleted(key, self.revision() + 1)))?);
+        self.state.ends.lock().end(lease, &mut self.batch);
+        Ok(())
+    }
+
+    /// The events of the next revision. As with a range delete, previous pairs beyond the memory for watchers stay unread.
+    fn events_of(&self, pairs: impl Iterator<Item = Pair>) -> Result<Vec<Event>, Fault> {
+        let mut bytes = 0;
+        let event = |pair: Pair| {
+            let unread = || Ok(Some(Pair::deleted(pair.key.clone(), 0)));
+            let previous = if bytes > RECENT_BYTES_MAX { unread() } else { self.pairs().get(&pair.key, self.revision()) }?;
+            bytes += previous.as_ref().map_or(0, Pair::size_bytes);
+            Ok(Event { pair, previous })
+        };
+        pairs.map(event).collect()
+    }
+
+    /// Writes the events of the next revision, if there are any.
+    fn make_revision(&mut self, events: Vec<Event>) {
+        let Some(first) = events.first() else { return };
+        self.state.clock = version_of(first.pair.modified);
+        events.iter().for_each(|event| self.write_pair(&event.pair));
+        pinned::write_history(self.state.descriptor.id, &events, &mut self.changed.pinned, &mut self.batch);
+        self.changed.pinned.revisions.push(events.into());
+    }
+
+    /// Writes the record of a pair, and moves its key to its lease.
+    fn write_pair(&mut self, pair: &Pair) {
+        let (key, version) = (key::internal(self.namespace(), &pair.key), version_of(pair.modified));
+        self.batch.put_with(|out| Key::Data { key: &key, version }.encode_into(out), |out| record::pair_into(pair, out));
+        if self.state.has_ends {
+            let (mut table, at) = (self.state.ends.lock(), &self.state.descriptor.range.start);
+            table.detach(&key, &mut self.batch);
+            if pair.lease != NO_LEASE {
+                table.attach(&key, version, (LeaseId(pair.lease.cast_unsigned()), at), &mut self.batch);
+            }
+        }
+        self.changed.pinned.keys.entry(pair.key.clone()).or_default().push(pair.clone());
+    }
+}

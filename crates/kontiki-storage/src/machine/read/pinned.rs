@@ -1,0 +1,110 @@
+//! What a replica of a pinned namespace answers without the log.
+
+use std::iter;
+
+use kontiki_types::lease::LeaseId;
+use kontiki_types::pinned::{Answer, Body, History, Lease, Op, Query, Refusal, Revision, Status, Txn};
+use kontiki_types::{CallError, Fault, KeyRange, Reject, key};
+
+use super::{MachineReader, later};
+use crate::pinned::{self, Pairs, Pending, Stage, revision_of};
+use crate::schema;
+
+type Found = Result<Result<Body, Refusal>, Fault>;
+
+impl MachineReader {
+    /// Answers a query as far as this replica has applied. `led_ms`: the led time, on a leader. The term of the answer is
+    /// 0, and a status has only what the engine knows. Blocks, unless the call is small.
+    pub fn query(&self, query: &Query, led_ms: Option<u64>) -> Result<Answer, CallError> {
+        let gate = self.open()?;
+        loop {
+            let view = self.published.view();
+            let Some(head) = &view.pinned else {
+                return Err(Reject::invalid(format!("{} holds no pinned namespace", view.descriptor.id)).into());
+            };
+            if !view.has_state && view.descriptor.epoch.bounds > 1 {
+                return Err(later("caught up").into());
+            }
+            let (revision, compacted, range) = (revision_of(view.clock), revision_of(view.horizon), &view.descriptor.range);
+            let pairs = Pairs { engine: gate.as_ref(), namespace: key::namespace_of(&range.start), pending: &Pending::default() };
+            let stage = Stage { pairs, revision, compacted, check_lease: &|_| Ok(()) };
+            let (body, oldest) = match query {
+                Query::Read(txn) if txn.writes() => return Err(Reject::invalid("the read would change keys").into()),
+                Query::Read(txn) => {
+                    // An import changes the pairs of a revision.
+                    let ran =
+                        if head.importing.is_some() { pinned::run(&stage, txn) } else { self.published.counts.read(&stage, txn) };
+                    (ran?.map(|(reply, _)| Body::Txn(reply)), oldest_read(txn, revision))
+                }
+                Query::History(asked) => {
+                    let asked = History { from: asked.from.max(1), upto: asked.upto.min(revision), ..asked.clone() };
+                    match self.recent(&asked) {
+                        Some(page) => (Ok(page), Revision::MAX),
+                        None if asked.from < compacted => (Err(Refusal::Compacted), Revision::MAX),
+                        None => {
+                            let page = pinned::read_history(pairs, view.descriptor.id, &asked, compacted)?;
+                            (page.map(|(events, reached)| Body::Events(events, reached)), asked.from - 1)
+                        }
+                    }
+                }
+                Query::Hash(at) => (hash(&stage, *at)?, if *at > 0 { *at } else { revision }),
+                Query::Lease { lease, with_keys } => (Ok(Body::Lease(self.lease(*lease, *with_keys, led_ms))), Revision::MAX),
+                Query::Leases => {
+                    let all = self.ends().lock().statuses(LeaseId(0), 0).map(|lease| lease.id.0.cast_signed()).collect();
+                    (Ok(Body::Leases(all)), Revision::MAX)
+                }
+                Query::Members => (Ok(Body::Members(head.members.clone())), Revision::MAX),
+                Query::Status => {
+                    let (from, to) = schema::data(range);
+                    let status =
+                        Status { applied_index: view.applied_index, bytes: gate.table_bytes(&from, &to)?, ..Status::default() };
+                    (Ok(Body::Status(status)), Revision::MAX)
+                }
+            };
+            // A compaction that has passed what was read may have left holes in it.
+            let now = revision_of(self.horizon());
+            if now == compacted || now <= oldest {
+                return Ok(Answer { revision, compacted, term: 0, body });
+            }
+        }
+    }
+
+    /// Whether [`MachineReader::query`] answers this without the engine.
+    pub fn has_recent(&self, asked: &History) -> bool {
+        let first = History { upto: asked.from, range: KeyRange::new("a", "a"), ..asked.clone() };
+        asked.is_live && (asked.from > revision_of(self.clock()) || self.recent(&first).is_some())
+    }
+
+    fn recent(&self, asked: &History) -> Option<Body> {
+        let page = if asked.is_live { self.published.recent.read().page(asked) } else { None };
+        page.map(|(events, reached)| Body::Events(events, reached))
+    }
+
+    fn lease(&self, lease: i64, with_keys: bool, led_ms: Option<u64>) -> Option<Lease> {
+        let (ends, id) = (self.ends(), LeaseId(lease.cast_unsigned()));
+        let table = ends.lock();
+        let found = table.statuses(id, led_ms.unwrap_or(table.led_ms())).next().filter(|found| found.id == id)?;
+        let keys = table.keys_of(id).take_while(|_| with_keys).map(|key| key.slice(key::NAMESPACE_PREFIX_BYTES..)).collect();
+        Some(Lease { ttl_ms: found.ttl_ms, left_ms: found.left_ms, keys })
+    }
+}
+
+fn oldest_read(txn: &Txn, newest: Revision) -> Revision {
+    let named = txn.ops().filter_map(|op| if let Op::Range(range) = op { Some(range.revision) } else { None });
+    named.filter(|revision| *revision > 0).fold(newest, Revision::min)
+}
+
+fn hash(stage: &Stage<'_>, at: Revision) -> Found {
+    let at = if at > 0 { at } else { stage.revision };
+    if !(stage.compacted..=stage.revision).contains(&at) {
+        return Ok(Err(if at > stage.revision { Refusal::FutureRevision } else { Refusal::Compacted }));
+    }
+    let mut sum = crc32fast::Hasher::new();
+    stage.pairs.each(&KeyRange::all(), at, iter::empty(), |pair| {
+        let numbers = [pair.key.len() as i64, pair.value.len() as i64, pair.created, pair.modified, pair.version, pair.lease];
+        numbers.iter().for_each(|number| sum.update(&number.to_be_bytes()));
+        [pair.key, pair.value].iter().for_each(|bytes| sum.update(bytes));
+        true
+    })?;
+    Ok(Ok(Body::Hash(sum.finalize().max(1))))
+}

@@ -1,0 +1,208 @@
+//! The events of a pinned namespace by revision: an index in the engine, and the newest events in memory.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kontiki_types::limits::{PINNED_ANSWER_BYTES_MAX, SCAN_KEYS_LOOKED_AT_MAX, UPDATE_BYTES_MAX};
+use kontiki_types::pinned::{Event, FIRST_REVISION, History, Pair, Refusal, Revision};
+use kontiki_types::{Fault, KeyRange, PartitionId, encoding};
+
+use super::pairs::{Pairs, Pending};
+use super::{revision_of, version_of};
+use crate::engine::{Batch, Engine};
+use crate::schema::{self, Key};
+
+/// Bytes of the events in memory: a second or more of writes, in which a watcher that keeps up takes them.
+pub(crate) const RECENT_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Bytes of keys after which a record ends: a snapshot sends a record in one message. Part of the format.
+const PART_BYTES: usize = 256 * 1024;
+/// Revisions with events after which a page ends, as in etcd.
+const PAGE_REVISIONS_MAX: usize = 1000;
+
+/// What a record holds: keys, each with whether it was deleted. The record of a delete may be compacted away.
+type Stored<K> = Vec<(K, bool)>;
+
+/// Events, and the revision up to which they are all.
+type Page = (Vec<Event>, Revision);
+
+fn key_of(partition: PartitionId, revision: Revision, part: u32) -> Key<&'static [u8]> {
+    Key::History { partition, revision: version_of(revision), part }
+}
+
+/// Writes the index of one revision.
+pub(crate) fn write_history(partition: PartitionId, mut events: &[Event], pending: &mut Pending, batch: &mut Batch) {
+    for part in 0.. {
+        let Some(revision) = events.first().map(|event| event.pair.modified) else { return };
+        let mut bytes = 0;
+        let mut keys: Stored<&Bytes> = Vec::new();
+        while let Some(Event { pair, .. }) = events.get(keys.len()).filter(|_| bytes < PART_BYTES) {
+            bytes += pair.key.len() + size_of::<u64>();
+            keys.push((&pair.key, pair.is_deleted()));
+        }
+        batch.put_with(|out| key_of(partition, revision, part).encode_into(out), |out| encoding::encode_into(&keys, out));
+        pending.parts.push((revision, part));
+        events = &events[keys.len()..];
+    }
+}
+
+/// Drops the index of the revisions `[from, to)`.
+pub(crate) fn trim_history(
+    engine: &dyn Engine,
+    partition: PartitionId,
+    (from, to): (Revision, Revision),
+    pending: &Pending,
+    batch: &mut Batch,
+) -> Result<(), Fault> {
+    if from >= to {
+        return Ok(());
+    }
+    let first = key_of(partition, from, 0).encode();
+    let mut cursor = engine.cursor(&first, &key_of(partition, to, 0).encode())?;
+    cursor.seek(&first)?;
+    while cursor.valid() {
+        batch.delete(cursor.key());
+        cursor.next()?;
+    }
+    let unwritten = pending.parts.iter().filter(|(revision, _)| (from..to).contains(revision));
+    unwritten.for_each(|(revision, part)| batch.delete(&key_of(partition, *revision, *part).encode()));
+    Ok(())
+}
+
+/// Counts what a page has taken.
+#[derive(Default)]
+struct Fill {
+    events: Vec<Event>,
+    bytes: usize,
+    revisions: usize,
+    looked_at: usize,
+}
+
+impl Fill {
+    fn add(&mut self, event: Event) {
+        self.revisions += usize::from(self.events.last().is_none_or(|last| last.pair.modified != event.pair.modified));
+        self.bytes += event.size_bytes();
+        self.events.push(event);
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes >= UPDATE_BYTES_MAX || self.revisions >= PAGE_REVISIONS_MAX || self.looked_at >= SCAN_KEYS_LOOKED_AT_MAX
+    }
+}
+
+/// The first revision from `from` on that has changed a range, or a lower one if the range has too many records to tell.
+/// `from` is above the compacted revision, so the data has all these changes. A quiet range is thus caught up in time of
+/// its own size, however many revisions the others have.
+fn first_change(pairs: Pairs<'_>, range: &KeyRange, from: Revision, upto: Revision) -> Result<Revision, Fault> {
+    let (start, end) = schema::data(&KeyRange::in_namespace(pairs.namespace, &range.start, &range.end));
+    let (mut cursor, mut first) = (pairs.engine.cursor(&start, &end)?, upto + 1);
+    cursor.seek(&start)?;
+    for _ in 0..usize::try_from(upto - from).unwrap_or(0).min(SCAN_KEYS_LOOKED_AT_MAX) {
+        if !cursor.valid() {
+            return Ok(first);
+        }
+        let revision = schema::split_data(cursor.key()).map_or(from, |(_, version)| revision_of(version));
+        if (from..first).contains(&revision) {
+            first = revision;
+        }
+        // A range that changes so soon fills its pages.
+        if first - from < PAGE_REVISIONS_MAX as Revision {
+            break;
+        }
+        cursor.next()?;
+    }
+    Ok(from)
+}
+
+/// One page from the engine. `asked.upto` has come, and `asked.from` is not below `compacted`.
+pub(crate) fn read_history(
+    pairs: Pairs<'_>,
+    partition: PartitionId,
+    asked: &History,
+    compacted: Revision,
+) -> Result<Result<Page, Refusal>, Fault> {
+    let (from, mut fill) = (asked.from.max(FIRST_REVISION + 1), Fill::default());
+    let may_skip = from > compacted && !asked.range.is_empty() && asked.upto - from >= PAGE_REVISIONS_MAX as Revision;
+    let from = if may_skip { first_change(pairs, &asked.range, from, asked.upto)? } else { from };
+    if from > asked.upto {
+        return Ok(Ok((Vec::new(), asked.upto.max(asked.from - 1))));
+    }
+    let (first, mut reached) = (key_of(partition, from, 0).encode(), from - 1);
+    let mut cursor = pairs.engine.cursor(&first, &key_of(partition, asked.upto + 1, 0).encode())?;
+    cursor.seek(&first)?;
+    while cursor.valid() {
+        let corrupt = |why: String| Fault::corrupt(schema::place(cursor.key()), why);
+        let Key::History { revision, .. } = Key::decode(cursor.key())? else {
+            return Err(corrupt("it is no history".to_owned()));
+        };
+        let revision = revision_of(revision);
+        if revision > reached + 1 || (revision > reached && fill.is_full()) {
+            break;
+        }
+        let keys: Stored<&[u8]> = encoding::decode(cursor.value()).map_err(|error| corrupt(error.to_string()))?;
+        (reached, fill.looked_at) = (revision, fill.looked_at + keys.len());
+        for (key, is_deleted) in keys.into_iter().filter(|(key, _)| asked.range.contains(key)) {
+            let key = Bytes::copy_from_slice(key);
+            let pair = if is_deleted { Some(Pair::deleted(key, revision)) } else { pairs.get(&key, revision)? };
+            let Some(pair) = pair.filter(|pair| pair.modified == revision) else { return Ok(Err(Refusal::Compacted)) };
+            let has_previous =
+                asked.with_previous && revision > compacted && pair.version != 1 && fill.bytes < PINNED_ANSWER_BYTES_MAX;
+            let previous = if has_previous { pairs.get(&pair.key, revision - 1)? } else { None };
+            fill.add(Event { pair, previous });
+            if asked.is_live && fill.bytes > RECENT_BYTES_MAX {
+                return Ok(Err(Refusal::AnswerTooLarge));
+            }
+        }
+        cursor.next()?;
+    }
+    // Every revision has a record, but the one at which an import has begun.
+    Ok(if reached < from { Err(Refusal::Compacted) } else { Ok((fill.events, reached)) })
+}
+
+/// The events of the newest revisions, without a gap. A compaction does not take them: a watcher that keeps up loses nothing.
+#[derive(Debug, Default)]
+pub(crate) struct Recent {
+    revisions: VecDeque<Arc<[Event]>>,
+    bytes: usize,
+}
+
+fn number(events: &[Event]) -> Revision {
+    events.first().map_or(0, |event| event.pair.modified)
+}
+
+fn size_bytes(events: &[Event]) -> usize {
+    events.iter().map(Event::size_bytes).sum()
+}
+
+impl Recent {
+    /// Takes the revisions of an apply.
+    pub(crate) fn extend(&mut self, revisions: Vec<Arc<[Event]>>) {
+        for events in revisions {
+            let is_whole = events.iter().all(|event| !event.previous.as_ref().is_some_and(Pair::is_deleted));
+            if !is_whole || self.revisions.back().is_some_and(|last| number(last) + 1 != number(&events)) {
+                *self = Self::default();
+            }
+            if is_whole {
+                self.bytes += size_bytes(&events);
+                self.revisions.push_back(events);
+            }
+        }
+        while self.bytes > RECENT_BYTES_MAX {
+            self.bytes -= self.revisions.pop_front().map_or(self.bytes, |oldest| size_bytes(&oldest));
+        }
+    }
+
+    /// One page, if its first revision is here.
+    pub(crate) fn page(&self, asked: &History) -> Option<Page> {
+        let skipped = usize::try_from(asked.from.checked_sub(number(self.revisions.front()?))?).ok()?;
+        let (mut fill, mut reached) = (Fill::default(), None);
+        for events in self.revisions.range(skipped.min(self.revisions.len())..) {
+            if fill.is_full() || number(events) > asked.upto {
+                break;
+            }
+            events.iter().filter(|event| asked.range.contains(&event.pair.key)).for_each(|event| fill.add(event.clone()));
+            (reached, fill.looked_at) = (Some(number(events)), fill.looked_at + events.len());
+        }
+        Some((fill.events, reached?))
+    }
+}

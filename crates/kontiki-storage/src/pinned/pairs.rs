@@ -1,0 +1,114 @@
+//! Reads the pairs of a pinned namespace at a revision: from the engine, and from what the running apply has written.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kontiki_types::key::{self, NAMESPACE_PREFIX_BYTES};
+use kontiki_types::pinned::{Event, Pair, Revision};
+use kontiki_types::{Fault, KeyRange, NamespaceId, Version};
+
+use super::version_of;
+use crate::engine::Engine;
+use crate::mvcc::{self, Forward, Kind};
+use crate::schema::{self, Key};
+
+/// What an apply has written, and the engine does not have yet.
+#[derive(Debug, Default)]
+pub(crate) struct Pending {
+    /// The changes of each key, the oldest first.
+    pub(crate) keys: BTreeMap<Bytes, Vec<Pair>>,
+    /// The events of each new revision.
+    pub(crate) revisions: Vec<Arc<[Event]>>,
+    /// Revision and part of the new records of the history.
+    pub(crate) parts: Vec<(Revision, u32)>,
+}
+
+/// See the module.
+#[derive(Clone, Copy)]
+pub(crate) struct Pairs<'a> {
+    pub(crate) engine: &'a dyn Engine,
+    pub(crate) namespace: NamespaceId,
+    pub(crate) pending: &'a Pending,
+}
+
+/// The entries of a map by user key that lie in a range.
+pub(super) fn within<'m, T>(map: &'m BTreeMap<Bytes, T>, range: &'m KeyRange) -> impl Iterator<Item = &'m T> {
+    let from_start = map.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
+    from_start.take_while(|(key, _)| range.contains(key)).map(|(_, found)| found)
+}
+
+fn newest(changes: &[Pair], at: Revision) -> Option<&Pair> {
+    changes[..changes.partition_point(|pair| pair.modified <= at)].last()
+}
+
+/// The pair of a record; `None` for a delete.
+fn stored<'r>(key: &'r [u8], version: Version, on_disk: &[u8], record: &'r [u8]) -> Result<Option<Pair<&'r [u8]>>, Fault> {
+    let foreign = || Fault::corrupt(schema::place(on_disk), "it is no pair, though it lies in a pinned namespace");
+    (mvcc::kind(on_disk, record)? == Kind::Put).then(|| mvcc::pair(key, version, record).ok_or_else(foreign)).transpose()
+}
+
+impl Pairs<'_> {
+    /// The pair of a key; `None` if the key is absent.
+    pub(crate) fn get(&self, user: &Bytes, at: Revision) -> Result<Option<Pair>, Fault> {
+        if let Some(pair) = self.pending.keys.get(user).and_then(|changes| newest(changes, at)) {
+            return Ok((!pair.is_deleted()).then(|| pair.clone()));
+        }
+        let from = Key::Data { key: key::internal(self.namespace, user), version: version_of(at) }.encode();
+        let Some((on_disk, record)) = self.engine.newest(&from)? else { return Ok(None) };
+        let version = schema::split_data(&on_disk).map_or(Version::ZERO, |(_, version)| version);
+        Ok(stored(user, version, &on_disk, &record)?.map(|Pair { value, created, modified, version, lease, .. }| Pair {
+            key: user.clone(),
+            value: record.slice_ref(value),
+            created,
+            modified,
+            version,
+            lease,
+        }))
+    }
+
+    /// Shows `take` the pairs of a range in key order, until it returns `false`. The changes of `above` count before all
+    /// others; they lie in the range, in key order.
+    pub(crate) fn each<'p>(
+        &'p self,
+        range: &'p KeyRange,
+        at: Revision,
+        above: impl Iterator<Item = &'p Pair>,
+        mut take: impl FnMut(Pair<&[u8]>) -> bool,
+    ) -> Result<(), Fault> {
+        let pending = within(&self.pending.keys, range).filter_map(|changes| newest(changes, at));
+        let mut newer = BTreeMap::new();
+        newer.extend(pending.chain(above).map(|pair| (&pair.key, pair)));
+        let mut newer = newer.into_values().peekable();
+        let mut show = |pair: Pair<&[u8]>| pair.is_deleted() || take(pair);
+        let mut goes_on = !range.is_empty();
+        if range.is_one_key() {
+            if newer.peek().is_none() {
+                self.get(&range.start, at)?.map(|pair| show(pair.borrowed()));
+            }
+        } else if goes_on {
+            let internal = KeyRange::in_namespace(self.namespace, &range.start, &range.end);
+            let (mut walk, mut key, mut has_more) = (Forward::open(self.engine, &internal, version_of(at))?, Vec::new(), true);
+            while goes_on && has_more {
+                has_more = walk.pass(|cursor, part, version| {
+                    key.clear();
+                    schema::put_data_key(&mut key, part)
+                        .ok_or_else(|| Fault::corrupt(schema::place(part), "it does not parse"))?;
+                    let (user, mut is_replaced) = (&key[NAMESPACE_PREFIX_BYTES..], false);
+                    while let Some(pair) = newer.next_if(|pair| goes_on && pair.key[..] <= *user) {
+                        (is_replaced, goes_on) = (pair.key == user, show(pair.borrowed()));
+                    }
+                    if goes_on && !is_replaced {
+                        goes_on = stored(user, version, cursor.key(), cursor.value())?.is_none_or(&mut show);
+                    }
+                    Ok(())
+                })?;
+            }
+        }
+        while let Some(pair) = newer.next_if(|_| goes_on) {
+            goes_on = show(pair.borrowed());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,226 @@
+//! Clients of etcd: they speak its gRPC to any node, and go on to another one after an error or at random.
+
+pub(crate) mod judge;
+
+use std::time::Duration;
+
+use futures::channel::mpsc;
+use hyper_util::rt::TokioIo;
+use kontiki_client::{Credentials, Dial as _};
+use kontiki_etcd::pb::etcdserverpb::watch_request::RequestUnion;
+use kontiki_etcd::pb::etcdserverpb::{self as pb, request_op::Request};
+use kontiki_types::Bytes;
+use kontiki_workload::Caller as _;
+use prost::Message;
+use tokio::time::timeout;
+use tonic::client::Grpc;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+use tonic_prost::ProstCodec;
+
+use self::judge::{Told, Watched};
+use super::{CALL_TIMEOUT, Caller, Phase};
+use crate::env::SimulatedDial;
+
+/// Of the front ends.
+pub(crate) const PORT: u16 = 2379;
+/// Keys are single digits below this.
+const KEYS: u64 = 8;
+/// A watcher that has heard nothing for so long asks for progress. After three times it leaves.
+const QUIET: Duration = Duration::from_millis(200);
+
+fn digit(number: u64) -> Bytes {
+    number.to_string().into()
+}
+
+fn revision(header: Option<pb::ResponseHeader>) -> i64 {
+    header.unwrap_or_default().revision
+}
+
+/// A caller with its connection.
+struct Etcd {
+    caller: Caller,
+    grpc: Grpc<Channel>,
+}
+
+fn connect(caller: &mut Caller) -> Grpc<Channel> {
+    let addr = format!("{}:{PORT}", caller.dice.pick(&caller.shared.plan.node_names()));
+    let worker =
+        caller.shared.credentials.as_ref().map(|all| Credentials { token: Some(all.worker.clone()), ..Default::default() });
+    let guard = worker.map(|worker| SimulatedDial.guard(worker).expect("invariant: the token is valid"));
+    Grpc::new(Endpoint::from_static("http://node").connect_with_connector_lazy(tower::service_fn(move |_| {
+        let (addr, guard) = (addr.clone(), guard.clone());
+        async move {
+            let io = SimulatedDial.dial(addr.clone()).await?;
+            Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io }))
+        }
+    })))
+}
+
+/// Writes, reads and compacts until the clients stop.
+pub(super) async fn write(mut caller: Caller) {
+    let mut etcd = Etcd { grpc: connect(&mut caller), caller };
+    while etcd.caller.turn().await {
+        let done = match etcd.caller.below(20) {
+            0 => etcd.compact().await,
+            1..3 => etcd.delete().await,
+            3..8 => etcd.read().await,
+            8 => etcd.lease().await,
+            _ => etcd.put(0).await,
+        };
+        if done.is_none() || etcd.caller.chance(1, 30) {
+            etcd.grpc = connect(&mut etcd.caller);
+        }
+    }
+    // The run fails if no front end takes this.
+    while etcd.put(0).await.is_none() {
+        etcd.caller.breathe().await;
+        etcd.grpc = connect(&mut etcd.caller);
+    }
+}
+
+/// Watches until the clients stop, and all acknowledged changes have been seen.
+pub(super) async fn watch(mut caller: Caller) {
+    let mut etcd = Etcd { grpc: connect(&mut caller), caller };
+    while etcd.caller.turn().await || etcd.caller.shared.ledger().etcd.lacks_events() {
+        if etcd.watch().await.is_none() {
+            etcd.caller.breathe().await;
+        }
+        etcd.grpc = connect(&mut etcd.caller);
+    }
+}
+
+impl Etcd {
+    /// Notes an error that no fault explains.
+    fn failed(&self, what: &str, status: &Status) {
+        let is_of_transport = std::error::Error::source(status).is_some();
+        let is_expected = match status.code() {
+            Code::Unavailable | Code::ResourceExhausted | Code::NotFound => true,
+            Code::OutOfRange => what == "KV/Compact",
+            _ => is_of_transport,
+        };
+        if !is_expected {
+            self.caller.violated(format!("etcd: {what} gets {status}"));
+        }
+    }
+
+    async fn call<Q: Message + 'static, A: Message + Default + 'static>(&mut self, method: &str, request: Q) -> Option<A> {
+        let path = format!("/etcdserverpb.{method}").parse().ok()?;
+        let called = async {
+            self.grpc.ready().await.ok()?;
+            Some(self.grpc.unary(tonic::Request::new(request), path, ProstCodec::default()).await)
+        };
+        let answer = timeout(CALL_TIMEOUT, called).await.ok()??;
+        Some(answer.inspect_err(|status| self.failed(method, status)).ok()?.into_inner())
+    }
+
+    fn range(&mut self) -> (Bytes, Bytes) {
+        let start = self.caller.below(KEYS);
+        (digit(start), digit(self.caller.dice.between(start + 1, KEYS)))
+    }
+
+    /// Puts up to three keys, in falling order: events have the order of the operations.
+    async fn put(&mut self, lease: i64) -> Option<()> {
+        let (first, count) = (self.caller.below(KEYS - 2), self.caller.dice.between(1, 3));
+        let pairs: Vec<_> = (first..first + count).rev().map(|key| (digit(key), Bytes::from(self.caller.value()))).collect();
+        let put = |(key, value)| pb::RequestOp {
+            request: Some(Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })),
+        };
+        let txn = pb::TxnRequest { success: pairs.iter().cloned().map(put).collect(), ..Default::default() };
+        let answer: pb::TxnResponse = self.call("KV/Txn", txn).await?;
+        self.caller.shared.ledger().etcd.acknowledged.push((revision(answer.header), pairs));
+        Some(())
+    }
+
+    async fn delete(&mut self) -> Option<()> {
+        let (key, range_end) = self.range();
+        let answer: pb::DeleteRangeResponse =
+            self.call("KV/DeleteRange", pb::DeleteRangeRequest { key, range_end, prev_kv: true }).await?;
+        let pairs: Vec<_> = answer.prev_kvs.into_iter().map(|pair| (pair.key, Bytes::new())).collect();
+        self.caller.shared.ledger().etcd.acknowledged.extend((!pairs.is_empty()).then_some((revision(answer.header), pairs)));
+        Some(())
+    }
+
+    /// Puts keys under a lease, which it revokes or leaves to end.
+    async fn lease(&mut self) -> Option<()> {
+        let pb::LeaseGrantResponse { id, .. } = self.call("Lease/LeaseGrant", pb::LeaseGrantRequest { ttl: 2, id: 0 }).await?;
+        self.put(id).await?;
+        if self.caller.chance(1, 2) {
+            self.call::<_, pb::LeaseRevokeResponse>("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id }).await?;
+        }
+        Some(())
+    }
+
+    async fn read(&mut self) -> Option<()> {
+        let (serializable, newest) = (self.caller.chance(1, 3), self.caller.shared.ledger().etcd.newest());
+        let all = pb::RangeRequest { key: digit(0), range_end: digit(KEYS), serializable, ..Default::default() };
+        let pb::RangeResponse { header, kvs, .. } = self.call("KV/Range", all).await?;
+        if !serializable && revision(header) < newest {
+            self.caller.violated(format!("etcd: a range is read at {}, after {newest} was acknowledged", revision(header)));
+        }
+        self.caller.shared.ledger().etcd.reads.push((revision(header), kvs));
+        Some(())
+    }
+
+    /// Compacts only what the judge knows.
+    async fn compact(&mut self) -> Option<()> {
+        let behind = self.caller.below(40).cast_signed();
+        let revision = self.caller.shared.ledger().etcd.will_compact(behind);
+        self.call::<_, pb::CompactionResponse>("KV/Compact", pb::CompactionRequest { revision, physical: false }).await.map(drop)
+    }
+
+    /// Keeps one stream for a while, with a watcher of all keys from where the judge's knowledge ends, and with others.
+    async fn watch(&mut self) -> Option<()> {
+        let (requests, sent) = mpsc::unbounded();
+        let ask = |request| requests.unbounded_send(pb::WatchRequest { request_union: Some(request) }).ok();
+        let (known, mut places) = (self.caller.shared.ledger().etcd.known(), Vec::new());
+        for number in 0..self.caller.dice.between(1, 4) {
+            let (key, range_end) = if number == 0 { (digit(0), digit(KEYS)) } else { self.range() };
+            let other = [0, known + 5, known - self.caller.below(60).cast_signed()];
+            let start_revision = if number == 0 { known + 1 } else { *self.caller.dice.pick(&other) }.max(0);
+            let all = &mut self.caller.shared.ledger().etcd.watches;
+            places.push(all.len());
+            all.push(Watched {
+                keys: key.clone()..range_end.clone(),
+                has_all: number == 0,
+                start: start_revision,
+                told: Vec::new(),
+            });
+            let asked = pb::WatchCreateRequest {
+                key,
+                range_end,
+                start_revision,
+                prev_kv: true,
+                progress_notify: true,
+                ..Default::default()
+            };
+            ask(RequestUnion::CreateRequest(asked))?;
+        }
+        let path = "/etcdserverpb.Watch/Watch".parse().ok()?;
+        let opened = async {
+            self.grpc.ready().await.ok()?;
+            Some(self.grpc.streaming(tonic::Request::new(sent), path, ProstCodec::<_, pb::WatchResponse>::default()).await)
+        };
+        let opened = timeout(CALL_TIMEOUT, opened).await.ok()??;
+        let (mut responses, mut quiet) = (opened.inspect_err(|status| self.failed("a watch", status)).ok()?.into_inner(), 0);
+        for _ in 0..self.caller.dice.between(5, 200) {
+            let Ok(response) = timeout(QUIET, responses.message()).await else {
+                quiet += 1;
+                (quiet < 3 && !self.caller.shared.is(Phase::Stopping)).then_some(())?;
+                ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))?;
+                continue;
+            };
+            let response = response.inspect_err(|status| self.failed("a watch", status)).ok()??;
+            quiet *= i32::from(response.events.is_empty());
+            let concerned = usize::try_from(response.watch_id).map_or(&places[..], |id| &places[id..=id]);
+            let told = match response {
+                pb::WatchResponse { canceled: true, compact_revision, .. } => Told::Compacted(compact_revision),
+                pb::WatchResponse { created: true, header, .. } => Told::Created(revision(header)),
+                pb::WatchResponse { events, header, .. } if events.is_empty() => Told::Progress(revision(header)),
+                pb::WatchResponse { events, .. } => Told::Events(events),
+            };
+            concerned.iter().for_each(|place| self.caller.shared.ledger().etcd.tell(*place, told.clone()));
+        }
+        Some(())
+    }
+}

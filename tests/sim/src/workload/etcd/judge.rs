@@ -1,0 +1,187 @@
+//! Judges what clients of etcd have seen. The watchers of all keys give the history; each acknowledged change, each read
+//! and each other watcher must agree with it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use kontiki_etcd::pb::mvccpb::{Event, KeyValue};
+use kontiki_types::Bytes;
+use kontiki_types::pinned::FIRST_REVISION;
+
+/// One response to one watcher.
+#[derive(Clone, Debug)]
+pub(crate) enum Told {
+    Created(i64),
+    Events(Vec<Event>),
+    Progress(i64),
+    Compacted(i64),
+}
+
+/// One watcher.
+#[derive(Debug)]
+pub(crate) struct Watched {
+    pub keys: Range<Bytes>,
+    pub has_all: bool,
+    /// As it was asked for.
+    pub start: i64,
+    pub told: Vec<Told>,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct Seen {
+    pub(crate) watches: Vec<Watched>,
+    /// Revisions with their keys and values; a delete has an empty one.
+    pub(crate) acknowledged: Vec<(i64, Vec<(Bytes, Bytes)>)>,
+    /// All pairs at a revision.
+    pub(crate) reads: Vec<(i64, Vec<KeyValue>)>,
+    /// The pairs of each revision after the first.
+    history: Vec<Vec<KeyValue>>,
+    compacted: i64,
+}
+
+fn pairs(events: &[Event]) -> Vec<KeyValue> {
+    events.iter().filter_map(|event| event.kv.clone()).collect()
+}
+
+impl Seen {
+    /// The revision up to which the history is known.
+    pub(crate) fn known(&self) -> i64 {
+        FIRST_REVISION + self.history.len() as i64
+    }
+
+    pub(crate) fn newest(&self) -> i64 {
+        self.acknowledged.iter().map(|(revision, _)| *revision).max().unwrap_or(FIRST_REVISION)
+    }
+
+    pub(crate) fn lacks_events(&self) -> bool {
+        self.known() < self.newest()
+    }
+
+    /// A revision that may be compacted from now on.
+    pub(crate) fn will_compact(&mut self, behind: i64) -> i64 {
+        self.compacted = self.compacted.max(self.known() - behind).max(FIRST_REVISION);
+        self.compacted
+    }
+
+    pub(crate) fn tell(&mut self, watcher: usize, told: Told) {
+        if let (true, Told::Events(events)) = (self.watches[watcher].has_all, &told) {
+            for of_one in pairs(events).chunk_by(|one, next| one.mod_revision == next.mod_revision) {
+                if of_one[0].mod_revision == self.known() + 1 {
+                    self.history.push(of_one.to_vec());
+                }
+            }
+        }
+        self.watches[watcher].told.push(told);
+    }
+
+    /// The known changes of `after + 1..=upto`.
+    fn changes(&self, after: i64, upto: i64) -> impl Iterator<Item = &KeyValue> {
+        let count = |revision: i64| usize::try_from(revision - FIRST_REVISION).unwrap_or(0);
+        self.history.iter().take(count(upto)).skip(count(after)).flatten()
+    }
+
+    fn state(&self, revision: i64) -> BTreeMap<&Bytes, &KeyValue> {
+        let mut state: BTreeMap<_, _> = self.changes(0, revision).map(|pair| (&pair.key, pair)).collect();
+        state.retain(|_, pair| pair.version > 0);
+        state
+    }
+
+    /// Returns how many events were judged.
+    pub fn check(&self) -> Result<usize, String> {
+        let checked = self.check_history().and_then(|()| self.watches.iter().map(|watched| self.check_watch(watched)).sum());
+        checked.map_err(|why| format!("etcd: {why}"))
+    }
+
+    fn check_history(&self) -> Result<(), String> {
+        let (mut last, mut values, mut revisions) = (BTreeMap::<_, &KeyValue>::new(), BTreeSet::new(), BTreeSet::new());
+        for pair in self.history.iter().flatten() {
+            let before = last.insert(&pair.key, pair).filter(|before| before.version > 0);
+            let due = before.map_or((pair.mod_revision, 1), |before| (before.create_revision, before.version + 1));
+            let follows = if pair.version == 0 { before.is_some() } else { due == (pair.create_revision, pair.version) };
+            if !follows || (pair.version > 0 && !values.insert(&pair.value)) {
+                return Err(format!("{pair:?} is applied twice, or does not follow {before:?}"));
+            }
+        }
+        for (revision, written) in &self.acknowledged {
+            let told: Vec<_> = self.changes(revision - 1, *revision).map(|pair| (pair.key.clone(), pair.value.clone())).collect();
+            if !revisions.insert(revision) || (*revision <= self.known() && told != *written) {
+                return Err(format!("revision {revision} is acknowledged twice, or for {written:?} and watched as {told:?}"));
+            }
+        }
+        match self.reads.iter().find(|(at, read)| *at <= self.known() && !self.state(*at).into_values().eq(read)) {
+            Some((at, read)) => Err(format!("a range at {at} has {read:?}, and the events make {:?}", self.state(*at))),
+            None => Ok(()),
+        }
+    }
+
+    /// Holds a watcher to its promises: in order, once, none missing, no revision in part, none behind its progress.
+    fn check_watch(&self, Watched { keys, start, told, .. }: &Watched) -> Result<usize, String> {
+        let (mut reached, mut count) = (start - 1, 0);
+        for told in told {
+            let (upto, events) = match told {
+                Told::Created(now) if *start == 0 => {
+                    reached = *now;
+                    continue;
+                }
+                Told::Created(_) => continue,
+                Told::Compacted(at) if reached + 1 < *at && *at <= self.compacted => break,
+                Told::Compacted(at) => return Err(format!("a watcher that has all up to {reached} is canceled at {at}")),
+                Told::Progress(upto) => (reached.max(*upto), &[][..]),
+                Told::Events(events) => (pairs(events).last().map_or(0, |last| last.mod_revision), &events[..]),
+            };
+            let (due, mut got) = (self.changes(reached, upto).filter(|pair| keys.contains(&pair.key)), pairs(events));
+            let is_behind = got.first().is_some_and(|first| first.mod_revision <= reached);
+            got.retain(|pair| pair.mod_revision <= self.known());
+            if is_behind || !due.eq(&got) {
+                return Err(format!("a watcher of {keys:?} from {start} that has all up to {reached} is told {told:?}"));
+            }
+            for (event, pair) in events.iter().zip(&got) {
+                let before = self.changes(0, pair.mod_revision - 1).filter(|other| other.key == pair.key).last();
+                let may_lack = event.prev_kv.is_none() && pair.mod_revision <= self.compacted;
+                if event.prev_kv.as_ref() != before.filter(|before| before.version > 0) && !may_lack {
+                    return Err(format!("{event:?} follows {before:?}"));
+                }
+            }
+            (reached, count) = (upto, count + got.len());
+        }
+        Ok(count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(key: &'static str, revision: i64) -> Event {
+        let value = format!("{key}{revision}").into();
+        let pair = KeyValue { key: key.into(), value, create_revision: revision, mod_revision: revision, version: 1, lease: 0 };
+        Event { kv: Some(pair), ..Event::default() }
+    }
+
+    #[test]
+    fn each_broken_promise_is_found() {
+        let (a, b, c) = (put("a", 2), put("b", 2), put("c", 3));
+        let events = |all: &[&Event]| Told::Events(all.iter().copied().cloned().collect());
+        let judged = |told: Vec<Told>| {
+            let mut seen = Seen::default();
+            for (has_all, told) in [(true, vec![events(&[&a, &b, &c])]), (false, told)] {
+                seen.watches.push(Watched { keys: "a".into().."z".into(), has_all, start: 2, told: Vec::new() });
+                told.into_iter().for_each(|told| seen.tell(seen.watches.len() - 1, told));
+            }
+            seen.check()
+        };
+        assert_eq!(judged(vec![events(&[&a, &b]), Told::Progress(2), events(&[&c])]), Ok(6));
+        let broken = [
+            vec![events(&[&c, &a, &b])],
+            vec![events(&[&a, &b]), events(&[&a, &b])],
+            vec![events(&[&c])],
+            vec![events(&[&a]), events(&[&b])],
+            vec![Told::Progress(2), events(&[&a, &b])],
+            vec![Told::Compacted(3)],
+        ];
+        for told in broken {
+            assert!(judged(told.clone()).is_err(), "{told:?}");
+        }
+    }
+}

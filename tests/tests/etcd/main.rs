@@ -1,0 +1,67 @@
+//! The front end for etcd, through the real program. The simulator has the promises of watches under faults.
+//!
+//! ```text
+//!   wire      a client of gRPC that speaks JSON
+//!   golden    what a real etcd has answered, over gRPC and over HTTP
+//!   rules     what other stores have got wrong; limits; lost leaders
+//!   copies    the import, backups, and the namespace as Kontiki's own clients see it
+//! ```
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test with real files, sockets and processes")]
+#![allow(clippy::unwrap_used, reason = "the helpers of tests fail as these do")]
+
+mod copies;
+mod golden;
+mod rules;
+mod wire;
+
+use std::time::Duration;
+
+use kontiki_tests::ports::free_addr;
+use kontiki_tests::processes::{self, Cluster, Cuts, DEADLINE};
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use self::wire::Etcd;
+
+/// Servers, and a client of each front end.
+struct Fronts {
+    cluster: Cluster,
+    at: Vec<Etcd>,
+}
+
+impl Fronts {
+    async fn start(count: u64, flags: &[(&str, &'static str)]) -> Self {
+        let (mut cluster, addrs) = (Cluster::prepare(count, Cuts::Even(1)), (0..count).map(|_| free_addr()).collect::<Vec<_>>());
+        (1..).zip(&addrs).for_each(|(id, addr)| cluster.node(id).add("--etcd", addr));
+        flags.iter().for_each(|(flag, value)| cluster.each_with(flag, value));
+        cluster.start_all();
+        cluster.all_ready().await;
+        let fronts = Self { cluster, at: addrs.iter().map(|addr| Etcd::new(addr)).collect() };
+        for etcd in &fronts.at {
+            healthy(etcd).await;
+        }
+        fronts
+    }
+
+    /// The index of the node that leads, as the front end with this index says.
+    async fn leader(&self, asked: usize) -> usize {
+        let status = self.at[asked].ok("Maintenance.Status", json!({})).await;
+        let members = self.at[asked].ok("Cluster.MemberList", json!({})).await;
+        let leader = members["members"].as_array().unwrap().iter().find(|member| member["ID"] == status["leader"]).unwrap();
+        self.at.iter().position(|etcd| leader["clientURLs"] == json!([format!("http://{}", etcd.addr)])).unwrap()
+    }
+}
+
+async fn healthy(etcd: &Etcd) {
+    until("the front end is healthy", async || processes::get(&etcd.addr, "/health").await.is_ok_and(|page| page.0 == 200)).await;
+}
+
+/// Asks until the answer is yes.
+async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+    let asking = async {
+        while !is_so().await {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(DEADLINE, asking).await.unwrap_or_else(|_| panic!("not in time: {what}"));
+}

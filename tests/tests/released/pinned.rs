@@ -1,0 +1,61 @@
+//! From level 9 on: a pinned namespace with a member, a lease, history and a compaction. As in `left`, nothing here may change.
+
+use kontiki::pinned::{
+    Answer, Body, Call, Change, Delete, Freshness, History, Member, Op, PinnedStep, Put, Query, Range, Refusal,
+};
+use kontiki::{Client, KeyRange};
+
+const NAME: &str = "pinned";
+const LEASE: i64 = -5;
+
+async fn change(client: &Client, changes: impl IntoIterator<Item = Change>) {
+    let client = client.pin_namespace(NAME).await.expect("pinned");
+    for change in changes {
+        client.pinned(Call::Change(PinnedStep { request: None, change })).await.expect("answered").body.expect("made");
+    }
+}
+
+fn put(key: &'static str, value: &'static str, lease: i64) -> Change {
+    Change::Txn(Op::Put(Put { key: key.into(), value: Some(value.into()), lease: Some(lease), with_previous: false }).into())
+}
+
+fn member() -> Member {
+    Member { id: 7, peer_urls: vec!["http://later:1".to_owned()], ..Member::default() }
+}
+
+/// Writes the half that is flushed: revisions 2 to 4.
+pub(crate) async fn begin(client: &Client) {
+    let grant = Change::Grant { lease: LEASE, ttl_ms: 365 * 24 * 3_600_000 };
+    change(client, [Change::SetMember(member()), grant, put("a", "1", 0), put("b", "1", 0), put("c", "1", LEASE)]).await;
+}
+
+/// Writes the half that lies in the log: revisions 5 and 6.
+pub(crate) async fn end(client: &Client) {
+    let delete = Change::Txn(Op::Delete(Delete { range: KeyRange::of_key(b"b"), with_previous: false }).into());
+    change(client, [put("a", "2", 0), delete, Change::Compact(3)]).await;
+}
+
+/// Looks for both halves. A copy has the pairs without a lease, and nothing else.
+pub(crate) async fn is_in(client: &Client, is_copy: bool) {
+    let client = client.namespace(NAME).await.expect("it is there");
+    let ask = async |query| -> Answer { client.pinned(Call::Query(query, Freshness::Linearizable)).await.expect("answered") };
+    let all = ask(Query::Read(Op::Range(Range { range: KeyRange::all(), ..Range::default() }).into())).await;
+    let pairs = all.into_page().expect("a page").pairs;
+    let pairs: Vec<_> =
+        pairs.iter().map(|pair| (&pair.key[..], &pair.value[..], pair.created, pair.modified, pair.lease)).collect();
+    assert_eq!(pairs, [(&b"a"[..], &b"2"[..], 2, 5, 0), (b"c", b"1", 4, 4, LEASE)][..if is_copy { 1 } else { 2 }]);
+    if is_copy {
+        return;
+    }
+    let history = async |from| {
+        ask(Query::History(History { range: KeyRange::all(), from, upto: 6, with_previous: false, is_live: false })).await.body
+    };
+    let Ok(Body::Events(events, 6)) = history(3).await else { panic!("the history is not whole") };
+    assert_eq!(
+        events.iter().map(|event| (event.pair.key[0], event.pair.version)).collect::<Vec<_>>(),
+        [(b'b', 1), (b'c', 1), (b'a', 2), (b'b', 0)]
+    );
+    assert_eq!(history(2).await, Err(Refusal::Compacted));
+    assert_eq!(ask(Query::Leases).await.body, Ok(Body::Leases(vec![LEASE])));
+    assert_eq!(ask(Query::Members).await.body, Ok(Body::Members(vec![member()])));
+}
