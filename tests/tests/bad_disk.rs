@@ -228,7 +228,7 @@ async fn a_segment_that_is_gone_from_the_middle_of_the_log_is_named() {
 async fn a_foreign_or_newer_data_directory_is_refused() {
     let mut node = Fixture::new().await;
     let identity = node.path("IDENTITY");
-    node.refused_with(&identity, |bytes| bytes[0] = 9, &["is damaged", "checksum"]).await;
+    node.refused_with(&identity, |bytes| bytes[0] ^= 0x80, &["is damaged", "checksum"]).await;
     node.refused_with(&identity, |bytes| *bytes = b"junk that nobody knows".to_vec(), &["is damaged", "checksum"]).await;
     let length = fs::read(&identity).expect("readable").len();
     node.refused_with(&identity, |bytes| bytes[length / 2] ^= 1, &["is damaged", "checksum"]).await;

@@ -23,7 +23,7 @@ fn expected(service: &str, method: &str) -> &'static str {
     match (service, method) {
         ("Peer", _) | ("Cluster", "Join") | ("Kv" | "Partitioning", "Step") | ("Namespaces", "Usage") => "UUPPPP.",
         ("Kv", "Transactions") => "UUPP...",
-        ("Kv" | "Watch" | "Leases", _) | ("Cluster", "Partitions") | ("Namespaces", "List") => "UU.....",
+        ("Kv" | "Watch" | "Leases" | "Pinned", _) | ("Cluster", "Partitions") | ("Namespaces", "List") => "UU.....",
         // An empty change is invalid before it is judged.
         ("Access", "Users" | "Change" | "AwaitRules" | "CheckWrite") => "UU.....",
         // An empty message changes no setting.

@@ -127,10 +127,10 @@ fn what_is_no_backup_or_newer_is_named() {
     assert!(Backup::open(folder.path()).expect_err("empty").message.contains("is not a backup"));
     Progress::start(Manifest::new(CLUSTER, Version(1), None, vec![])).save(folder.path()).expect("saves");
     assert!(Backup::open(folder.path()).expect_err("begun").message.contains("was interrupted"));
-    let json = "{ \"format\": 5, \"what\": \"of later\" }\n";
+    let json = "{ \"format\": 6, \"what\": \"of later\" }\n";
     let sealed = format!("{json}crc32 {:08x}\n", crc32fast::hash(json.as_bytes()));
     std::fs::write(folder.path().join("MANIFEST"), sealed).expect("writable");
-    assert!(Backup::open(folder.path()).expect_err("newer").message.contains("has format 5, this program knows 4"));
+    assert!(Backup::open(folder.path()).expect_err("newer").message.contains("has format 6, this program knows 5"));
 }
 
 #[test]
