@@ -26,14 +26,20 @@ const MEMBERS_MAX: usize = NODES_EVER_MAX / 16;
 
 type Made = Result<Result<Body, Refusal>, Fault>;
 
+/// What a request asked, in 32 bits: another change under its number must not pass for a retry. Part of the format.
+fn fingerprint(change: &Change) -> u32 {
+    let mut encoded = Vec::with_capacity(change.size_bytes());
+    encoding::encode_into(change, &mut encoded);
+    crc32fast::hash(&encoded)
+}
+
 impl ApplyContext<'_, '_> {
     /// Runs one step.
     pub(super) fn pinned_step(&mut self, PinnedStep { request, change }: &PinnedStep) -> Result<StepReply, Stop> {
         if self.state.pinned.is_none() {
             return Err(Reject::invalid(format!("{} holds no pinned namespace", self.state.descriptor.id)).into());
         }
-        // Another change under the same number is refused: it must not pass for a retry, and be answered without being made.
-        let (before, fingerprint) = (self.revision(), crc32fast::hash(&encoding::encode(change)));
+        let (before, fingerprint) = (self.revision(), fingerprint(change));
         if let Some(request) = request {
             match self.state.sessions.admit(request, fingerprint) {
                 Admission::Known(Outcome::Pinned(first)) => return self.repeat(request, change, first),
