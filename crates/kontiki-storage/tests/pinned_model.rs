@@ -89,8 +89,10 @@ impl Model {
 
     fn delete(&mut self, is_meant: impl Fn(&Pair) -> bool) {
         let modified = self.revision() + 1;
-        let gone = self.pairs.extract_if(.., |_, pair| is_meant(pair));
-        self.events.extend(gone.map(|(key, pair)| Event { pair: Pair::deleted(key, modified), previous: Some(pair) }));
+        let gone: BTreeMap<_, _>;
+        (gone, self.pairs) = std::mem::take(&mut self.pairs).into_iter().partition(|(_, pair)| is_meant(pair));
+        self.events
+            .extend(gone.into_iter().map(|(key, pair)| Event { pair: Pair::deleted(key, modified), previous: Some(pair) }));
     }
 
     fn history(&self, range: &KeyRange, from: Revision) -> Vec<Event> {

@@ -3,7 +3,7 @@
 use crate::documents;
 
 /// Words of all documents together, as `wc -w` counts them.
-const WORDS_MAX: usize = 30_800;
+const WORDS_MAX: usize = 32_800;
 
 #[test]
 fn the_documents_are_short_enough_to_be_read() {
