@@ -170,7 +170,7 @@ async fn members_are_announced_promoted_handed_the_lead_and_removed() {
     let (etcd, next) = (fronts.at[leader].clone(), (leader + 1) % 3);
     let target = fronts.at[next].all().await["header"]["member_id"].clone();
     assert_eq!(fronts.at[next].call("Maintenance.MoveLeader", json!({ "targetID": target })).await, error(9, "not leader"));
-    etcd.ok("Maintenance.MoveLeader", json!({ "targetID": target })).await;
+    assert_eq!(revision(&etcd.ok("Maintenance.MoveLeader", json!({ "targetID": target })).await), 1);
     until("the other node leads", async || etcd.ok("Maintenance.Status", json!({})).await["leader"] == target).await;
 
     let joining = Server::joining(fronts.cluster.folder(), 4, &fronts.cluster.addrs()).with("--etcd", &front);

@@ -93,10 +93,12 @@ pub(super) async fn move_leader(call: &Call, request: pb::MoveLeaderRequest) -> 
     let partition = map.lookup(&KeyRange::namespace(call.client.namespace_id()).start);
     let voter = partition.zip(target).filter(|(of, node)| of.replica_on(node.id).is_some_and(|replica| replica.votes()));
     let (partition, node) = voter.ok_or_else(|| etcd(Code::FailedPrecondition, "bad leader transferee"))?;
-    if Some(node.id) != leader {
-        call.client.transfer_leader(partition.id, node.id).await.map_err(not_changed)?;
+    if Some(node.id) == leader {
+        return Ok(pb::MoveLeaderResponse::default());
     }
-    Ok(pb::MoveLeaderResponse::default())
+    call.client.transfer_leader(partition.id, node.id).await.map_err(not_changed)?;
+    // etcd sends no header here either, but the crate `etcd-client` tells a move from none by it.
+    Ok(pb::MoveLeaderResponse { header: call.header(call.store.revision()) })
 }
 
 pub(super) async fn auth_status(call: &Call, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Status> {
