@@ -144,7 +144,7 @@ proptest! {
         for (at, pair) in model.pairs.values().enumerate() {
             let page = store.ask(Query::Read(Op::Range(asked.clone()).into())).into_page().unwrap();
             prop_assert_eq!((page.pairs, page.count), (vec![pair.clone()], (model.pairs.len() - at) as u64));
-            asked.range.start = key::successor(&pair.key).into();
+            asked.range.start = key::successor(&pair.key);
         }
         store.0.check_follower();
     }
