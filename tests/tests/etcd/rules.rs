@@ -10,7 +10,7 @@ use kontiki_tests::program;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::wire::{Etcd, number, revision};
 use crate::{Fronts, healthy, until};
@@ -161,6 +161,15 @@ async fn a_lock_goes_to_callers_in_their_order_and_an_observer_sees_each_leader(
     etcd.ok("Election.Resign", json!({ "leader": first["leader"] })).await;
     assert_eq!(last.await.unwrap().unwrap()["leader"]["key"], "e/4");
     assert_eq!(observer.next().await.unwrap()["kv"]["value"], "4");
+
+    // A leader that asks again, and gives up at any moment of that call, stays the leader.
+    let held = async || etcd.all().await["kvs"][0]["create_revision"].clone();
+    let created = held().await;
+    for round in 0..100 {
+        let again = etcd.call("Election.Campaign", json!({ "name": "e", "lease": 4, "value": round.to_string() }));
+        let _ = timeout(Duration::from_micros(50 * round), again).await;
+        assert_eq!(held().await, created);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
