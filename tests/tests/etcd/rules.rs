@@ -1,16 +1,17 @@
 //! What the recordings do not show: callers at once, limits, lost leaders, members.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, select};
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{Server, get};
 use kontiki_tests::program;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::wire::{Etcd, number, revision};
 use crate::{Fronts, healthy, until};
@@ -165,9 +166,16 @@ async fn a_lock_goes_to_callers_in_their_order_and_an_observer_sees_each_leader(
     // A leader that asks again, and gives up at any moment of that call, stays the leader.
     let held = async || etcd.all().await["kvs"][0]["create_revision"].clone();
     let created = held().await;
-    for round in 0..100 {
+    for round in 0..200 {
         let again = etcd.call("Election.Campaign", json!({ "name": "e", "lease": 4, "value": round.to_string() }));
-        let _ = timeout(Duration::from_micros(50 * round), again).await;
+        // A timer has steps of a millisecond, which is longer than the call.
+        let until = Instant::now() + Duration::from_micros(20 * round);
+        let given_up = async {
+            while Instant::now() < until {
+                tokio::task::yield_now().await;
+            }
+        };
+        select(pin!(again), pin!(given_up)).await;
         assert_eq!(held().await, created);
     }
 }
