@@ -10,10 +10,10 @@ use common::node::Node;
 use kontiki_types::pinned::{
     Answer, Body, Change, Delete, Event, History, Import, Op, Pair, PinnedStep, Put, Query, Range, Refusal, Revision,
 };
-use kontiki_types::txn::{Step, StepReply};
+use kontiki_types::txn::{Branch, Decision, Step, StepReply, TxnId, TxnStep};
 use kontiki_types::{
-    CallError, ClockKind, Command, Descriptor, KeyRange, NamespaceId, NodeId, PartitionId, Reject, Reply, RequestId, Version,
-    encoding, key,
+    CallError, ClockKind, Command, Descriptor, KeyRange, NamespaceId, NodeId, PartitionId, Reject, Reply, RequestId, SessionId,
+    Version, encoding, key,
 };
 use proptest::prelude::*;
 
@@ -217,4 +217,15 @@ fn only_the_same_change_passes_for_a_retry() {
     let replies = store.apply(request, [0, 0, 1].map(|at| put(key_at(at), Bytes::new(), 0)));
     assert_eq!(replies[1..], [replies[0].clone(), StepReply::Rejected(Reject::SessionConflict { session, sequence: 1 })]);
     assert_eq!(store.ask(Query::Members).revision, 2);
+}
+
+#[test]
+fn a_commit_from_before_the_pin_is_resolved_without_a_revision() {
+    let mut store = Store::new();
+    let txn =
+        TxnId { session: SessionId { partition: PartitionId(3), opened: Version(1) }, sequence: 1, fingerprint: 0, attempt: 0 };
+    let resolve = TxnStep::Resolve { txn, decision: Some(Decision { version: Version::from_ms(1), branch: Branch::Then }) };
+    let steps = vec![Step::Txn(store.0.machines[&PARTITION].descriptor().epoch, Box::new(resolve))];
+    let reply = store.0.apply(PARTITION, Command::Steps { stamp_ms: 1, after: Version::ZERO, steps });
+    assert_eq!((reply, store.ask(Query::Members).revision), (Reply::Steps(vec![StepReply::Done]), 1));
 }

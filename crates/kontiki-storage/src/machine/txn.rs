@@ -17,6 +17,10 @@ impl ApplyContext<'_, '_> {
     pub(super) fn txn_step(&mut self, stamp_ms: u64, epoch: Epoch, step: &TxnStep) -> Result<StepReply, Stop> {
         self.check_epoch(epoch)?;
         let partition = self.state.descriptor.id;
+        // A commit from before the pin is resolved in all of its participant's range. No lock lies here, and no revision moves.
+        if self.state.pinned.is_some() && matches!(step, TxnStep::Resolve { .. }) {
+            return Ok(StepReply::Done);
+        }
         if partition == PartitionId::SYSTEM || self.state.descriptor.clock == ClockKind::Counter {
             return Err(Reject::invalid(format!("{partition} takes no part in transactions; write its keys alone")).into());
         }
