@@ -3,9 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use kontiki::{Bytes, Client, Lifetime, Node, ReadLevel, WriteBatch};
+use kontiki::{Bytes, Client, Lifetime, NamespaceId, Node, ReadLevel, WriteBatch, key};
+use kontiki_proto::v1::kv_client::KvClient;
+use kontiki_proto::{convert, v1};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::program;
+use tokio::time::{sleep, timeout};
+use tonic::transport::Endpoint;
 
 use crate::{json, state, text};
 
@@ -80,6 +84,18 @@ async fn a_stale_export_knows_the_ends_without_a_majority() {
     client.write(WriteBatch::new().put_for(HOUR, "k", "v")).await.expect("written");
     kontiki_tests::progress::caught_up(&client, 3, DEADLINE).await.expect("it has the write");
     let (left, export) = (cluster.addrs().split_off(2), ["export", "--level", "stale:600000"]);
+    // A replica that has not learned its age from a leader refuses. A read with a route has this one ask for it.
+    let route =
+        client.map().lookup(&key::internal(NamespaceId::DEFAULT, b"k")).map(|partition| convert::route_to(partition.route()));
+    let level = Some(v1::ReadLevel { level: Some(v1::read_level::Level::BoundedStaleMs(600_000)) });
+    let get = v1::GetRequest { key: "k".into(), level, route, ..Default::default() };
+    let mut last = KvClient::new(Endpoint::from_shared(format!("http://{}", left[0])).expect("an address").connect_lazy());
+    let knows_its_age = async {
+        while last.get(get.clone()).await.is_err() {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(DEADLINE, knows_its_age).await.expect("the replica learns its age");
     cluster.kill_together(&[1]).await;
     program::run_at(&left, &export).await.expect_ok();
     cluster.kill_together(&[2]).await;
