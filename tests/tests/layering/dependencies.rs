@@ -249,7 +249,7 @@ pub fn check_shape(manifests: &[Manifest]) -> Vec<String> {
     violations
 }
 
-/// No crate has a feature, but for those that add a whole crate; and nobody gets the test kit without asking.
+/// Checks that each feature of a crate adds a whole crate, and that a crate gets the test kit only if it asks.
 fn check_features(manifest: &Manifest) -> Vec<String> {
     let (home, testing, kit, content) = TESTING;
     let mut violations = Vec::new();

@@ -121,8 +121,8 @@ impl Local {
         Ok(answer)
     }
 
-    /// Checks the rights for both branches of a transaction, as etcd does. A lease is granted to whoever may write
-    /// in the namespace; to use, renew or end it needs write on its keys.
+    /// Checks the caller's rights for both branches of a transaction, as etcd does. The caller needs some write in the
+    /// namespace to grant a lease, and write on all its keys to use, renew or end one.
     fn judge_pinned(&self, group: &Group, namespace: NamespaceId, call: &Call) -> Result<(), CallError> {
         if self.this.is_exempt(&self.origin) {
             return Ok(());
