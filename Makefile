@@ -6,7 +6,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup check fix proto build test upgrade sim sweep meta planted chaos chaos-all demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
+.PHONY: help setup check fix api proto build test upgrade sim sweep meta planted chaos chaos-all demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
 
 # ccache stands in for the C++ compiler by coming first in PATH; where it is not installed the folder is not there and nothing
 # changes. CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
@@ -35,7 +35,7 @@ help: ## Print this list
 setup: ## Look for what the build needs beside Rust; install it with apt where it is missing
 	@scripts/setup
 
-check: setup ## Format, clippy, docs, layering: everything that needs no run. Changes no file
+check: setup ## Format, clippy, docs, layering, the released API: everything that needs no run. Changes no file
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy $(LOCKED) --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(LOCKED) --workspace --no-deps --document-private-items
@@ -44,6 +44,9 @@ check: setup ## Format, clippy, docs, layering: everything that needs no run. Ch
 fix: setup ## Format, and apply what clippy can repair by itself
 	$(CARGO) fmt --all
 	$(CARGO) clippy $(LOCKED) --workspace --all-targets --fix --allow-dirty --allow-staged
+
+api: setup ## Record new public items in tests/released/api.txt; from then on `make check` holds them
+	KONTIKI_WRITE=1 $(CARGO) test $(LOCKED) --workspace --test layering the_released_api
 
 proto: setup ## Generate the gRPC code from proto/ again
 	KONTIKI_WRITE=1 $(CARGO) test $(LOCKED) --workspace --test generated

@@ -5,6 +5,7 @@
 //! ```text
 //!   Cargo.toml of every crate ── dependencies   the layer table, the "never" list, pins
 //!   crates/*/src              ── folders        the layers inside a crate
+//!                             ── api            the released API is still there
 //!   every .rs file            ── sources        one home each, seams, file shape
 //!   cargo metadata, Cargo.lock── packages       licences, sources, banned packages, what a client compiles
 //!   tests/planted/*.patch     ── planted        each still applies, and is told of
@@ -22,6 +23,7 @@
     reason = "a test that reads the workspace's files and asks cargo about it"
 )]
 
+mod api;
 mod dependencies;
 mod folders;
 mod packages;
@@ -134,6 +136,19 @@ fn files_open_with_why_and_stay_short() {
 #[test]
 fn outside_forces_enter_through_their_seams() {
     none(sources::check_seams(&all_sources()));
+}
+
+/// `make api` runs this test with `KONTIKI_WRITE=1`, which records additions. It never accepts a break.
+#[test]
+fn the_released_api_is_unchanged() {
+    let file = root().join("tests/released/api.txt");
+    let (recorded, now) = (api::parse(&read(&file)), api::Listing::of(&api::Tree::read(&all_sources())));
+    none(api::check_compatible(&recorded, &now));
+    if std::env::var_os("KONTIKI_WRITE").is_some() {
+        std::fs::write(file, api::extend(&recorded, &now)).expect("the checkout can be written");
+    } else {
+        none(api::check_recorded(&recorded, &now));
+    }
 }
 
 fn all_planted() -> Vec<Planted> {

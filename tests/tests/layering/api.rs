@@ -1,0 +1,58 @@
+//! Holds the released API: every public item that a release had is still there, unchanged.
+//!
+//! ```text
+//!   crates/*/src ── tree: modules, items, re-exports ── listing: one fact a line ── compared with tests/released/api.txt
+//! ```
+//!
+//! The listing is made from the sources, because rustdoc's JSON needs a nightly compiler, and because most items of
+//! `kontiki` are re-exports from other crates. What only a compiler can see, such as `Send`, is held by the programs in
+//! `tests/tests/released/programs`.
+
+mod listing;
+#[cfg(test)]
+mod tests;
+mod tokens;
+mod tree;
+
+use std::collections::BTreeSet;
+
+pub use listing::Listing;
+pub use tree::Tree;
+
+/// The first lines of the recorded listing.
+const HEADER: &str =
+    "# The released API, one fact a line. `make api` adds lines; none is ever changed or removed (docs/contributing.md).";
+
+/// The facts of a recorded listing.
+pub fn parse(recorded: &str) -> BTreeSet<String> {
+    recorded.lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
+}
+
+/// The recorded listing, with the new facts added.
+pub fn extend(recorded: &BTreeSet<String>, now: &Listing) -> String {
+    recorded.union(&now.to_record).fold(format!("{HEADER}\n"), |text, fact| text + fact + "\n")
+}
+
+/// Released facts that do not hold, and new types that could never grow.
+pub fn check_compatible(recorded: &BTreeSet<String>, now: &Listing) -> Vec<String> {
+    let broken = recorded.difference(&now.all).map(|fact| {
+        // A fact starts with its item's path, and with a word for what it says about the item.
+        let subject: String = fact.split_inclusive([' ', '(', '<']).take(2).collect();
+        match now.all.range(subject.clone()..).next().filter(|other| other.starts_with(&subject) && !recorded.contains(*other)) {
+            Some(other) => format!("changed: {fact}\n      now: {other}"),
+            None => format!("removed: {fact}"),
+        }
+    });
+    let is_new = |declarations: &&Vec<String>| !declarations.iter().any(|fact| recorded.contains(fact));
+    let closed = now
+        .exhaustive
+        .iter()
+        .filter(is_new)
+        .map(|declarations| format!("new and exhaustive: {}; give it private fields or #[non_exhaustive]", declarations[0]));
+    broken.chain(closed).collect()
+}
+
+/// Facts that the next release will promise, and that are not recorded yet.
+pub fn check_recorded(recorded: &BTreeSet<String>, now: &Listing) -> Vec<String> {
+    now.to_record.difference(recorded).map(|fact| format!("not recorded, run `make api`: {fact}")).collect()
+}

@@ -1,0 +1,302 @@
+//! Turns the public items into facts that a program can depend on, one a line.
+//!
+//! An item is *exposed* if a program can get at it through one of the public crates: by its name, or as the type of an
+//! argument, a result or a field. For exposed items the facts are signatures, implemented traits, the complete fields or
+//! variants of an exhaustive type, and the methods that a trait requires. For all other items they are only the names.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quote::{ToTokens, quote};
+use syn::{Attribute, Fields, FnArg, Generics, ImplItem, Item, Signature, TraitItem};
+
+use super::tokens::text;
+use super::tree::{Target, Tree, has_attribute, is_public};
+
+/// The crates that programs are written against. Remote callers take the types in the client's signatures from `kontiki_types`.
+const PUBLIC_CRATES: [&str; 5] = ["kontiki", "kontiki_client", "kontiki_recipes", "kontiki_testing", "kontiki_types"];
+
+/// Enums of the log and of the wire. They may gain variants as long as only `kontiki_types` exports them.
+const LOG_AND_WIRE: &[&str] = &[
+    "Bound",
+    "Command",
+    "Condition",
+    "Effect",
+    "EndStep",
+    "Life",
+    "Listing",
+    "Op",
+    "Outcome",
+    "Read",
+    "ReadData",
+    "Reply",
+    "Reshape",
+    "ReshapeStep",
+    "Step",
+    "StepReply",
+    "TxnStep",
+];
+
+/// The facts about a workspace.
+#[derive(Default)]
+pub struct Listing {
+    /// Every fact, under every public path of its item.
+    pub all: BTreeSet<String>,
+    /// Every public path, and the other facts under the shortest path of their item.
+    pub to_record: BTreeSet<String>,
+    /// For each exposed type that cannot grow, the facts that declare it.
+    pub exhaustive: Vec<Vec<String>>,
+}
+
+/// What is known about one item. Each text continues the item's path.
+#[derive(Default)]
+struct Facts {
+    kind: &'static str,
+    members: Vec<String>,
+    signatures: Vec<String>,
+    /// What a full literal, an exhaustive match or an implementation of the trait depends on.
+    shape: Vec<String>,
+    exhaustive: bool,
+    mentions: Vec<usize>,
+}
+
+/// Collects the facts about an item from its definition or from an `impl` block.
+struct Collector<'a> {
+    tree: &'a Tree,
+    module: &'a str,
+    facts: &'a mut Facts,
+}
+
+impl Collector<'_> {
+    /// Notes a signature of the item itself (`member` is empty) or of a member, such as `::get` or `.key`.
+    fn note(&mut self, member: &str, word: &str, signature: &dyn ToTokens) {
+        self.facts.members.extend((!member.is_empty()).then(|| member.to_owned()));
+        self.facts.signatures.push(format!("{member} {word}{}", text(signature)).trim_end().to_owned());
+        self.facts.mentions.extend(self.tree.named_by(self.module, signature));
+    }
+
+    fn function(&mut self, member: &str, signature: &Signature) {
+        // The names of the parameters, and whether the function changes its own copy of one, are not part of the API.
+        let inputs = signature.inputs.iter().map(|input| match input {
+            FnArg::Receiver(receiver) if receiver.reference.is_none() && receiver.colon_token.is_none() => quote!(self),
+            FnArg::Receiver(receiver) => receiver.to_token_stream(),
+            FnArg::Typed(parameter) => parameter.ty.to_token_stream(),
+        });
+        let (generics, bounds, output) = (&signature.generics, &signature.generics.where_clause, &signature.output);
+        let word = if signature.asyncness.is_some() { "async fn" } else { "fn" };
+        self.note(member, word, &quote!(#generics (#(#inputs),*) #output #bounds));
+        if signature.constness.is_some() {
+            self.note(member, "const", &quote!());
+        }
+    }
+
+    fn data_type(&mut self, attributes: &[Attribute], generics: &Generics) {
+        if !generics.params.is_empty() {
+            self.note("", "generics ", generics);
+        }
+        for derive in attributes.iter().filter(|attribute| attribute.path().is_ident("derive")) {
+            let traits = text(&derive.meta.require_list().expect("invariant: a derive has a list").tokens);
+            self.facts.signatures.extend(traits.split(", ").map(|name| format!(" impl {name}")));
+        }
+    }
+
+    /// Notes the public fields of a struct or a variant. Returns whether a program can list them all.
+    fn fields(&mut self, owner: &str, attributes: &[Attribute], fields: &Fields) -> bool {
+        let mut names = Vec::new();
+        for (at, field) in fields.iter().enumerate().filter(|(_, field)| !owner.is_empty() || is_public(&field.vis)) {
+            let name = field.ident.as_ref().map_or_else(|| at.to_string(), ToString::to_string);
+            self.note(&format!("{owner}.{name}"), "is ", &field.ty);
+            self.protobuf_tag(&format!("{owner}.{name}"), &field.attrs);
+            names.push(name);
+        }
+        let complete = names.len() == fields.len() && !has_attribute(attributes, "non_exhaustive");
+        names.sort();
+        self.facts.shape.extend(complete.then(|| format!("{owner} fields {{{}}}", names.join(", "))));
+        complete
+    }
+
+    fn protobuf_tag(&mut self, member: &str, attributes: &[Attribute]) {
+        for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident("prost")) {
+            let tag = text(&attribute.meta).split_once("tag = \"").map(|(_, rest)| rest.trim_end_matches([')', '"']).to_owned());
+            self.facts.signatures.extend(tag.map(|tag| format!("{member} tag {tag}")));
+        }
+    }
+
+    fn definition(&mut self, item: &Item) {
+        self.facts.kind = match item {
+            Item::Struct(item) => {
+                self.data_type(&item.attrs, &item.generics);
+                self.facts.exhaustive = self.fields("", &item.attrs, &item.fields) && !item.fields.is_empty();
+                "struct"
+            }
+            Item::Enum(item) => {
+                self.data_type(&item.attrs, &item.generics);
+                for variant in &item.variants {
+                    let member = format!("::{}", variant.ident);
+                    self.facts.members.push(member.clone());
+                    self.fields(&member, &variant.attrs, &variant.fields);
+                    self.protobuf_tag(&member, &variant.attrs);
+                }
+                self.facts.exhaustive = !has_attribute(&item.attrs, "non_exhaustive");
+                let names: BTreeSet<_> = item.variants.iter().map(|variant| variant.ident.to_string()).collect();
+                self.facts
+                    .shape
+                    .extend(self.facts.exhaustive.then(|| format!(" variants {{{}}}", Vec::from_iter(names).join(", "))));
+                "enum"
+            }
+            Item::Trait(item) => {
+                self.note("", "extends ", &item.supertraits);
+                let required: BTreeSet<_> = item.items.iter().filter_map(|member| self.trait_member(member)).collect();
+                self.facts.shape.push(format!(" requires {{{}}}", Vec::from_iter(required).join(", ")));
+                "trait"
+            }
+            Item::Fn(item) => {
+                self.function("", &item.sig);
+                "function"
+            }
+            Item::Const(syn::ItemConst { ty, .. }) | Item::Static(syn::ItemStatic { ty, .. }) => {
+                self.note("", "is ", ty);
+                "constant"
+            }
+            Item::Type(item) => {
+                self.note("", "is ", &item.ty);
+                "alias"
+            }
+            _ => unreachable!("the tree holds no other named items"),
+        };
+    }
+
+    /// Returns the member's name if every implementation must define it.
+    fn trait_member(&mut self, member: &TraitItem) -> Option<String> {
+        let (name, required) = match member {
+            TraitItem::Fn(method) => {
+                self.function(&format!("::{}", method.sig.ident), &method.sig);
+                (&method.sig.ident, method.default.is_none())
+            }
+            TraitItem::Const(constant) => {
+                self.note(&format!("::{}", constant.ident), "is ", &constant.ty);
+                (&constant.ident, constant.default.is_none())
+            }
+            TraitItem::Type(associated) => {
+                self.note(&format!("::{}", associated.ident), "extends ", &associated.bounds);
+                (&associated.ident, true)
+            }
+            _ => return None,
+        };
+        required.then(|| name.to_string())
+    }
+
+    fn inherent_members(&mut self, members: &[ImplItem]) {
+        for member in members {
+            match member {
+                ImplItem::Fn(method) if is_public(&method.vis) && !has_attribute(&method.attrs, "cfg(test)") => {
+                    self.function(&format!("::{}", method.sig.ident), &method.sig);
+                }
+                ImplItem::Const(constant) if is_public(&constant.vis) => {
+                    self.note(&format!("::{}", constant.ident), "is ", &constant.ty);
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+/// The public paths of everything, shortest first.
+fn public_paths(tree: &Tree) -> BTreeMap<Target, Vec<String>> {
+    let mut paths: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    let mut modules: Vec<_> = tree.crates().map(|name| (name.clone(), name.clone())).collect();
+    while let Some((path, module)) = modules.pop() {
+        for (name, target) in tree.exports(&module) {
+            let path = format!("{path}::{name}");
+            if let Target::Module(module) = &target {
+                modules.push((path.clone(), module.clone()));
+            }
+            paths.entry(target).or_default().push(path);
+        }
+    }
+    paths.values_mut().for_each(|paths| paths.sort_by_key(|path| (path.len(), path.clone())));
+    paths
+}
+
+fn collect_facts(tree: &Tree, paths: &BTreeMap<Target, Vec<String>>) -> Vec<Facts> {
+    let mut all: Vec<Facts> = tree.items.iter().map(|_| Facts::default()).collect();
+    let is_private = |item: &usize| !paths.contains_key(&Target::Item(*item));
+    for (at, defined) in tree.items.iter().enumerate() {
+        let module = &defined.module;
+        let Item::Impl(block) = &defined.item else {
+            Collector { tree, module, facts: &mut all[at] }.definition(&defined.item);
+            continue;
+        };
+        let (of_type, implemented) = (&block.self_ty, block.trait_.as_ref().map(|(_, path, _)| path));
+        let named = tree.named_by(module, &quote!(#of_type #implemented));
+        let Some(&owner) = named.first() else { continue };
+        let mut collector = Collector { tree, module, facts: &mut all[owner] };
+        match implemented {
+            None => collector.inherent_members(&block.items),
+            Some(_) if named.iter().any(is_private) => {}
+            Some(implemented) => {
+                // An implementation for the plain type reads like a derived one. It exposes nothing: a caller must hold its types already.
+                let plain = tree.named_by(module, of_type) == [owner] && text(of_type).chars().all(char::is_alphanumeric);
+                let of_type = if plain { String::new() } else { format!(" for {}", text(of_type)) };
+                collector.facts.signatures.push(format!(" impl {}{of_type}", text(implemented)));
+            }
+        }
+    }
+    all
+}
+
+fn crate_of(path: &str) -> &str {
+    path.split("::").next().unwrap_or_default()
+}
+
+impl Listing {
+    /// Lists the public items of a tree.
+    pub fn of(tree: &Tree) -> Self {
+        let paths = public_paths(tree);
+        let facts = collect_facts(tree, &paths);
+
+        let in_public_crate = |paths: &[String]| paths.iter().any(|path| PUBLIC_CRATES.contains(&crate_of(path)));
+        let named = |item: &usize| paths.get(&Target::Item(*item)).is_some_and(|paths| in_public_crate(paths));
+        let (mut exposed, mut reached) = (BTreeSet::new(), (0..facts.len()).filter(named).collect::<Vec<_>>());
+        while let Some(item) = reached.pop() {
+            if exposed.insert(item) {
+                reached.extend(&facts[item].mentions);
+            }
+        }
+
+        let mut listing = Self::default();
+        for (target, paths) in &paths {
+            let (kind, details) = match target {
+                Target::Module(_) => ("module", Vec::new()),
+                Target::Foreign(_) => ("re-export", Vec::new()),
+                Target::Item(item) => {
+                    let (facts, generated) = (&facts[*item], tree.items[*item].generated);
+                    let hidden = paths.iter().all(|path| crate_of(path) == "kontiki_types");
+                    let of_the_log = hidden && LOG_AND_WIRE.iter().any(|name| paths[0].ends_with(&format!("::{name}")));
+                    let mut details: Vec<_> = facts.members.iter().map(|member| format!("{member} exists")).collect();
+                    if exposed.contains(item) || generated {
+                        // A signature implies that its member exists. The weaker fact stays true for listings that recorded it.
+                        listing.all.extend(paths.iter().flat_map(|path| details.iter().map(move |fact| format!("{path}{fact}"))));
+                        let is_bare = |fact: &String| {
+                            let member = fact.trim_end_matches("exists");
+                            !facts.signatures.iter().any(|signature| signature.starts_with(member))
+                        };
+                        details.retain(is_bare);
+                        details.extend(facts.signatures.iter().filter(|fact| !(generated && fact.starts_with(" impl"))).cloned());
+                    }
+                    if exposed.contains(item) && !generated {
+                        details.extend(facts.shape.iter().filter(|fact| !(of_the_log && fact.starts_with(" variants"))).cloned());
+                        if facts.exhaustive && !of_the_log {
+                            listing.exhaustive.push(paths.iter().map(|path| format!("{path} {}", facts.kind)).collect());
+                        }
+                    }
+                    (facts.kind, details)
+                }
+            };
+            listing.to_record.extend(paths.iter().map(|path| format!("{path} {kind}")));
+            listing.to_record.extend(details.iter().map(|fact| format!("{}{fact}", paths[0])));
+            listing.all.extend(paths.iter().flat_map(|path| details.iter().map(move |fact| format!("{path}{fact}"))));
+        }
+        listing.all.extend(listing.to_record.iter().cloned());
+        listing
+    }
+}
