@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   open      every folder of tests/released: its data directories, logs and backup, with the present program        in `make test`
+//!   programs  a program written against the API of each release                                                      in `make test`
 //!   upgrade   three nodes of the released program, under load, to the present one, and back                          `make upgrade`
 //!   closing   an open cluster gets TLS and is closed, under load, and back; also one of the released program         both
 //!   keep      writes such a folder                                                                                   by hand
@@ -19,6 +20,7 @@ mod keep;
 mod left;
 mod open;
 mod pinned;
+mod programs;
 mod upgrade;
 
 use std::path::PathBuf;

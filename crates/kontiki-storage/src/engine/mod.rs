@@ -70,6 +70,11 @@ pub trait Engine: Send + Sync + 'static {
         Ok(false)
     }
 
+    /// The earlier name of [`Engine::free_obsolete`].
+    fn tidy(&self) -> Result<bool, Fault> {
+        self.free_obsolete()
+    }
+
     /// The value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fault>;
 

@@ -58,6 +58,8 @@ mod recovery;
 mod segment;
 
 pub use preallocation::Preallocation;
+/// The earlier name of [`Preallocation`].
+pub use preallocation::Preallocation as Spares;
 pub use reader::{Footprint, LogReader};
 pub use record::Record;
 
@@ -229,6 +231,11 @@ impl Log {
     /// The spare segments, for another thread to prepare them.
     pub fn preallocation(&self) -> Preallocation {
         self.spares.clone()
+    }
+
+    /// The earlier name of [`Log::preallocation`].
+    pub fn spares(&self) -> Preallocation {
+        self.preallocation()
     }
 
     /// Does all that [`Preallocation::prepare`] does in pieces.

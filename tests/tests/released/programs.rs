@@ -1,0 +1,35 @@
+//! One program for each release, written against its API in the ways that break most easily. They must compile, and
+//! run, unchanged. `make check` compiles them.
+
+/// Builds each struct from all of its fields, without `..`.
+macro_rules! full_literals {
+    ($($type:ty { $($field:tt),* })*) => {$(
+        const _: () = {
+            type Struct = $type;
+            let _: fn(Struct) -> Struct = |_value| Struct { $($field: _value.$field),* };
+        };
+    )*};
+}
+
+/// Matches each enum on all of its variants and their fields, without a wildcard.
+macro_rules! exhaustive_matches {
+    ($($type:ty { $($variant:ident { $($field:tt),* }),* })*) => {$(
+        const _: () = {
+            type Enum = $type;
+            let _: fn(Enum) = |value| match value { $(Enum::$variant { $($field: _),* } => {})* };
+        };
+    )*};
+}
+
+/// Requires the traits that the compiler implements by itself, and that a private field can take away.
+macro_rules! implements {
+    ($first:ident $(+ $bound:tt)*: $($type:ty),*) => {
+        const _: () = {
+            const fn requires<T: $first $(+ $bound)*>() {}
+            $(requires::<$type>();)*
+        };
+    };
+}
+
+mod at_9499897;
+mod at_d5c9ecd;
