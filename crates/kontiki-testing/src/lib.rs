@@ -43,7 +43,7 @@
 //!
 //! # The parts
 //!
-//! The modules are public for simulators that need more than [`Cluster`] offers. They change with the needs of those.
+//! The modules are public for simulators that need more than [`Cluster`] offers.
 //!
 //! ```text
 //!   builder     the settings of a cluster, and its run            cluster   the cluster, as the test uses it

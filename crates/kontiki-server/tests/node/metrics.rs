@@ -103,7 +103,7 @@ async fn all_metrics_hold_the_conventions_and_old_names_say_what_they_are_called
         hold_the_conventions(name, metric);
     }
     for (name, metric) in old {
-        let now = metric.help.strip_prefix(OLD).and_then(|help| help.split(',').next()).expect("the new name");
+        let now = metric.help.strip_prefix(OLD).expect("the new name");
         assert!(new.iter().any(|(known, _)| *known == now), "{name} is called {now} now, which is not there");
     }
 

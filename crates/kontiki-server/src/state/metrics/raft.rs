@@ -17,7 +17,7 @@ struct Moment {
     rewrites: u64,
 }
 
-/// A figure that only grows. Until version 0.3 it is told a second time, as a gauge with the name that it had in 0.1.
+/// A figure that only grows. It is also reported as a gauge under its first name, for dashboards that use that name.
 struct Count {
     name: &'static str,
     help: &'static str,
@@ -91,9 +91,9 @@ pub(super) struct RaftMetrics {
     counts: [(Counter<u64, AtomicU64>, NodeGauge); COUNTS.len()],
 }
 
-/// The help of a name that goes.
+/// The help of a metric that has a second, conventional name.
 fn old_name_of(name: &str) -> String {
-    format!("Old name of kontiki_{name}, until 0.3")
+    format!("Old name of kontiki_{name}")
 }
 
 impl RaftMetrics {
