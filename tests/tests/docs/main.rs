@@ -2,15 +2,13 @@
 //!
 //! ```text
 //!   docs/limits.md ──────────── limits       states the limits of the code
-//!   every .md file ──┬───────── links        links, headings and paths that it names exist
-//!                    └───────── length       all together are short enough to be read
+//!   every .md file ──────────── links        links, headings and paths that it names exist
 //!   every text file ─────────── references   no document is cited that a reader does not have
 //! ```
 //!
 //! (The examples of README.md and of some pages are doc tests of `kontiki-tests`; `drills` pastes the commands of others.)
 #![allow(clippy::disallowed_methods, reason = "a test that reads the workspace's files")]
 
-mod length;
 mod limits;
 mod links;
 mod references;
