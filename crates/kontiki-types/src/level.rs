@@ -61,8 +61,10 @@ impl Level {
     pub const NAMESPACES: Self = Self(8);
     /// Pinned namespaces: their service, `Step::Pinned`, `Reshape::Pin`, and the records of pairs, history and members.
     pub const PINNED: Self = Self(9);
+    /// The commands and records that `docs/formats/README.md` lists for level 10.
+    pub const HARDENING: Self = Self(10);
     /// The newest level that this program knows.
-    pub const NEWEST: Self = Self::PINNED;
+    pub const NEWEST: Self = Self::HARDENING;
 }
 
 /// A node that announces no level knows the first one.
