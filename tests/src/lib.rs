@@ -8,7 +8,7 @@
 //!      load                              the same for most tests: three partitions, judged at the end
 //!      bulk ── installation              large values, and the steps by which a snapshot of them is installed
 //!   progress ── catalogue                who leads and how far each node is; real documents to store
-//!   small_disk                           a file system that can be filled
+//!   small_disk ── skip                   a file system that can be filled; tests that this machine cannot run
 //! ```
 //!
 //! **Invariant:** a check is a function from data to a list of violations, and has been seen to find one (its own tests feed it
@@ -32,5 +32,6 @@ pub mod ports;
 pub mod processes;
 pub mod program;
 pub mod progress;
+pub mod skip;
 pub mod small_disk;
 pub mod workload;

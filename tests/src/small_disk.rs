@@ -6,6 +6,8 @@ use std::process::Command;
 use nix::sys::statvfs::statvfs;
 use tempfile::TempDir;
 
+use crate::skip::skip;
+
 /// A small file system, mounted as long as this lives.
 #[derive(Debug)]
 pub struct SmallDisk {
@@ -13,8 +15,7 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts one of so many MiB. `None`, and a line that says so, where this process may not mount anything: then a test of a full disk cannot
-    /// be made.
+    /// Mounts one of so many MiB. Where this process may not mount anything, it [skips](skip) the test and returns `None`.
     ///
     /// # Panics
     /// If no temporary folder can be made.
@@ -23,7 +24,7 @@ impl SmallDisk {
         if mount(&["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"], folder.path()) {
             return Some(Self { folder });
         }
-        eprintln!("NOT TESTED: this process may not mount a file system");
+        skip("this process may not mount a file system");
         None
     }
 

@@ -20,10 +20,10 @@ const HERE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const THERE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
 const WITHIN: Duration = Duration::from_millis(700);
 
-/// Whether this machine gives what a test needs; else a line that says that nothing was tested.
+/// Whether this machine gives what a test needs; if not, the test is skipped.
 fn possible(what: &str, tried: Result<(), String>) -> bool {
     if let Err(why) = &tried {
-        eprintln!("NOT TESTED: {what}: {why}");
+        kontiki_tests::skip::skip(format!("it needs {what}: {why}"));
     }
     tried.is_ok()
 }

@@ -59,7 +59,7 @@ fn a_short_run_finds_nothing_wrong_and_leaves_a_report() {
     let mut said = run("kill,pause,partition,power-cut,clock,reshape");
     // Without rights for disks of their own, ask for the other nemeses.
     if String::from_utf8_lossy(&said.stderr).contains("needs what this machine does not give") {
-        eprintln!("NOT TESTED: power cuts");
+        kontiki_tests::skip::skip("its power cuts need file systems of their own; the other faults are tested");
         said = run("kill,pause,partition,clock,reshape");
     }
     let (out, err) = (String::from_utf8_lossy(&said.stdout), String::from_utf8_lossy(&said.stderr));

@@ -6,6 +6,7 @@ use std::process::Stdio;
 
 use kontiki_tests::processes::DEADLINE;
 use kontiki_tests::program;
+use kontiki_tests::skip::skip;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -28,7 +29,7 @@ pub(crate) struct Shell {
 }
 
 impl Shell {
-    /// Nothing, and a line that says so, where this process may not make namespaces.
+    /// Skips the test and returns `None` where this process may not create namespaces.
     pub(crate) async fn open() -> Option<Self> {
         let folder = tempfile::Builder::new().prefix("kontiki-drill-").tempdir().expect("a temporary folder");
         let program = program::kontiki();
@@ -49,7 +50,7 @@ impl Shell {
         let said = BufReader::new(shell.stdout.take().expect("piped")).lines();
         let mut shell = Self { typed, said, all: Vec::new(), _shell: shell, folder };
         if shell.try_type("exec 2>&1; ip link set lo up").await != Some((0, String::new())) {
-            eprintln!("NOT TESTED: no namespaces for processes and networks: {:?}", shell.all);
+            skip(format!("this process may not create namespaces for processes and networks: {:?}", shell.all));
             return None;
         }
         Some(shell)

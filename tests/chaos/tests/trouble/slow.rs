@@ -77,7 +77,7 @@ fn leaders_leave_a_node_behind_a_slow_line_and_come_back() {
         .and_then(|()| start(Shape { on_wire: true, ..shape(folder.path()) }));
     let mut cluster = match started {
         Ok(cluster) => cluster,
-        Err(why) => return eprintln!("NOT TESTED: a wire between network namespaces: {why}"),
+        Err(why) => return kontiki_tests::skip::skip(format!("it needs a wire between network namespaces: {why}")),
     };
     // On this thread only: another one would be in another network.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");

@@ -107,7 +107,9 @@ async fn what_fails_during_an_installation_is_repaired_by_itself() {
     let _said = Said(folder.path());
     let possible = Disk::create(folder.path().join("tried"), 16).map(drop);
     if let Err(why) = &possible {
-        eprintln!("NOT TESTED: power cuts, the process is killed instead: {why}");
+        kontiki_tests::skip::skip(format!(
+            "its power cuts need file systems of their own, so the process is killed instead: {why}"
+        ));
     }
     let disk_mib = possible.is_ok().then_some(DISK_MIB);
     // A second for what there is: a quarter of the rate is left while clients write.
