@@ -62,8 +62,8 @@ impl Election {
     /// Waits until this candidate leads. Dropping the future withdraws it. Fails as [`crate::Lock::acquire`] does.
     pub async fn campaign(&self, value: impl Into<Bytes>) -> Result<Term, Error> {
         let place = self.0.join(value.into()).await?;
-        place.turn().await?;
-        Ok(Term(place))
+        let waited = place.turn().await;
+        Ok(Term(place.keep_if(waited).await?.0))
     }
 
     /// Follows who leads: `None` while there is no candidate. A leader that has died is named until its TTL is over.

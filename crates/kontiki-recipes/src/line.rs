@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions, WatchOptions, WriteBatch};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::calls::{AGAIN_AFTER, home, passes};
 use crate::mirror::{Mirror, next_update};
@@ -24,6 +24,8 @@ use crate::tenancy::Tenancy;
 
 /// The default TTL: a third of it outlasts an election of the store.
 const TTL: Duration = Duration::from_secs(10);
+/// How long an error is held back while its place leaves the line. After that, leaving continues in the background.
+const LEAVING_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// See the module.
 #[derive(Clone, Debug)]
@@ -108,6 +110,18 @@ impl Place {
                 Ok(false) => {}
                 Err(error) if passes(&error) || error.kind() == ErrorKind::Version => sleep(AGAIN_AFTER).await,
                 Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Returns the place if a step of waiting has succeeded. Otherwise it leaves the line before it returns the error, because a
+    /// program that then exits would block the others for a TTL.
+    pub(crate) async fn keep_if<T>(self, waited: Result<T, Error>) -> Result<(Self, T), Error> {
+        match waited {
+            Ok(value) => Ok((self, value)),
+            Err(error) => {
+                let _ = timeout(LEAVING_TIME_MAX, self.tenancy.end()).await;
+                Err(error)
             }
         }
     }

@@ -54,8 +54,8 @@ impl Lock {
     /// `ErrorKind::LeaseEnded` if this waiter was not heard for a TTL.
     pub async fn acquire(&self) -> Result<Held, Error> {
         let place = self.0.join(Bytes::new()).await?;
-        place.turn().await?;
-        Ok(Held(place))
+        let waited = place.turn().await;
+        Ok(Held(place.keep_if(waited).await?.0))
     }
 
     /// As [`Lock::acquire`], but returns `None` if another holds the lock or waits for it.
@@ -66,8 +66,13 @@ impl Lock {
     /// As [`Lock::acquire`], but returns `None` after it has waited in the line for this long.
     pub async fn acquire_within(&self, patience: Duration) -> Result<Option<Held>, Error> {
         let place = self.0.join(Bytes::new()).await?;
-        let waited = if patience.is_zero() { None } else { timeout(patience, place.turn()).await.ok().transpose()? };
-        if waited.is_some() || place.is_first().await? {
+        let waited = if patience.is_zero() { None } else { timeout(patience, place.turn()).await.ok() };
+        let is_first = match waited {
+            Some(waited) => waited.map(|()| true),
+            None => place.is_first().await,
+        };
+        let (place, is_first) = place.keep_if(is_first).await?;
+        if is_first {
             return Ok(Some(Held(place)));
         }
         place.tenancy.end().await.map(|()| None)
@@ -86,7 +91,7 @@ impl Held {
     }
 
     /// Waits until the lock may be lost: no renewal was answered for a TTL, or a caller has removed the holder. Unless it was
-    /// removed, no other holder has begun by then.
+    /// removed, no other holder has begun by then. If the cluster refuses the renewals, [`Held::release`] returns the reason.
     pub async fn lost(&self) {
         self.0.lost().await;
     }
