@@ -101,6 +101,46 @@ fn a_value_may_start_with_a_dash() {
 }
 
 #[test]
+fn every_key_and_value_may_start_with_a_dash() {
+    for line in [
+        "get -5",
+        "get -- -5x",
+        "put -5 v",
+        "put k v --if-value -5",
+        "put k v --if-value -5x --ttl 1s",
+        "delete -5",
+        "delete k --if-value -5",
+        "delete --prefix -5x",
+        "delete --range -5 -1x",
+        "scan --prefix -5x --count",
+        "scan --start -9 --end -5x",
+        "export --after -5x",
+        "watch -5",
+        "watch --prefix -5x --rows=true",
+        "lock -5 -- true",
+        "user grant anna read --prefix -5x",
+        "partition split --at -5x",
+        "partition merge --at -5x",
+        "server --boundaries -5x,m",
+        "restore --from b --data d --boundaries -5x",
+    ] {
+        let parsed = format!("{:?}", parse(line).expect(line).command);
+        assert!(parsed.contains("\"-5"), "{line}: {parsed}");
+    }
+    with_dashed_values(LowArgs::command(), true).debug_assert();
+}
+
+#[test]
+fn an_option_is_not_taken_for_a_forgotten_value() {
+    for line in ["scan --prefix --count", "delete --prefix --all", "delete --range a --all", "scan --end -o json", "get --rwa"] {
+        assert_eq!(parse(line).expect_err(line).exit_code(), 2, "{line}");
+    }
+    let error = parse("put k v --if-value --ttl 1s").expect_err("no value");
+    assert!(error.to_string().contains("write --if-value=--ttl"), "{error}");
+    parse("put k v --if-value=--ttl").expect("the tip works");
+}
+
+#[test]
 fn a_switch_takes_a_value_as_in_programs_of_go() {
     let removes = |line: &str| match parse(line).expect(line).command {
         Task::Delete(args) => args.all,

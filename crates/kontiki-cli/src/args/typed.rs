@@ -1,5 +1,5 @@
 //! Parses the command line into [`LowArgs`], and accepts habits from other programs: empty variables, `--switch=true`,
-//! one dash before a long option.
+//! one dash before a long option, keys and values that begin with a dash.
 
 use std::ffi::{OsStr, OsString};
 
@@ -18,6 +18,8 @@ impl LowArgs {
     pub fn parse_typed(typed: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Self, clap::Error> {
         let typed: Vec<OsString> = typed.into_iter().map(Into::into).collect();
         let command = without_empty_variables(Self::command());
+        let takes_dashes = forgotten_value(&command, &typed).is_none();
+        let command = with_dashed_values(command, takes_dashes);
         let matches = command.clone().try_get_matches_from(&typed);
         let matches = match matches {
             Err(error) if error.kind() == ErrorKind::TooManyValues => {
@@ -59,6 +61,39 @@ fn without_empty_variables(command: Command) -> Command {
     command.mut_args(settle).mut_subcommands(without_empty_variables)
 }
 
+/// Whether an option takes a key or a value, which may be any text.
+fn takes_any_text(arg: &Arg) -> bool {
+    let name = arg.get_value_names().and_then(<[_]>::first);
+    !arg.is_positional() && name.is_some_and(|name| ["KEY", "KEYS", "PREFIX", "START", "VALUE"].contains(&name.as_str()))
+}
+
+/// Lets keys and values begin with a dash. A positional one must then be a number, so that a mistyped option is still refused.
+fn with_dashed_values(command: Command, in_options: bool) -> Command {
+    let settle = |arg: Arg| {
+        if arg.is_positional() {
+            return arg.allow_negative_numbers(true);
+        }
+        if in_options && takes_any_text(&arg) { arg.allow_hyphen_values(true) } else { arg }
+    };
+    command.mut_args(settle).mut_subcommands(|command| with_dashed_values(command, in_options))
+}
+
+/// Finds an option for a key or value that is followed by another option, as in `--prefix $EMPTY --count`, and returns both words.
+fn forgotten_value<'a>(command: &Command, typed: &'a [OsString]) -> Option<(&'a str, &'a str)> {
+    let options = options(command);
+    let is_option = |word: &str| {
+        let is_whole = word.starts_with("--") || word.len() == 2;
+        ["--", "-h", "--help"].contains(&word) || (is_whole && options.iter().any(|arg| is_typed_as(arg, word)))
+    };
+    let words: Vec<&str> = typed.iter().map(|word| word.to_str().unwrap_or_default()).collect();
+    words.iter().enumerate().take_while(|(_, word)| **word != "--").find_map(|(at, word)| {
+        let long = word.strip_prefix("--")?;
+        let arg = options.iter().find(|arg| arg.get_long() == Some(long) && takes_any_text(arg))?;
+        let values = words.iter().skip(at + 1).take(arg.get_value_names()?.len());
+        values.copied().find(|value| is_option(value)).map(|value| (*word, value))
+    })
+}
+
 /// Switches that take `=true` and `=false`, as those of programs in Go do. Help shows them as plain switches.
 fn with_values_of_switches(command: Command) -> Command {
     let settle = |arg: Arg| {
@@ -82,10 +117,13 @@ fn with_tips(mut error: clap::Error, command: &Command, typed: &[OsString]) -> c
         return error;
     }
     let words: Vec<&str> = typed.iter().skip(1).filter_map(|word| word.to_str()).take_while(|word| *word != "--").collect();
+    let mut tips = Vec::new();
+    if let Some((option, next)) = forgotten_value(command, typed).filter(|(option, _)| *option != "--range") {
+        tips.push(format!("if `{next}` is meant as the value, write {option}={next}"));
+    }
     let mut command = command.clone();
     command.build();
     let options = options(&command);
-    let mut tips = Vec::new();
     let wrong = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
     if let Some(arg) = options.iter().find(|arg| arg.to_string() == wrong)
         && let Some(variable) = arg.get_env().filter(|name| std::env::var_os(name).is_some())
