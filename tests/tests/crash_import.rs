@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "a test: it writes the files that are imported")]
 
 use std::fs;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -58,10 +59,11 @@ async fn noted_above(import: &mut Child, checkpoint: &Path, rows: u64) -> u64 {
     }
 }
 
+/// Its exit code as a shell reports it, standard output and standard error.
 async fn ended(import: Child) -> (Option<i32>, String, String) {
     let output = timeout(DEADLINE, import.wait_with_output()).await.expect("it ends").expect("own children can be waited for");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    (output.status.code(), text(&output.stdout), text(&output.stderr))
+    (output.status.code().or(output.status.signal().map(|signal| 128 + signal)), text(&output.stdout), text(&output.stderr))
 }
 
 async fn check(client: &Client, lines: u64) {
@@ -86,7 +88,7 @@ async fn an_interrupted_import_goes_on() {
     let mut import = start(&addrs, &file);
     let first = noted_above(&mut import, &checkpoint, 0).await;
     import.start_kill().expect("it can be killed");
-    assert_eq!(ended(import).await.0, None, "a signal ended it");
+    assert_eq!(ended(import).await.0, Some(128 + 9), "SIGKILL ended it");
     assert!(noted(&checkpoint).is_some_and(|rows| rows >= first && rows < LINES), "the checkpoint outlives the process");
 
     // SIGINT in the middle: it finishes what is under way, notes it, and says how to go on.

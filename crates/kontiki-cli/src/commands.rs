@@ -18,6 +18,7 @@ mod partition;
 mod recover;
 mod restore;
 mod server;
+mod systemd;
 mod txn;
 mod unheeded;
 mod user;
@@ -66,7 +67,10 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::DeleteRange(span) => keys::delete_range(&with_keys().await?, output, span).await,
         Task::Scan(scan) => keys::scan(&with_keys().await?, output, scan).await,
         Task::Watch { options, keys_only } => watch::run(&with_keys().await?, output, options, keys_only).await,
-        Task::Lock(name, asked) => lock::run(&with_keys().await?, output, name, asked).await,
+        Task::Lock(name, asked) => match lock::parent() {
+            None => lock::relay::run().await,
+            Some(relay) => lock::run(&with_keys().await?, output, name, asked, relay).await,
+        },
         Task::Lease(command) => lease::run(&with_keys().await?, output, command).await,
         Task::Import(import) => {
             // A mistake in the file is told at once, also when no node answers.

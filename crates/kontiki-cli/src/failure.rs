@@ -4,6 +4,9 @@ use std::error::Error as _;
 use std::fmt;
 
 use kontiki::{Error, ErrorKind};
+use nix::sys::signal::Signal;
+
+use crate::signals;
 
 /// Exit codes, as `--help` lists them. A code exists only where a script would act differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +33,7 @@ pub enum Exit {
     CannotRun = 126,
     /// The command of `lock` is not there, as shells have it.
     NoCommand = 127,
-    /// Stopped by a signal (128 + SIGINT, as shells have it).
+    /// Stopped by a signal. This is the code for SIGINT; [`Failure::code`] knows those of the others.
     Interrupted = 130,
 }
 
@@ -87,9 +90,19 @@ impl Failure {
         self
     }
 
+    /// The signal that has interrupted the command, if one has.
+    pub fn signal(&self) -> Option<Signal> {
+        signals::last().filter(|_| self.exit == Exit::Interrupted)
+    }
+
+    /// The exit code, as a shell reports it.
+    pub fn code(&self) -> u8 {
+        self.signal().map_or(self.exit as u8, signals::exit_code)
+    }
+
     /// As JSON, in one line.
     pub fn to_json(&self) -> String {
-        let error = serde_json::json!({ "kind": self.kind, "message": self.message, "exit_code": self.exit as u8 });
+        let error = serde_json::json!({ "kind": self.kind, "message": self.message, "exit_code": self.code() });
         serde_json::json!({ "error": error }).to_string()
     }
 }

@@ -15,19 +15,19 @@ use crate::failure::Failure;
 use crate::text::bare;
 use queue::Queue;
 
-/// The log of a server, once that has started.
-static OF_SERVER: OnceLock<Queue> = OnceLock::new();
-/// How long the end of a server waits for the reader of its log.
+/// The queue of a log that never blocks, once that has started.
+static QUEUE: OnceLock<Queue> = OnceLock::new();
+/// How long the end of the program waits for the reader of the queue.
 const READER_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Starts logging. The filter is a level, or targets with levels: `info,kontiki_raft=debug`. The log of a server never
-/// blocks its tasks.
-pub fn start(filter: &str, format: LogFormat, is_server: bool) -> Result<(), Failure> {
+/// Starts logging. The filter is a level, or targets with levels: `info,kontiki_raft=debug`. With `never_blocks`, a reader
+/// that stalls cannot hold up a server or the holder of a lock.
+pub fn start(filter: &str, format: LogFormat, never_blocks: bool) -> Result<(), Failure> {
     let parsed = EnvFilter::builder().parse(directives(filter)).map_err(|error| {
         Failure::usage(format!("the log filter `{filter}` does not parse ({error}); give a level (error, warn, info, debug, trace) or info,kontiki_raft=debug"))
     })?;
-    let queue = if is_server { Queue::start(io::stderr(), lost).ok() } else { None };
-    let writer = match queue.map(|queue| OF_SERVER.get_or_init(|| queue)) {
+    let queue = if never_blocks { Queue::start(io::stderr(), lost).ok() } else { None };
+    let writer = match queue.map(|queue| QUEUE.get_or_init(|| queue)) {
         Some(queue) => BoxMakeWriter::new(move || queue.clone()),
         None => BoxMakeWriter::new(io::stderr),
     };
@@ -60,7 +60,7 @@ fn lost(lines: u64) {
 /// Says something to the person, beside the results.
 pub fn say(text: &str) {
     let line = format!("{text}\n");
-    match OF_SERVER.get() {
+    match QUEUE.get() {
         Some(queue) => queue.push(line.as_bytes()),
         None => {
             let _ = io::stderr().write_all(line.as_bytes());
@@ -70,7 +70,7 @@ pub fn say(text: &str) {
 
 /// Waits for what is still to be written, but not for ever.
 pub fn finish() {
-    if let Some(queue) = OF_SERVER.get() {
+    if let Some(queue) = QUEUE.get() {
         queue.is_written_within(READER_PATIENCE);
     }
 }

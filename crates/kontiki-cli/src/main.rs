@@ -49,13 +49,23 @@ fn main() -> ExitCode {
         Err(error) => return refused(&error),
     };
     let format = low.global.output;
-    let code = exit_code(format, HighArgs::from_low(low).map_err(Stop::Failed).and_then(run));
+    let ended = HighArgs::from_low(low).map_err(Stop::Failed).and_then(run);
+    let signal = match &ended {
+        Err(Stop::Signalled(signal)) => Some(*signal),
+        Err(Stop::Failed(failure)) => failure.signal(),
+        _ => None,
+    };
+    let code = exit_code(format, ended);
     log::finish();
+    if let Some(signal) = signal.filter(|signal| signals::STOPPING.contains(signal)) {
+        signals::raise_default(signal);
+    }
     code
 }
 
 fn run(args: HighArgs) -> Result<(), Stop> {
-    log::start(&args.log, args.log_format, matches!(args.task, Task::Server(_)))?;
+    signals::start().map_err(|error| Failure::file("listening for signals", &error))?;
+    log::start(&args.log, args.log_format, matches!(args.task, Task::Server(_) | Task::Lock(..)))?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::file("starting the runtime", &error))?;
     let result = runtime.block_on(commands::run(args));
@@ -69,13 +79,14 @@ fn exit_code(format: OutputFormat, ended: Result<(), Stop>) -> ExitCode {
     let failure = match ended {
         Ok(()) | Err(Stop::ReaderGone) => return ExitCode::SUCCESS,
         Err(Stop::Exited(code)) => return ExitCode::from(code),
+        Err(Stop::Signalled(signal)) => return ExitCode::from(signals::exit_code(signal)),
         Err(Stop::Failed(failure)) => failure,
     };
     log::say(&match format {
         OutputFormat::Json => failure.to_json(),
         OutputFormat::Table => format!("kontiki: {failure}"),
     });
-    ExitCode::from(failure.exit as u8)
+    ExitCode::from(failure.code())
 }
 
 /// What clap has to say: help and version on stdout, mistakes on stderr; as JSON if JSON was asked for.

@@ -2,9 +2,14 @@
 //! head`) ends the program quietly.
 
 use std::io::{self, Write};
+use std::os::fd::AsFd as _;
 
 use comfy_table::{ContentArrangement, Table, presets};
 use kontiki::{Error, Row, Version};
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signal::Signal;
+use nix::sys::stat::{SFlag, fstat};
 use serde_json::{Map, Value};
 
 use crate::args::OutputFormat;
@@ -31,6 +36,8 @@ pub enum Stop {
     ReaderGone,
     /// The command that `lock` has run has ended with this code, and has said what there is to say.
     Exited(u8),
+    /// A signal has ended the command that `lock` has run.
+    Signalled(Signal),
     /// Anything else.
     Failed(Failure),
 }
@@ -66,6 +73,25 @@ pub fn line(text: &str) -> Result<(), Stop> {
 pub fn bytes(bytes: &[u8]) -> Result<(), Stop> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| Stop::of_stdout(&error))
+}
+
+/// Waits until standard output is a pipe or socket without a reader, as `tail -f` does. A write would find that out too, but
+/// there may never be one.
+pub async fn reader_gone() {
+    let wait = || {
+        let stdout = io::stdout();
+        let kind = fstat(stdout.as_fd()).map(|stat| SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT);
+        if kind != Ok(SFlag::S_IFIFO) && kind != Ok(SFlag::S_IFSOCK) {
+            return false;
+        }
+        // Errors and hangups are always reported, but on macOS only if some event is requested. This one never occurs on a pipe.
+        let mut polled = [PollFd::new(stdout.as_fd(), PollFlags::POLLRDBAND)];
+        while poll(&mut polled, PollTimeout::NONE) == Err(Errno::EINTR) {}
+        polled[0].revents().is_some_and(|events| events.intersects(PollFlags::POLLERR | PollFlags::POLLHUP))
+    };
+    if !tokio::task::spawn_blocking(wait).await.unwrap_or(false) {
+        std::future::pending::<()>().await;
+    }
 }
 
 /// A table without frames, as `ls -l` has it: easy on the eyes, and on awk.

@@ -1,30 +1,186 @@
-//! The signals by which people and supervisors end a command that runs until it is told.
+//! The signals by which people and supervisors control a command. `docs/command-line.md` has their table.
+//!
+//! No handler is installed. Every thread blocks the signals, and one thread receives them and passes them to the current
+//! listeners. A signal without a listener has its default effect. The process therefore keeps the dispositions that it
+//! was started with: it can still end by a signal, and the command of `lock` inherits what `nohup` has ignored.
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use crate::failure::Failure;
+use nix::sys::signal::Signal::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGVTALRM};
+use nix::sys::signal::{SigSet, Signal, raise};
+use tokio::sync::mpsc;
 
-/// SIGINT and SIGTERM, from the moment this exists.
-pub struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
+/// All signals that a command can listen for.
+pub const HANDLED: [Signal; 8] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM];
+/// The signals that ask a command to stop. After cleaning up, it ends by the same signal: only then does a shell end its loop.
+pub const STOPPING: [Signal; 3] = [SIGHUP, SIGINT, SIGTERM];
+/// Repetitions of a stopping signal within this time count once. `timeout` signals its child and then its process group.
+const REPEATED_WITHIN: Duration = Duration::from_millis(100);
+/// How long [`Signals::listen_with_deadline`] lets a command clean up.
+const CLEANUP_TIME: Duration = Duration::from_secs(3);
+/// Signals that wait for one listener. Further ones are dropped, as the kernel merges pending signals.
+const QUEUED_MAX: usize = 64;
+
+static STATE: Mutex<State> = Mutex::new(State { listeners: Vec::new(), last: None });
+
+struct State {
+    listeners: Vec<Listener>,
+    last: Option<Signal>,
 }
 
+struct Listener {
+    wanted: Vec<Signal>,
+    sender: mpsc::Sender<Received>,
+    has_deadline: bool,
+}
+
+/// A signal that has arrived.
+#[derive(Clone, Copy, Debug)]
+pub struct Received {
+    /// Which one.
+    pub signal: Signal,
+    /// Whether it is Ctrl-C or Ctrl-\, which the terminal has sent to the whole foreground process group.
+    pub is_typed: bool,
+}
+
+/// A listener. Its signals do not end the process until it is dropped.
+pub struct Signals(mpsc::Receiver<Received>);
+
 impl Signals {
-    /// Takes both from their default, which ends the process.
-    pub fn listen() -> Result<Self, Failure> {
-        let fail = |error| Failure::file("listening for signals", &error);
-        Ok(Self {
-            interrupt: signal(SignalKind::interrupt()).map_err(fail)?,
-            terminate: signal(SignalKind::terminate()).map_err(fail)?,
-        })
+    /// Listens for some of [`HANDLED`].
+    pub fn listen_for(wanted: &[Signal]) -> Self {
+        Self::register(wanted, false)
     }
 
-    /// The next one, by name.
-    pub async fn next(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.interrupt.recv() => "SIGINT",
-            _ = self.terminate.recv() => "SIGTERM",
+    /// Listens for [`STOPPING`].
+    pub fn listen() -> Self {
+        Self::register(&STOPPING, false)
+    }
+
+    /// Listens for [`STOPPING`] in a command that may block on its output. If the process still runs [`CLEANUP_TIME`] after
+    /// a signal, the signal ends it.
+    pub fn listen_with_deadline() -> Self {
+        Self::register(&STOPPING, true)
+    }
+
+    fn register(wanted: &[Signal], has_deadline: bool) -> Self {
+        let (sender, receiver) = mpsc::channel(QUEUED_MAX);
+        state().listeners.push(Listener { wanted: wanted.to_vec(), sender, has_deadline });
+        Self(receiver)
+    }
+
+    /// Waits for the next signal. Dropping the future loses none.
+    pub async fn next(&mut self) -> Received {
+        let Some(received) = self.0.recv().await else { return std::future::pending().await };
+        state().last = Some(received.signal);
+        received
+    }
+}
+
+fn state() -> MutexGuard<'static, State> {
+    STATE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The signal that a listener has taken last.
+pub fn last() -> Option<Signal> {
+    state().last
+}
+
+/// The exit code that shells report for a process that a signal has ended.
+pub fn exit_code(signal: Signal) -> u8 {
+    128 + signal as u8
+}
+
+/// Lets a signal have its default effect. Returns if the signal is ignored, as all are by the first process of a container.
+pub fn raise_default(signal: Signal) {
+    let only = SigSet::from(signal);
+    let _ = only.thread_unblock().and_then(|()| raise(signal));
+    let _ = only.thread_block();
+}
+
+/// Starts receiving signals. It must be called before any other thread is started, because threads inherit the mask.
+pub fn start() -> io::Result<()> {
+    let handled = SigSet::from_iter(HANDLED);
+    handled.thread_block()?;
+    let (source, ignored) = (Source::open(&handled)?, ignored());
+    std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
+        let mut previous = None::<(Signal, Instant)>;
+        loop {
+            let Some(received @ Received { signal, is_typed }) = source.next() else { continue };
+            // A script starts its background commands with SIGINT ignored, to protect them from Ctrl-C. It may still use `kill -INT`.
+            let is_ignored = ignored.contains(signal) && (signal != SIGINT || is_typed);
+            let is_repeated = previous.is_some_and(|(last, at)| last == signal && at.elapsed() < REPEATED_WITHIN);
+            if !is_ignored && !is_repeated {
+                previous = STOPPING.contains(&signal).then(|| (signal, Instant::now()));
+                deliver(received);
+            }
         }
+    })?;
+    Ok(())
+}
+
+fn deliver(received: Received) {
+    let (signal, mut is_wanted, mut has_deadline) = (received.signal, false, false);
+    let mut state = state();
+    state.listeners.retain(|listener| !listener.sender.is_closed());
+    for listener in state.listeners.iter().filter(|listener| listener.wanted.contains(&signal)) {
+        let _ = listener.sender.try_send(received);
+        is_wanted = true;
+        has_deadline |= listener.has_deadline;
+    }
+    drop(state);
+    if has_deadline {
+        std::thread::sleep(CLEANUP_TIME);
+    } else if is_wanted {
+        return;
+    }
+    raise_default(signal);
+    if has_deadline || std::process::id() == 1 {
+        std::process::exit(exit_code(signal).into());
+    }
+}
+
+/// The signals that the process was started to ignore. Linux queues them while they are blocked; other systems discard them.
+fn ignored() -> SigSet {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    HANDLED.into_iter().filter(|signal| mask.is_some_and(|mask| mask & (1 << (*signal as u32 - 1)) != 0)).collect()
+}
+
+#[cfg(target_os = "linux")]
+struct Source(nix::sys::signalfd::SignalFd);
+
+#[cfg(target_os = "linux")]
+impl Source {
+    fn open(signals: &SigSet) -> nix::Result<Self> {
+        use nix::sys::signalfd::{SfdFlags, SignalFd};
+        SignalFd::with_flags(signals, SfdFlags::SFD_CLOEXEC).map(Self)
+    }
+
+    fn next(&self) -> Option<Received> {
+        let info = self.0.read_signal().ok()??;
+        let signal = Signal::try_from(info.ssi_signo.cast_signed()).ok()?;
+        // A positive code means that the kernel has sent the signal, not a process.
+        Some(Received { signal, is_typed: matches!(signal, SIGINT | SIGQUIT) && info.ssi_code > 0 })
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+struct Source(SigSet);
+
+#[cfg(not(target_os = "linux"))]
+impl Source {
+    fn open(signals: &SigSet) -> nix::Result<Self> {
+        Ok(Self(*signals))
+    }
+
+    /// The sender is not known here. The terminal is assumed if this process is in its foreground.
+    fn next(&self) -> Option<Received> {
+        use nix::unistd::{getpgrp, tcgetpgrp};
+        let signal = self.0.wait().ok()?;
+        let is_foreground = || std::fs::File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()));
+        Some(Received { signal, is_typed: matches!(signal, SIGINT | SIGQUIT) && is_foreground() })
     }
 }

@@ -39,8 +39,9 @@ pub struct WatchArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Exits as the command does, which finds the fencing number in KONTIKI_LOCK_NUMBER; the number rises from holder to holder. If the lock may \
-be lost, the command gets SIGTERM, after --kill-after SIGKILL, and the exit code is 75. Unless standard input is a terminal, the signals \
-also reach the processes that the command has started. If kontiki itself is killed, the command runs on without the lock.")]
+be lost, the command gets SIGTERM, after --kill-after SIGKILL, and the exit code is 75. These signals reach all processes that the \
+command has started, and the lock is held until all of them have ended. It is also held while kontiki is suspended. If kontiki is killed, \
+the command is stopped in the same way.")]
 pub struct LockArgs {
     /// The name of the lock; its keys lie below NAME/.lock/
     pub name: String,
@@ -59,6 +60,9 @@ pub struct LockArgs {
     /// Give up at once if the lock is held, with exit code 1
     #[arg(long, conflicts_with = "wait")]
     pub no_wait: bool,
+    /// Release the lock when the command itself ends, and leave the processes that it has started running
+    #[arg(long)]
+    pub only_command: bool,
 }
 
 /// What `lease` does.

@@ -32,7 +32,7 @@ Exit codes:
   7    the namespace has reached its quota of bytes; nothing was written
   70   a bug in Kontiki
   75   a lock or a lease was lost
-  130  stopped by a signal
+  130  stopped by SIGINT; 128 plus the number of any other signal
 
 Keys and values:
   Text is taken exactly as typed, without escapes. Tables show bytes that are not printable as \\xNN.

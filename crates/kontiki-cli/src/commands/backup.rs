@@ -148,10 +148,11 @@ async fn begun(client: &Client, only: Option<&str>, base: Option<&Backup>, to: &
 async fn read(mut pages: impl Stream<Item = Result<Page, Error>> + Unpin, sender: mpsc::Sender<Page>) -> Result<(), Failure> {
     let bar = bar(None);
     let mut rows = 0;
+    let mut signals = crate::signals::Signals::listen_with_deadline();
     let ended = loop {
         let page = tokio::select! {
             page = pages.next() => page,
-            Ok(()) = tokio::signal::ctrl_c() => break Err(Failure::interrupted("interrupted")),
+            _ = signals.next() => break Err(Failure::interrupted("interrupted")),
         };
         let page = match page {
             None => break Ok(()),

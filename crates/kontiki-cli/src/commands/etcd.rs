@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use kontiki::{Certificates, Client, Dial, EtcdOptions, Pem, TcpDial};
 use kontiki_etcd::import::{self, Imported, Progress, Source, SourceOptions};
+use nix::sys::signal::Signal;
 use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -63,7 +64,9 @@ fn line(progress: &Progress, once: bool) -> (u8, String, Duration) {
 /// Imports until it is told to finish.
 pub async fn import(client: &Client, namespace: Option<&str>, output: Output, asked: EtcdImport) -> Result<(), Stop> {
     let (mut source, name) = (source(&asked)?, namespace.map_or_else(|| EtcdOptions::default().namespace, str::to_owned));
-    let (client, mut signals) = (client.pin_namespace(&name).await?, Signals::listen()?);
+    let client = client.pin_namespace(&name).await?;
+    // SIGHUP keeps its default effect: a terminal that closes must not finish the import.
+    let mut signals = Signals::listen_for(&[Signal::SIGINT, Signal::SIGTERM]);
     let (finish, is_following, mut told) = (CancellationToken::new(), AtomicBool::new(false), None::<(u8, Instant)>);
     let mut tell = |progress: Progress| {
         if !matches!(progress, Progress::Delayed(_)) {

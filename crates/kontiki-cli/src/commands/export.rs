@@ -4,7 +4,7 @@
 use std::io::IsTerminal as _;
 
 use bytes::Bytes;
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki::{Lifetime, Row};
 use kontiki_client::{Client, ScanOptions};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
@@ -16,6 +16,7 @@ use crate::failure::Failure;
 use crate::lasting::lifetimes;
 use crate::log::say;
 use crate::output::{Output, Stop};
+use crate::signals::Signals;
 use crate::text::for_shell;
 use crate::values::show_rows;
 
@@ -103,6 +104,7 @@ impl Sink {
 /// Exports, to the end or to the first failure.
 pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), Stop> {
     let mut sink = Sink::open(&export.target).await?;
+    let mut signals = Signals::listen_with_deadline();
     let pages = client.scan_pages(ScanOptions::range(export.span.start, export.span.end).level(export.level));
     let mut pages = std::pin::pin!(pages.and_then(async |page| {
         let lifetimes = lifetimes(client, page.rows.iter().map(|row| row.key.clone()).collect(), page.version).await?;
@@ -110,16 +112,16 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
     }));
     // Rows scroll by on a terminal: a bar would only be in their way.
     let bar = if sink.stdout && std::io::stdout().is_terminal() { indicatif::ProgressBar::hidden() } else { bar(None) };
-    let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c().fuse());
     let (mut version, mut leased) = (None, 0);
     let ended = loop {
         let (page, lifetimes) = tokio::select! {
+            biased;
+            _ = signals.next() => break Err(Failure::interrupted("interrupted")),
             page = pages.next() => match page {
                 None => break Ok(()),
                 Some(Ok(page)) => page,
                 Some(Err(error)) => break Err(Failure::from(error)),
             },
-            Ok(()) = &mut interrupted => break Err(Failure::interrupted("interrupted")),
         };
         version = Some(page.version);
         for row in page.rows {

@@ -29,6 +29,7 @@ use crate::failure::Failure;
 use crate::lasting::Kept;
 use crate::log::say;
 use crate::output::{Output, Stop};
+use crate::signals::Signals;
 use crate::values::show_rows;
 
 /// How often the checkpoint is written.
@@ -122,8 +123,8 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     let put = putter(client.clone(), import.patience);
     // An interrupted import waits for the puts that are under way; a second interruption ends it at once.
     let ended = tokio::select! {
-        ended = pump(&mut lines, &put, import.concurrency, &mut progress, interrupted()) => ended,
-        () = async { interrupted().await; interrupted().await } => Err(Failure::interrupted("interrupted twice")),
+        ended = pump(&mut lines, &put, import.concurrency, &mut progress, interrupted(1)) => ended,
+        () = interrupted(2) => Err(Failure::interrupted("interrupted twice")),
     };
     progress.bar.finish_and_clear();
     let rows = progress.acknowledged.rows - start.rows;
@@ -145,10 +146,13 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     )
 }
 
-async fn interrupted() {
-    if tokio::signal::ctrl_c().await.is_err() {
-        // Without a handler the signal ends the process by itself.
-        std::future::pending::<()>().await;
+/// Waits for this many stopping signals, counted from the call.
+fn interrupted(times: usize) -> impl Future<Output = ()> {
+    let mut signals = Signals::listen();
+    async move {
+        for _ in 0..times {
+            signals.next().await;
+        }
     }
 }
 

@@ -1,134 +1,92 @@
 //! `lock`: runs a command while a lock is held, and stops it before another holder can begin.
+//!
+//! ```text
+//!   shell ── kontiki lock (relay) ── supervisor ── command ── its descendants
+//!            passes signals on       holds the lock, in a session of its own
+//! ```
+//!
+//! A process that is stopped or killed can neither renew a lease nor stop a command. The lock is therefore held by a second
+//! process, which Ctrl-Z and signals to the job do not reach. If either of the two is killed, the other stops the command.
 
-use std::io::{self, IsTerminal as _};
-use std::os::unix::process::ExitStatusExt as _;
-use std::process::ExitStatus;
+mod job;
+mod processes;
+pub mod relay;
+
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
 use kontiki::{Client, ErrorKind};
 use kontiki_recipes::{Held, Lock};
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use nix::unistd::Pid;
-use tokio::process::{Child, Command};
-use tokio::signal::unix::{self, SignalKind};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::args::OutputFormat;
 use crate::args::coordination::LockArgs;
 use crate::failure::{Exit, Failure};
 use crate::log::say;
 use crate::output::{Output, Stop};
+use crate::signals::{self, Received, Signals};
+use job::{CHECK_EVERY, Job};
+use processes::Ended;
 
-/// The variable in which the command finds the fencing number.
-const NUMBER: &str = "KONTIKI_LOCK_NUMBER";
+/// The variable that makes this program the supervisor. It holds the process id of the relay.
+const PARENT: &str = "KONTIKI_LOCK_PARENT";
+/// The signal by which the relay reports Ctrl-C or Ctrl-\, which the command has already received from the terminal.
+const TYPED_INTERRUPT: Signal = Signal::SIGVTALRM;
 /// How long it waits before it says so.
 const TELL_AFTER: Duration = Duration::from_secs(1);
 /// For SIGKILL to take effect before the next holder begins.
 const KILL_TAKES: Duration = Duration::from_millis(500);
 /// For a place that is given up to leave the line. If that takes longer, its TTL ends it.
 const LEAVING_TAKES: Duration = Duration::from_millis(500);
-/// How often it looks whether the processes of a command have ended: only the first one can be waited for.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How long the release of a lost lock may take. Its answer explains the loss.
+const EXPLAINING_TAKES: Duration = Duration::from_secs(2);
 
-/// The signals that ask a program to stop.
-struct Signals([unix::Signal; 4]);
-
-impl Signals {
-    fn listen() -> io::Result<Self> {
-        let [a, b, c, d] =
-            [SignalKind::interrupt(), SignalKind::quit(), SignalKind::terminate(), SignalKind::hangup()].map(unix::signal);
-        Ok(Self([a?, b?, c?, d?]))
-    }
-
-    async fn next(&mut self) -> Signal {
-        let [interrupt, quit, terminate, hangup] = &mut self.0;
-        tokio::select! {
-            _ = interrupt.recv() => Signal::SIGINT,
-            _ = quit.recv() => Signal::SIGQUIT,
-            _ = terminate.recv() => Signal::SIGTERM,
-            _ = hangup.recv() => Signal::SIGHUP,
-        }
-    }
+/// The process id of the relay, if this process is the supervisor.
+pub fn parent() -> Option<Pid> {
+    std::env::var(PARENT).ok()?.parse().ok().map(Pid::from_raw)
 }
 
-/// The command that runs.
-struct Job {
-    child: Child,
-    /// Its process group, as a negative number. At a terminal, which only one group may read, its process alone.
-    group: Option<Pid>,
-}
-
-impl Job {
-    fn start(asked: &LockArgs, number: u64) -> Result<Self, Failure> {
-        let (program, args) = asked.command.split_first().ok_or_else(|| Failure::usage("no command; give one after --"))?;
-        let (mut command, has_group) = (Command::new(program), !io::stdin().is_terminal());
-        if has_group {
-            command.process_group(0);
-        }
-        let child = command.args(args).env(NUMBER, number.to_string()).spawn().map_err(|error| Failure {
-            exit: if error.kind() == io::ErrorKind::NotFound { Exit::NoCommand } else { Exit::CannotRun },
-            ..Failure::file(format!("running `{}`", program.display()), &error)
-        })?;
-        Ok(Self { group: child.id().filter(|_| has_group).map(|id| Pid::from_raw(-(id as i32))), child })
-    }
-
-    /// Whether there was a process to get it. `None` only asks that.
-    fn signal(&self, signal: Option<Signal>) -> bool {
-        let whom = self.group.or_else(|| self.child.id().map(|id| Pid::from_raw(id as i32)));
-        whom.is_some_and(|whom| kill(whom, signal).is_ok())
-    }
-
-    /// Passes on what it has not got from the terminal.
-    fn forward(&self, signal: Signal) {
-        if self.group.is_some() || !matches!(signal, Signal::SIGINT | Signal::SIGQUIT) {
-            self.signal(Some(signal));
-        }
-    }
-
-    async fn stop(mut self, kill_after: Duration) {
-        self.signal(Some(Signal::SIGTERM));
-        let ending = async {
-            let _ = self.child.wait().await;
-            while self.signal(None) {
-                sleep(LOOK_EVERY).await;
-            }
-        };
-        if timeout(kill_after, ending).await.is_err() {
-            self.signal(Some(Signal::SIGKILL));
-            let _ = self.child.wait().await;
-        }
-    }
-}
-
-/// Waits for the lock, runs the command, and exits as that does.
-pub async fn run(client: &Client, output: Output, name: Bytes, asked: LockArgs) -> Result<(), Stop> {
-    let mut signals = Signals::listen().map_err(|error| Failure::file("listening for signals", &error))?;
+/// Runs as the supervisor: waits for the lock, runs the command, and ends as that does.
+pub async fn run(client: &Client, output: Output, name: Bytes, asked: LockArgs, relay: Pid) -> Result<(), Stop> {
+    // Under another name, `killall kontiki` reaches only the relay.
+    #[cfg(target_os = "linux")]
+    let _ = nix::sys::prctl::set_name(c"lock-supervisor");
+    let mut signals = Signals::listen_for(&signals::HANDLED);
     let lock = Lock::new(client, &name).ttl(asked.ttl).delay(asked.kill_after.saturating_add(KILL_TAKES));
     let name = output.cell(&name);
-    let held = tokio::select! {
-        held = acquire(&lock, &asked, &name, output) => held?,
-        _ = signals.next() => {
-            sleep(LEAVING_TAKES).await;
-            return Err(Failure::interrupted(format!("interrupted while waiting for the lock `{name}`; the command has not run")).into());
+    let acquired = tokio::select! {
+        biased;
+        () = interrupted(&mut signals, relay) => None,
+        held = acquire(&lock, &asked, &name, output) => Some(held?),
+    };
+    let Some(held) = acquired else {
+        sleep(LEAVING_TAKES).await;
+        let message = format!("interrupted while waiting for the lock `{name}`; the command has not run");
+        return Err(Failure::interrupted(message).into());
+    };
+    let acquired_at = Instant::now();
+    let stop = match Job::start(&asked.command, held.number()) {
+        Err(failure) => Stop::Failed(failure),
+        Ok(job) => {
+            let mut supervisor = Supervisor { job, asked: &asked, name: &name, output, relay };
+            match supervisor.wait(&held, acquired_at, &mut signals).await {
+                Outcome::Ended(ended) => ended.into(),
+                Outcome::Lost { since } => return Err(supervisor.stop(held, since).await.into()),
+            }
         }
     };
-    let ended = match Job::start(&asked, held.number()) {
-        Ok(job) => supervise(job, &held, &mut signals, asked.kill_after).await,
-        Err(failure) => Err(failure),
-    };
-    let Some(ended) = ended.transpose() else {
-        let _ = timeout(LEAVING_TAKES, held.release()).await;
-        let why = format!("the cluster has not answered for {:?}, or another caller has ended its lease", asked.ttl);
-        return Err(lost(format!("the lock `{name}` was lost while the command ran, which is stopped: {why}")).into());
-    };
     if let Err(error) = held.release().await {
-        say(&format!("kontiki: the lock `{name}` was not released, and ends by its TTL: {error}"));
+        say(&format!("kontiki: the lock `{name}` was not released, and expires after its TTL: {error}"));
     }
-    let status = ended?;
-    let code = status.code().or(status.signal().map(|signal| 128 + signal));
-    Err(Stop::Exited(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)))
+    Err(stop)
+}
+
+/// Waits for a signal, or for the end of the relay.
+async fn interrupted(signals: &mut Signals, relay: Pid) {
+    while Pid::parent() == relay && timeout(CHECK_EVERY, signals.next()).await.is_err() {}
 }
 
 fn lost(message: String) -> Failure {
@@ -165,28 +123,101 @@ async fn acquire(lock: &Lock, asked: &LockArgs, name: &str, output: Output) -> R
     }
 }
 
-/// How the command has ended; `None` if the lock may have ended before.
-async fn supervise(
-    mut job: Job,
-    held: &Held,
-    signals: &mut Signals,
-    kill_after: Duration,
-) -> Result<Option<ExitStatus>, Failure> {
-    let mut lost = std::pin::pin!(held.lost());
-    loop {
-        tokio::select! {
-            biased;
-            () = &mut lost => break,
-            status = job.child.wait() => {
-                // After a pause of this process, the command's end may be noticed before the lock's.
-                if held.lost().now_or_never().is_some() {
-                    break;
-                }
-                return status.map(Some).map_err(|error| Failure::file("waiting for the command", &error));
+/// How the wait for a command has ended.
+enum Outcome {
+    /// The command and its processes have ended under the lock.
+    Ended(Ended),
+    /// The lock may be lost, at the earliest since this instant.
+    Lost { since: Instant },
+}
+
+/// A command that was started under the lock.
+struct Supervisor<'a> {
+    job: Job,
+    asked: &'a LockArgs,
+    name: &'a str,
+    output: Output,
+    relay: Pid,
+}
+
+impl Supervisor<'_> {
+    /// Passes signals on until all processes have ended or the lock may be lost.
+    async fn wait(&mut self, held: &Held, acquired_at: Instant, signals: &mut Signals) -> Outcome {
+        let mut lost = std::pin::pin!(held.lost());
+        let (mut checked_at, mut ended_at, mut interrupted_at) = (acquired_at, None, None::<Instant>);
+        let (mut has_explained, mut is_abandoned) = (self.output.format != OutputFormat::Table, false);
+        loop {
+            let is_over = self.job.is_over();
+            let result = self.job.ended().filter(|_| is_over || (self.asked.only_command && !is_abandoned));
+            // After a pause of this process, other events may be noticed before the timer of the lease fires.
+            if (result.is_some() || checked_at.elapsed() > 2 * CHECK_EVERY) && held.lost().now_or_never().is_some() {
+                break;
             }
-            signal = signals.next() => job.forward(signal),
+            if let Some(ended) = result {
+                return Outcome::Ended(ended);
+            }
+            checked_at = Instant::now();
+            if !is_abandoned && Pid::parent() != self.relay {
+                is_abandoned = true;
+                say(&format!("kontiki: killed while holding the lock `{}`; stopping the command", self.name));
+                self.job.stop(checked_at + self.asked.kill_after).await;
+                continue;
+            }
+            if self.job.ended().is_some() {
+                if ended_at.get_or_insert(checked_at).elapsed() >= TELL_AFTER && !std::mem::replace(&mut has_explained, true) {
+                    self.explain_waiting();
+                }
+                // Shells start background processes with SIGINT and SIGQUIT ignored.
+                if interrupted_at.take_if(|at| at.elapsed() >= self.asked.kill_after).is_some() {
+                    self.job.signal_all(Signal::SIGTERM);
+                }
+            }
+            tokio::select! {
+                biased;
+                () = &mut lost => break,
+                received = signals.next() => {
+                    if matches!(received.signal, Signal::SIGINT | Signal::SIGQUIT | TYPED_INTERRUPT) {
+                        interrupted_at.get_or_insert_with(Instant::now);
+                    }
+                    self.forward(received);
+                }
+                () = self.job.changed() => {}
+            }
+        }
+        Outcome::Lost { since: Instant::now().min(checked_at + CHECK_EVERY) }
+    }
+
+    fn explain_waiting(&mut self) {
+        let (name, left) = (self.name, self.job.show_processes());
+        say(&format!(
+            "kontiki: the command has ended; the lock `{name}` is held until the processes that it has started end: {left} \
+             (--only-command does not wait for them)"
+        ));
+    }
+
+    fn forward(&mut self, Received { signal, is_typed }: Received) {
+        match signal {
+            _ if is_typed || signal == TYPED_INTERRUPT => {}
+            Signal::SIGHUP | Signal::SIGINT | Signal::SIGQUIT | Signal::SIGTERM => self.job.signal_all(signal),
+            // These have a meaning for one program, and would kill the others.
+            _ => self.job.signal_command(signal),
         }
     }
-    job.stop(kill_after).await;
-    Ok(None)
+
+    /// Stops the command after the lock was lost, and finds out why it was.
+    async fn stop(mut self, held: Held, lost_since: Instant) -> Failure {
+        let (name, ttl) = (self.name, self.asked.ttl);
+        if !self.job.stop(lost_since + self.asked.kill_after).await {
+            // Dropping it would release what is left of the lease, and let the next holder begin sooner.
+            std::mem::forget(held);
+            let left = self.job.show_processes();
+            return lost(format!("the lock `{name}` was lost, and these processes of the command could not be killed: {left}"));
+        }
+        let why = match timeout(EXPLAINING_TAKES, held.release()).await {
+            Ok(Ok(())) => format!("another caller has removed it, or it could not be renewed for {ttl:?}"),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("the cluster has not answered for {ttl:?}"),
+        };
+        lost(format!("the lock `{name}` was lost while the command ran, which is stopped: {why}"))
+    }
 }

@@ -115,7 +115,7 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
         feed(chain, [source.id].into(), async |rows, took| fill(rows, &pinned, async |_| Ok(target.clone()), took).await);
     let filled = tokio::select! {
         filled = filling => filled,
-        Ok(()) = tokio::signal::ctrl_c() => Err(Failure::interrupted("interrupted")),
+        _ = async { crate::signals::Signals::listen().next().await } => Err(Failure::interrupted("interrupted")),
     };
     let rows = match filled {
         Ok(rows) => rows,

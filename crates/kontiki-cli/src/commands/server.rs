@@ -1,14 +1,16 @@
 //! `server`: runs a node until a signal asks it to stop. The first SIGINT or SIGTERM stops it cleanly; a second one
-//! does not wait.
+//! does not wait. SIGHUP, SIGUSR1 and SIGUSR2 do not stop it.
 
 use kontiki::{Error, HistoryOptions, Node, NodeOptions, SecurityOptions};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::Signal;
 
+use super::systemd::Notifier;
 use super::unheeded::{self, Given};
 use crate::failure::Failure;
 use crate::output::Stop;
 use crate::settings::{Credentials, Cut, ServerSettings};
-use crate::signals::Signals;
+use crate::signals::{Received, Signals};
 
 fn options(settings: ServerSettings) -> NodeOptions {
     let mut options = NodeOptions::default();
@@ -67,10 +69,23 @@ fn raise_open_files() {
     }
 }
 
+/// Logs the signals that log rotation and certificate renewal send to other servers, and which would otherwise end this one.
+async fn survive(mut signals: Signals) {
+    loop {
+        let signal = signals.next().await.signal;
+        tracing::info!(
+            "{signal} has no effect: the node keeps running; it rereads certificate files by itself, and its settings only at a start"
+        );
+    }
+}
+
 /// Runs a node.
 pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     raise_open_files();
-    let mut signals = Signals::listen()?;
+    let mut signals = Signals::listen_for(&[Signal::SIGINT, Signal::SIGTERM]);
+    tokio::spawn(survive(Signals::listen_for(&[Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2])));
+    let systemd = Notifier::from_environment();
+    systemd.send("STATUS=opening the data directory, or waiting to join a cluster");
     settings.doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
     unheeded::variables();
     let (replicas, is_cut) = (settings.replicas, settings.cut.is_some());
@@ -87,23 +102,25 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     let node = tokio::select! {
         started = Node::start(options) => started.map_err(by_flags)?,
         // A supervisor that stops a node while it waits for others stops it as any other.
-        name = signals.next() => {
+        Received { signal: name, .. } = signals.next() => {
             tracing::info!("{name}: ended before the node had started");
             return Ok(());
         }
     };
     tokio::spawn(unheeded::settled(node.client(), given));
     let name = tokio::select! {
-        name = signals.next() => name,
+        received = signals.next() => received.signal,
+        never = systemd.report_readiness(&node) => match never {},
         lost = node.lost() => {
             node.stop().await;
             return Err(Failure::from(lost).into());
         }
     };
+    systemd.send("STOPPING=1\nSTATUS=stopping");
     tracing::info!("{name}: stopping the node; a second one ends the process at once");
     tokio::select! {
         stopped = node.stop() => stopped,
-        name = signals.next() => {
+        Received { signal: name, .. } = signals.next() => {
             return Err(Failure::interrupted(format!("{name} again: ended before everything was flushed; the next start replays the log")).into());
         }
     }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use kontiki::{Client, ErrorKind, Event, Mark, Update, WatchOptions};
 use serde_json::{Map, Value, json};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use crate::args::OutputFormat;
 use crate::failure::Failure;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
+use crate::signals::Signals;
 
 /// How often JSON gets a mark while nothing is written: a kept mark must stay younger than the history.
 const QUIET_MARK_EVERY: Duration = Duration::from_secs(5);
@@ -24,15 +24,19 @@ struct Printer {
     /// When the last mark was printed.
     marked_at: Option<Instant>,
     is_stale: bool,
+    /// Whether the initial rows of `--rows` are being printed.
+    is_in_rows: bool,
 }
 
 impl Printer {
     fn print(&mut self, update: &Update) -> Result<(), Stop> {
         let mut lines = Vec::new();
+        self.is_in_rows |= update.restarts;
+        let ends_rows = update.age.is_some() && std::mem::take(&mut self.is_in_rows);
         if self.output.format == OutputFormat::Json {
             lines.extend(update.restarts.then(|| json!({ "type": "restart" }).to_string()));
             lines.extend(update.events.iter().map(|event| self.object(event).to_string()));
-            if !lines.is_empty() || self.marked_at.is_none_or(|at| at.elapsed() >= QUIET_MARK_EVERY) {
+            if !lines.is_empty() || ends_rows || self.marked_at.is_none_or(|at| at.elapsed() >= QUIET_MARK_EVERY) {
                 let age_ms = update.age.map(|age| age.as_millis() as u64);
                 lines.push(json!({ "type": "mark", "mark": update.mark.to_string(), "age_ms": age_ms }).to_string());
                 self.marked_at = Some(Instant::now());
@@ -42,7 +46,13 @@ impl Printer {
             lines.extend(update.events.iter().map(|event| self.line(event)));
             self.marked_at = Some(Instant::now());
         }
-        if lines.is_empty() { Ok(()) } else { output::line(&lines.join("\n")) }
+        if !lines.is_empty() {
+            output::line(&lines.join("\n"))?;
+        }
+        if ends_rows && self.output.format == OutputFormat::Table {
+            say("kontiki: all rows are printed; new writes follow");
+        }
+        Ok(())
     }
 
     /// Tells people what the lines cannot.
@@ -88,15 +98,16 @@ fn kind(event: &Event) -> &'static str {
     }
 }
 
-/// Prints until the watch fails or is interrupted.
+/// Prints until the watch fails, is interrupted, or loses its reader.
 pub async fn run(client: &Client, output: Output, options: WatchOptions, keys_only: bool) -> Result<(), Stop> {
-    let mut interrupts = signal(SignalKind::interrupt()).map_err(|error| Failure::file("listening for signals", &error))?;
-    let mut printer = Printer { output, keys_only, marked_at: None, is_stale: false };
+    let (mut signals, mut reader_gone) = (Signals::listen_with_deadline(), std::pin::pin!(output::reader_gone()));
+    let mut printer = Printer { output, keys_only, marked_at: None, is_stale: false, is_in_rows: false };
     let (mut watch, mut mark) = (client.watch(options), None::<Mark>);
     let failure = loop {
         let update = tokio::select! {
             biased;
-            _ = interrupts.recv() => break Failure::interrupted("interrupted"),
+            _ = signals.next() => break Failure::interrupted("interrupted"),
+            () = &mut reader_gone => return Err(Stop::ReaderGone),
             update = watch.next() => update,
         };
         match update {

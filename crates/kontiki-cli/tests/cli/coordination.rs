@@ -1,5 +1,6 @@
 //! `watch`, `put --ttl`, `lock` and `lease`, as a script uses them.
 
+use std::os::unix::process::ExitStatusExt as _;
 use std::process::Stdio;
 
 use nix::sys::signal::{Signal, kill};
@@ -40,16 +41,17 @@ impl Running {
         kill(Pid::from_raw(self.child.id().expect("it runs") as i32), signal).expect("own children can be signalled");
     }
 
-    /// Its exit code and standard error, once no process holds that open any more.
+    /// Its exit code as a shell reports it, and its standard error, once no process holds that open any more.
     async fn end(&mut self) -> (Option<i32>, String) {
         let (mut err, mut said) = (self.child.stderr.take().expect("piped"), String::new());
         timeout(DEADLINE, err.read_to_string(&mut said)).await.expect("all its processes end").expect("text");
-        (self.child.wait().await.expect("its own child").code(), said)
+        let status = self.child.wait().await.expect("its own child");
+        (status.code().or(status.signal().map(|signal| 128 + signal)), said)
     }
 }
 
 /// The leases, once there are so many.
-async fn leases(server: &Server, count: usize) -> Vec<Value> {
+pub(crate) async fn leases(server: &Server, count: usize) -> Vec<Value> {
     let until = Instant::now() + DEADLINE;
     loop {
         let listed: Value = serde_json::from_str(&server.ok(&["lease", "list", "-o", "json"]).await).expect("JSON");
@@ -100,7 +102,7 @@ async fn a_lock_runs_commands_in_turn_and_exits_as_they_do() {
     let mut leaving = Running::start(&server, &["lock", "job", "--ttl", "1h", "--", "true"]);
     leases(&server, 2).await;
     leaving.signal(Signal::SIGTERM);
-    assert_eq!(leaving.end().await.0, Some(130));
+    assert_eq!(leaving.end().await.0, Some(128 + 15));
     leases(&server, 1).await;
 
     let mut second = Running::start(&server, &script);

@@ -4,10 +4,12 @@
 
 mod coordination;
 mod imports;
+mod locks;
 mod names;
 mod namespaces;
 mod outputs;
 mod partitions;
+mod shell;
 mod signals;
 mod variables;
 

@@ -1,13 +1,17 @@
-//! Signals that come before a node serves.
+//! Signals, pipes and systemd, for every long-running command but `lock`.
 
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use tokio::net::UnixDatagram;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{DEADLINE, command, free_addr};
+use crate::shell::Shell;
+use crate::{DEADLINE, Server, command, free_addr};
 
 #[tokio::test]
 async fn a_server_that_waits_for_others_is_stopped_as_any_other() {
@@ -24,4 +28,112 @@ async fn a_server_that_waits_for_others_is_stopped_as_any_other() {
     kill(Pid::from_raw(child.id().expect("it runs") as i32), Signal::SIGTERM).expect("own children can be signalled");
     let status = timeout(DEADLINE, child.wait()).await.expect("it ends").expect("its own child");
     assert_eq!(status.code(), Some(0));
+}
+
+#[tokio::test]
+async fn a_server_outlives_the_signals_of_log_rotation() {
+    let addr = free_addr();
+    let mut server = Shell::start("", &format!("exec kontiki server --data data --listen {addr}"));
+    server.until(&addr).await;
+    for signal in [Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2] {
+        server.signal(signal);
+        server.until(&format!("{signal} has no effect")).await;
+    }
+    let (code, _, said) = crate::run(&mut command(&["--endpoints", &addr, "--timeout", "60s", "put", "k", "v"])).await;
+    assert_eq!(code, Some(0), "{said}");
+    server.signal(Signal::SIGTERM);
+    assert_eq!(server.end().await.code(), Some(0));
+}
+
+/// Waits for a notification that contains a text, and returns those before it.
+async fn notified(systemd: &UnixDatagram, text: &str) -> String {
+    let (mut before, mut buffer) = (String::new(), [0; 4096]);
+    loop {
+        let size = timeout(DEADLINE, systemd.recv(&mut buffer)).await.expect(text).expect("a datagram");
+        match String::from_utf8_lossy(&buffer[..size]) {
+            message if message.contains(text) => return before,
+            message => before += &message,
+        }
+    }
+}
+
+#[tokio::test]
+async fn systemd_hears_that_a_node_is_ready_only_once_it_has_a_majority() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (socket, addrs) = (folder.path().join("notify"), [free_addr(), free_addr()]);
+    let systemd = UnixDatagram::bind(&socket).expect("a socket");
+    let member = |id: usize| {
+        let (members, addr) = (format!("1={},2={}", addrs[0], addrs[1]), &addrs[id - 1]);
+        format!("exec kontiki server --data data --node-id {id} --listen {addr} --members {members} --log error")
+    };
+    let mut first = Shell::start("", &format!("NOTIFY_SOCKET={} {}", socket.display(), member(1)));
+    let early = notified(&systemd, "STATUS=not ready: ").await;
+    assert!(!early.contains("READY=1"), "{early}");
+    let _second = Shell::start("", &member(2));
+    notified(&systemd, "READY=1").await;
+    first.signal(Signal::SIGTERM);
+    notified(&systemd, "STOPPING=1").await;
+    assert_eq!(first.end().await.code(), Some(0));
+}
+
+#[tokio::test]
+async fn a_watch_ends_when_its_reader_does() {
+    let server = Server::start(&[], &[], Stdio::null()).await;
+    server.ok(&["put", "ready", "yes"]).await;
+    let mut pipeline = Shell::start(&server.addr, "set -o pipefail; kontiki watch ready --rows | head -n 1");
+    pipeline.until("ready  yes").await;
+    assert_eq!(pipeline.end().await.code(), Some(0));
+}
+
+#[tokio::test]
+async fn a_watch_prints_its_mark_and_ends_by_the_signal_that_stops_it() {
+    let server = Server::start(&[], &[], Stdio::null()).await;
+    for signal in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM] {
+        let mut watch = Shell::start(&server.addr, "exec kontiki watch --rows");
+        watch.until("all rows are printed").await;
+        watch.signal(signal);
+        watch.until("to go on, add --after").await;
+        assert_eq!(watch.end().await.signal(), Some(signal as i32));
+    }
+}
+
+#[tokio::test]
+async fn a_watch_under_nohup_outlives_a_hangup() {
+    let server = Server::start(&[], &[], Stdio::null()).await;
+    let mut watch = Shell::start(&server.addr, "exec nohup kontiki watch --rows");
+    watch.until("all rows are printed").await;
+    watch.signal(Signal::SIGHUP);
+    server.ok(&["put", "later", "v"]).await;
+    watch.until("later").await;
+    watch.signal(Signal::SIGTERM);
+    assert_eq!(watch.end().await.signal(), Some(Signal::SIGTERM as i32));
+}
+
+#[tokio::test]
+async fn a_command_whose_reader_stalls_still_ends_by_sigterm() {
+    let server = Server::start(&[], &[], Stdio::null()).await;
+    let mut put = Shell::start(&server.addr, "printf %500000s | kontiki put large --value-file -");
+    assert!(put.end().await.success());
+    for line in ["watch --rows -o json", "export", "scan -o json"] {
+        let mut stalled = Shell::start(&server.addr, &format!("exec kontiki {line}"));
+        stalled.until("large").await;
+        stalled.signal(Signal::SIGTERM);
+        assert_eq!(stalled.status().await.signal(), Some(Signal::SIGTERM as i32), "{line}");
+    }
+}
+
+#[tokio::test]
+async fn an_import_notes_its_progress_at_every_stopping_signal() {
+    let server = Server::start(&[], &[], Stdio::null()).await;
+    for signal in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM] {
+        let mut import = Shell::start(&server.addr, "exec kontiki import - --state state");
+        import.write(&format!("{{\"key\":\"{signal}\",\"value\":\"v\"}}\n"));
+        let until = Instant::now() + DEADLINE;
+        while server.run(&["get", signal.as_str()]).await.0 != Some(0) {
+            assert!(Instant::now() < until, "the row is not imported");
+        }
+        import.signal(signal);
+        import.until("1 row put and noted").await;
+        assert_eq!(import.end().await.signal(), Some(signal as i32));
+    }
 }

@@ -1,0 +1,181 @@
+//! Starts, finds and reaps the processes of `lock`.
+
+use std::ffi::{CString, OsString};
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+
+use nix::errno::Errno;
+use nix::spawn::{PosixSpawnAttr, PosixSpawnFileActions, PosixSpawnFlags, posix_spawnp};
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::Pid;
+
+use super::PARENT;
+use crate::output::Stop;
+
+/// How a process has ended.
+#[derive(Clone, Copy, Debug)]
+pub enum Ended {
+    /// With an exit code.
+    Code(u8),
+    /// By a signal.
+    Signal(Signal),
+}
+
+impl From<Ended> for Stop {
+    fn from(ended: Ended) -> Self {
+        match ended {
+            Ended::Code(code) => Self::Exited(code),
+            Ended::Signal(signal) => Self::Signalled(signal),
+        }
+    }
+}
+
+/// A child process.
+pub struct Child {
+    /// Its id.
+    pub pid: Pid,
+    /// How it has ended, once [`Child::reap`] has found that.
+    pub ended: Option<Ended>,
+}
+
+impl Child {
+    /// Starts a program with one more variable and with exactly the given signals blocked. The standard library is not used,
+    /// because it would pass on the mask of this process.
+    pub fn spawn(words: &[OsString], (name, value): (&str, String), blocked: &SigSet, has_group: bool) -> io::Result<Self> {
+        let words = words.iter().map(|word| CString::new(word.as_bytes())).collect::<Result<Vec<_>, _>>()?;
+        let program = words.first().ok_or(io::ErrorKind::InvalidInput)?;
+        let inherited = std::env::vars_os().filter(|(other, _)| other != name && other != PARENT);
+        let variables = inherited.chain([(name.into(), value.into())]);
+        let variables = variables.map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()));
+        let variables = variables.collect::<Result<Vec<_>, _>>()?;
+        let mut flags = PosixSpawnFlags::POSIX_SPAWN_SETSIGMASK | PosixSpawnFlags::POSIX_SPAWN_SETSIGDEF;
+        flags.set(PosixSpawnFlags::POSIX_SPAWN_SETPGROUP, has_group);
+        let mut attributes = PosixSpawnAttr::init()?;
+        attributes.set_flags(flags)?;
+        attributes.set_pgroup(Pid::from_raw(0))?;
+        attributes.set_sigmask(blocked)?;
+        // Every Rust program ignores SIGPIPE, which other programs do not expect.
+        attributes.set_sigdefault(&Signal::SIGPIPE.into())?;
+        let pid = posix_spawnp(program, &PosixSpawnFileActions::init()?, &attributes, &words, &variables)?;
+        Ok(Self { pid, ended: None })
+    }
+
+    /// Reaps this child if it has ended, and all other children that have. Returns whether any child is left.
+    pub fn reap(&mut self) -> bool {
+        loop {
+            let (pid, ended) = match waitpid(None::<Pid>, Some(WaitPidFlag::WNOHANG)) {
+                Ok(WaitStatus::Exited(pid, code)) => (pid, Ended::Code(code as u8)),
+                Ok(WaitStatus::Signaled(pid, signal, _)) => (pid, Ended::Signal(signal)),
+                Ok(_) => return true,
+                Err(Errno::ECHILD) => {
+                    self.ended.get_or_insert(Ended::Code(u8::MAX));
+                    return false;
+                }
+                // A real-time signal has ended a child. `nix` has no name for those, and does not say which child it was.
+                Err(_) if !exists(self.pid) => (self.pid, Ended::Code(u8::MAX)),
+                Err(_) => continue,
+            };
+            if pid == self.pid {
+                self.ended.get_or_insert(ended);
+            }
+        }
+    }
+}
+
+/// Whether a process exists, or for a negative id a process group.
+pub fn exists(pid: Pid) -> bool {
+    nix::sys::signal::kill(pid, None) != Err(Errno::ESRCH)
+}
+
+/// Makes this process the parent of all descendants whose own parent ends, so that none can get out of sight. Returns whether
+/// the system can do that.
+#[cfg(target_os = "linux")]
+pub fn adopt_orphans() -> bool {
+    nix::sys::prctl::set_child_subreaper(true).is_ok()
+}
+
+/// Only Linux lets a process adopt orphans.
+#[cfg(not(target_os = "linux"))]
+pub fn adopt_orphans() -> bool {
+    false
+}
+
+/// A row of the system's process table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Process {
+    /// Its id.
+    pub pid: Pid,
+    /// Its parent.
+    pub parent: Pid,
+    /// Its process group.
+    pub group: Pid,
+}
+
+/// All processes of the system, or none if they cannot be listed.
+pub fn table() -> Vec<Process> {
+    if cfg!(target_os = "linux") { from_proc() } else { from_ps() }.unwrap_or_default()
+}
+
+fn from_proc() -> Option<Vec<Process>> {
+    // The /proc of another PID namespace uses other ids.
+    if std::fs::read_link("/proc/self").ok()?.to_str()? != std::process::id().to_string() {
+        return None;
+    }
+    let pids = std::fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok());
+    Some(pids.filter_map(|pid| parse_stat(&std::fs::read(format!("/proc/{pid}/stat")).ok()?)).collect())
+}
+
+/// Parses `PID (NAME) STATE PARENT GROUP ...`, where the name may contain any bytes.
+fn parse_stat(stat: &[u8]) -> Option<Process> {
+    let stat = String::from_utf8_lossy(stat);
+    parse_ids(stat.split(' ').take(1).chain(stat.rsplit_once(')')?.1.split_whitespace().skip(1)))
+}
+
+fn from_ps() -> Option<Vec<Process>> {
+    let listed = std::process::Command::new("/bin/ps").args(["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="]).output().ok()?;
+    Some(String::from_utf8_lossy(&listed.stdout).lines().filter_map(|line| parse_ids(line.split_whitespace())).collect())
+}
+
+fn parse_ids<'a>(mut words: impl Iterator<Item = &'a str>) -> Option<Process> {
+    let mut next = || words.next()?.parse().ok().map(Pid::from_raw);
+    Some(Process { pid: next()?, parent: next()?, group: next()? })
+}
+
+/// The processes that `is_root` selects, and all their descendants. Parents come before their children.
+pub fn trees(table: Vec<Process>, is_root: impl Fn(&Process) -> bool) -> Vec<Process> {
+    let (mut found, mut others): (Vec<_>, Vec<_>) = table.into_iter().partition(is_root);
+    let mut next = 0;
+    while let Some(parent) = found.get(next).map(|process| process.pid) {
+        found.extend(others.extract_if(.., |process| process.parent == parent));
+        next += 1;
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn process(pid: i32, parent: i32, group: i32) -> Process {
+        Process { pid: Pid::from_raw(pid), parent: Pid::from_raw(parent), group: Pid::from_raw(group) }
+    }
+
+    #[test]
+    fn the_name_of_a_process_may_contain_any_bytes() {
+        assert_eq!(parse_stat(b"12 (a) S 1 2 \xff\n) R 7 9 3 0"), Some(process(12, 7, 9)));
+        assert_eq!(parse_stat(b""), None);
+    }
+
+    #[test]
+    fn descendants_are_found_in_any_group_and_strangers_are_not() {
+        let table = vec![process(2, 9, 2), process(5, 1, 5), process(6, 5, 5), process(7, 1, 5), process(9, 6, 9)];
+        let found = trees(table, |process| process.parent.as_raw() == 5);
+        assert_eq!(found, [process(6, 5, 5), process(9, 6, 9), process(2, 9, 2)]);
+    }
+
+    #[test]
+    fn the_table_lists_this_process() {
+        assert!(table().contains(&Process { pid: Pid::this(), parent: Pid::parent(), group: nix::unistd::getpgrp() }));
+    }
+}

@@ -1,0 +1,74 @@
+//! The process that the user has started. It starts the supervisor, passes signals on to it, and ends as it does.
+
+use std::ffi::OsString;
+
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::unistd::Pid;
+use tokio::signal::unix::{self, SignalKind};
+use tokio::time::sleep;
+
+use super::job::CHECK_EVERY;
+use super::processes::{self, Child, Ended, Process};
+use super::{PARENT, TYPED_INTERRUPT, lost};
+use crate::failure::Failure;
+use crate::output::Stop;
+use crate::signals::{self, Signals};
+
+/// How often SIGKILL is sent to the processes that a killed supervisor has left behind.
+const KILL_ROUNDS_MAX: usize = 50;
+
+/// Runs this program again with the same arguments, as the supervisor.
+pub async fn run() -> Result<(), Stop> {
+    let mut signals = Signals::listen_for(&signals::HANDLED);
+    let mut exits = unix::signal(SignalKind::child()).map_err(|error| Failure::file("listening for signals", &error))?;
+    // A shell that runs this program with `exec` hands over its own children.
+    let strangers: Vec<Pid> = descendants(&[]).iter().map(|process| process.pid).collect();
+    processes::adopt_orphans();
+    let mut words: Vec<OsString> = std::env::args_os().collect();
+    if let (Some(program), Ok(path)) = (words.first_mut(), std::env::current_exe()) {
+        *program = path.into();
+    }
+    // A command that reads the terminal from the background stops its whole process group, which the supervisor may not have left yet.
+    let blocked = SigSet::from_iter(signals::HANDLED) | Signal::SIGTTIN | Signal::SIGTTOU;
+    let mut supervisor = Child::spawn(&words, (PARENT, Pid::this().to_string()), &blocked, false)
+        .map_err(|error| Failure::file("starting the supervisor of the lock", &error))?;
+    let ended = loop {
+        supervisor.reap();
+        if let Some(ended) = supervisor.ended {
+            break ended;
+        }
+        tokio::select! {
+            _ = exits.recv() => {}
+            received = signals.next() => {
+                let _ = kill(supervisor.pid, if received.is_typed { TYPED_INTERRUPT } else { received.signal });
+            }
+        }
+    };
+    match ended {
+        Ended::Signal(signal) if !signals::STOPPING.contains(&signal) && kill_orphans(&mut supervisor, &strangers).await => {
+            Err(lost(format!("{signal} has ended the process that held the lock, so the command was killed")).into())
+        }
+        ended => Err(ended.into()),
+    }
+}
+
+fn descendants(strangers: &[Pid]) -> Vec<Process> {
+    let this = Pid::this();
+    processes::trees(processes::table(), |process| process.parent == this && !strangers.contains(&process.pid))
+}
+
+/// Kills the processes that this one has adopted from the supervisor. Returns whether there were any.
+async fn kill_orphans(supervisor: &mut Child, strangers: &[Pid]) -> bool {
+    for round in 0..KILL_ROUNDS_MAX {
+        let orphans = descendants(strangers);
+        if orphans.is_empty() {
+            return round > 0;
+        }
+        for orphan in orphans {
+            let _ = kill(orphan.pid, Signal::SIGKILL);
+        }
+        sleep(CHECK_EVERY).await;
+        supervisor.reap();
+    }
+    true
+}
