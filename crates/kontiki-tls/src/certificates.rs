@@ -12,6 +12,7 @@ use rustls::sign::CertifiedKey;
 
 use crate::issue::Issued;
 use crate::line::config;
+use crate::signature::USABLE_KEYS;
 use crate::x509::Parsed;
 
 /// The contents of the usual three files. A part that is not needed is `None`.
@@ -110,8 +111,7 @@ pub(crate) fn identity(pem: &Issued) -> Result<Arc<CertifiedKey>, Error> {
     }
     let key = PrivateKeyDer::from_pem_slice(tidy(&pem.key).as_bytes())
         .map_err(|_| config("the private key has no whole block -----BEGIN PRIVATE KEY-----; give it in PEM"))?;
-    let key = any_supported_type(&key)
-        .map_err(|_| config("the private key cannot be used; give RSA of 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519"))?;
+    let key = any_supported_type(&key).map_err(|_| config(format!("the private key cannot be used; give {USABLE_KEYS}")))?;
     let parsed: Result<Vec<_>, _> = chain.iter().map(|der| Parsed::from_der(der)).collect();
     let parsed = parsed.map_err(|error| config(format!("the certificate is no valid X.509: {error}; issue it again")))?;
     let own = key.public_key().and_then(|public| parsed.iter().position(|one| one.public_key == public.as_ref()));

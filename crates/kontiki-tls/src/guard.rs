@@ -81,6 +81,7 @@ pub trait Guard: Send + Sync + 'static {
 
     /// Answers a handshake; `members` are the addresses of the cluster's nodes. Never fails because of the client's
     /// certificate: in TLS 1.3 the client would learn of that after its first request, and take a write for ambiguous.
+    /// An error of the kind `PermissionDenied` says what the operator can correct.
     fn accept(&self, io: Box<dyn Io>, members: Vec<String>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>>;
 
     /// The credential that it shows.

@@ -19,6 +19,8 @@ use crate::x509::sha256;
 pub const NODE_HOST: &str = "node.kontiki.internal";
 /// Begins the URI by which a node's own certificate names its data directory.
 pub(crate) const STORE_URI: &str = "kontiki:node:";
+/// Begins the common name of an authority that follows from a secret.
+pub(crate) const AUTHORITY_NAME: &str = "Kontiki authority";
 /// The common name in the certificate of a token.
 pub(crate) const TOKEN_NAME: &str = "Kontiki token";
 pub(crate) const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -56,7 +58,7 @@ pub(crate) fn derive_key(seed: &[u8; 32], purpose: &str) -> Result<KeyPair, Erro
 
 /// The name of an authority follows from its key, so that a token needs only that.
 pub(crate) fn authority_name(public_key: &[u8]) -> String {
-    format!("Kontiki authority {}", Fingerprint(sha256(public_key)))
+    format!("{AUTHORITY_NAME} {}", Fingerprint(sha256(public_key)))
 }
 
 fn named(common_name: &str) -> DistinguishedName {
@@ -68,6 +70,8 @@ fn named(common_name: &str) -> DistinguishedName {
 fn authority(public_key: &[u8]) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = named(&authority_name(public_key));
+    // A machine without a clock of its own starts in 1970.
+    params.not_before = date_time_ymd(1970, 1, 1);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params.use_authority_key_identifier_extension = true;

@@ -4,6 +4,9 @@
 //!   guard         the seam: wraps a connection, and says what its other end has proven
 //!   tls           the guard of production: handshakes, renewal
 //!   verify        whether a certificate is that of a node or of a user
+//!   chain         the paths of signatures from a certificate to the listed authorities
+//!   path          what the certificates on one path allow
+//!   names         name constraints         signature   one signature, and weak keys
 //!   certificates  PEM files, replaceable while they are in use
 //!   secret token  one line of text each
 //!   issue         makes certificates       x509   reads them       line   the text of secrets and tokens
@@ -13,10 +16,14 @@
 //! default is neither read nor set.
 
 mod certificates;
+mod chain;
 mod guard;
 mod issue;
 mod line;
+mod names;
+mod path;
 mod secret;
+mod signature;
 mod tls;
 mod token;
 mod verify;

@@ -1,5 +1,9 @@
 //! Real handshakes in memory, with good and bad credentials; and the parsers under random input.
 
+mod chains;
+mod forge;
+mod openssl;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -155,7 +159,7 @@ fn a_certificate_without_its_key_proves_nothing() {
     let thief = node(Credentials { certificates: Some(Certificates::of(loaded)), ..of_secret(secret(1)) }, 0);
     let honest = node(of_secret(secret(1)), 0);
     for (from, to) in [(&thief, &honest), (&honest, &thief)] {
-        assert!(meet(from, to).unwrap_err().contains("BadSignature"));
+        assert!(meet(from, to).unwrap_err().contains("does not belong to the key that has signed the handshake"));
     }
 }
 
@@ -177,6 +181,12 @@ fn only_nodes_accept_an_expired_node_and_only_for_a_week() {
         Tls::new(as_node(files(), || day(5))).err().unwrap().message(),
         "the certificate of this node expired 8 days ago; replace it"
     );
+}
+
+#[test]
+fn nodes_with_a_secret_accept_each_other_while_their_clocks_say_1970() {
+    let [one, other] = [(); 2].map(|()| Tls::new(as_node(of_secret(secret(1)), || 5000)).unwrap());
+    assert!(matches!(meet(&one, &other).unwrap().caller, Caller::Node { .. }));
 }
 
 #[test]

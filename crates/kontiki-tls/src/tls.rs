@@ -18,7 +18,8 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError, ServerConfig, SignatureScheme,
+    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError, ServerConfig,
+    SignatureScheme,
 };
 use tokio::io::BufReader;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -27,6 +28,8 @@ use crate::certificates::{self, Certificates, Loaded};
 use crate::guard::{Credentials, Guard, Io, Own, READ_BUFFER_BYTES};
 use crate::issue::{DAY_MS, Holder, NODE_HOST, YEAR_MS};
 use crate::line::config;
+use crate::path::Usage;
+use crate::signature::check_key;
 use crate::verify::Trust;
 use crate::x509::Parsed;
 
@@ -146,23 +149,25 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock) -> 
     let now_ms = wall_ms();
     let identity = identity(credentials, files, now_ms)?;
     let chain = identity.as_ref().map_or(&[][..], |identity| &identity.cert);
-    let key = chain.first().and_then(|der| Parsed::from_der(der).ok()).map(|leaf| leaf.fingerprint());
+    let leaf = chain.first().and_then(|der| Parsed::from_der(der).ok());
+    let (key, is_from_file) = (leaf.as_ref().map(Parsed::fingerprint), files.is_some_and(|files| files.identity.is_some()));
     let mut node_names = credentials.node_names.clone();
     if credentials.secret.is_some() && !node_names.is_empty() {
         // While a cluster changes from a secret to files, it has nodes of both kinds.
         node_names.push(NODE_HOST.to_owned());
     }
-    let trust = Trust::new(&trusted(credentials, files)?, &node_names, key.filter(|_| credentials.node.is_some()))?;
+    let mut trust = Trust::new(&trusted(credentials, files)?, &node_names, key.filter(|_| credentials.node.is_some()))?;
     if credentials.node.is_some() {
+        trust.own_hosts = leaf.filter(|_| is_from_file).map(|leaf| leaf.hosts).unwrap_or_default();
         trust.check_node(chain, &[], now_ms).map_err(|why| config(format!("the certificate of this node {why}")))?;
     }
     let hosts: Vec<_> = credentials.node.iter().flat_map(|node| &node.addrs).map(|addr| host_of(addr)).collect();
     let is_named = credentials.node.is_some() && trust.is_named_for(chain, &hosts);
     let own = Own {
-        key: key.filter(|_| files.is_some_and(|files| files.identity.is_some())),
+        key: key.filter(|_| is_from_file),
         expires_ms: match &credentials.token {
             Some(token) => token.key()?.expires_ms,
-            None => trust.expires_ms(chain),
+            None => trust.expires_ms(chain, if credentials.node.is_some() { Usage::Server } else { Usage::Client }),
         },
         authority: trust.secret_authority().unwrap_or_default().to_vec(),
         warning: None,
@@ -207,7 +212,7 @@ impl Guard for Tls {
         let built = self.current();
         async move {
             let server = built.server.clone().ok_or_else(|| io::Error::other("only a node accepts connections"))?;
-            let stream = TlsAcceptor::from(server).accept(io).await?;
+            let stream = TlsAcceptor::from(server).accept(io).await.map_err(explain_to_node)?;
             let hosts: Vec<_> = members.iter().map(|addr| host_of(addr)).collect();
             let Verifier { trust, wall_ms } = built.verifier.as_ref();
             let proof = trust.prove(stream.get_ref().1.peer_certificates().unwrap_or_default(), &hosts, wall_ms());
@@ -238,10 +243,44 @@ fn explain(addr: &str, error: io::Error) -> io::Error {
             io::ErrorKind::Unsupported,
             format!("{addr} speaks no TLS; start that node with a secret or certificate, or connect without any"),
         ),
+        Some(rustls::Error::AlertReceived(AlertDescription::ProtocolVersion)) => {
+            (io::ErrorKind::PermissionDenied, format!("{addr} does not speak TLS 1.3; allow that version there"))
+        }
         Some(other) => (io::ErrorKind::PermissionDenied, format!("the TLS handshake with {addr} failed: {other}")),
         None => return io::Error::new(error.kind(), format!("the connection ended in the TLS handshake: {error}")),
     };
     io::Error::new(kind, Denial::UntrustedNode.because(why))
+}
+
+/// Puts a handshake that has failed at a node into words. The kind is `PermissionDenied` if the cause lies in the
+/// certificates or the version of TLS, which the operator can correct.
+fn explain_to_node(error: io::Error) -> io::Error {
+    use AlertDescription::{BadCertificate, CertificateExpired, CertificateUnknown, UnknownCA, UnsupportedCertificate};
+    use rustls::PeerIncompatible::{SupportedVersionsExtensionRequired, Tls12NotOfferedOrEnabled};
+    let why = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(why))) => format!("the caller's certificate {why}"),
+        Some(rustls::Error::AlertReceived(UnknownCA)) => {
+            "the caller does not trust the authority of this node's certificate; give \
+            it that authority, and append intermediate certificates to the node's file"
+                .to_owned()
+        }
+        Some(rustls::Error::AlertReceived(CertificateExpired)) => {
+            "the caller has refused this node's certificate as expired; replace it, or check the clocks".to_owned()
+        }
+        Some(rustls::Error::AlertReceived(BadCertificate | CertificateUnknown | UnsupportedCertificate)) => {
+            "the caller has refused this node's certificate; its own error message says why".to_owned()
+        }
+        Some(rustls::Error::PeerIncompatible(SupportedVersionsExtensionRequired | Tls12NotOfferedOrEnabled)) => {
+            "the caller does not speak TLS 1.3; allow that version there".to_owned()
+        }
+        _ => return error,
+    };
+    io::Error::new(io::ErrorKind::PermissionDenied, why)
+}
+
+/// Ends a handshake with a sentence that completes "the certificate ...".
+fn refusal(why: String) -> rustls::Error {
+    CertificateError::Other(OtherError(Arc::new(config(why)))).into()
 }
 
 /// What rustls asks during a handshake.
@@ -261,13 +300,11 @@ type Signed = Result<HandshakeSignatureValid, rustls::Error>;
 impl Verifier {
     /// Checks that the other end holds the key of its certificate.
     fn check_signature(&self, message: &[u8], certificate: &[u8], signature: &DigitallySignedStruct) -> Signed {
-        let key = Parsed::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?.public_key;
-        verify_tls13_signature_with_raw_key(
-            message,
-            &key.into(),
-            signature,
-            &self.trust.provider.signature_verification_algorithms,
-        )
+        let algorithms = &self.trust.provider.signature_verification_algorithms;
+        let leaf = Parsed::from_der(certificate).map_err(|error| refusal(format!("is no valid X.509: {error}")))?;
+        check_key(&leaf, algorithms.all).map_err(refusal)?;
+        verify_tls13_signature_with_raw_key(message, &leaf.public_key.into(), signature, algorithms)
+            .map_err(|_| refusal("does not belong to the key that has signed the handshake; give the two of one pair".to_owned()))
     }
 }
 
@@ -283,7 +320,7 @@ impl ServerCertVerifier for Verifier {
         let chain: Vec<_> = [leaf].into_iter().chain(above).cloned().collect();
         match self.trust.check_node(&chain, &[&name.to_str()], (self.wall_ms)()) {
             Ok(()) => Ok(ServerCertVerified::assertion()),
-            Err(why) => Err(CertificateError::Other(OtherError(Arc::new(config(why)))).into()),
+            Err(why) => Err(refusal(why)),
         }
     }
 

@@ -1,53 +1,58 @@
-//! Decides what a certificate proves. rustls and webpki check signatures and chains; this file adds the roles.
+//! Decides what a certificate proves. `chain` and `path` decide whether it is trusted; this file adds the roles.
 //!
 //! ```text
 //!   trusted for a server, and named as a node ──> node
 //!   trusted for a client                      ──> the user that it names
 //!   else                                      ──> only its key, which may be that of a token
 //! ```
+//!
+//! Roles follow from the common name too, and from text in any kind of alternative name, whereas a name constraint
+//! covers one kind of field. So a name gives a role only if the constraints also allow what it looks like.
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use kontiki_types::access::{Caller, Fingerprint, Proof, ROOT, check_user_name, relative_time};
-use kontiki_types::{ClusterId, Error, StoreId, key};
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use kontiki_types::access::{Caller, Fingerprint, Proof, ROOT, check_user_name};
+use kontiki_types::{ClusterId, Error, StoreId};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use rustls::{CertificateError, RootCertStore};
-use x509_cert::Version;
-use x509_cert::der::{Encode as _, EncodeValue};
-use x509_cert::ext::pkix::NameConstraints;
+use rustls::pki_types::CertificateDer;
 
+use crate::chain;
 use crate::issue::{DAY_MS, NODE_HOST, STORE_URI, TOKEN_NAME, authority_name};
 use crate::line::config;
-use crate::x509::Parsed;
+use crate::names::{Name, Verdict};
+use crate::path::{Path, Usage, check_verdict, is_for};
+use crate::x509::{Parsed, quoted};
 
-/// Nodes accept each other's certificates for this long after their end: the cluster keeps its majorities while an
-/// operator replaces them.
+/// Nodes accept each other for this long after the first certificate of a path has expired: the cluster keeps its
+/// majorities while an operator replaces it.
 const GRACE_MS: u64 = 7 * DAY_MS;
 /// Names of one certificate that are tried as users: they travel with each forwarded call.
 const USER_NAMES_MAX: usize = 8;
-
-#[derive(Clone, Copy)]
-enum Usage {
-    Server,
-    Client,
-}
 
 /// The authorities that one end trusts, and the names of nodes.
 pub(crate) struct Trust {
     pub provider: Arc<CryptoProvider>,
     authorities: Vec<Parsed>,
-    roots: Arc<RootCertStore>,
-    /// `None` if no trusted certificate may sign others.
-    clients: Option<Arc<dyn ClientCertVerifier>>,
     node_names: Vec<String>,
     /// The key of this end, if it is a node.
     own_node: Option<Fingerprint>,
+    /// The hosts in the certificate of this end, if it is a node with certificate files.
+    pub own_hosts: Vec<String>,
+}
+
+/// A certificate, and those that were sent with it.
+struct Presented {
+    leaf: Parsed,
+    above: Vec<Parsed>,
+}
+
+impl Presented {
+    fn read(chain: &[CertificateDer<'_>]) -> Result<Self, String> {
+        let (leaf, above) = chain.split_first().ok_or("is missing")?;
+        let leaf = Parsed::from_der(leaf).map_err(|error| format!("is no valid X.509: {error}"))?;
+        Ok(Self { leaf, above: above.iter().filter_map(|der| Parsed::from_der(der).ok()).collect() })
+    }
 }
 
 impl Trust {
@@ -57,19 +62,11 @@ impl Trust {
         own_node: Option<Fingerprint>,
     ) -> Result<Self, Error> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let mut roots = RootCertStore::empty();
-        let mut authorities = Vec::new();
-        for (der, parsed) in trusted.iter().filter_map(|der| Some((der, Parsed::from_der(der).ok()?))) {
-            // webpki lets every trust anchor sign.
-            roots.add_parsable_certificates(parsed.may_sign().then(|| der.clone()));
-            authorities.push(parsed);
-        }
+        let authorities: Vec<_> = trusted.iter().filter_map(|der| Parsed::from_der(der).ok()).collect();
         if authorities.is_empty() {
             return Err(config("there is no authority by which to recognise the nodes; give its certificate (--tls-ca) as well"));
         }
-        let roots = Arc::new(roots);
-        let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build().ok();
-        Ok(Self { provider, authorities, roots, clients, node_names: node_names.to_vec(), own_node })
+        Ok(Self { provider, authorities, node_names: node_names.to_vec(), own_node, own_hosts: Vec::new() })
     }
 
     /// The first authority that follows from a secret.
@@ -77,19 +74,78 @@ impl Trust {
         self.authorities.iter().find(|one| one.common_name == Some(authority_name(one.raw_key()))).map(Parsed::raw_key)
     }
 
-    /// The earliest end in a chain, its authority included.
-    pub(crate) fn expires_ms(&self, chain: &[CertificateDer<'_>]) -> Option<u64> {
-        let chain: Vec<_> = chain.iter().filter_map(|der| Parsed::from_der(der).ok()).collect();
-        let above = self.authorities.iter().filter(|authority| chain.iter().any(|one| one.is_issued_by(authority)));
-        chain.iter().map(|one| one.expires_ms).chain(above.map(|authority| authority.expires_ms).max()).min()
+    /// When a chain expires, its authorities included.
+    pub(crate) fn expires_ms(&self, chain: &[CertificateDer<'_>], usage: Usage) -> Option<u64> {
+        let presented = Presented::read(chain).ok()?;
+        let path_expires_ms =
+            self.paths(&presented).and_then(|paths| first_valid(&paths, |path| path.check(usage).map(|()| path.expires_ms())));
+        // A client need not trust the authority of its own certificate.
+        path_expires_ms.ok().or_else(|| presented.above.iter().chain([&presented.leaf]).map(|one| one.expires_ms).min())
     }
 
     /// Checks that a chain is that of a node, reached at one of `hosts`. The error completes "the certificate ...".
     pub(crate) fn check_node(&self, chain: &[CertificateDer<'_>], hosts: &[&str], now_ms: u64) -> Result<(), String> {
-        let leaf = leaf(chain)?;
-        self.check_server(&leaf, chain, now_ms)?;
-        if self.names_a_node(&leaf, hosts) {
+        let presented = Presented::read(chain)?;
+        first_valid(&self.paths(&presented)?, |path| self.check_node_path(path, hosts, now_ms))
+    }
+
+    /// What a client has proven by holding the key of this chain. `hosts` are those of the members.
+    pub(crate) fn prove(&self, chain: &[CertificateDer<'_>], hosts: &[&str], now_ms: u64) -> Proof {
+        let Ok(presented) = Presented::read(chain) else { return Proof::of(Caller::Anonymous) };
+        let (leaf, key) = (&presented.leaf, presented.leaf.fingerprint());
+        if leaf.common_name.as_deref() == Some(TOKEN_NAME) {
+            return Proof::of(Caller::Key(key));
+        }
+        let as_node = |path: &Path<'_>| {
+            self.check_node_path(path, hosts, now_ms)?;
+            let store = leaf.uris.iter().find_map(|uri| ClusterId::parse(uri.strip_prefix(STORE_URI)?)).map(|id| StoreId(id.0));
+            let flaw = path.check_dates(now_ms, 0).err().map(|why| format!("the certificate {why}"));
+            Ok(Proof { flaw, until_ms: Some(path.expires_ms() + GRACE_MS), ..Proof::of(Caller::Node { key, store }) })
+        };
+        let as_user = |path: &Path<'_>| {
+            path.check_dates(now_ms, 0)?;
+            path.check(Usage::Client)?;
+            Ok(Proof { until_ms: Some(path.expires_ms()), ..Proof::of(Caller::Certified(self.user_names(path)?)) })
+        };
+        let is_meant_as_node = (self.is_own(leaf) || self.names_of_node(leaf, hosts).next().is_some())
+            && leaf.extensions.as_ref().is_ok_and(|extensions| is_for(extensions, Usage::Server));
+        let proof = self.paths(&presented).and_then(|paths| match is_meant_as_node.then(|| first_valid(&paths, as_node)) {
+            Some(as_node) => as_node.or_else(|why| first_valid(&paths, as_user).map_err(|_| why)),
+            None => first_valid(&paths, as_user),
+        });
+        proof.unwrap_or_else(|why| Proof { flaw: Some(format!("the caller's certificate {why}")), ..Proof::of(Caller::Key(key)) })
+    }
+
+    /// Whether a client that dials one of `hosts` takes the chain for that of a node, by its names.
+    pub(crate) fn is_named_for(&self, chain: &[CertificateDer<'_>], hosts: &[&str]) -> bool {
+        Presented::read(chain).is_ok_and(|presented| self.names_of_node(&presented.leaf, hosts).next().is_some())
+    }
+
+    /// Checks that a chain is trusted for a usage, whatever it names.
+    #[cfg(test)]
+    pub(crate) fn check_chain(&self, chain: &[CertificateDer<'_>], usage: Usage, now_ms: u64) -> Result<(), String> {
+        let presented = Presented::read(chain)?;
+        first_valid(&self.paths(&presented)?, |path| path.check_dates(now_ms, 0).and_then(|()| path.check(usage)))
+    }
+
+    /// The paths to the listed authorities. The one that expires last is first.
+    fn paths<'a>(&'a self, presented: &'a Presented) -> Result<Vec<Path<'a>>, String> {
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        let mut paths = chain::paths(&presented.leaf, &presented.above, &self.authorities, algorithms)?;
+        paths.sort_by_key(|path| std::cmp::Reverse(path.expires_ms()));
+        Ok(paths)
+    }
+
+    fn check_node_path(&self, path: &Path<'_>, hosts: &[&str], now_ms: u64) -> Result<(), String> {
+        path.check_dates(now_ms, if self.own_node.is_some() { GRACE_MS } else { 0 })?;
+        path.check(Usage::Server)?;
+        let leaf = path.certificates[0];
+        if self.is_own(leaf) {
             return Ok(());
+        }
+        let as_node: Vec<_> = self.names_of_node(leaf, hosts).collect();
+        if !as_node.is_empty() {
+            return first_valid(&as_node, |name| self.check_role_name(path, name, true));
         }
         let names = leaf.names().take(USER_NAMES_MAX).map(|name| quoted(name)).collect::<Vec<_>>().join(", ");
         Err(if self.node_names.is_empty() {
@@ -102,154 +158,70 @@ impl Trust {
         })
     }
 
-    /// What a client has proven by holding the key of this chain. `hosts` are those of the members.
-    pub(crate) fn prove(&self, chain: &[CertificateDer<'_>], hosts: &[&str], now_ms: u64) -> Proof {
-        let Ok(leaf) = leaf(chain) else { return Proof::of(Caller::Anonymous) };
-        let key = leaf.fingerprint();
-        if leaf.common_name.as_deref() == Some(TOKEN_NAME) {
-            return Proof::of(Caller::Key(key));
+    /// Without `node_names`, a certificate for the key of this node is that of a node, whatever it names.
+    fn is_own(&self, leaf: &Parsed) -> bool {
+        self.node_names.is_empty() && self.own_node == Some(leaf.fingerprint())
+    }
+
+    /// The names that make a certificate that of a node.
+    fn names_of_node<'a>(&'a self, leaf: &'a Parsed, hosts: &'a [&str]) -> impl Iterator<Item = &'a String> {
+        let by_pattern = leaf.names().filter(|name| self.node_names.iter().any(|pattern| matches(pattern, name)));
+        let is_member = move |name: &&String| *name == NODE_HOST || hosts.iter().any(|host| covers(name, host));
+        by_pattern.chain(leaf.hosts.iter().filter(|_| self.node_names.is_empty()).filter(is_member))
+    }
+
+    /// The names under which a certificate may be a user. Only the exact common name makes it `root`.
+    fn user_names(&self, path: &Path<'_>) -> Result<Vec<String>, String> {
+        let leaf = path.certificates[0];
+        let is_root = leaf.common_name.as_deref() == Some(ROOT);
+        let names = leaf.names().map(|name| name.to_ascii_lowercase()).filter(|name| is_root || name != ROOT);
+        let names: Vec<_> = names.filter(|name| check_user_name(name).is_ok()).take(USER_NAMES_MAX).collect();
+        if names.is_empty() {
+            let name = quoted(leaf.names().next().map_or("", String::as_str));
+            return Err(format!("names {name}, which no user can be called; give it a common name of a-z 0-9 . _ -"));
         }
-        if self.names_a_node(&leaf, hosts) && self.check_server(&leaf, chain, now_ms).is_ok() {
-            let store = leaf.uris.iter().find_map(|uri| ClusterId::parse(uri.strip_prefix(STORE_URI)?)).map(|id| StoreId(id.0));
-            let flaw = check_dates(&leaf, now_ms).err().map(|why| format!("the certificate {why}"));
-            return Proof { flaw, until_ms: Some(leaf.expires_ms + GRACE_MS), ..Proof::of(Caller::Node { key, store }) };
+        let check = |name: &String| self.check_role_name(path, name, name == ROOT);
+        first_valid(&names, check)?;
+        Ok(names.into_iter().filter(|name| check(name).is_ok()).collect())
+    }
+
+    /// Checks that the name constraints on a path allow a name from which a role follows.
+    ///
+    /// They say nothing about a name without a dot, or about one of a form that they do not mention. Such a name counts,
+    /// but it does not give all rights if the authority could not have certified the hosts of this node: that authority
+    /// was made for something other than this cluster.
+    fn check_role_name(&self, path: &Path<'_>, text: &str, gives_all_rights: bool) -> Result<(), String> {
+        let name = Name::by_appearance(text);
+        let is_single_label = matches!(&name, Name::Dns(name) if !name.contains('.'));
+        for (authority, constraints) in path.constrained() {
+            let verdict = match constraints.judge(&name) {
+                Verdict::NotPermitted if is_single_label => Verdict::Unconstrained,
+                verdict => verdict,
+            };
+            check_verdict(verdict, &name, authority)?;
+            let of_host = |host: &String| constraints.judge(&Name::by_appearance(host));
+            if gives_all_rights
+                && verdict == Verdict::Unconstrained
+                && !self.own_hosts.iter().any(|host| of_host(host) == Verdict::Permitted)
+                && let Some(host) = self.own_hosts.iter().find(|host| of_host(host) != Verdict::Unconstrained)
+            {
+                return Err(format!(
+                    "names {}, which would give it all rights, but the name constraints of the authority {} leave out the node {}; \
+                     use the authority of the nodes",
+                    quoted(text),
+                    authority.shown(),
+                    quoted(host)
+                ));
+            }
         }
-        match self.check_chain(&leaf, chain, Usage::Client, now_ms).and_then(|()| user_names(&leaf)) {
-            Ok(names) => Proof { until_ms: Some(leaf.expires_ms), ..Proof::of(Caller::Certified(names)) },
-            Err(why) => Proof { flaw: Some(format!("the caller's certificate {why}")), ..Proof::of(Caller::Key(key)) },
-        }
-    }
-
-    /// Whether a client that dials one of `hosts` takes the chain for that of a node, by its names.
-    pub(crate) fn is_named_for(&self, chain: &[CertificateDer<'_>], hosts: &[&str]) -> bool {
-        leaf(chain).is_ok_and(|leaf| self.has_node_name(&leaf, hosts))
-    }
-
-    fn names_a_node(&self, leaf: &Parsed, hosts: &[&str]) -> bool {
-        self.has_node_name(leaf, hosts) || self.node_names.is_empty() && self.own_node == Some(leaf.fingerprint())
-    }
-
-    fn has_node_name(&self, leaf: &Parsed, hosts: &[&str]) -> bool {
-        if !self.node_names.is_empty() {
-            return leaf.names().any(|name| self.node_names.iter().any(|pattern| matches(pattern, name)));
-        }
-        let is_for = |host: &&str| leaf.hosts.iter().any(|name| covers(name, host));
-        leaf.hosts.iter().any(|name| name == NODE_HOST) || hosts.iter().any(is_for)
-    }
-
-    fn check_server(&self, leaf: &Parsed, chain: &[CertificateDer<'_>], now_ms: u64) -> Result<(), String> {
-        let has_grace = self.own_node.is_some() && (leaf.expires_ms..leaf.expires_ms + GRACE_MS).contains(&now_ms);
-        self.check_chain(leaf, chain, Usage::Server, if has_grace { leaf.expires_ms.saturating_sub(1) } else { now_ms })
-    }
-
-    fn check_chain(&self, leaf: &Parsed, chain: &[CertificateDer<'_>], usage: Usage, now_ms: u64) -> Result<(), String> {
-        check_dates(leaf, now_ms)?;
-        // A self-signed certificate that is listed as an authority vouches for itself.
-        if self.authorities.iter().any(|authority| authority.certificate == leaf.certificate) {
-            return Ok(());
-        }
-        let (now, algorithms) = (UnixTime::since_unix_epoch(Duration::from_millis(now_ms)), self.algorithms());
-        let checked = match usage {
-            _ if leaf.certificate.tbs_certificate.version == Version::V1 => self.check_version_1(leaf),
-            Usage::Client => match &self.clients {
-                Some(clients) => clients.verify_client_cert(&chain[0], &chain[1..], now).map(drop),
-                None => Err(CertificateError::UnknownIssuer.into()),
-            },
-            Usage::Server => ParsedCertificate::try_from(&chain[0])
-                .and_then(|parsed| verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, &chain[1..], now, algorithms)),
-        };
-        checked.map_err(|error| explain(leaf, usage, &error))
-    }
-
-    fn algorithms(&self) -> &'static [&'static dyn rustls::pki_types::SignatureVerificationAlgorithm] {
-        self.provider.signature_verification_algorithms.all
-    }
-
-    /// `openssl x509 -req` without extensions makes certificates of version 1, which webpki does not read. One counts if
-    /// an authority without name constraints has signed it directly.
-    fn check_version_1(&self, leaf: &Parsed) -> Result<(), rustls::Error> {
-        let signed = &leaf.certificate;
-        let body = signed.tbs_certificate.to_der().map_err(|_| CertificateError::BadEncoding)?;
-        let has_signed = |authority: &Parsed| {
-            let issuer = &authority.certificate.tbs_certificate;
-            let kinds = (value(&issuer.subject_public_key_info.algorithm), value(&signed.signature_algorithm));
-            let mut fitting = self
-                .algorithms()
-                .iter()
-                .filter(|one| one.public_key_alg_id().as_ref() == kinds.0 && one.signature_alg_id().as_ref() == kinds.1);
-            leaf.is_issued_by(authority)
-                && authority.may_sign()
-                && matches!(issuer.get::<NameConstraints>(), Ok(None))
-                && fitting.any(|one| one.verify_signature(authority.raw_key(), &body, signed.signature.raw_bytes()).is_ok())
-        };
-        let is_valid = signed.tbs_certificate.extensions.is_none() && self.authorities.iter().any(has_signed);
-        if is_valid { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) }
+        Ok(())
     }
 }
 
-/// The DER of a value without its tag and length.
-fn value(of: &impl EncodeValue) -> Vec<u8> {
-    let mut buffer = [0; 256];
-    let mut writer = x509_cert::der::SliceWriter::new(&mut buffer);
-    of.encode_value(&mut writer).and_then(|()| writer.finish()).map(<[u8]>::to_vec).unwrap_or_default()
-}
-
-fn leaf(chain: &[CertificateDer<'_>]) -> Result<Parsed, String> {
-    Parsed::from_der(chain.first().ok_or("is missing")?).map_err(|error| format!("is no valid X.509: {error}"))
-}
-
-fn check_dates(leaf: &Parsed, now_ms: u64) -> Result<(), String> {
-    if now_ms >= leaf.expires_ms {
-        return Err(format!("expired {}; replace it", relative_time(leaf.expires_ms, now_ms)));
-    }
-    if now_ms < leaf.begins_ms {
-        return Err(format!("becomes valid {}; check the clocks", relative_time(leaf.begins_ms, now_ms)));
-    }
-    Ok(())
-}
-
-fn explain(leaf: &Parsed, usage: Usage, error: &rustls::Error) -> String {
-    use CertificateError::{BadSignature, Expired, ExpiredContext, InvalidPurpose, InvalidPurposeContext, UnknownIssuer};
-    let foreign = || {
-        format!(
-            "is signed by {}, which is not trusted; use the secret, token or authority of this cluster",
-            quoted(&leaf.issuer())
-        )
-    };
-
-    match (error, usage) {
-        (rustls::Error::InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. }), Usage::Server) => {
-            "is not for a server; a node needs one with extendedKeyUsage serverAuth".to_owned()
-        }
-        (rustls::Error::InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. }), Usage::Client) => {
-            "is not for a client; a user needs one with extendedKeyUsage clientAuth, a node one that --node-names covers"
-                .to_owned()
-        }
-        (rustls::Error::InvalidCertificate(Expired | ExpiredContext { .. }), _) => {
-            "depends on an intermediate certificate that has expired; replace the chain".to_owned()
-        }
-        (rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature), _) => foreign(),
-        _ if leaf.is_issued_by(leaf) => foreign(),
-        _ if leaf.may_sign() => "is that of an authority; issue one with basicConstraints CA:FALSE".to_owned(),
-        (error, _) => format!("is not accepted: {error}"),
-    }
-}
-
-/// The names under which a certificate may be a user. Only the exact common name makes it `root`.
-fn user_names(leaf: &Parsed) -> Result<Vec<String>, String> {
-    let is_root = leaf.common_name.as_deref() == Some(ROOT);
-    let names = leaf.names().map(|name| name.to_ascii_lowercase()).filter(|name| is_root || name != ROOT);
-    let names: Vec<_> = names.filter(|name| check_user_name(name).is_ok()).take(USER_NAMES_MAX).collect();
-    if names.is_empty() {
-        let name = quoted(leaf.names().next().map_or("", String::as_str));
-        return Err(format!("names {name}, which no user can be called; give it a common name of a-z 0-9 . _ -"));
-    }
-    Ok(names)
-}
-
-/// Text of a stranger, made fit for a log.
-fn quoted(text: &str) -> String {
-    format!("`{}`", key::display(text.as_bytes()))
+/// The result for the first candidate that passes, or else the refusal of the first one.
+fn first_valid<C, T>(candidates: &[C], check: impl Fn(&C) -> Result<T, String>) -> Result<T, String> {
+    let mut results = candidates.iter().map(check);
+    results.next().ok_or("is not trusted")?.or_else(|why| results.find_map(Result::ok).ok_or(why))
 }
 
 /// Whether a name in a certificate is valid for a host (RFC 9525).

@@ -49,6 +49,10 @@ pub const USER_GRANTS_MAX: usize = 64;
 pub const USER_NAME_BYTES_MAX: usize = 64;
 /// Prefix of a grant: it is shown in lists and audit rows.
 pub const GRANT_PREFIX_BYTES_MAX: usize = 1024;
+/// Signatures that are checked for one chain of certificates: a stranger chooses the chain, and each takes processor time.
+pub const CHAIN_SIGNATURES_MAX: usize = 64;
+/// Comparisons of names with name constraints on one path of certificates: their number is the product of both.
+pub const NAME_CONSTRAINT_CHECKS_MAX: usize = 262_144;
 /// Namespaces of a cluster, with `default` and the deleted ones: every node has a copy of all.
 pub const NAMESPACES_MAX: usize = 4096;
 /// Bytes of a name of a namespace.

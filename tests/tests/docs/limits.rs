@@ -52,6 +52,8 @@ fn constants() -> BTreeMap<&'static str, u64> {
         ("TOKEN_PARTITIONS_MAX", limits::TOKEN_PARTITIONS_MAX as u64),
         ("AUDIT_ROWS_MAX", limits::AUDIT_ROWS_MAX),
         ("GRANT_PREFIX_BYTES_MAX", limits::GRANT_PREFIX_BYTES_MAX as u64),
+        ("CHAIN_SIGNATURES_MAX", limits::CHAIN_SIGNATURES_MAX as u64),
+        ("NAME_CONSTRAINT_CHECKS_MAX", limits::NAME_CONSTRAINT_CHECKS_MAX as u64),
         ("REFUSALS_MAX", limits::REFUSALS_MAX as u64),
         ("RULES_BYTES_MAX", limits::RULES_BYTES_MAX as u64),
         ("USERS_MAX", limits::USERS_MAX as u64),
