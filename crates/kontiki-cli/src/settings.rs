@@ -194,7 +194,11 @@ impl ServerSettings {
 fn etcd_options(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> Result<EtcdOptions, Failure> {
     let one = |name, typed: &Option<String>, in_file: &Option<Line>| from.one(name, typed.clone(), in_file.clone());
     let (mut etcd, word) = (EtcdOptions::default(), |typed: &str| Ok(bare(typed).to_owned()));
-    etcd.listen = read(one("etcd", &args.etcd, &file.etcd), |typed| addresses::listened(typed, Some(ETCD_PORT)))?;
+    let listen = one("etcd", &args.etcd, &file.etcd);
+    if listen.as_ref().is_some_and(|listen| addresses::asks_for_tls(&listen.line())) {
+        etcd = etcd.tls_only();
+    }
+    etcd.listen = read(listen, |typed| addresses::listened(typed, Some(ETCD_PORT)))?;
     let port = etcd.listen.as_deref().and_then(addresses::port_of).filter(|port| *port > 0);
     etcd.advertise =
         read(one("etcd_advertise", &args.etcd_advertise, &file.etcd_advertise), |typed| addresses::called(typed, port))?;

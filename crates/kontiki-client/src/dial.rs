@@ -40,6 +40,11 @@ impl Dial for TcpDial {
 pub(crate) fn secured(dial: Arc<dyn Dial>, options: &ClientOptions) -> Result<Arc<dyn Dial>, Error> {
     let credentials = options.credentials();
     if credentials.is_empty() {
+        if !credentials.node_names.is_empty() {
+            tracing::warn!(
+                "node names are given without an authority, token or secret, so no node is checked and no TLS is used"
+            );
+        }
         return Ok(dial);
     }
     Ok(Arc::new(Secured { guard: dial.guard(credentials)?, dial, warned: Mutex::default() }))

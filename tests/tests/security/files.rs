@@ -29,13 +29,13 @@ as() { kontiki --tls-ca ca.crt --tls-cert $1.crt --tls-key $1.key "${@:2}"; }
 host=subjectAltName=IP:127.0.0.1
 "#;
 
-async fn shell(cluster: &Cluster, script: &str) -> Said {
+pub(crate) async fn shell(cluster: &Cluster, script: &str) -> Said {
     let mut bash = program::command_of(Path::new("bash"), ["-c", &format!("{TOOLS}{script}")]);
     bash.current_dir(cluster.folder()).env("PROGRAM", program::kontiki()).env("KONTIKI_ENDPOINTS", cluster.addrs().join(","));
     program::end(bash).await
 }
 
-fn give_files(server: &mut Server, folder: &Path, name: &str) {
+pub(crate) fn give_files(server: &mut Server, folder: &Path, name: &str) {
     for (flag, file) in
         [("--tls-cert", format!("{name}.crt")), ("--tls-key", format!("{name}.key")), ("--tls-ca", "ca.crt".into())]
     {
@@ -141,6 +141,7 @@ async fn the_secret_is_changed_under_load_and_recovery_keeps_the_users() {
     let client =
         cluster.client_with(ClientOptions { secret: Some((&both).into()), timeout: DEADLINE, ..Default::default() }).await;
     let load = Load::of(client.clone(), client).await;
+    let (token, _) = load.client.add_user("early", None).await.unwrap();
     for (secret, id) in [&both, &new].into_iter().flat_map(|secret| (1..=3).map(move |id| (secret, id))) {
         cluster.node(id).stop().await;
         cluster.node(id).set_env("KONTIKI_SECRET", secret);
@@ -150,6 +151,12 @@ async fn the_secret_is_changed_under_load_and_recovery_keeps_the_users() {
     }
     load.end().await;
     shell(&cluster, &format!("KONTIKI_SECRET={old} kontiki get k")).await.expect_failure(6, &["which is not trusted"]);
+    // A token outlives the secret: only its client's trust in the nodes has ended.
+    let early = format!(
+        "KONTIKI_SECRET={new} kontiki cert ca > new.crt; KONTIKI_TOKEN={} kontiki --tls-ca new.crt get k",
+        token.expose()
+    );
+    shell(&cluster, &early).await.expect_failure(6, &["early may not read"]);
     assert!(cluster.nodes().iter().all(|node| !node.log_text().contains("kontiki_secret_")));
 
     let add =

@@ -8,6 +8,7 @@
 //!   namespaces   what a team may do and see of the others
 //!   etcd      the front end for its clients
 //!   files     the program, with certificates of openssl; a change of secret; a flood
+//!   settings  what asks for protection gets it, or is refused or reported
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test with real files, sockets and processes")]
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail as these do")]
@@ -19,6 +20,7 @@ mod methods;
 mod namespaces;
 mod partitions;
 mod rules;
+mod settings;
 mod transactions;
 mod watches;
 

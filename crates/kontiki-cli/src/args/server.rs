@@ -29,7 +29,7 @@ pub struct ServerArgs {
     /// Address to serve /metrics, /livez and /readyz on [default: not served]
     #[arg(long, env = "KONTIKI_HTTP", hide_env_values = true, value_name = "ADDR")]
     pub http: Option<String>,
-    /// Address to answer the clients of etcd on, such as 127.0.0.1:2379 [default: not served]
+    /// Address to answer the clients of etcd on, such as 127.0.0.1:2379; with https:// it takes only TLS [default: not served]
     #[arg(long, env = "KONTIKI_ETCD", hide_env_values = true, value_name = "ADDR")]
     pub etcd: Option<String>,
     /// Address at which these clients reach this node, if it differs from --etcd

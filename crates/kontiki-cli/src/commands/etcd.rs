@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use kontiki::access::Mode;
 use kontiki::{Certificates, Client, Dial, EtcdOptions, Pem, TcpDial};
 use kontiki_etcd::import::{self, Imported, Progress, Source, SourceOptions};
 use nix::sys::signal::Signal;
@@ -47,6 +48,23 @@ fn source(asked: &EtcdImport) -> Result<Source, Failure> {
     Ok(Source::new(&(Arc::new(TcpDial) as Arc<dyn Dial>), options)?)
 }
 
+/// Says what becomes of the protection of an etcd that is reached with a password or a certificate.
+async fn protection_warning(client: &Client, asked: &EtcdImport) -> Option<&'static str> {
+    if asked.from_cert.is_none() && asked.from_user.as_ref().is_none_or(String::is_empty) {
+        return None;
+    }
+    // Only a closed cluster refuses to report its status.
+    let statuses = client.status().await.unwrap_or_default();
+    let is_open = statuses.iter().any(|(_, status)| status.as_ref().is_ok_and(|status| status.access.mode != Mode::Closed));
+    Some(if is_open {
+        "etcd's users, roles and passwords are not imported, and this cluster is open: every caller may read and write all \
+         imported keys, with any password or none; close the cluster (`kontiki access close`) before you switch"
+    } else {
+        "etcd's users, roles and passwords are not imported; give each client a certificate (`kontiki cert user`) and its \
+         rights (`kontiki user grant`) before you switch"
+    })
+}
+
 /// The kind of a line of progress, the line, and how long another one of its kind waits.
 fn line(progress: &Progress, once: bool) -> (u8, String, Duration) {
     match progress {
@@ -64,6 +82,8 @@ fn line(progress: &Progress, once: bool) -> (u8, String, Duration) {
 /// Imports until it is told to finish.
 pub async fn import(client: &Client, namespace: Option<&str>, output: Output, asked: EtcdImport) -> Result<(), Stop> {
     let (mut source, name) = (source(&asked)?, namespace.map_or_else(|| EtcdOptions::default().namespace, str::to_owned));
+    let warning = protection_warning(client, &asked).await;
+    warning.iter().for_each(|warning| say(&format!("kontiki: {warning}")));
     let client = client.pin_namespace(&name).await?;
     // SIGHUP keeps its default effect: a terminal that closes must not finish the import.
     let mut signals = Signals::listen_for(&[Signal::SIGINT, Signal::SIGTERM]);
@@ -103,8 +123,19 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
         None => "etcd does not answer any more, and has told of nothing newer: switch its clients to the nodes' --etcd addresses"
             .to_owned(),
     };
+    // An import may run for hours, so the warning is repeated.
+    let repeated = warning.map(|warning| format!("{warning}\n")).unwrap_or_default();
     output.confirm(
-        || format!("imported into the namespace {name} up to revision {revision}, with {leases} leases\n{verdict}"),
-        || json!({ "namespace": name, "revision": revision, "copied": copied, "leases": leases, "source_revision": source_revision }),
+        || format!("imported into the namespace {name} up to revision {revision}, with {leases} leases\n{repeated}{verdict}"),
+        || {
+            json!({
+                "namespace": name,
+                "revision": revision,
+                "copied": copied,
+                "leases": leases,
+                "source_revision": source_revision,
+                "warning": warning,
+            })
+        },
     )
 }

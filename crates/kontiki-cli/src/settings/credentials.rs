@@ -35,6 +35,8 @@ pub struct CredentialSources {
     node_names: Vec<String>,
     ignores_token: bool,
     needs_tls: bool,
+    /// The settings of a node that name a credential, but are empty.
+    empty: Vec<String>,
 }
 
 /// The credentials, read and checked.
@@ -80,9 +82,16 @@ impl CredentialSources {
             from.one("listen", args.listen.clone(), file.listen.clone()),
             from.one("advertise", args.advertise.clone(), file.advertise.clone()),
             from.one("http", args.http.clone(), file.http.clone()),
+            from.one("etcd", args.etcd.clone(), file.etcd.clone()),
+            from.one("etcd_advertise", args.etcd_advertise.clone(), file.etcd_advertise.clone()),
         ];
         let needs_tls = addresses.iter().flatten().any(|given| asks_for_tls(&given.line()));
-        Ok(Self { needs_tls, ignores_token: true, ..Self::merge(&args.credentials, file, path)? })
+        Ok(Self {
+            needs_tls,
+            ignores_token: true,
+            empty: empty_settings(&args.credentials, file),
+            ..Self::merge(&args.credentials, file, path)?
+        })
     }
 
     /// Those of a client. If it is given none, it takes those of the node that `KONTIKI_CONFIG` describes.
@@ -91,8 +100,12 @@ impl CredentialSources {
         let is_given = [&own.certificate, &own.authorities, &own.secret, &own.token].iter().any(|file| file.is_some())
             || Credentials::VARIABLES.into_iter().any(|name| variable(name).is_some());
         let config = variable("KONTIKI_CONFIG").map(PathBuf::from).filter(|_| !is_given);
-        match config.and_then(|path| Some((SettingsFile::read(&path).ok()?, path))) {
-            Some((file, path)) => Self::merge(args, &file, &path),
+        match config.map(|path| (SettingsFile::read(&path), path)) {
+            Some((Ok(file), path)) => Self::merge(args, &file, &path),
+            Some((Err(failure), _)) => {
+                tracing::warn!("no credentials are taken from KONTIKI_CONFIG, so this command uses no TLS: {failure}");
+                Ok(own)
+            }
             None => Ok(own),
         }
     }
@@ -119,12 +132,14 @@ impl CredentialSources {
             node_names: bare(&names).split(',').map(bare).filter(|name| !name.is_empty()).map(str::to_owned).collect(),
             ignores_token: args.ignores_token,
             needs_tls: args.needs_tls,
+            empty: Vec::new(),
         })
     }
 
     /// Reads the credentials. Must be called inside the runtime, which then follows the certificate files.
     pub fn load(&self) -> Result<Credentials, Failure> {
         let pem = self.pem()?;
+        warn_of_revocation_lists(&pem);
         let certificates = (pem != Pem::default()).then(|| Certificates::from_pem(&pem)).transpose();
         let credentials = Credentials {
             certificates: certificates.map_err(|error| self.with_files(&error))?,
@@ -136,6 +151,11 @@ impl CredentialSources {
             return Err(Failure::config(
                 "an address asks for TLS, and there are no credentials; give --tls-ca, a token or the secret",
             ));
+        }
+        if credentials.is_empty() {
+            self.empty
+                .iter()
+                .for_each(|name| tracing::warn!("{name} is empty, so the node starts without credentials and speaks no TLS"));
         }
         // A pipe can be read only once.
         if let Some(certificates) = credentials.certificates.clone().filter(|_| self.files().all(|(_, path)| path.is_file())) {
@@ -174,10 +194,39 @@ impl CredentialSources {
                     Ok(()) => tracing::info!("the certificate files have changed, and are read again"),
                     Err(failure) => tracing::warn!("the former certificates stay in use: {failure}"),
                 }
+                now.iter().for_each(warn_of_revocation_lists);
                 handled = now.clone();
             }
             before = now;
         }
+    }
+}
+
+/// Empty settings count as not given, which a failed lookup in a script or a template must not turn into silence.
+fn empty_settings(args: &CredentialArgs, file: &SettingsFile) -> Vec<String> {
+    let files = [
+        ("secret_file", &args.secret_file, &file.secret_file),
+        ("tls_cert", &args.tls_cert, &file.tls_cert),
+        ("tls_key", &args.tls_key, &file.tls_key),
+        ("tls_ca", &args.tls_ca, &file.tls_ca),
+    ];
+    let variables =
+        files.iter().map(|(name, ..)| format!("KONTIKI_{}", name.to_uppercase())).chain(["KONTIKI_SECRET".to_owned()]);
+    let variables = variables.filter(|name| std::env::var_os(name).is_some() && variable(name).is_none());
+    let mut empty: Vec<_> = variables.map(|name| format!("the variable {name}")).collect();
+    for (name, typed, in_file) in files {
+        empty.extend(typed.as_ref().filter(|typed| typed.is_empty()).map(|_| format!("--{}", name.replace('_', "-"))));
+        empty.extend(in_file.as_ref().filter(|Line(line)| line.is_empty()).map(|_| format!("{name} in the settings file")));
+    }
+    empty
+}
+
+fn warn_of_revocation_lists(pem: &Pem) {
+    if pem.authorities.as_ref().is_some_and(|text| text.contains("-----BEGIN X509 CRL-----")) {
+        tracing::warn!(
+            "--tls-ca holds a revocation list, which is not read: the certificates on it are still accepted; remove their \
+             holders with `kontiki user remove` or `kontiki node remove`"
+        );
     }
 }
 

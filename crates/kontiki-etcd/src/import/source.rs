@@ -52,7 +52,10 @@ fn channel(dial: &Arc<dyn Dial>, endpoint: &str, certificates: Option<&Certifica
     let uri = format!("http://{addr}").parse::<Uri>().ok().filter(|uri| uri.port().is_some() && uri.path() == "/");
     let uri = uri.ok_or_else(|| wrong("has no such address; give http://host:port"))?;
     let guard = match (scheme, certificates) {
-        ("http", _) | ("", None) => None,
+        ("http" | "", None) => None,
+        ("http", Some(_)) => {
+            return Err(wrong("would be called without TLS although --from-ca is given; give https://, or no authority"));
+        }
         ("https" | "", Some(files)) => {
             Some(dial.guard(Credentials { certificates: Some(files.clone()), ..Credentials::default() })?)
         }

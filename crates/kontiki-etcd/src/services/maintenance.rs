@@ -1,5 +1,6 @@
 //! `etcdserverpb.Maintenance`, health, and what `etcdserverpb.Auth` answers while etcd's own users are off.
 
+use std::sync::Once;
 use std::time::Duration;
 
 use kontiki_types::pinned::{self, Body, Freshness, Query, Revision};
@@ -107,6 +108,10 @@ pub(super) async fn auth_status(call: &Call, _: pb::AuthStatusRequest) -> Result
 
 /// A client that has a password goes on without a token after exactly this error.
 pub(super) async fn authenticate(_: &Call, _: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Status> {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| {
+        tracing::warn!("a client of etcd has sent a password, which is not checked: only a closed cluster keeps strangers out, by certificates");
+    });
     Err(etcd(Code::FailedPrecondition, "authentication is not enabled"))
 }
 

@@ -25,6 +25,7 @@ pub struct EtcdOptions {
     pub progress_every: Duration,
     /// History that is older is compacted. Default: only clients compact, as in etcd.
     pub compact_after: Option<Duration>,
+    pub(crate) is_tls_only: bool,
 }
 
 impl Default for EtcdOptions {
@@ -36,18 +37,28 @@ impl Default for EtcdOptions {
             version: "3.5.33".to_owned(),
             progress_every: Duration::from_secs(600),
             compact_after: None,
+            is_tls_only: false,
         }
     }
 }
 
 impl EtcdOptions {
-    pub(crate) fn check(&self) -> Result<(), Error> {
+    /// Refuses connections without TLS, even while the cluster is open. The node then needs a secret or certificates.
+    /// Default: the port takes TLS and plaintext side by side, as the node's own does.
+    #[must_use]
+    pub fn tls_only(self) -> Self {
+        Self { is_tls_only: true, ..self }
+    }
+
+    pub(crate) fn check(&self, has_credentials: bool) -> Result<(), Error> {
         let periods = [("progress_every", Some(self.progress_every)), ("compact_after", self.compact_after)];
         let numbers: Vec<_> = self.version.split('.').collect();
         let is_number = |number: &&str| (1..=4).contains(&number.len()) && number.bytes().all(|byte| byte.is_ascii_digit());
         let wrong = if self.listen.is_some() && !cfg!(feature = "etcd") {
             "etcd.listen is set, and this program has no front end for etcd; build it with the feature `etcd` of kontiki"
                 .to_owned()
+        } else if self.is_tls_only && !has_credentials {
+            "etcd.listen asks for TLS, and there are no credentials; give the node a secret or certificates".to_owned()
         } else if let Err(reject) = check_name(&self.namespace) {
             format!("etcd.namespace: {reject}")
         } else if self.namespace == DEFAULT_NAME {

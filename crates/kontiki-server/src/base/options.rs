@@ -176,7 +176,7 @@ impl NodeOptions {
             return Err(config(format!("level_max is {}; this program knows the levels {first} to {newest}", self.level_max)));
         }
         self.security.check()?;
-        self.etcd.check()?;
+        self.etcd.check(self.security.has_credentials())?;
         self.log_retention.check()?;
         self.history.check()?;
         self.snapshots.check()?;

@@ -138,7 +138,9 @@ async fn check_closing(this: &ThisNode, origin: &Origin, map: &PartitionMap, for
             None | Some((true, None)) => {}
         }
     }
-    let lockout = |_| refused("this caller would be locked out; call with the secret, or as a user with admin".to_owned());
+    let lockout = |_| {
+        refused("this caller would be locked out; call with the secret (--secret-file), the certificate of root, or as a user with admin".to_owned())
+    };
     this.as_if_closed(origin, Need::Admin).map(drop).map_err(lockout)
 }
 

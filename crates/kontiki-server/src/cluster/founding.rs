@@ -51,7 +51,11 @@ pub(crate) async fn is_to_begin(this: &ThisNode, others: &[(NodeId, String)]) ->
         let is_late = Instant::now() >= until;
         if enough(know_of_none.len(), others.len(), is_late) {
             for (node, addr) in others.iter().filter(|(id, _)| !know_of_none.contains_key(id)) {
-                tracing::warn!(%node, addr, "the cluster is created without a member that has never answered");
+                if *node < this.node() && others.iter().all(|(other, _)| node <= other) {
+                    tracing::warn!(%node, addr, "the cluster waits for the member with the lowest id, which creates it; start that node");
+                } else {
+                    tracing::warn!(%node, addr, "a member has never answered; the cluster can be created without it");
+                }
             }
             return Some(know_of_none);
         }

@@ -140,7 +140,7 @@ async fn tell_mode(this: &ThisNode, exposed: Option<String>) {
             None if this.access().guard.is_some() => {
                 tracing::warn!("the node speaks TLS, but is open until `kontiki access close`")
             }
-            None => {}
+            None => tracing::info!("the node is open: it has no secret or certificates, and every caller may do everything"),
         }
         told = Some(is_closed);
         if adopted.changed().await.is_err() {

@@ -15,6 +15,7 @@ use crate::base::env::{Env, Listener};
 use crate::base::options::NodeOptions;
 use crate::services::etcd::{EtcdCaller, EtcdHost};
 use crate::state::this_node::ThisNode;
+use crate::transport::handshake::Acceptor;
 use crate::transport::incoming::Incoming;
 
 /// The `host:port` at which clients reach a front end that was told to listen at `told`, and does at `listening`.
@@ -41,7 +42,8 @@ pub(super) fn start(
     let settings =
         Settings { namespace, url, version, progress_every: etcd.progress_every, compact_after: etcd.compact_after, seed };
     let front = Front::new(Arc::new(EtcdHost(this.clone())), client.clone(), settings, this.stopping().clone());
-    let incoming = Incoming::new(listener, acceptor(guard, this, options), places, this.cut().clone());
+    let acceptor = acceptor(guard, this, options).map(|acceptor| Acceptor { is_tls_only: etcd.is_tls_only, ..acceptor });
+    let incoming = Incoming::new(listener, acceptor, places, this.cut().clone());
     let (this, is_http_open) = (this.clone(), options.security.http_open);
     Ok(async move {
         let mut tasks = JoinSet::new();

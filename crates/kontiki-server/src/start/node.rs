@@ -325,12 +325,7 @@ fn advertised(options: &NodeOptions, identity: Option<&Identity>, listening: &st
 fn http_acceptor(env: &Env, options: &NodeOptions, sockets: &Sockets) -> Result<Option<Acceptor>, Error> {
     let addrs = [advertised(options, None, &sockets.addr)].into_iter().chain(options.http_listen.clone()).collect();
     let (guard, members) = (options.security.guard(env, StoreId::default(), addrs, "http/1.1")?, options.node_addrs());
-    Ok(guard.map(|guard| Acceptor {
-        guard,
-        warned: Mutex::default(),
-        members: Box::new(move || members.clone()),
-        wall_ms: env.wall_ms.clone(),
-    }))
+    Ok(guard.map(|guard| Acceptor::new(guard, Box::new(move || members.clone()), env.wall_ms.clone())))
 }
 
 /// A locked data directory.

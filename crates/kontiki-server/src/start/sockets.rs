@@ -7,7 +7,6 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use kontiki_tls::Guard;
 use kontiki_types::{Error, ErrorKind};
-use parking_lot::Mutex;
 
 use crate::base::env::{Accepted, Env, Listener};
 use crate::base::options::{LISTEN_ANYWHERE, NodeOptions};
@@ -54,7 +53,7 @@ pub(super) fn acceptor(guard: Option<Arc<dyn Guard>>, this: &ThisNode, options: 
     let (of, clock, mut told) = (this.clone(), this.clone(), options.node_addrs());
     told.push(this.info().addr);
     let members = Box::new(move || [of.map_copy().others(of.node()), told.clone()].concat());
-    Some(Acceptor { guard: guard?, warned: Mutex::default(), members, wall_ms: Arc::new(move || clock.wall_ms()) })
+    Some(Acceptor::new(guard?, members, Arc::new(move || clock.wall_ms())))
 }
 
 async fn listen(env: &Env, option: &str, address: &str) -> Result<(Box<dyn Listener>, String), Error> {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   accept ─┬─ first byte 0x16: handshake ──> what the peer has proven
-//!           └─ else: plaintext ─────────────> anonymous
+//!           └─ else: plaintext ─────────────> anonymous, unless the port takes only TLS
 //!   dial ── handshake ── the peer speaks no TLS, and the cluster is not closed ──> plaintext, until either changes
 //! ```
 
@@ -28,7 +28,7 @@ use crate::state::origin::Link;
 
 /// From a connection to the end of its handshake, or to its first byte of plaintext.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
-/// Between two warnings of members whose certificates have expired.
+/// Between two warnings of one kind: strangers can cause them, and clients try again many times a second.
 const WARN_EVERY: Duration = Duration::from_secs(600);
 
 /// Answers the handshakes at one port.
@@ -37,27 +37,68 @@ pub(crate) struct Acceptor {
     /// The addresses of the members at present.
     pub members: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
-    pub warned: Mutex<Option<Instant>>,
+    /// Whether it refuses plaintext.
+    pub is_tls_only: bool,
+    /// When it has last warned of a node that is in its grace period.
+    pub warned_of_grace: Mutex<Option<Instant>>,
+    /// When it has last warned of a connection that was refused.
+    pub warned_of_refusal: Mutex<Option<Instant>>,
+}
+
+/// Whether a warning may be logged now. If so, that is noted.
+fn is_due(warned: &Mutex<Option<Instant>>) -> bool {
+    let mut warned = warned.lock();
+    let is_due = warned.is_none_or(|at| at.elapsed() >= WARN_EVERY);
+    if is_due {
+        *warned = Some(Instant::now());
+    }
+    is_due
 }
 
 impl Acceptor {
+    /// One that takes TLS and plaintext.
+    pub(crate) fn new(
+        guard: Arc<dyn Guard>,
+        members: Box<dyn Fn() -> Vec<String> + Send + Sync>,
+        wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
+    ) -> Self {
+        Self {
+            guard,
+            members,
+            wall_ms,
+            is_tls_only: false,
+            warned_of_grace: Mutex::default(),
+            warned_of_refusal: Mutex::default(),
+        }
+    }
+
     /// The connection after its handshake, and how long its certificate lasts. `None` if it has ended: failure detectors
     /// and load balancers connect without a word.
     pub(super) async fn accept(&self, Accepted { io, peer }: Accepted) -> Option<(Box<dyn Io>, Arc<Link>, Duration)> {
         let handshake = async {
             let mut io = Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, io));
-            if *io.fill_buf().await.ok()?.first()? != TLS_FIRST_BYTE {
-                return Some((io as Box<dyn Io>, Proof::PLAIN));
+            let is_tls = *io.fill_buf().await.ok()?.first()? == TLS_FIRST_BYTE;
+            let done = if is_tls {
+                self.guard.accept(io, (self.members)()).await
+            } else if self.is_tls_only {
+                Err(io::Error::new(io::ErrorKind::PermissionDenied, "the caller speaks plaintext; give it an https:// address"))
+            } else {
+                Ok((io as Box<dyn Io>, Proof::PLAIN))
+            };
+            match &done {
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied && is_due(&self.warned_of_refusal) => {
+                    tracing::warn!(from = peer.addr, "a TLS handshake has failed: {error}");
+                }
+                Err(error) => tracing::debug!(from = peer.addr, %error, "a TLS handshake has failed"),
+                Ok(_) => {}
             }
-            let done = self.guard.accept(io, (self.members)()).await;
-            done.inspect_err(|error| tracing::debug!(from = peer.addr, %error, "a TLS handshake has failed")).ok()
+            done.ok()
         };
         let (io, proof) = timeout(HANDSHAKE_WITHIN, handshake).await.ok()??;
         if let (Caller::Node { .. }, Some(flaw)) = (&proof.caller, &proof.flaw)
-            && self.warned.lock().is_none_or(|at| at.elapsed() >= WARN_EVERY)
+            && is_due(&self.warned_of_grace)
         {
-            *self.warned.lock() = Some(Instant::now());
-            tracing::warn!(from = peer.addr, "a node is accepted only for 7 days after its end: {flaw}");
+            tracing::warn!(from = peer.addr, "a node is accepted only for 7 days after its certificate has expired: {flaw}");
         }
         let lasts = proof.until_ms.map_or(Duration::MAX, |until| Duration::from_millis(until.saturating_sub((self.wall_ms)())));
         Some((io, Link::new(&peer.addr, proof), lasts))
