@@ -1,5 +1,5 @@
 //! Paths as users type them, including where no shell has expanded them: `~` is the home directory in a settings file
-//! and after `--data=` too.
+//! and after `--data=` too. A URL is refused: taken as a path, `s3://bucket` would silently become a local folder.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -27,8 +27,20 @@ pub fn setting(typed: &OsStr, folder: &Path) -> Result<PathBuf, String> {
 }
 
 fn from_folder(typed: &OsStr, folder: &Path) -> Result<PathBuf, String> {
+    refuse_remote(typed)?;
     let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
     below_home(Path::new(typed), folder, home.as_ref().map(Path::new))
+}
+
+/// Refuses `scheme://place` and `host:/path`.
+fn refuse_remote(typed: &OsStr) -> Result<(), String> {
+    let typed = typed.to_string_lossy();
+    let Some(prefix) = typed.split_once('/').map(|(first, _)| first).filter(|first| first.ends_with(':')) else { return Ok(()) };
+    // The rest is not repeated, because a URL may hold a password.
+    Err(format!(
+        "`{prefix}/...` is a URL or a path on another host, and only local paths are supported; give a local or mounted path, \
+         and copy from or to there (for a local folder with this name, write `./{prefix}/...`)"
+    ))
 }
 
 /// What is there under the name as it was typed, is meant.
@@ -62,6 +74,18 @@ mod tests {
         assert_eq!(below("~x", None), Ok(folder.path().join("~x")));
         assert_eq!(below("/y", None), Ok("/y".into()));
         assert!(below("~/new", None).expect_err("no home").contains("HOME is not set"));
+    }
+
+    #[test]
+    fn a_url_is_no_path() {
+        let read = |typed: &str| setting(OsStr::new(typed), Path::new("/etc"));
+        for url in ["s3://bucket/monday", "S3:/bucket", "\"gs://bucket\"", "file:///backups", "s3:https://a/b", "me@nas:/backups"]
+        {
+            assert!(read(url).expect_err(url).contains("only local paths"), "{url}");
+        }
+        for path in ["./s3:/bucket", "/s3://bucket", "2026-01-05T02:00:00/full", "backups/02:00", "a:"] {
+            assert_eq!(read(path), Ok(Path::new("/etc").join(path)));
+        }
     }
 
     #[test]

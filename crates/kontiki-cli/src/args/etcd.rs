@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueHint};
 
+use crate::paths;
+
 /// What to do with an etcd.
 #[derive(Debug, Subcommand)]
 pub enum EtcdCommand {
@@ -24,13 +26,13 @@ pub struct EtcdImport {
     #[arg(long)]
     pub once: bool,
     /// Authority of the etcd's certificates
-    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = paths::parser())]
     pub from_ca: Option<PathBuf>,
     /// Certificate to show to the etcd
-    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, requires_all = ["from_key", "from_ca"])]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = paths::parser(), requires_all = ["from_key", "from_ca"])]
     pub from_cert: Option<PathBuf>,
     /// Key of that certificate
-    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, requires = "from_cert")]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = paths::parser(), requires = "from_cert")]
     pub from_key: Option<PathBuf>,
     /// User of the etcd that may read all keys; the variable keeps the password out of the list of processes
     #[arg(long, env = "KONTIKI_FROM_USER", hide_env_values = true, value_name = "NAME:PASSWORD")]
