@@ -15,14 +15,16 @@
 mod chain;
 mod manifest;
 mod part;
+mod target;
 mod tenancy;
 
 use std::io;
 use std::path::Path;
 
-pub use chain::{Backup, Chain};
+pub use chain::{Backup, Chain, resolved};
 pub use manifest::{Base, Manifest, Progress};
 pub use part::{Entry, Header, Part, PartWriter};
+pub use target::Target;
 
 use crate::failure::Failure;
 

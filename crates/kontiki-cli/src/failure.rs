@@ -69,6 +69,11 @@ impl Failure {
         Self { exit: Exit::Storage, kind: "file", message: message.into() }
     }
 
+    /// Whether it is a [`Failure::bad_file`].
+    pub fn is_bad_file(&self) -> bool {
+        self.kind == "file"
+    }
+
     /// The settings are wrong.
     pub fn config(message: impl Into<String>) -> Self {
         Self { exit: Exit::Usage, kind: "config", message: message.into() }

@@ -41,6 +41,8 @@ pub const UNFINISHED: &str = "restoring";
 const NODE: &str = "node";
 /// Written last.
 const IDENTITY: &str = "IDENTITY";
+/// Lets the node start with the options of any member of the old cluster.
+const RESTORED: &str = "RESTORED";
 /// Belongs to the process, not to the data.
 const LOCK: &str = "LOCK";
 /// For the new node to serve, and for one write.
@@ -140,11 +142,7 @@ impl Rebuild {
     }
 
     async fn add_users(&self, targets: &Targets) -> Result<(), Failure> {
-        for (key, node) in &self.plan.rules.head.revoked {
-            say(&format!(
-                "kontiki: the new cluster accepts the key {key} of the removed {node} again; exclude it by --node-names, or change the authority"
-            ));
-        }
+        self.node.revoke_node_keys(&self.plan.rules.head.revoked).await?;
         // A grant in a namespace that is not restored must not pass to the one that gets its id.
         let moved = |grant: &Grant| match grant.namespace() {
             Some(old) => Some(grant.clone().within(targets.known(old)?.namespace_id())),
@@ -227,6 +225,9 @@ impl Rebuild {
         let cluster = self.client.cluster().ok_or_else(|| Failure::internal("the new node does not know its cluster"))?;
         drop(self.client);
         self.node.stop().await;
+        let mark = self.place.scratch(NODE).join(RESTORED);
+        let marked = std::fs::File::create(&mark).and_then(|file| file.sync_all());
+        marked.map_err(|error| Failure::file(format!("writing {}", mark.display()), &error))?;
         move_up(&self.place.data)?;
         Ok(cluster)
     }

@@ -5,6 +5,7 @@ pub(crate) mod cluster_change;
 pub(crate) mod delivery;
 pub(crate) mod status;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use bytes::Bytes;
 use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use kontiki_types::access::{AccessChange, AuditRow, OnBehalf, Refusals, Users};
+use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
@@ -230,6 +231,11 @@ pub trait Endpoint: Send + Sync + 'static {
     /// Checks that the caller may write every key of a range.
     fn check_write(&self, _range: KeyRange, _timeout: Duration) -> Answer<()> {
         Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// The certificate keys of removed nodes (leader of the system partition only).
+    fn revoked_node_keys(&self, _timeout: Duration) -> Answer<BTreeMap<Fingerprint, NodeId>> {
+        unsupported()
     }
 
     /// What the node has refused.

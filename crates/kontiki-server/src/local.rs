@@ -17,6 +17,7 @@ mod route;
 mod txn;
 mod watch;
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt as _};
 use kontiki_client::{Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Joined, NodeStatus};
-use kontiki_types::access::{AccessChange, AuditRow, Need, OnBehalf, Refusals, Users};
+use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, Need, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
@@ -294,6 +295,11 @@ impl Endpoint for Local {
     fn users(&self, with_users: bool, timeout: Duration) -> Answer<Users> {
         let local = self.clone();
         async move { local.bounded("users", timeout, local.users_now(with_users), CallError::unavailable).await }.boxed()
+    }
+
+    fn revoked_node_keys(&self, timeout: Duration) -> Answer<BTreeMap<Fingerprint, NodeId>> {
+        let local = self.clone();
+        async move { local.bounded("revoked_keys", timeout, local.revoked_now(), CallError::unavailable).await }.boxed()
     }
 
     fn change_access(&self, change: AccessChange, after: u64, timeout: Duration) -> Answer<u64> {

@@ -1,10 +1,13 @@
 //! Backup, restore and recover, through the real program: what is restored is what the cluster held at the backup's version, whatever was
 //! written meanwhile; damage is found; the new cluster refuses who knew the old one. What the clients of a loaded cluster saw is held against
 //! what becomes of it (`cut`, `recover`); `reshapes` adds splits and merges, and `ends` keys that end.
+//! `chains` has the jobs that make backups, and `members` the start of a restored cluster with its usual options.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test: it damages, copies and compares files")]
 
+mod chains;
 mod cut;
 mod ends;
+mod members;
 mod recover;
 mod reshapes;
 
@@ -284,5 +287,5 @@ async fn a_base_that_is_older_than_what_the_cluster_keeps_is_refused() {
     let said = program::run_at(&addrs, &["backup", "--to", &text(&next), "--base", &text(&full)]).await;
     said.expect_failure(2, &["is older than the oldest one kept", "begin a full backup in a new directory"]);
     assert!(!said.err.contains("the same command goes on"), "it would only end in the same way: {}", said.err);
-    assert!(!next.join("MANIFEST").exists());
+    assert!(!next.exists(), "a backup that cannot be completed leaves nothing");
 }

@@ -28,6 +28,13 @@ impl Document {
         assert!(!commands.is_empty(), "{} has no commands under `{heading}`", self.name);
         commands
     }
+
+    /// The first settings file after a heading.
+    pub(crate) fn settings(&self, heading: &str) -> &str {
+        let below = self.text.split_once(&format!("# {heading}\n")).and_then(|(_, below)| below.split_once("```toml\n"));
+        let block = below.and_then(|(_, block)| block.split_once("```"));
+        block.unwrap_or_else(|| panic!("{} has no settings under `{heading}`", self.name)).0
+    }
 }
 
 fn commands<'a>(text: &'a str, heading: &str) -> Vec<&'a str> {

@@ -160,6 +160,43 @@ async fn a_backup_is_made_and_restored() {
 }
 
 #[tokio::test]
+async fn three_disks_are_lost() {
+    const HEADING: &str = "Replace three lost disks";
+    let Some(mut shell) = Shell::open().await else { return };
+    let (page, folder) = (Document::read(BACKUP), shell.folder().to_owned());
+    let commands = page.commands(HEADING, &folder);
+    let [restore, first, others, wait] = &commands[..] else { panic!("other commands: {commands:?}") };
+    // Each machine has a settings file and a disk of its own; the first has the paths of the page.
+    let disk = |id| format!("{}/var/lib/kontiki{}", folder.display(), if id == 1 { String::new() } else { format!("-{id}") });
+    let on = |id, line: &str| line.replace("/etc/kontiki/server.toml", &format!("./{id}.toml"));
+    for id in 1..=3 {
+        let settings = page.settings(HEADING).replace("node_id = 2", &format!("node_id = {id}"));
+        let settings = settings.replace("\"10.0.0.2:", &format!("\"10.0.0.{id}:")).replace("/var/lib/kontiki", &disk(id));
+        std::fs::write(folder.join(format!("{id}.toml")), settings).expect("written");
+        shell.line(&format!("ip address add 10.0.0.{id}/32 dev lo")).await;
+        assert_eq!(shell.try_line(&on(id, others)).await.0, 0);
+    }
+    shell.line("export KONTIKI_ENDPOINTS=10.0.0.1:7601").await;
+    shell.until("kontiki put drill/before 'still here'", &[]).await;
+    shell.drill(BACKUP, "Back up").await;
+    end_all(&mut shell).await;
+    shell.line("rm -r ./var/lib").await;
+
+    shell.line(restore).await;
+    assert_eq!(shell.try_line(&on(1, first)).await.0, 0);
+    shell.until("kontiki get drill/before", &[&["still here"]]).await;
+    for id in [2, 3] {
+        assert_eq!(shell.try_line(&on(id, others)).await.0, 0);
+    }
+    shell.line(wait).await;
+    let nodes: [&[&str]; 3] = [&["n1", "10.0.0.1", "active"], &["n2", "10.0.0.2", "active"], &["n3", "10.0.0.3", "active"]];
+    shell.until("kontiki node list", &nodes).await;
+    // The two others hold everything.
+    shell.line("kill -KILL $(pgrep -f 'kontiki server --config ./1.toml'); export KONTIKI_ENDPOINTS=10.0.0.2:7601").await;
+    shell.nothing_is_lost().await;
+}
+
+#[tokio::test]
 async fn a_majority_is_lost_for_good() {
     let Some(mut shell) = Shell::open().await else { return };
     let (second, third) = (shell.folder().join("var/lib/kontiki-2"), shell.folder().join("mnt/disk-of-3"));

@@ -128,6 +128,22 @@ async fn certificates_of_openssl_are_judged_replaced_and_revoked() {
     cluster.node(2).kill().await;
     shell(&cluster, "as root node remove 2").await.expect_ok();
     until("its certificate is revoked", async || shell(&cluster, "as n2 get k").await.code == Some(6)).await;
+
+    // Both keys stay revoked in a cluster that is restored or recovered from this one.
+    shell(&cluster, "as root backup --to backup; kontiki restore --from backup --data restored/node-1").await.expect_ok();
+    for id in [1, 4, 5] {
+        cluster.node(id).kill().await;
+    }
+    shell(&cluster, "kontiki recover --from node-1 --from node-4 --force --to recovered/node-1").await.expect_ok();
+    for home in ["restored", "recovered"] {
+        let mut server = Server::alone(&folder.join(home));
+        give_files(&mut server, &folder, "n4");
+        server.start();
+        let get = async |name: &str| shell(&cluster, &format!("as {name} --endpoints {} get k", server.addr())).await;
+        until("it serves", async || get("n5").await.code == Some(0)).await;
+        get("n2").await.expect_failure(6, &["belongs to n2, which was removed"]);
+        get("n3").await.expect_failure(6, &["belongs to n3, which was removed"]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,6 +11,8 @@ pub struct BackupTo {
     pub to: PathBuf,
     /// What it continues.
     pub base: Option<PathBuf>,
+    /// Whether the base, and all that it continues, must be complete and undamaged.
+    pub checks_chain: bool,
     /// Bytes of a part, if not as many as usual.
     pub part_bytes: Option<u64>,
 }

@@ -362,7 +362,9 @@ fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Re
 fn backup(args: BackupArgs) -> Result<Task, Failure> {
     match (args.to, args.other) {
         (_, Some(BackupCommand::Verify(VerifyArgs { dir, base }))) => Ok(Task::VerifyBackup { dir, bases: base }),
-        (Some(to), None) => Ok(Task::Backup(BackupTo { to, base: args.base, part_bytes: args.part_bytes })),
+        (Some(to), None) => {
+            Ok(Task::Backup(BackupTo { to, base: args.base, checks_chain: !args.skip_chain_check, part_bytes: args.part_bytes }))
+        }
         (None, None) => Err(Failure::usage("say where the backup goes: --to DIR")),
     }
 }

@@ -441,9 +441,13 @@ pub struct BackupArgs {
     /// Directory to write to: new, empty, or that of an interrupted backup
     #[arg(long, value_name = "DIR", required = true, value_parser = paths::parser())]
     pub to: Option<PathBuf>,
-    /// Write only what has changed since this backup, which may be incremental itself
+    /// Write only what has changed since this backup, which may be incremental itself and must be younger than the
+    /// servers' --retention
     #[arg(long, value_name = "DIR", value_parser = paths::parser())]
     pub base: Option<PathBuf>,
+    /// Do not verify the base and the backups that it continues, for a chain whose older backups are kept elsewhere
+    #[arg(long, requires = "base")]
+    pub skip_chain_check: bool,
     /// Bytes after which a part is ended: what an interruption costs
     #[arg(long, value_name = "BYTES", hide = true, value_parser = amounts::bytes)]
     pub part_bytes: Option<u64>,
@@ -473,8 +477,8 @@ pub struct VerifyArgs {
 /// Arguments of `restore`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The new cluster has one node, number 1, and an id of its own: clients and tokens of the old cluster are refused. Start it with `kontiki \
-server --data DIR`, and let other nodes join it. No node starts on the directory of an interrupted restore; the same command starts over.")]
+The new cluster has one node, number 1, and an id of its own: clients and tokens of the old cluster are refused. Restore on one machine only, and start \
+that node first. With their usual --members or --join, the other nodes then join it with empty directories. No node starts on the directory of an interrupted restore; the same command starts over.")]
 pub struct RestoreArgs {
     /// The backup
     #[arg(long, value_name = "DIR", value_parser = paths::parser())]

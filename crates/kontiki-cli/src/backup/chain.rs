@@ -32,12 +32,10 @@ impl Backup {
         Ok(Self { dir: dir.to_path_buf(), manifest, manifest_crc32 })
     }
 
-    /// This backup as the base of one in `to`.
+    /// This backup as the base of one in `to`, which must exist.
     pub fn as_base_of(&self, to: &Path) -> Result<Base, Failure> {
-        let absolute = |path: &Path| {
-            std::path::absolute(path).map_err(|error| Failure::file(format!("looking for {}", path.display()), &error))
-        };
-        let (own, to) = (absolute(&self.dir)?, absolute(to)?);
+        // A symbolic link such as `latest` will point to another backup tomorrow.
+        let (own, to) = (resolved(&self.dir)?, resolved(to)?);
         // Backups that lie side by side are found also when their folder has moved.
         let beside = own.parent().is_some() && own.parent() == to.parent();
         let directory = match own.file_name() {
@@ -47,10 +45,34 @@ impl Backup {
         Ok(Base { version: self.manifest.version, manifest_crc32: self.manifest_crc32, directory })
     }
 
+    /// Reads every byte and checks it.
+    pub fn verify(&self) -> Result<(), Failure> {
+        self.entries().try_for_each(|entry| entry.map(drop))
+    }
+
     /// Everything in it, in key order. Ends after an error.
     pub fn entries(&self) -> Entries<'_> {
         Entries { backup: self, number: 0, part: None, last: Bytes::new(), failed: false }
     }
+}
+
+/// A path without symbolic links and `..`.
+pub fn resolved(path: &Path) -> Result<PathBuf, Failure> {
+    std::fs::canonicalize(path).map_err(|error| Failure::file(format!("looking for {}", path.display()), &error))
+}
+
+/// Where the base of the backup in `dir` should be. Older programs recorded the name of a symbolic link that may have been
+/// changed since; the base is then looked for beside the link's target.
+fn recorded_place(dir: &Path, base: &Base) -> PathBuf {
+    let recorded = dir.join(&base.directory);
+    // Unresolved, the path would grow with each backup of a chain, until it is too long to open.
+    let Ok(place) = resolved(&recorded) else { return recorded };
+    if !recorded.is_symlink() {
+        return place;
+    }
+    let neighbours = place.parent().and_then(|folder| std::fs::read_dir(folder).ok()).into_iter().flatten().flatten();
+    let is_base = |other: &PathBuf| Manifest::load(other).is_ok_and(|(_, crc32)| crc32 == base.manifest_crc32);
+    std::iter::once(place.clone()).chain(neighbours.map(|entry| entry.path())).find(is_base).unwrap_or(place)
 }
 
 /// The entries of one backup.
@@ -107,6 +129,20 @@ impl Chain {
     /// Opens the backup in `dir` and all that it rests on. A base is looked for in `bases` first, and then where it
     /// was.
     pub fn open(dir: &Path, bases: &[PathBuf]) -> Result<Self, Failure> {
+        Self::open_advising(dir, bases, "; say where it is with --base DIR")
+    }
+
+    /// Opens the chain that a new incremental backup is to continue.
+    pub fn to_continue(dir: &Path) -> Result<Self, Failure> {
+        let chain = Self::open_advising(dir, &[], "")?;
+        if chain.links.len() > LINKS_MAX {
+            return Err(Failure::bad_file(format!("{} rests on {LINKS_MAX} backups, which is the limit", dir.display())));
+        }
+        Ok(chain)
+    }
+
+    /// `advice` ends the message about a base that is not found.
+    fn open_advising(dir: &Path, bases: &[PathBuf], advice: &str) -> Result<Self, Failure> {
         let given: Vec<Backup> = bases.iter().map(|dir| Backup::open(dir)).collect::<Result<_, _>>()?;
         let mut links = vec![Backup::open(dir)?];
         while let Some((newest, base)) = links.last().and_then(|last| Some((last, last.manifest.base.as_ref()?))) {
@@ -114,13 +150,10 @@ impl Chain {
                 return Err(Failure::bad_file(format!("{} rests on more than {LINKS_MAX} backups", dir.display())));
             }
             let place = given.iter().find(|given| given.manifest_crc32 == base.manifest_crc32);
-            let place = place.map_or_else(|| newest.dir.join(&base.directory), |given| given.dir.clone());
+            let place = place.map_or_else(|| recorded_place(&newest.dir, base), |given| given.dir.clone());
             let wanted = |why: String| {
-                Failure::bad_file(format!(
-                    "{} continues a backup of version {}, {why}; say where it is with --base DIR",
-                    newest.dir.display(),
-                    base.version
-                ))
+                let (dir, version) = (newest.dir.display(), base.version);
+                Failure::bad_file(format!("{dir} continues a backup of version {version}, {why}{advice}"))
             };
             if !Manifest::is_in(&place) {
                 return Err(wanted(format!("which is not in {}", place.display())));
@@ -133,6 +166,11 @@ impl Chain {
         }
         links.reverse();
         Ok(Self { links })
+    }
+
+    /// Reads every byte of every backup and checks it.
+    pub fn verify(&self) -> Result<(), Failure> {
+        self.links.iter().try_for_each(Backup::verify)
     }
 
     /// The backups, oldest first.

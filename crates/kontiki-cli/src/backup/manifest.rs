@@ -1,13 +1,13 @@
 //! The manifest, which completes a backup, and the progress of an incomplete one. Both are JSON and end with a line
 //! that holds the CRC-32 of all lines before it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kontiki::access::{Mode, Rules, Users};
+use kontiki::access::{Fingerprint, Mode, Rules, Users};
 use kontiki::namespace::{self, Namespace};
-use kontiki::{ClusterId, NamespaceId, Version, key};
+use kontiki::{ClusterId, NamespaceId, NodeId, Version, key};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -19,9 +19,11 @@ use crate::lasting::Pinned;
 /// What a cluster is called that was given no name.
 const DEFAULT_NAME: &str = "kontiki";
 const MANIFEST: &str = "MANIFEST";
-const PROGRESS: &str = "PROGRESS";
-/// The newest format that is known. Only a backup with a pinned namespace has it.
-const FORMAT: u32 = 5;
+pub(super) const PROGRESS: &str = "PROGRESS";
+/// The newest format that is known. Only a backup with revoked node keys has it.
+const FORMAT: u32 = 6;
+/// The format of a backup with a pinned namespace.
+const FORMAT_WITH_PINNED: u32 = 5;
 /// The format of whatever has namespaces or users.
 const FORMAT_WITH_TENANTS: u32 = 4;
 /// The format of whatever has timed keys.
@@ -122,7 +124,7 @@ impl Manifest {
     pub fn with_pinned(mut self, pinned: &Pinned) -> Self {
         for saved in self.namespaces.iter_mut().flatten() {
             saved.revision = pinned.get(&Namespace::from(&*saved).id).copied();
-            self.format = if saved.revision.is_some() { FORMAT } else { self.format };
+            self.format = if saved.revision.is_some() { self.format.max(FORMAT_WITH_PINNED) } else { self.format };
         }
         self
     }
@@ -147,6 +149,16 @@ impl Manifest {
     pub fn with_users(mut self, users: Option<Users>) -> Self {
         if let Some(users) = users.filter(|users| users.mode == Mode::Closed || !users.users.is_empty()) {
             (self.format, self.rules) = (self.format.max(FORMAT_WITH_TENANTS), Some(users.into()));
+        }
+        self
+    }
+
+    /// With the keys of removed nodes, which the restored cluster refuses too. Call it after [`Manifest::with_users`].
+    #[must_use]
+    pub fn with_revoked(mut self, revoked: &BTreeMap<Fingerprint, NodeId>) -> Self {
+        if !revoked.is_empty() {
+            self.format = FORMAT;
+            self.rules.get_or_insert_default().revoke(revoked);
         }
         self
     }

@@ -116,6 +116,12 @@ fn name_of(number: u32) -> String {
     format!("{number:06}")
 }
 
+/// Whether a file has the name of a part, finished or not.
+pub(super) fn is_file_name(name: &str) -> bool {
+    let name = name.strip_suffix(".new").unwrap_or(name);
+    name.parse().is_ok_and(|number| name_of(number) == name)
+}
+
 /// Writes one part under a temporary name; it gets its own when it is complete and durable.
 pub struct PartWriter {
     file: BufWriter<File>,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kontiki::access::{Fingerprint, Grant, Mode, Right, Rules, User, UserKey, Users};
 use kontiki::namespace::Namespace;
-use kontiki::{NamespaceId, Quotas};
+use kontiki::{NamespaceId, NodeId, Quotas};
 use serde::{Deserialize, Serialize};
 
 /// One namespace. A quota that is left out sets no limit.
@@ -53,11 +53,28 @@ impl From<&SavedNamespace> for Namespace {
 }
 
 /// The users, and whether the cluster was closed. It has hashes of public keys, and nothing secret.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SavedRules {
     closed: bool,
     users: BTreeMap<String, SavedUser>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    revoked: Vec<RevokedKey>,
+}
+
+impl SavedRules {
+    /// Adds the keys of removed nodes.
+    pub fn revoke(&mut self, keys: &BTreeMap<Fingerprint, NodeId>) {
+        self.revoked.extend(keys.iter().map(|(key, node)| RevokedKey { sha256: key.0, node: node.0 }));
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RevokedKey {
+    #[serde(with = "as_hex")]
+    sha256: [u8; 32],
+    node: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,7 +115,8 @@ impl From<Users> for SavedRules {
             keys: keys.into_iter().map(key).collect(),
             grants: grants.into_iter().map(grant).collect(),
         };
-        Self { closed: all.mode == Mode::Closed, users: all.users.into_iter().map(|(name, one)| (name, user(one))).collect() }
+        let users = all.users.into_iter().map(|(name, one)| (name, user(one))).collect();
+        Self { closed: all.mode == Mode::Closed, users, revoked: Vec::new() }
     }
 }
 
@@ -112,7 +130,9 @@ impl From<&SavedRules> for Rules {
         let user =
             |one: &SavedUser| User { keys: one.keys.iter().map(key).collect(), grants: one.grants.iter().map(grant).collect() };
         let users = saved.users.iter().map(|(name, one)| (name.clone(), user(one))).collect();
-        Self { users, ..Self::empty(Self::ASSUMED, if saved.closed { Mode::Closed } else { Mode::Open }) }
+        let mut rules = Self { users, ..Self::empty(Self::ASSUMED, if saved.closed { Mode::Closed } else { Mode::Open }) };
+        rules.head.revoked = saved.revoked.iter().map(|key| (Fingerprint(key.sha256), NodeId(key.node))).collect();
+        rules
     }
 }
 

@@ -20,9 +20,9 @@ fn removed(key: &'static str, version: u64) -> Entry {
 
 /// A complete backup, one part for each slice.
 fn made(dir: &Path, version: u64, base: Option<&Backup>, parts: &[&[Entry]]) -> Backup {
+    std::fs::create_dir_all(dir.join(PARTS)).expect("made");
     let base = base.map(|base| base.as_base_of(dir).expect("a base"));
     let mut progress = Progress::start(Manifest::new(CLUSTER, Version(version), base, vec![Bytes::from_static(b"m")]));
-    std::fs::create_dir_all(dir.join(PARTS)).expect("made");
     for (number, entries) in (1..).zip(parts) {
         let mut writer = PartWriter::create(&dir.join(PARTS), &progress.manifest.header(number)).expect("begins");
         entries.iter().for_each(|entry| writer.push(entry).expect("pushes"));
@@ -127,10 +127,10 @@ fn what_is_no_backup_or_newer_is_named() {
     assert!(Backup::open(folder.path()).expect_err("empty").message.contains("is not a backup"));
     Progress::start(Manifest::new(CLUSTER, Version(1), None, vec![])).save(folder.path()).expect("saves");
     assert!(Backup::open(folder.path()).expect_err("begun").message.contains("was interrupted"));
-    let json = "{ \"format\": 6, \"what\": \"of later\" }\n";
+    let json = "{ \"format\": 7, \"what\": \"of later\" }\n";
     let sealed = format!("{json}crc32 {:08x}\n", crc32fast::hash(json.as_bytes()));
     std::fs::write(folder.path().join("MANIFEST"), sealed).expect("writable");
-    assert!(Backup::open(folder.path()).expect_err("newer").message.contains("has format 6, this program knows 5"));
+    assert!(Backup::open(folder.path()).expect_err("newer").message.contains("has format 7, this program knows 6"));
 }
 
 #[test]
@@ -178,4 +178,69 @@ fn progress_goes_on_where_it_was() {
     assert_eq!(progress.next(), None, "all is done: nothing is read twice");
     Progress::remove(folder.path()).expect("removed");
     Progress::remove(folder.path()).expect("twice does no harm");
+}
+
+#[test]
+fn only_a_backup_with_revoked_keys_has_the_sixth_format() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let revoked = [(kontiki::access::Fingerprint([0xab; 32]), kontiki::NodeId(2))].into();
+    let saved = |revoked| {
+        Manifest::new(CLUSTER, Version(5), None, vec![]).with_revoked(revoked).save(folder.path()).expect("saves");
+        std::fs::read_to_string(folder.path().join("MANIFEST")).expect("readable").split_whitespace().collect::<String>()
+    };
+    let none = Default::default();
+    assert!(saved(&none).contains(r#""format":1,"#));
+    let text = saved(&revoked);
+    let rules = format!(r#""rules":{{"closed":false,"users":{{}},"revoked":[{{"sha256":"{}","node":2}}]}}"#, "ab".repeat(32));
+    assert!(text.contains(r#""format":6,"#) && text.contains(&rules), "{text}");
+    assert_eq!(Backup::open(folder.path()).expect("opens").manifest.rules().expect("rules").head.revoked, revoked);
+}
+
+#[test]
+fn the_longest_chain_opens_and_cannot_be_continued() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let at = |number: u64| folder.path().join(format!("backup-of-2026-01-05-{number:04}"));
+    let mut base = None;
+    for number in 0..=1000 {
+        std::fs::create_dir(at(number)).expect("made");
+        let recorded = base.map(|base: Backup| base.as_base_of(&at(number)).expect("a base"));
+        // Written without the syncs of `save`, which would take long.
+        let json = serde_json::to_string(&Manifest::new(CLUSTER, Version(number), recorded, vec![])).expect("JSON") + "\n";
+        std::fs::write(at(number).join("MANIFEST"), format!("{json}crc32 {:08x}\n", crc32fast::hash(json.as_bytes())))
+            .expect("written");
+        base = Some(Backup::open(&at(number)).expect("opens"));
+    }
+    assert_eq!(Chain::open(&at(1000), &[]).expect("opens").links().len(), 1001);
+    Chain::to_continue(&at(999)).expect("there is room for one more");
+    assert!(Chain::to_continue(&at(1000)).expect_err("full").message.contains("which is the limit"));
+}
+
+#[test]
+fn a_base_that_was_recorded_by_the_name_of_a_symbolic_link_is_found() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let at = |name: &str| folder.path().join(name);
+    let full = made(&at("full"), 10, None, &[&[put("a", "1", 1)]]);
+    let mut next = made(&at("next"), 20, Some(&full), &[&[put("b", "2", 11)]]).manifest;
+    next.base.as_mut().expect("a base").directory = "../latest".into();
+    next.save(&at("next")).expect("saves");
+    std::os::unix::fs::symlink("next", at("latest")).expect("linked");
+    assert_eq!(rows(&at("latest"), &[]).expect("whole"), ["a=1@1", "b=2@11"]);
+}
+
+#[test]
+fn a_target_is_locked_and_loses_only_the_files_of_its_backup() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let dir = folder.path().join("new");
+    drop(Target::claim(&dir).expect("new"));
+    assert!(!dir.exists(), "nothing was written");
+    let target = Target::claim(&dir).expect("new");
+    assert!(Target::claim(&dir).expect_err("in use").message.contains("another backup is writing"));
+    target.begin(Manifest::new(CLUSTER, Version(5), None, vec![])).expect("begins");
+    for name in ["parts/000001", "parts/000002.new", "parts/notes", "PROGRESS"] {
+        std::fs::write(dir.join(name), "x").expect("written");
+    }
+    assert_eq!(target.progress().expect("damaged progress is none"), None);
+    target.clear().expect("cleared");
+    let left = |dir: PathBuf| std::fs::read_dir(dir).expect("listed").map(|entry| entry.expect("an entry").file_name());
+    assert_eq!(left(dir.clone()).chain(left(dir.join(PARTS))).collect::<Vec<_>>(), ["parts", "notes"]);
 }

@@ -4,6 +4,9 @@
 //!   cluster ── pages at version T ──> channel ──> parts (written by a thread that may block) ──> manifest
 //!                                                   └── progress after each part: the same command resumes
 //! ```
+//!
+//! **Invariant:** a backup that reports success can be restored: before its manifest is written, it is read back, together
+//! with the backups that it continues. A failed one either resumes or is removed, so it never blocks the next.
 
 mod contents;
 mod pages;
@@ -12,16 +15,15 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
-use kontiki::env::create_dir;
-use kontiki::{Client, Error, ErrorKind};
+use kontiki::{Client, ClusterId, Error, ErrorKind};
 use serde_json::json;
 use tokio::sync::mpsc;
 
 use self::pages::{Page, pages};
 use super::import::bar;
 use crate::args::BackupTo;
-use crate::backup::{Backup, Chain, Manifest, PART_BYTES, PARTS, PartWriter, Progress};
-use crate::failure::Failure;
+use crate::backup::{Backup, Base, Chain, Manifest, PART_BYTES, PARTS, PartWriter, Progress, Target, resolved};
+use crate::failure::{Exit, Failure};
 use crate::log::say;
 use crate::output::{self, Output, Stop};
 use crate::values::{show_bytes, show_rows};
@@ -31,18 +33,21 @@ const PAGES_WAITING_MAX: usize = 4;
 
 /// Makes a backup of one namespace or of all, or completes one that was interrupted.
 pub async fn run(client: &Client, only: Option<&str>, output: Output, asked: BackupTo) -> Result<(), Stop> {
-    let base = asked.base.as_deref().map(Backup::open).transpose()?;
-    let progress = match resumable(&asked.to)? {
-        Some(progress) => resumed(client, only, progress, base.as_ref(), &asked.to)?,
-        None => begun(client, only, base.as_ref(), &asked.to).await?,
-    };
-    let manifest = match progress.next() {
-        Some(from) => {
-            let pages = pages(client, &progress.manifest, base.as_ref().map(|base| &base.manifest), from);
-            copy(pages, &asked, progress).await?
-        }
-        None => progress.manifest,
-    };
+    // Resolved once, because a symbolic link may be changed while the backup runs.
+    let base = asked.base.as_deref().map(|dir| Backup::open(&resolved(dir)?)).transpose()?;
+    let cluster = client.cluster().ok_or_else(|| Failure::internal("the cluster did not say which one it is"))?;
+    if let Some(base) = base.as_ref().filter(|base| base.manifest.cluster != cluster) {
+        let (dir, other) = (base.dir.display(), base.manifest.cluster);
+        return Err(Failure::bad_file(format!(
+            "the base {dir} is a backup of the cluster {other}, and this is {cluster}; make a full backup, without --base"
+        ))
+        .into());
+    }
+    let checked = base.as_ref().filter(|_| asked.checks_chain).map(|base| base.dir.as_path());
+    checked.map(Chain::to_continue).transpose().map_err(broken_chain)?;
+    let target = Target::claim(&asked.to)?;
+    let part_bytes = asked.part_bytes.unwrap_or(PART_BYTES);
+    let manifest = Job { client, cluster, only, base: base.as_ref(), checked, target: &target, part_bytes }.run().await?;
     manifest.save(&asked.to)?;
     if let Err(failure) = Progress::remove(&asked.to) {
         say(&format!("kontiki: the backup is whole, but {failure}"));
@@ -50,99 +55,124 @@ pub async fn run(client: &Client, only: Option<&str>, output: Output, asked: Bac
     told(output, "made", &asked.to, &manifest)
 }
 
-/// Reads what is left and writes it. The manifest of all of it.
-async fn copy(
-    pages: impl Stream<Item = Result<Page, Error>> + Unpin,
-    asked: &BackupTo,
-    progress: Progress,
-) -> Result<Manifest, Failure> {
-    let parts = asked.to.join(PARTS);
-    let (sender, receiver) = mpsc::channel(PAGES_WAITING_MAX);
-    let to = asked.to.clone();
-    let part_bytes = asked.part_bytes.unwrap_or(PART_BYTES);
-    let writing = tokio::task::spawn_blocking(move || write(&to, &parts, progress, part_bytes, receiver));
-    let read = read(pages, sender).await;
-    let written = writing.await.map_err(|error| Failure::internal(format!("writing the backup: {error}")))?;
-    // A writer that failed has closed the channel, and says why.
-    match (written, read) {
-        (Err(failure), _) => Err(failure),
-        (Ok(_), Err(failure)) => Err(advised(failure, &asked.to)),
-        (Ok(manifest), Ok(())) => Ok(manifest),
+/// One run of the command.
+struct Job<'a> {
+    client: &'a Client,
+    cluster: ClusterId,
+    /// The one namespace that was asked for.
+    only: Option<&'a str>,
+    base: Option<&'a Backup>,
+    /// The directory of the base, if its chain is to be verified.
+    checked: Option<&'a Path>,
+    target: &'a Target,
+    part_bytes: u64,
+}
+
+impl Job<'_> {
+    /// Writes all parts, and returns their manifest.
+    async fn run(&self) -> Result<Manifest, Failure> {
+        if let Some(progress) = self.resumable()? {
+            match self.complete(progress).await {
+                Err(failure) if is_permanent(&failure) => {
+                    say(&format!("kontiki: the interrupted backup cannot be completed ({failure}); starting over"));
+                }
+                ended => return ended.map_err(|failure| advised(failure, self.target.dir())),
+            }
+        }
+        let progress = self.begin().await?;
+        self.complete(progress).await.map_err(|failure| advised(failure, self.target.dir()))
+    }
+
+    /// The progress of an interrupted backup, if it is the one that is asked for.
+    fn resumable(&self) -> Result<Option<Progress>, Failure> {
+        let Some(progress) = self.target.progress()? else { return Ok(None) };
+        let (manifest, to) = (&progress.manifest, self.target.dir().display());
+        // That is another job, which can still resume.
+        if !self.only.map_or(manifest.only().is_none(), |name| manifest.only().is_some_and(|held| held.is_called(name))) {
+            return Err(Failure::bad_file(format!(
+                "{to} holds an interrupted backup with another --namespace; give a new directory"
+            )));
+        }
+        let has_same_base = manifest.base.as_ref().map(|base| base.manifest_crc32) == self.base.map(|base| base.manifest_crc32);
+        if manifest.cluster != self.cluster || !has_same_base {
+            say(&format!("kontiki: {to} holds an interrupted backup of another cluster or base; starting over"));
+            return Ok(None);
+        }
+        say(&format!("kontiki: going on with the backup of version {} after {} parts", manifest.version, manifest.parts.len()));
+        Ok(Some(progress))
+    }
+
+    /// Chooses the version, and writes the first progress.
+    async fn begin(&self) -> Result<Progress, Failure> {
+        let Self { client, cluster, only, base, target, .. } = *self;
+        let manifest = contents::manifest(client, only, cluster, self.recorded_base()?).await?;
+        // A restore from the increment would lack all that it leaves out.
+        let asked = |manifest: &Manifest| manifest.only().map(|only| only.id);
+        if let Some(base) = base.filter(|base| asked(&base.manifest) != asked(&manifest)) {
+            let held = base
+                .manifest
+                .only()
+                .map_or("all namespaces".to_owned(), |only| format!("the namespace {} ({})", only.name, only.id));
+            return Err(Failure::usage(format!(
+                "the base {} is a backup of {held}; ask for the same with --namespace (KONTIKI_NAMESPACE), or leave --base out",
+                base.dir.display()
+            )));
+        }
+        target.begin(manifest)
+    }
+
+    fn recorded_base(&self) -> Result<Option<Base>, Failure> {
+        self.base.map(|base| base.as_base_of(self.target.dir())).transpose()
+    }
+
+    /// Copies what is left and reads everything back. Removes a backup that can never be completed.
+    async fn complete(&self, progress: Progress) -> Result<Manifest, Failure> {
+        let completed = async { self.read_back(self.copy(progress).await?).await }.await;
+        if completed.as_ref().is_err_and(is_permanent)
+            && let Err(failure) = self.target.clear()
+        {
+            say(&format!("kontiki: {failure}"));
+        }
+        completed
+    }
+
+    async fn copy(&self, progress: Progress) -> Result<Manifest, Failure> {
+        let Some(from) = progress.next() else { return Ok(progress.manifest) };
+        let pages = pages(self.client, &progress.manifest, self.base.map(|base| &base.manifest), from);
+        let (sender, receiver) = mpsc::channel(PAGES_WAITING_MAX);
+        let (to, part_bytes) = (self.target.dir().to_path_buf(), self.part_bytes);
+        let writing = tokio::task::spawn_blocking(move || write(&to, &to.join(PARTS), progress, part_bytes, receiver));
+        let read = read(pages, sender).await;
+        // A writer that failed has closed the channel, and says why.
+        let manifest = writing.await.map_err(|error| Failure::internal(format!("writing the backup: {error}")))??;
+        read.map(|()| manifest)
+    }
+
+    /// Verifies the new parts and the chain. This comes last: it takes time, which the cluster's retention must not have
+    /// to cover, and a base may be pruned while the backup runs.
+    async fn read_back(&self, mut manifest: Manifest) -> Result<Manifest, Failure> {
+        // The base may have moved since the backup was interrupted.
+        manifest.base = self.recorded_base()?;
+        let new = Backup { dir: self.target.dir().to_path_buf(), manifest, manifest_crc32: 0 };
+        let checked = self.checked.map(Path::to_path_buf);
+        let verifying = tokio::task::spawn_blocking(move || {
+            checked.map_or(Ok(()), |base| Chain::to_continue(&base)?.verify()).map_err(broken_chain)?;
+            new.verify().map(|()| new.manifest)
+        });
+        verifying.await.map_err(|error| Failure::internal(format!("reading the backup: {error}")))?
     }
 }
 
-/// What an interrupted backup in this directory has done; `None` if the directory is new or empty.
-fn resumable(to: &Path) -> Result<Option<Progress>, Failure> {
-    if Manifest::is_in(to) {
-        return Err(Failure::bad_file(format!("{} holds a complete backup already; give a new directory", to.display())));
-    }
-    if let Some(progress) = Progress::load(to)? {
-        return Ok(Some(progress));
-    }
-    let entries = match std::fs::read_dir(to) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        entries => entries.and_then(Iterator::collect::<Result<Vec<_>, _>>),
-    };
-    let entries = entries.map_err(|error| Failure::file(format!("listing {}", to.display()), &error))?;
-    match entries.iter().map(|entry| entry.file_name()).find(|name| name != PARTS && name != "PROGRESS.new") {
-        None => Ok(None),
-        Some(name) => Err(Failure::bad_file(format!(
-            "{} is not empty: it holds `{}`; give a new directory",
-            to.display(),
-            name.to_string_lossy()
-        ))),
-    }
+/// Whether resuming would only fail in the same way.
+fn is_permanent(failure: &Failure) -> bool {
+    failure.is_bad_file() || [ErrorKind::Version.name(), ErrorKind::NoNamespace.name()].contains(&failure.kind)
 }
 
-/// Goes on with what was begun, if it is the same backup that is asked for.
-fn resumed(
-    client: &Client,
-    only: Option<&str>,
-    progress: Progress,
-    base: Option<&Backup>,
-    to: &Path,
-) -> Result<Progress, Failure> {
-    let manifest = &progress.manifest;
-    let other =
-        |what: String| Failure::bad_file(format!("{} holds an interrupted backup {what}; give a new directory", to.display()));
-    if Some(manifest.cluster) != client.cluster() {
-        return Err(other(format!("of the cluster {}, and this is another one", manifest.cluster)));
-    }
-    if manifest.base.as_ref().map(|base| base.manifest_crc32) != base.map(|base| base.manifest_crc32) {
-        return Err(other("with another --base".to_owned()));
-    }
-    if !only.map_or(manifest.only().is_none(), |name| manifest.only().is_some_and(|held| held.is_called(name))) {
-        return Err(other("with another --namespace".to_owned()));
-    }
-    say(&format!("kontiki: going on with the backup of version {} after {} parts", manifest.version, manifest.parts.len()));
-    Ok(progress)
-}
-
-/// Chooses the version, and makes the directory.
-async fn begun(client: &Client, only: Option<&str>, base: Option<&Backup>, to: &Path) -> Result<Progress, Failure> {
-    let cluster = client.cluster().ok_or_else(|| Failure::internal("the cluster did not say which one it is"))?;
-    if let Some(base) = base.filter(|base| base.manifest.cluster != cluster) {
-        let (dir, other) = (base.dir.display(), base.manifest.cluster);
-        return Err(Failure::bad_file(format!(
-            "the base {dir} is a backup of the cluster {other}, and this is {cluster}; make a full backup, without --base"
-        )));
-    }
-    let manifest = contents::manifest(client, only, cluster, base.map(|base| base.as_base_of(to)).transpose()?).await?;
-    // A restore from the increment would lack all that it leaves out.
-    let asked = |manifest: &Manifest| manifest.only().map(|only| only.id);
-    if let Some(base) = base.filter(|base| asked(&base.manifest) != asked(&manifest)) {
-        let held =
-            base.manifest.only().map_or("all namespaces".to_owned(), |only| format!("the namespace {} ({})", only.name, only.id));
-        return Err(Failure::usage(format!(
-            "the base {} is a backup of {held}; ask for the same with --namespace (KONTIKI_NAMESPACE), or leave --base out",
-            base.dir.display()
-        )));
-    }
-    let progress = Progress::start(manifest);
-    let made = create_dir(&to.join(PARTS));
-    made.map_err(|error| Failure::file(format!("making {}", to.display()), &error))?;
-    progress.save(to)?;
-    Ok(progress)
+fn broken_chain(failure: Failure) -> Failure {
+    failure.with_advice(
+        "an incremental backup on this base could not be restored: make a full one, without --base \
+         (or give --skip-chain-check if the older backups are kept elsewhere)",
+    )
 }
 
 async fn read(mut pages: impl Stream<Item = Result<Page, Error>> + Unpin, sender: mpsc::Sender<Page>) -> Result<(), Failure> {
@@ -201,17 +231,20 @@ fn write(
     Ok(progress.manifest)
 }
 
-/// What to do about a backup that did not come to its end.
+/// Adds what to do about a backup that did not finish.
 fn advised(failure: Failure, to: &Path) -> Failure {
     if failure.kind == ErrorKind::Version.name() {
-        // The same command would only meet the same end.
         return failure.with_advice(
-            "the cluster does not keep the history that this backup needs any more: begin a full backup in a new directory, and let the cluster \
-             keep old versions for longer than a backup takes (and than lies between two, for --base)",
+            "the cluster no longer keeps the history that this backup needs: begin a full backup in a new directory or in this one, \
+             and set the servers' --retention above the time that a backup takes, plus the time since its --base",
         );
     }
     if failure.kind == ErrorKind::NoNamespace.name() {
-        return failure.with_advice("it was deleted during the backup: begin one in a new directory");
+        return failure.with_advice("it was deleted during the backup");
+    }
+    // An error of a file has its advice already.
+    if failure.exit == Exit::Storage {
+        return failure;
     }
     failure.with_advice(format!("what is done is in {}: the same command goes on from there", to.display()))
 }
@@ -220,9 +253,7 @@ fn advised(failure: Failure, to: &Path) -> Failure {
 pub async fn verify(output: Output, dir: PathBuf, bases: Vec<PathBuf>) -> Result<(), Stop> {
     let checked = tokio::task::spawn_blocking(move || {
         let chain = Chain::open(&dir, &bases)?;
-        for backup in chain.links() {
-            backup.entries().try_for_each(|entry| entry.map(drop))?;
-        }
+        chain.verify()?;
         Ok::<_, Failure>((dir, chain))
     });
     let (dir, chain) = checked.await.map_err(|error| Failure::internal(format!("reading the backup: {error}")))??;

@@ -81,6 +81,8 @@ async fn feed(
     namespaces: BTreeSet<NamespaceId>,
     write: impl AsyncFnOnce(mpsc::Receiver<Found>, &dyn Fn(u64)) -> Result<u64, Failure>,
 ) -> Result<u64, Failure> {
+    // Each backup of the chain needs an open file.
+    super::server::raise_open_files();
     let (sender, receiver) = mpsc::channel(ROWS_WAITING_MAX);
     let reading = tokio::task::spawn_blocking(move || send(chain.rows(namespaces).map(|row| row.map(|(row, _)| row)), &sender));
     let bar = bar(None);

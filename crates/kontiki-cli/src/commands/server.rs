@@ -62,7 +62,7 @@ fn by_flags(error: Error) -> Failure {
 
 /// Lets the process have as many files and connections open as it may: the soft limit is low for the sake of programs
 /// that use `select`.
-fn raise_open_files() {
+pub(super) fn raise_open_files() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
     if let Err(error) = raised {
         tracing::warn!(%error, "the limit of open files could not be raised; it stays as it is");
@@ -98,23 +98,27 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
         rules_max_age: settings.rules_max_age,
     };
     let options = NodeOptions { security, ..options(settings) };
-    let given = Given { replicas, cuts: is_cut.then(|| options.cuts()) };
-    let node = tokio::select! {
-        started = Node::start(options) => started.map_err(by_flags)?,
-        // A supervisor that stops a node while it waits for others stops it as any other.
-        Received { signal: name, .. } = signals.next() => {
-            tracing::info!("{name}: ended before the node had started");
-            return Ok(());
-        }
-    };
-    tokio::spawn(unheeded::settled(node.client(), given));
-    let name = tokio::select! {
-        received = signals.next() => received.signal,
-        never = systemd.report_readiness(&node) => match never {},
-        lost = node.lost() => {
-            node.stop().await;
+    let (node, name) = loop {
+        let node = tokio::select! {
+            started = Node::start(options.clone()) => started.map_err(by_flags)?,
+            // A supervisor that stops a node while it waits for others stops it as any other.
+            Received { signal: name, .. } = signals.next() => {
+                tracing::info!("{name}: ended before the node had started");
+                return Ok(());
+            }
+        };
+        let settled = tokio::spawn(unheeded::settled(node.client(), Given { replicas, cuts: is_cut.then(|| options.cuts()) }));
+        let lost = tokio::select! {
+            received = signals.next() => break (node, received.signal),
+            never = systemd.report_readiness(&node) => match never {},
+            lost = node.lost() => lost,
+        };
+        settled.abort();
+        node.stop().await;
+        if lost.kind() != kontiki::ErrorKind::Unavailable {
             return Err(Failure::from(lost).into());
         }
+        tracing::info!("another member has a restored cluster; starting again to join it");
     };
     systemd.send("STOPPING=1\nSTATUS=stopping");
     tracing::info!("{name}: stopping the node; a second one ends the process at once");

@@ -1,5 +1,6 @@
 //! Calls about access: users, grants, closing the cluster, refusals and audit rows; and clients with the rights of others.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::{self, BoxStream};
 use kontiki_tls::UserToken;
-use kontiki_types::access::{AccessChange, AuditRow, Caller, Grant, OnBehalf, Refusals, Users};
+use kontiki_types::access::{AccessChange, AuditRow, Caller, Fingerprint, Grant, OnBehalf, Refusals, Users};
 use kontiki_types::{Error, NodeId, PartitionId, PartitionMap};
 
 use super::Client;
@@ -48,6 +49,11 @@ impl Client {
     /// The mode and the users: all for an administrator, else the caller itself.
     pub async fn users(&self) -> Result<Users, Error> {
         self.router().users(true, self.call()).await.map_err(|error| self.failed(error))
+    }
+
+    /// The certificate keys that are refused because their nodes were removed. Needs admin and cluster level 10.
+    pub async fn revoked_node_keys(&self) -> Result<BTreeMap<Fingerprint, NodeId>, Error> {
+        self.router().revoked_node_keys(self.call()).await.map_err(|error| self.failed(error))
     }
 
     /// Changes the rules, and waits up to 5 s for all members to judge by them.

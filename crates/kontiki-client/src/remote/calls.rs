@@ -1,5 +1,6 @@
 //! Each call of an [`Endpoint`] as gRPC.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use kontiki_proto::v1::access_client::AccessClient;
 use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::{convert, error, v1};
-use kontiki_types::access::{AccessChange, AuditRow, OnBehalf, Refusals, Users};
+use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
@@ -283,6 +284,12 @@ impl Endpoint for Remote {
     fn users(&self, with_users: bool, timeout: Duration) -> Answer<Users> {
         let message = v1::UsersRequest { without_users: !with_users, local_only: true };
         let answer = self.access(message, timeout, false, |mut node, request| async move { node.users(request).await });
+        Box::pin(async { Ok(answer.await?.try_into()?) })
+    }
+
+    fn revoked_node_keys(&self, timeout: Duration) -> Answer<BTreeMap<Fingerprint, NodeId>> {
+        let message = v1::RevokedKeysRequest { local_only: true };
+        let answer = self.access(message, timeout, false, |mut node, request| async move { node.revoked_keys(request).await });
         Box::pin(async { Ok(answer.await?.try_into()?) })
     }
 

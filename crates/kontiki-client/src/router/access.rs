@@ -1,8 +1,9 @@
 //! Calls about users and rules. The leader of the system partition decides; each node is asked what concerns itself.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kontiki_types::access::{AccessChange, Refusals, Users};
+use kontiki_types::access::{AccessChange, Fingerprint, Refusals, Users};
 use kontiki_types::{CallError, Denial, KeyRange, Level, NodeId, PartitionId, PartitionMap};
 
 use super::write::{place_of_key, place_of_partition};
@@ -30,6 +31,12 @@ impl Router {
     pub(crate) async fn users(&self, with_users: bool, mut call: Call) -> Result<Users, CallError> {
         self.await_access_level(&mut call).await?;
         let send = |target: &Target, (), time| target.endpoint.users(with_users, time);
+        Ok(self.perform(&mut call, Aim::Leader, system, send).await.map_err(Failure::into_call)?.1)
+    }
+
+    /// The keys of removed nodes.
+    pub(crate) async fn revoked_node_keys(&self, mut call: Call) -> Result<BTreeMap<Fingerprint, NodeId>, CallError> {
+        let send = |target: &Target, (), time| target.endpoint.revoked_node_keys(time);
         Ok(self.perform(&mut call, Aim::Leader, system, send).await.map_err(Failure::into_call)?.1)
     }
 

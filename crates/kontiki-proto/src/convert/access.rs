@@ -1,10 +1,12 @@
 //! Converts the messages of `access.proto`, by `From` and `TryFrom`.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use kontiki_types::access::{
     AccessChange, AccessStatus, AuditRow, Fingerprint, Grant, Keyless, Mode, Refusal, Refusals, Right, User, UserKey, Users,
 };
-use kontiki_types::{Level, NamespaceId, Reject};
+use kontiki_types::{Level, NamespaceId, NodeId, Reject};
 
 use crate::v1;
 use crate::v1::change_access_request::{Change, SetMode, UserAndGrants, UserAndKey};
@@ -123,6 +125,24 @@ impl TryFrom<v1::UsersResponse> for Users {
         };
         let users = wire.users.into_iter().map(user).collect::<Result<_, Reject>>()?;
         Ok(Self { version: wire.version, mode: mode(wire.mode)?, users, authority: wire.authority, now_ms: wire.now_ms })
+    }
+}
+
+impl From<BTreeMap<Fingerprint, NodeId>> for v1::RevokedKeysResponse {
+    fn from(revoked: BTreeMap<Fingerprint, NodeId>) -> Self {
+        let key = |(key, node): (Fingerprint, NodeId)| v1::revoked_keys_response::Key {
+            fingerprint: Bytes::copy_from_slice(&key.0),
+            node_id: node.0,
+        };
+        Self { keys: revoked.into_iter().map(key).collect() }
+    }
+}
+
+impl TryFrom<v1::RevokedKeysResponse> for BTreeMap<Fingerprint, NodeId> {
+    type Error = Reject;
+
+    fn try_from(wire: v1::RevokedKeysResponse) -> Result<Self, Reject> {
+        wire.keys.into_iter().map(|key| Ok((fingerprint(&key.fingerprint)?, NodeId(key.node_id)))).collect()
     }
 }
 

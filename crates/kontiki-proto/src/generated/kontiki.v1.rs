@@ -2492,6 +2492,33 @@ pub mod refusals_response {
         pub last_ms: u64,
     }
 }
+/// Asks for the revoked keys.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokedKeysRequest {
+    /// Answer only if this node leads the system partition.
+    #[prost(bool, tag = "1")]
+    pub local_only: bool,
+}
+/// The certificate keys that the cluster refuses because their nodes were removed.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RevokedKeysResponse {
+    /// Sorted by fingerprint.
+    #[prost(message, repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<revoked_keys_response::Key>,
+}
+/// Nested message and enum types in `RevokedKeysResponse`.
+pub mod revoked_keys_response {
+    /// One key.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Key {
+        /// The SHA-256 of its SubjectPublicKeyInfo in DER.
+        #[prost(bytes = "bytes", tag = "1")]
+        pub fingerprint: ::prost::bytes::Bytes,
+        /// The node that used it.
+        #[prost(uint64, tag = "2")]
+        pub node_id: u64,
+    }
+}
 /// Asks for audit rows. The cluster keeps the last 10,000.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuditRequest {
@@ -2821,6 +2848,31 @@ pub mod access_client {
                 .insert(GrpcMethod::new("kontiki.v1.Access", "Refusals"));
             self.inner.unary(req, path, codec).await
         }
+        /// The keys of nodes that were removed, for a backup. Needs admin and cluster level 10.
+        pub async fn revoked_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RevokedKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RevokedKeysResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Access/RevokedKeys",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Access", "RevokedKeys"));
+            self.inner.unary(req, path, codec).await
+        }
         /// The administrative changes, the oldest first. Needs admin.
         pub async fn audit(
             &mut self,
@@ -2893,6 +2945,14 @@ pub mod access_server {
             request: tonic::Request<super::RefusalsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RefusalsResponse>,
+            tonic::Status,
+        >;
+        /// The keys of nodes that were removed, for a backup. Needs admin and cluster level 10.
+        async fn revoked_keys(
+            &self,
+            request: tonic::Request<super::RevokedKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RevokedKeysResponse>,
             tonic::Status,
         >;
         /// Server streaming response type for the Audit method.
@@ -3186,6 +3246,51 @@ pub mod access_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RefusalsSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Access/RevokedKeys" => {
+                    #[allow(non_camel_case_types)]
+                    struct RevokedKeysSvc<T: Access>(pub Arc<T>);
+                    impl<
+                        T: Access,
+                    > tonic::server::UnaryService<super::RevokedKeysRequest>
+                    for RevokedKeysSvc<T> {
+                        type Response = super::RevokedKeysResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RevokedKeysRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Access>::revoked_keys(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RevokedKeysSvc(inner);
                         let codec = crate::codec::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

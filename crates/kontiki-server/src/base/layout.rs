@@ -15,6 +15,8 @@ pub(crate) const STARTS_FILE: &str = "STARTS";
 pub(crate) const ACCESS_FILE: &str = "ACCESS";
 /// Where the other members were last reached.
 pub(crate) const MEMBERS_FILE: &str = "MEMBERS";
+/// An empty file in a directory that `restore` or `recover` has built.
+pub(crate) const RESTORED_FILE: &str = "RESTORED";
 /// In a directory that is being restored or recovered, until it has an identity: such a directory is not complete, and
 /// no node may start on it.
 const UNFINISHED: &str = "restoring";

@@ -1,6 +1,7 @@
 //! Changes of the rules and of namespaces, on the leader of the system partition. Each is one write on condition that the rules by which it
 //! was judged still hold.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,13 +10,15 @@ use kontiki_raft::Group;
 use kontiki_storage::system;
 use kontiki_storage::system::access::{head_is, put_head, set_namespace, set_user};
 use kontiki_tls::sha256;
-use kontiki_types::access::{AccessChange, Facts as _, Grant, Mode, Need, Policy, Rules, RulesHead};
+use kontiki_types::access::{AccessChange, Facts as _, Fingerprint, Grant, Mode, Need, Policy, Rules, RulesHead};
 use kontiki_types::namespace::{NamespaceChange, Namespaces};
-use kontiki_types::{Bytes, CallError, Condition, Level, Op, PartitionId, PartitionMap, Read, ReadLevel, Reject, encoding};
+use kontiki_types::{
+    Bytes, CallError, Condition, Level, NodeId, Op, PartitionId, PartitionMap, Read, ReadLevel, Reject, encoding,
+};
 use serde::Serialize;
 
 use crate::cluster::survey::Statuses;
-use crate::cluster::system_write::{leading, write_if};
+use crate::cluster::system_write::{leading, write, write_if};
 use crate::cluster::{audit, changes};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
@@ -142,6 +145,15 @@ async fn check_closing(this: &ThisNode, origin: &Origin, map: &PartitionMap, for
         refused("this caller would be locked out; call with the secret (--secret-file), the certificate of root, or as a user with admin".to_owned())
     };
     this.as_if_closed(origin, Need::Admin).map(drop).map_err(lockout)
+}
+
+/// Revokes the keys that a former cluster had revoked. For a node that is being restored, and leads alone.
+pub(crate) async fn revoke_keys(this: &ThisNode, keys: &BTreeMap<Fingerprint, NodeId>) -> Result<(), CallError> {
+    let system = newest(this).await?;
+    let before = this.access().policy().rules().head.clone();
+    let mut head = RulesHead { version: before.version + 1, ..before.clone() };
+    head.revoked.extend(keys);
+    write(&system, vec![head_is(&before)], vec![put_head(&head)]).await
 }
 
 /// Registers the keys of the certificate files that members use, so that the removal of a node can revoke them.

@@ -7,6 +7,7 @@
 //!        ──> leader: if absent(cluster) put cluster, map/*, node/* ──> effect MapChanged on every member ──> reconcile
 //! ```
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_raft::Group;
@@ -19,9 +20,10 @@ use kontiki_types::{
 };
 use tokio::time::sleep;
 
+use crate::base::env::DataDir;
 use crate::cluster::replica;
 use crate::cluster::system_write::{put_descriptor, put_node, write_if};
-use crate::cluster::{founding, level};
+use crate::cluster::{founding, level, restored};
 use crate::state::system_partition::ClusterRecord;
 use crate::state::this_node::ThisNode;
 
@@ -65,7 +67,7 @@ impl Plan {
 
 /// Creates the cluster together with its other first members, or goes on with that; ends when a map is known here.
 /// `opens`: whether this directory has had no replica of the system partition yet.
-pub(crate) async fn run(this: ThisNode, plan: Plan, opens: bool) {
+pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens: bool) {
     let system = plan.system().filter(|system| opens && system.replica_on(this.node()).is_some());
     let mut nodes: Vec<_> =
         plan.members.iter().map(|(id, addr)| NodeInfo { id: *id, addr: addr.clone(), ..NodeInfo::default() }).collect();
@@ -75,6 +77,7 @@ pub(crate) async fn run(this: ThisNode, plan: Plan, opens: bool) {
         let known = tokio::select! {
             known = founding::is_to_begin(&this, &others) => known,
             () = this.stopping().cancelled() => return,
+            () = restored::appears(&this, &plan.members) => return restored::give_way(&this, dir.clone()).await,
         };
         let Some(known) = known else { return };
         nodes.iter_mut().for_each(|node| {

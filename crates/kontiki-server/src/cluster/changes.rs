@@ -16,7 +16,7 @@ use kontiki_types::{Bytes, CallError, Condition, NodeId, NodeInfo, NodeState, Pa
 
 use crate::cluster::survey::{led, newest_descriptors, stopped, stranger, who_has};
 use crate::cluster::system_write::{leading, node_is, put_node, write};
-use crate::cluster::{audit, level};
+use crate::cluster::{audit, level, restored};
 use crate::state::this_node::ThisNode;
 
 /// How long a node is given to show that it lives: less than a caller waits for one attempt.
@@ -77,6 +77,13 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
         }
         return Ok(joined(same.id, known.nodes.clone()));
     }
+    if let Some(reserved) = reserved_at(&known, &join.addr).filter(|_| restored::began_alone(identity.cluster)) {
+        let new = NodeInfo { store: Some(join.store), zone: join.zone, ..reserved.clone() };
+        let change = format!("add node {} at {}", new.id, key::display(new.addr.as_bytes()));
+        audit::write(this, system, (user, &change), vec![node_is(reserved), level::still(&known)], vec![put_node(&new)]).await?;
+        tracing::info!(node = %new.id, addr = new.addr, "a node has joined");
+        return Ok(joined(new.id, known.nodes.clone()));
+    }
     has_room(&known)?;
     let replaced = replaced(this, &known, &join).await?;
     let id = known.next_node();
@@ -95,6 +102,12 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
         tracing::warn!(node = %old.id, by = %id, "the disk of a node was replaced: it is removed, and its replicas are rebuilt");
     }
     Ok(joined(id, known.nodes.into_iter().chain([new]).collect()))
+}
+
+/// The entry that a restored node has reserved for the member at this address: it has neither a disk nor a replica.
+fn reserved_at<'a>(known: &'a PartitionMap, addr: &str) -> Option<&'a NodeInfo> {
+    let entry = known.nodes.iter().find(|info| info.addr == addr && info.store.is_none() && info.state == NodeState::Active)?;
+    known.partitions.iter().all(|partition| partition.replica_on(entry.id).is_none()).then_some(entry)
 }
 
 /// Whether one more node can be taken in. Those that are gone count for little: disks are replaced for years.

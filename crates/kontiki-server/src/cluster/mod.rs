@@ -20,6 +20,7 @@ pub(crate) mod placement;
 pub(crate) mod reconcile;
 pub(crate) mod replica;
 pub(crate) mod reshape;
+pub(crate) mod restored;
 pub(crate) mod rules;
 pub(crate) mod slowness;
 pub(crate) mod survey;

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::base::env::DataDir;
-use crate::base::layout::{IDENTITY_FILE, JOINING_FILE, check_ours, storage};
+use crate::base::layout::{IDENTITY_FILE, JOINING_FILE, RESTORED_FILE, check_ours, storage};
 use crate::base::options::NodeOptions;
 use crate::base::small_file;
 use crate::base::small_file::io_error;
@@ -49,7 +49,7 @@ pub struct Identity {
     pub members: Vec<(NodeId, String)>,
     /// Whether the node joined a cluster that was there already.
     pub joined: bool,
-    /// The node that this one was before it lost its disk.
+    /// The number that the options give this node: the one that it had before it lost its disk, or before a restore.
     pub former: Option<NodeId>,
 }
 
@@ -68,7 +68,11 @@ impl Identity {
                 .and_then(|root| end_joining(root.as_ref()))
                 .map_err(|error| io_error(dir.path(), "cannot be opened", error))?;
         }
-        let found: Self = small_file::read(dir, IDENTITY_FILE, DAMAGED)?;
+        let mut found: Self = small_file::read(dir, IDENTITY_FILE, DAMAGED)?;
+        if entries.iter().any(|name| name == RESTORED_FILE) {
+            // A backup may be restored on the machine of any member.
+            found.former = Some(options.node_id);
+        }
         found.check(dir.path(), options)?;
         Ok(Some(found))
     }
@@ -142,6 +146,10 @@ impl Identity {
     /// Checks that the members that the options list are ones of this cluster, as `map` has it: they are where these
     /// are now. A directory that is started with the members of another cluster would go on in its own without a word.
     pub(crate) fn check_members(&self, options: &NodeOptions, map: &PartitionMap) -> Result<(), Error> {
+        if self.is_restored() && map.nodes.len() <= 1 {
+            // The members are still to join it.
+            return Ok(());
+        }
         let mut known: Vec<NodeId> = map.nodes.iter().map(|node| node.id).collect();
         if known.is_empty() {
             // A node that joined was told only of those that there were then.
@@ -179,6 +187,11 @@ impl Identity {
             members.push((self.node, own.to_owned()));
         }
         sorted(&members)
+    }
+
+    /// Whether `restore` or `recover` has built the directory: no other node has a former number without having joined.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.former.is_some() && !self.joined
     }
 
     /// Whether the cluster was created as this node alone.

@@ -1,14 +1,15 @@
 //! The calls of [`Local`] that are about access, and the one right that depends on more than the rules.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki_client::Answers;
 use kontiki_storage::system::access::read_audit;
-use kontiki_types::access::{AuditRow, Facts as _, Need, Users};
+use kontiki_types::access::{AuditRow, Facts as _, Fingerprint, Need, Users};
 use kontiki_types::limits::USER_CLOCK_AHEAD_MS_MAX;
-use kontiki_types::{CallError, Level, PartitionId, Reject, Version};
+use kontiki_types::{CallError, Level, NodeId, PartitionId, Reject, Version};
 use tokio::time::timeout;
 
 use super::Local;
@@ -63,6 +64,12 @@ impl Local {
             authority: this.access().own().authority.into(),
             now_ms: this.now_ms(),
         })
+    }
+
+    pub(super) async fn revoked_now(&self) -> Result<BTreeMap<Fingerprint, NodeId>, CallError> {
+        access_change::newest(&self.this).await?;
+        self.judge("Access/RevokedKeys", Need::Admin)?;
+        Ok(self.this.access().policy().rules().head.revoked.clone())
     }
 
     pub(super) async fn rules_kept(&self, version: u64) -> Result<(), CallError> {

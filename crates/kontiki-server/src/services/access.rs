@@ -59,6 +59,16 @@ impl Access for AccessService {
         self.counted("Access/Users", users.map(Into::into))
     }
 
+    async fn revoked_keys(&self, request: Request<v1::RevokedKeysRequest>) -> Result<Response<v1::RevokedKeysResponse>, Status> {
+        let (local, time, v1::RevokedKeysRequest { local_only }) = self.open(request);
+        let revoked = if local_only {
+            local.revoked_node_keys(time).await.map_err(failed)
+        } else {
+            administering(&self.client, &local, time).revoked_node_keys().await.map_err(client_failed)
+        };
+        self.counted("Access/RevokedKeys", revoked.map(Into::into))
+    }
+
     async fn change(&self, request: Request<v1::ChangeAccessRequest>) -> Result<Response<v1::ChangeAccessResponse>, Status> {
         let (local, time, message) = self.open(request);
         let changed = match (message.after_version, message.try_into()) {

@@ -74,6 +74,7 @@ const METHODS: &[(&str, Need<'static>)] = &[
     ("Access/AwaitRules", Need::Known),
     ("Access/CheckWrite", Need::Known),
     ("Access/Refusals", Need::Admin),
+    ("Access/RevokedKeys", Need::Admin),
     ("Access/Audit", Need::Admin),
 ];
 

@@ -5,7 +5,7 @@
 //!   --join            ask any node to join, until one answers
 //!   --members         ask the other members first: is there a cluster in which this id belongs to another disk?
 //!                       yes: this disk was wiped ── join as a new node; the old id is removed
-//!                       no:  create the cluster together with them
+//!                       no:  has one of them a restored cluster? join it; else create the cluster together with them
 //!   neither           a cluster of its own
 //! ```
 //!
@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::base::env::{DataDir, Env};
 use crate::base::options::{DEFAULT_CLUSTER_NAME, NodeOptions};
 use crate::base::remote::remote;
+use crate::cluster::restored;
 use crate::directory::identity::{self, Identity};
 use crate::services::http::Probes;
 
@@ -65,9 +66,11 @@ pub(crate) async fn settle(
 /// does not answer in a moment is taken for one of this cluster.
 pub(crate) async fn check_cluster(env: &Env, options: &NodeOptions, identity: Identity) -> Result<Identity, Error> {
     let others = options.members.iter().filter(|member| member.0 != options.node_id && !identity.members.contains(member));
+    // An empty member of a restored cluster may be waiting to create one. It gives way once this node serves.
+    let ignores_empty = restored::began_alone(identity.cluster) && !options.members.is_empty();
     let asked = others.map(|(_, addr)| addr).chain(&options.join).map(|addr| async move {
         let member = remote(&env.dial, addr, None, &ClientOptions::default()).ok()?;
-        let status = member.status(MOMENT).await.ok()?;
+        let status = member.status(MOMENT).await.ok().filter(|status| !(ignores_empty && status.partitions.is_empty()))?;
         (status.cluster != identity.cluster).then_some((addr, status.cluster))
     });
     let other = join_all(asked).await.into_iter().flatten().next();
@@ -98,7 +101,7 @@ async fn place(
     let others: Vec<String> = others.map(|(_, addr)| addr.clone()).collect();
     probes.note("it asks the other members whether there is a cluster already");
     if !knows_another_disk(env, options, &others).await {
-        return Ok(None);
+        return join_restored(env, options, &others, join, probes).await;
     }
     let former = Some(options.node_id);
     tracing::warn!(
@@ -106,6 +109,36 @@ async fn place(
         "the data directory is empty, but the cluster knows this node with another disk: it joins as a new node, and the old one is removed"
     );
     Ok(Some((ask(env, &others, Join { former, ..join }, probes).await?, former)))
+}
+
+/// Joins the restored cluster that one of the `others` is in, if there is one.
+async fn join_restored(
+    env: &Env,
+    options: &NodeOptions,
+    others: &[String],
+    join: Join,
+    probes: &Probes,
+) -> Result<Option<(Joined, Option<NodeId>)>, Error> {
+    let Some((mut at, mut map)) = restored::find(&env.dial, &join.cluster_name, others).await else { return Ok(None) };
+    let is_own = |addr: &String| *addr == join.addr || options.members.contains(&(options.node_id, addr.clone()));
+    let until = Instant::now() + JOIN_WITHIN;
+    while !map.nodes.iter().any(|node| is_own(&node.addr)) {
+        probes.note(format!("it waits for the cluster at {at} to expect this node"));
+        if Instant::now() > until {
+            let message = format!(
+                "the member at {at} is in a cluster already, which expects no node at {}, so no new cluster is created; if it was \
+                 restored, start it with the same members, or start this node with `join`; otherwise empty its data directory",
+                join.addr
+            );
+            return Err(Error::new(ErrorKind::Config, message));
+        }
+        sleep(AGAIN_AFTER).await;
+        (at, map) = restored::find(&env.dial, &join.cluster_name, others).await.unwrap_or((at, map));
+    }
+    // The address says which node this one replaces: the number in its options may be that of another one there.
+    let joined = ask(env, &[at], join, probes).await?;
+    let former = Some(options.node_id).filter(|former| *former != joined.node);
+    Ok(Some((joined, former)))
 }
 
 /// Whether some other member is in this very cluster and knows this node's number with a disk, or as one that was given

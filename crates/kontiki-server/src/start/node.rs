@@ -9,13 +9,14 @@
 //! behind. Nothing here ends the host process: every failure is an error of [`Node::start`] or a fault in
 //! [`Node::status`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use kontiki_client::{Client, ClientOptions, Endpoint, NodeStatus};
 use kontiki_raft::Groups;
-use kontiki_types::access::Policy;
+use kontiki_types::access::{Fingerprint, Policy};
 use kontiki_types::{ClusterLevel, Error, ErrorKind, NodeId, PartitionId, StoreId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -25,8 +26,8 @@ use tokio_util::sync::CancellationToken;
 use crate::base::env::{DataDir, Env};
 use crate::base::options::NodeOptions;
 use crate::cluster::{
-    address_discovery, announce, audit, bootstrap, disk_recovery, failure_detector, level, map_sync, measure, membership,
-    namespaces, ping, placement, reconcile, replica, rules,
+    access_change, address_discovery, announce, audit, bootstrap, disk_recovery, failure_detector, level, map_sync, measure,
+    membership, namespaces, ping, placement, reconcile, replica, restored, rules,
 };
 use crate::directory::identity::{self, Identity};
 use crate::directory::{self, incarnation};
@@ -200,14 +201,14 @@ impl Node {
         running.tasks.push(tokio::spawn(map_sync::keep_members(this.clone(), dir.clone(), last_members)));
         running.tasks.push(tokio::spawn(measure::run(this.clone(), env.data_dirs.measuring())));
         running.tasks.push(tokio::spawn(namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)));
-        running.tasks.push(tokio::spawn(watchdog::run(this.clone(), env.clone(), dir)));
+        running.tasks.push(tokio::spawn(watchdog::run(this.clone(), env.clone(), dir.clone())));
         running.tasks.push(tokio::spawn(map_sync::run(this.clone())));
         running.tasks.push(tokio::spawn(map_sync::inform(this.clone(), [client.clone(), for_steps])));
         running.tasks.push(tokio::spawn(ping::run(this.clone(), peers.clone())));
         running.tasks.push(tokio::spawn(membership::run(this.clone(), peers.clone(), changes.clone())));
         // From here on things run: whatever fails must end them.
         let etcd_addr = sockets.etcd.as_ref().map(|(_, addr)| addr.clone());
-        let starting = Starting { env: &env, this: &this, client: &client, metrics, peers, options: &options, members };
+        let starting = Starting { env: &env, this: &this, client: &client, metrics, peers, options: &options, members, dir };
         match starting.run(sockets, changes, &mut running).await {
             Ok(addr) => {
                 tracing::info!(node = %this.node(), cluster = %this.identity().cluster, %addr, "the node has started");
@@ -288,15 +289,28 @@ impl Node {
 
     /// Waits until the data directory is deleted, moved or replaced under the running node, and returns the reason. The
     /// node then no longer takes part: stop it and start it again; with an empty directory it joins as a new node.
-    /// Never ends while the directory is in place.
+    ///
+    /// It also ends, with the kind `Unavailable`, for an empty member that finds that another member has a restored
+    /// cluster: the next start joins that cluster.
     pub async fn lost(&self) -> Error {
-        Error::new(ErrorKind::Storage, self.this.lost().await)
+        let why = self.this.lost().await;
+        Error::new(if why == restored::START_AGAIN { ErrorKind::Unavailable } else { ErrorKind::Storage }, why)
     }
 
     /// The replicas, for tools that observe a node from inside its process; `None` once it has stopped. Holding them
     /// keeps the data directory open.
     pub fn groups(&self) -> Option<Arc<Groups>> {
         self.this.groups()
+    }
+
+    /// Revokes the certificate keys of nodes that a former cluster had removed. For `restore` and `recover`, whose node
+    /// leads alone.
+    #[doc(hidden)]
+    pub async fn revoke_node_keys(&self, keys: &BTreeMap<Fingerprint, NodeId>) -> Result<(), Error> {
+        if !keys.is_empty() {
+            access_change::revoke_keys(&self.this, keys).await?;
+        }
+        Ok(())
     }
 
     /// This node as an endpoint, for tests and tools that do their own routing.
@@ -360,12 +374,13 @@ struct Starting<'a> {
     peers: Arc<Peers>,
     options: &'a NodeOptions,
     members: Vec<(NodeId, String)>,
+    dir: Arc<dyn DataDir>,
 }
 
 impl Starting<'_> {
     /// Starts loops and services, and hands back the address that is served.
     async fn run(self, sockets: Sockets, changes: watch::Receiver<u64>, running: &mut Running) -> Result<String, Error> {
-        let Self { this, client, metrics, peers, options, members, .. } = self;
+        let Self { this, client, metrics, peers, options, members, dir, .. } = self;
         this.identity().check_members(options, &this.map_copy().current())?;
         if !options.network && !this.map_copy().others(this.node()).is_empty() {
             return Err(Error::new(ErrorKind::Config, "the node has no network, but its cluster has other members; give it one"));
@@ -390,10 +405,11 @@ impl Starting<'_> {
         let own = Arc::new(Local::new(this.clone()));
         let plan = bootstrap::Plan { members, cuts: options.cuts(), replicas: options.replicas };
         tasks.extend([
-            tokio::spawn(bootstrap::run(this.clone(), plan, opens_system)),
+            tokio::spawn(bootstrap::run(this.clone(), dir, plan, opens_system)),
             tokio::spawn(reconcile::run(this.clone(), changes)),
             tokio::spawn(disk_recovery::run(this.clone())),
             tokio::spawn(announce::run(this.clone())),
+            tokio::spawn(restored::invite(this.clone(), options.members.clone(), options.node_id)),
             tokio::spawn(keeper::run(this.clone())),
             tokio::spawn(crate::leases::keeper::run(this.clone())),
             tokio::spawn(address_discovery::run(this.clone(), address_discovery::told(options))),

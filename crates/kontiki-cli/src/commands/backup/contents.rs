@@ -1,11 +1,15 @@
 //! Decides what a new backup holds: its namespaces, its version, the users, and the cluster's name and cuts.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kontiki::access::{Mode, Users};
+use kontiki::access::{Fingerprint, Mode, Users};
 use kontiki::namespace::{DEFAULT_NAME, Namespace, Selection};
 use kontiki::pinned::{Call, Freshness, Query};
-use kontiki::{Client, ClusterId, Descriptor, Error, ErrorKind, Level, NamespaceId, PartitionSettings, Quotas, Version, key};
+use kontiki::{
+    Client, ClusterId, Descriptor, Error, ErrorKind, Level, NamespaceId, NodeId, PartitionSettings, Quotas, Version, key,
+};
 
 use crate::backup::{Base, Manifest};
 use crate::commands::access::unless_denied;
@@ -30,7 +34,10 @@ pub async fn manifest(client: &Client, only: Option<&str>, cluster: ClusterId, b
         let most = show_bytes(quotas.reads.saturating_mul(4096));
         say(&format!("kontiki: the quota of reads of {name} lets the backup read {most} a second at most; raise it meanwhile"));
     }
-    let version_of = async |namespace| match client.namespace_of(namespace).snapshot_version().await {
+    // The newest write of the base may be of a namespace that has gone since.
+    let after = base.as_ref().map_or(Version::ZERO, |base| base.version);
+    let least = Version::from_ms(users.as_ref().map_or(0, |users| users.now_ms)).max(after);
+    let version_of = async |namespace| match version_from(&client.namespace_of(namespace), least).await {
         // It is left out when its turn comes.
         Err(error) if error.kind() == ErrorKind::NoNamespace => Ok(Version::ZERO),
         version => version,
@@ -42,8 +49,8 @@ pub async fn manifest(client: &Client, only: Option<&str>, cluster: ClusterId, b
     }
     let versions = stream::iter(namespaces.iter().filter(|namespace| !pinned.contains_key(&namespace.id))).map(version_of);
     let version = versions.buffer_unordered(ASKED_AT_ONCE).try_fold(Version::ZERO, async |all, one| Ok(all.max(one))).await?;
-    // The newest write of the base may be of a namespace that has gone since.
-    let version = version.max(base.as_ref().map_or(Version::ZERO, |base| base.version));
+    let version = version.max(after);
+    let revoked = if only.is_none() { revoked_keys(client).await? } else { BTreeMap::new() };
     let map = client.map();
     let starts = map.partitions.iter().filter_map(|partition| key::split_internal(&partition.range.start));
     let has_default = only.is_none_or(|name| name == DEFAULT_NAME);
@@ -52,7 +59,40 @@ pub async fn manifest(client: &Client, only: Option<&str>, cluster: ClusterId, b
         mention_settings(client).await;
     }
     let manifest = Manifest::new(cluster, version, base, cuts.map(|(_, user)| Bytes::copy_from_slice(user)).collect());
-    Ok(manifest.of_cluster_called(name).of_namespaces(&namespaces, only.is_some()).with_pinned(&pinned).with_users(users))
+    let manifest = manifest.of_cluster_called(name).of_namespaces(&namespaces, only.is_some()).with_pinned(&pinned);
+    Ok(manifest.with_users(users).with_revoked(&revoked))
+}
+
+/// A version at which a namespace can be read, and which is at least `least` if the cluster allows it.
+///
+/// The clock of an idle partition stays at its last write. The retention counts from a version's time, so such an old
+/// version could be collected soon after the next write, while the backup or its next increment still needs it.
+async fn version_from(client: &Client, least: Version) -> Result<Version, Error> {
+    // A cluster that takes no writes, such as one with full disks, may still be readable.
+    if let Err(error) = client.advance_clock("", least).await
+        && error.kind() != ErrorKind::NoNamespace
+    {
+        say(&format!("kontiki: the backup gets the version of the last write, which may expire early: {error}"));
+    }
+    client.snapshot_version().await
+}
+
+/// The keys of removed nodes, if the caller may see them.
+async fn revoked_keys(client: &Client) -> Result<BTreeMap<Fingerprint, NodeId>, Failure> {
+    let map = client.map();
+    if map.level >= Level::ACCESS {
+        let why = match (map.level >= Level::HARDENING).then(|| client.revoked_node_keys()) {
+            None => format!("cluster level {}", Level::HARDENING),
+            Some(asking) => match asking.await {
+                Err(error) if error.kind() == ErrorKind::Denied => "admin on the whole store".to_owned(),
+                revoked => return Ok(revoked?),
+            },
+        };
+        if map.nodes.iter().any(|node| !node.state.is_member()) {
+            say(&format!("kontiki: the backup does not hold the revoked keys of removed nodes: that needs {why}"));
+        }
+    }
+    Ok(BTreeMap::new())
 }
 
 async fn namespaces(client: &Client, only: Option<&str>) -> Result<Vec<Namespace>, Failure> {
@@ -73,12 +113,13 @@ async fn name_of(client: &Client) -> Result<String, Failure> {
     Ok(names.find(|name| !name.is_empty()).unwrap_or_default())
 }
 
-/// Whether the cluster is closed, without its users; `None`: it is too old to have any.
+/// Whether the cluster is closed, and its wall clock, without its users; `None`: it is too old to have any.
 async fn mode_of(client: &Client) -> Result<Option<Users>, Failure> {
     if client.map().level < Level::ACCESS {
         return Ok(None);
     }
-    Ok(Some(Users { mode: client.users().await?.mode, ..Users::default() }))
+    let Users { mode, now_ms, .. } = client.users().await?;
+    Ok(Some(Users { mode, now_ms, ..Users::default() }))
 }
 
 /// The same with the users, if the caller is told of all.

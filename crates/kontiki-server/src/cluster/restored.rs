@@ -1,0 +1,152 @@
+//! Lets the members of a lost cluster start with their usual options around one restored data directory.
+//!
+//! ```text
+//!   the restored node (always n1) ── reserves a number for each other member: an entry in the map without a store
+//!   an empty member ── finds a member in a cluster that began as one node ── joins it, and gets the reserved number
+//! ```
+//!
+//! Members keep the numbers of their options, except that the restored node and member 1 exchange theirs.
+//!
+//! **Invariant:** an empty member that sees such a cluster never creates one. It would serve an empty store at the usual
+//! addresses.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kontiki_client::{ClientOptions, Dial, Endpoint};
+use kontiki_storage::system;
+use kontiki_types::{CallError, ClusterId, Condition, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap};
+use tokio::time::sleep;
+use uuid::Uuid;
+
+use crate::base::env::DataDir;
+use crate::base::remote::remote;
+use crate::cluster::audit;
+use crate::cluster::system_write::{leading, node_is, put_node};
+use crate::state::this_node::ThisNode;
+
+/// Why a member that was about to create a cluster stops. Its next start joins.
+pub(crate) const START_AGAIN: &str = "another member has a restored cluster: start this node again, and it joins that one";
+/// How long a member may take to answer.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// Between two attempts.
+const AGAIN_AFTER: Duration = Duration::from_millis(200);
+
+/// Whether a cluster began as one node, as every restored one does. Only such a cluster has a random UUID as its id.
+pub(crate) fn began_alone(cluster: ClusterId) -> bool {
+    Uuid::from_bytes(cluster.0).get_version() == Some(uuid::Version::Random)
+}
+
+/// The addresses of all members but one.
+pub(crate) fn others(members: &[(NodeId, String)], own: NodeId) -> Vec<String> {
+    members.iter().filter(|(id, _)| *id != own).map(|(_, addr)| addr.clone()).collect()
+}
+
+/// An address at which a node is in a cluster that began alone and has this name, and the map of that node.
+pub(crate) async fn find(dial: &Arc<dyn Dial>, name: &str, addrs: &[String]) -> Option<(String, PartitionMap)> {
+    let asked = addrs.iter().map(|addr| async move {
+        let member = remote(dial, addr, None, &ClientOptions::default()).ok()?;
+        let status = member.status(ANSWER_WITHIN).await.ok()?;
+        if !began_alone(status.cluster) || status.cluster_name != name {
+            return None;
+        }
+        Some((addr.clone(), member.map(ANSWER_WITHIN).await.ok()?))
+    });
+    join_all(asked).await.into_iter().flatten().max_by_key(|(_, map)| map.nodes.len())
+}
+
+/// Waits until another member turns out to have a restored cluster. For a member that waits to create one.
+pub(crate) async fn appears(this: &ThisNode, members: &[(NodeId, String)]) {
+    let others = others(members, this.node());
+    while find(this.dial(), &this.identity().cluster_name, &others).await.is_none() {
+        sleep(AGAIN_AFTER).await;
+    }
+}
+
+/// Stops a member that has not opened a replica yet, and makes its directory a new one again.
+pub(crate) async fn give_way(this: &ThisNode, dir: Arc<dyn DataDir>) {
+    let identity = this.identity().clone();
+    this.note_lost(match this.blocking(move || identity.forget(dir.as_ref())).await {
+        Ok(Ok(())) => START_AGAIN.to_owned(),
+        Ok(Err(error)) => error.to_string(),
+        Err(fault) => fault.to_string(),
+    });
+}
+
+/// Reserves the numbers of the other members, if this is a restored node that is still alone. `own` is its number in
+/// `members`.
+pub(crate) async fn invite(this: ThisNode, members: Vec<(NodeId, String)>, own: NodeId) {
+    if !this.identity().is_restored() || members.len() < 2 {
+        return;
+    }
+    let invited = async {
+        while let Err(error) = try_to_invite(&this, &members, own).await {
+            tracing::debug!(%error, "the numbers of the other members are not reserved yet");
+            sleep(AGAIN_AFTER).await;
+        }
+    };
+    this.stopping().run_until_cancelled(invited).await;
+}
+
+async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeId) -> Result<(), CallError> {
+    let map = this.map_copy().current();
+    let seen = match &map.nodes[..] {
+        [] => return Err(CallError::unavailable("the map is not known yet")),
+        [seen] => seen,
+        _ => return Ok(()),
+    };
+    // Restored nodes that start at the same moment do not see each other before they serve.
+    let name = &this.identity().cluster_name;
+    if let Some((addr, _)) = find(this.dial(), name, &others(members, own)).await.filter(|(_, theirs)| is_other(theirs, seen)) {
+        this.note_lost(format!(
+            "the member at {addr} has a restored cluster of its own; restore the backup on one member only, and start the others \
+             with empty data directories"
+        ));
+        return Ok(());
+    }
+    let system = leading(this, PartitionId::SYSTEM)?;
+    let reserved = reserved(members, own, this.node());
+    let absent = reserved.iter().map(|node| node.id).chain([map.next_node()]);
+    let conditions = absent.map(|id| Condition::Absent { key: system::node_key(id) }).chain([node_is(seen)]).collect();
+    // The map may still have the address at which the directory was filled.
+    let moved = NodeInfo { addr: this.info().addr, ..seen.clone() };
+    let ops = reserved.iter().chain([&moved]).map(put_node).collect();
+    let change = format!("reserve node numbers for the members at {}", others(members, own).join(", "));
+    audit::write(this, &system, (&this.node().to_string(), &change), conditions, ops).await
+}
+
+/// Whether a map is of another cluster than that of this node.
+fn is_other(theirs: &PartitionMap, own: &NodeInfo) -> bool {
+    theirs.node(own.id).is_some_and(|first| first.store != own.store)
+}
+
+/// The entries for `members`, when the restored node has the number `restored` and its options call it `own`.
+fn reserved(members: &[(NodeId, String)], own: NodeId, restored: NodeId) -> Vec<NodeInfo> {
+    let is_exchanged = members.iter().any(|(id, _)| *id == restored);
+    let entry = |(id, addr): &(NodeId, String)| {
+        let entry = NodeInfo { id: if *id == restored { own } else { *id }, addr: addr.clone(), ..NodeInfo::default() };
+        if *id != own {
+            return Some(entry);
+        }
+        // A node refuses options that list a number which its cluster never had.
+        (!is_exchanged).then_some(NodeInfo { state: NodeState::Gone, ..entry })
+    };
+    members.iter().filter_map(entry).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_keep_their_numbers_except_the_restored_one_and_the_first() {
+        let reserved = |ids: [u64; 3], own| {
+            let entries = reserved(&ids.map(|id| (NodeId(id), format!("host{id}"))), NodeId(own), NodeId(1));
+            entries.iter().map(|node| format!("{} {} {}", node.id, node.addr, node.state)).collect::<Vec<_>>()
+        };
+        assert_eq!(reserved([1, 2, 3], 1), ["n2 host2 active", "n3 host3 active"]);
+        assert_eq!(reserved([1, 2, 3], 2), ["n2 host1 active", "n3 host3 active"]);
+        assert_eq!(reserved([4, 5, 6], 5), ["n4 host4 active", "n5 host5 gone", "n6 host6 active"]);
+    }
+}

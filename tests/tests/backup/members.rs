@@ -1,0 +1,96 @@
+//! All disks are lost. A backup is restored on one member, and all start with the options that they always had.
+
+use std::fs;
+
+use kontiki_client::Client;
+use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
+use kontiki_tests::program;
+use kontiki_types::{NodeState, PartitionMap, Role};
+use tokio::time::{Instant, sleep};
+
+use crate::{ASK_EVERY, STORAGE, text};
+
+/// Three members that do not run; those in `restored` have a restored directory.
+async fn lost(restored: &[u64]) -> Cluster {
+    let (old, mut cluster) = (Cluster::start(1, Cuts::Even(2)).await, Cluster::prepare(3, Cuts::Even(2)));
+    old.client().await.with_timeout(DEADLINE).put("key", "restored").await.expect("put");
+    let backup = text(&old.folder().join("backup"));
+    program::run_at(&old.addrs(), &["backup", "--to", &backup]).await.expect_ok();
+    for id in restored {
+        program::run(["restore", "--from", &backup, "--data", &text(cluster.node(*id).data())]).await.expect_ok();
+    }
+    cluster
+}
+
+/// Waits until each partition has three voters on active nodes, and checks that every address serves the key. Returns the
+/// numbers of the nodes at these addresses.
+async fn serves_redundantly(cluster: &mut Cluster) -> Vec<u64> {
+    cluster.all_ready().await;
+    for addr in cluster.addrs() {
+        let client = Client::connect([&addr]).await.expect("it answers").with_timeout(DEADLINE);
+        assert_eq!(client.get("key").await.expect("get").expect("no empty cluster serves").value, "restored");
+    }
+    let (client, until) = (cluster.client().await, Instant::now() + DEADLINE);
+    let is_redundant = |map: &PartitionMap| {
+        let is_active = |node| map.node(node).is_some_and(|node| node.state == NodeState::Active);
+        let mut replicas = map.partitions.iter().map(|partition| &partition.replicas);
+        replicas.all(|all| all.len() == 3 && all.iter().all(|one| one.role == Role::Voter && is_active(one.node)))
+    };
+    while !client.refresh_map().await.is_ok_and(|map| is_redundant(&map)) {
+        assert!(Instant::now() < until, "no three replicas of each partition: {:?}", client.map());
+        sleep(ASK_EVERY).await;
+    }
+    let map = client.map();
+    let number =
+        |addr: &String| map.nodes.iter().find(|node| node.addr == *addr && node.state.is_member()).expect("a member").id.0;
+    cluster.addrs().iter().map(number).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_that_wait_to_create_a_cluster_join_the_restored_one() {
+    let mut cluster = lost(&[2]).await;
+    // Alone, it can wait for any time without creating a cluster.
+    cluster.node(1).start();
+    cluster.node(1).says_often("the node has started", 1).await;
+    cluster.node(2).start();
+    cluster.node(3).start();
+    assert_eq!(serves_redundantly(&mut cluster).await, [2, 1, 3]);
+
+    // The options go on working: for a restart, and for a lost disk whose number another node has now.
+    cluster.kill_all().await;
+    cluster.start_all();
+    assert_eq!(serves_redundantly(&mut cluster).await, [2, 1, 3]);
+    cluster.node(1).kill().await;
+    fs::remove_dir_all(cluster.node(1).data()).expect("removed");
+    cluster.node(1).start();
+    assert_eq!(serves_redundantly(&mut cluster).await, [4, 1, 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_restored_member_is_refused_until_it_is_emptied() {
+    let mut cluster = lost(&[1, 3]).await;
+    cluster.node(1).start();
+    cluster.node(1).ready().await.expect("it serves alone");
+    let (code, said) = cluster.node(3).refuses().await;
+    assert!(code == Some(STORAGE) && said.contains("give an empty directory"), "{code:?}: {said}");
+    fs::remove_dir_all(cluster.node(3).data()).expect("removed");
+    cluster.node(3).start();
+    cluster.node(3).ready().await.expect("it joins");
+    cluster.node(2).start();
+    assert_eq!(serves_redundantly(&mut cluster).await, [1, 2, 3], "whichever joins first");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_cluster_is_created_beside_a_restored_node_that_was_started_without_its_members() {
+    let mut cluster = lost(&[2]).await;
+    let (data, addr) = (text(cluster.node(2).data()), cluster.node(2).addr().to_owned());
+    let mut alone = Server::alone(cluster.folder());
+    alone.set("--data", &data);
+    alone.set("--listen", &addr);
+    alone.start();
+    alone.ready().await.expect("it serves");
+    cluster.node(3).start();
+    let (code, said) = cluster.node(1).refuses().await;
+    assert!(code == Some(2) && said.contains("start it with the same members"), "{code:?}: {said}");
+    assert_eq!(cluster.node(3).ended().await.code(), Some(2));
+}
