@@ -1,9 +1,10 @@
 //! What a node tells of itself, held to the conventions of Prometheus: <https://prometheus.io/docs/practices/naming/>.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_server::{Node, NodeOptions};
 use kontiki_types::ReadLevel;
+use kontiki_types::namespace::QuotaChange;
 
 use crate::{PATIENCE, free_addrs, http_ask};
 
@@ -55,10 +56,48 @@ fn parse(text: &str) -> BTreeMap<String, Metric> {
             let metric = metrics.get_mut(&current).expect("a row belongs to the metric above it");
             let endings: &[&str] = if metric.kind == "histogram" { &["_bucket", "_sum", "_count"] } else { &[""] };
             assert!(endings.iter().any(|ending| name == format!("{current}{ending}")), "`{line}` is in the place of {current}");
-            metric.rows.insert(row.to_owned(), value.parse().expect("a number"));
+            let known = metric.rows.insert(row.to_owned(), value.parse().expect("a number"));
+            assert!(known.is_none(), "{row} is there twice");
         }
     }
     metrics
+}
+
+/// Splits a row into its name and its labels, and fails on labels that Prometheus would refuse.
+fn labels_of(row: &str) -> (&str, BTreeMap<&str, &str>) {
+    let Some((name, rest)) = row.split_once('{') else { return (row, BTreeMap::new()) };
+    let (mut labels, rest) = (BTreeMap::new(), rest.strip_suffix('}').expect("a closing brace"));
+    for pair in rest.split_terminator("\",") {
+        let (label, value) = pair.trim_end_matches('"').split_once('=').expect("a label and its value");
+        let value = value.trim_start_matches('"');
+        assert!(!label.is_empty() && label.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_'), "{row}");
+        assert!(!value.contains(['"', '\\']) && labels.insert(label, value).is_none(), "{row}");
+    }
+    (name, labels)
+}
+
+/// Checks the samples of a metric: the same labels in all, no negative counts, and complete histograms.
+fn hold_the_format(name: &str, metric: &Metric) {
+    let mut series = BTreeMap::<_, (Vec<(f64, f64)>, BTreeMap<&str, f64>)>::new();
+    for (row, value) in &metric.rows {
+        assert!(value.is_finite() && (metric.kind == "gauge" || *value >= 0.0), "{row} is {value}");
+        let (sample, mut labels) = labels_of(row);
+        let bound = labels.remove("le");
+        assert_eq!(bound.is_some(), sample.ends_with("_bucket"), "{row}");
+        let (buckets, others) = series.entry(labels).or_default();
+        match bound {
+            Some(bound) => buckets.push((bound.parse().expect("a number"), *value)),
+            None => others.extend([(&sample[name.len()..], *value)]),
+        }
+    }
+    let label_names: BTreeSet<Vec<_>> = series.keys().map(|labels| labels.keys().copied().collect()).collect();
+    assert!(label_names.len() <= 1, "{name} has samples with different labels: {label_names:?}");
+    for (labels, (mut buckets, others)) in series.into_iter().filter(|_| metric.kind == "histogram") {
+        buckets.sort_by(|one, other| one.0.total_cmp(&other.0));
+        assert!(buckets.is_sorted_by_key(|(_, count)| *count), "{name} {labels:?} is not cumulative: {buckets:?}");
+        assert!(others.contains_key("_sum"), "{name} {labels:?} has no sum");
+        assert_eq!(buckets.last(), Some(&(f64::INFINITY, others["_count"])), "{name} {labels:?} must end with +Inf");
+    }
 }
 
 fn hold_the_conventions(name: &str, metric: &Metric) {
@@ -93,17 +132,24 @@ async fn all_metrics_hold_the_conventions_and_old_names_say_what_they_are_called
     let client = kontiki_client::Client::connect([node.addr()]).await.expect("connects");
     client.put("k", "v").await.expect("written");
     client.batch_get(vec!["k".into()], ReadLevel::Linearizable).await.expect("read");
+    // Namespaces have samples only once one was created.
+    let team = client.with_timeout(PATIENCE).create_namespace("team", QuotaChange::default()).await.expect("created");
+    team.put("k", "v").await.expect("written");
 
     let (head, text) = http_ask(&http, "/metrics", "").await;
     assert!(head.contains("text/plain; version=0.0.4"), "{head}");
     let metrics = parse(&text);
     assert!(metrics.len() > 30, "{text}");
+    for (name, metric) in &metrics {
+        hold_the_format(name, metric);
+        assert!(metric.kind != "histogram" || !metric.rows.is_empty(), "{name} is not checked: make this test use it");
+    }
     let (old, new): (Vec<_>, Vec<_>) = metrics.iter().partition(|(_, metric)| metric.help.starts_with(OLD));
     for (name, metric) in &new {
         hold_the_conventions(name, metric);
     }
     for (name, metric) in old {
-        let now = metric.help.strip_prefix(OLD).expect("the new name");
+        let now = metric.help.strip_prefix(OLD).expect("the new name").trim_end_matches('.');
         assert!(new.iter().any(|(known, _)| *known == now), "{name} is called {now} now, which is not there");
     }
 

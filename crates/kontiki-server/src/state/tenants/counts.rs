@@ -71,7 +71,7 @@ impl Counts {
 
     /// The upper bound of each bucket in seconds, and its calls.
     pub(crate) fn buckets(&self) -> Vec<(f64, u64)> {
-        let bound = |at: usize| if at == BUCKETS - 1 { f64::MAX } else { (FIRST_BUCKET_US << at) as f64 / 1e6 };
+        let bound = |at: usize| if at == BUCKETS - 1 { f64::INFINITY } else { (FIRST_BUCKET_US << at) as f64 / 1e6 };
         self.by_time.iter().enumerate().map(|(at, count)| (bound(at), *count)).collect()
     }
 }
