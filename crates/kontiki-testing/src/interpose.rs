@@ -71,7 +71,10 @@ pub fn time(clock: libc::clockid_t) -> Option<(u64, u64)> {
     if !TIMED.get() {
         return None;
     }
+    #[cfg(target_os = "linux")]
     let real = matches!(clock, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);
+    #[cfg(not(target_os = "linux"))]
+    let real = clock == libc::CLOCK_REALTIME;
     let now_us = clock::now_us();
     Some((now_us / 1_000_000 + if real { REAL_S } else { MONOTONIC_S }, now_us % 1_000_000 * 1000))
 }
@@ -89,7 +92,7 @@ pub fn time(clock: libc::clockid_t) -> Option<(u64, u64)> {
 /// # fn main() {}
 /// ```
 ///
-/// Linux only. Works under `forbid(unsafe_code)`.
+/// On systems other than Linux it does nothing. Works under `forbid(unsafe_code)`.
 #[macro_export]
 macro_rules! deterministic {
     () => {
@@ -97,6 +100,7 @@ macro_rules! deterministic {
         ///
         /// # Safety
         /// As of the function of libc: `buffer` has room for `length` bytes.
+        #[cfg(target_os = "linux")]
         #[unsafe(no_mangle)]
         unsafe extern "C" fn getrandom(
             buffer: *mut $crate::interpose::libc::c_void,
@@ -119,6 +123,7 @@ macro_rules! deterministic {
         ///
         /// # Safety
         /// As of the function of libc: `buffer` has room for `length` bytes.
+        #[cfg(target_os = "linux")]
         #[unsafe(no_mangle)]
         unsafe extern "C" fn getentropy(
             buffer: *mut $crate::interpose::libc::c_void,
@@ -133,6 +138,7 @@ macro_rules! deterministic {
         ///
         /// # Safety
         /// As of the function of libc: `time` points to a `timespec`.
+        #[cfg(target_os = "linux")]
         #[unsafe(no_mangle)]
         unsafe extern "C" fn clock_gettime(
             clock: $crate::interpose::libc::clockid_t,

@@ -2,7 +2,7 @@
 //! does not wait. SIGHUP, SIGUSR1 and SIGUSR2 do not stop it.
 
 use kontiki::{Error, HistoryOptions, Node, NodeOptions, SecurityOptions};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, rlim_t, setrlimit};
 use nix::sys::signal::Signal;
 
 use super::systemd::Notifier;
@@ -63,7 +63,10 @@ fn by_flags(error: Error) -> Failure {
 /// Lets the process have as many files and connections open as it may: the soft limit is low for the sake of programs
 /// that use `select`.
 pub(super) fn raise_open_files() {
-    let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
+    // macOS reports no hard limit, but may refuse a soft limit above its OPEN_MAX.
+    let most: rlim_t = if cfg!(target_vendor = "apple") { 10_240 } else { RLIM_INFINITY };
+    let raise = |(soft, hard)| setrlimit(Resource::RLIMIT_NOFILE, most.clamp(soft, hard), hard);
+    let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(raise);
     if let Err(error) = raised {
         tracing::warn!(%error, "the limit of open files could not be raised; it stays as it is");
     }

@@ -1,4 +1,5 @@
-//! Real files: one directory, `pwrite`, `pread`, `fdatasync`, and `fsync` of the directory.
+//! Real files: one directory, `pwrite`, `pread`, `fdatasync`, and `fsync` of the directory. On macOS, where
+//! `fsync` leaves data in the drive's cache, the standard library issues `F_FULLFSYNC` for both.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this is the production half of the disk seam")]
 
 use std::fs::{self, File, OpenOptions};
@@ -33,6 +34,19 @@ pub fn create_dir(path: &Path) -> io::Result<()> {
         Err(error) if is_there && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         synced => synced,
     }
+}
+
+/// Bytes that may still be written to the file system of a path. Blocks that only root may use do not count.
+#[allow(clippy::useless_conversion, reason = "the count of blocks has 32 bits on macOS, and 64 on Linux")]
+pub(crate) fn free_bytes(path: &Path) -> io::Result<u64> {
+    let about = statvfs(path)?;
+    Ok(u64::from(about.blocks_available()).saturating_mul(u64::from(about.fragment_size())))
+}
+
+/// Makes the drive of a directory write out its cache, on systems whose `fsync` does not do that. Everything that was
+/// synced on that drive before is durable afterwards.
+pub(crate) fn flush_drive_cache(dir: &Path) -> io::Result<()> {
+    if cfg!(target_vendor = "apple") { File::open(dir)?.sync_all() } else { Ok(()) }
 }
 
 /// A directory of the file system.
@@ -91,9 +105,7 @@ impl Disk for FileDisk {
     }
 
     fn free_bytes(&self) -> io::Result<Option<u64>> {
-        let about = statvfs(&self.dir)?;
-        // Blocks that only root may use do not count.
-        Ok(Some(about.blocks_available() * about.fragment_size()))
+        free_bytes(&self.dir).map(Some)
     }
 
     fn place(&self, name: &str) -> String {

@@ -21,6 +21,7 @@ mod file;
 mod simulated;
 
 pub use file::{FileDisk, create_dir};
+pub(crate) use file::{flush_drive_cache, free_bytes};
 pub use simulated::SimulatedDisk;
 
 /// One flat directory of files.

@@ -15,10 +15,10 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use kontiki_types::Fault;
-use nix::sys::statvfs::statvfs;
 use rocksdb::ErrorKind;
 
 use super::{Store, stage};
+use crate::disk;
 use crate::engine::{Batch, Health};
 
 /// A file that is written to see whether the disk takes writes.
@@ -42,8 +42,7 @@ impl Store {
 
     /// Writes a file like those of the database, if there is room for what waits in memory.
     fn try_disk(&self) -> io::Result<()> {
-        let about = statvfs(&self.path)?;
-        let free_bytes = about.blocks_available() * about.fragment_size();
+        let free_bytes = disk::free_bytes(&self.path)?;
         if free_bytes < self.memtable_bytes {
             let why = format!("{free_bytes} bytes are free, and {} are needed for what is in memory", self.memtable_bytes);
             return Err(io::Error::new(io::ErrorKind::StorageFull, why));

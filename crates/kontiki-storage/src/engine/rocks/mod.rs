@@ -168,8 +168,16 @@ impl Store {
             self.set_pace();
             self.db.flush_opt(&options).map_err(|error| self.fault("flushing the memtables", error))?;
         }
+        self.reach_medium()?;
         self.horizons.flushed(told);
         Ok(())
+    }
+
+    /// Makes sure that what RocksDB has synced is on the medium, before the log is trimmed. On macOS it syncs that far
+    /// only if it was compiled with `HAVE_FULLFSYNC`, which the build of an application decides.
+    fn reach_medium(&self) -> Result<(), Fault> {
+        let flushed = crate::disk::flush_drive_cache(&self.path);
+        flushed.map_err(|error| Fault::io(format!("syncing {}", self.path.display()), error))
     }
 
     /// The number of waiting tables sets the pace of compactions.

@@ -180,7 +180,7 @@ impl Stage for RocksStage {
         let ingested = self.store.db.ingest_external_file_opts(&options, files);
         ingested.map_err(|error| self.store.fault("installing staged tables", error))?;
         self.store.set_pace();
-        Ok(())
+        self.store.reach_medium()
     }
 }
 

@@ -24,7 +24,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use kontiki_types::Fault;
-use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 
 /// In the directory of the database, as a link stays within its file system.
@@ -66,8 +65,7 @@ impl ThrottledDeletion {
     }
 
     fn has_room(&self) -> io::Result<bool> {
-        let about = statvfs(&self.tables)?;
-        Ok(about.blocks_available() * about.fragment_size() >= ROOM_BYTES_MIN)
+        Ok(crate::disk::free_bytes(&self.tables)? >= ROOM_BYTES_MIN)
     }
 
     fn try_step(&self, names: &mut BTreeSet<OsString>, compacting: bool, has_room: bool) -> io::Result<bool> {
