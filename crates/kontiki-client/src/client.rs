@@ -98,7 +98,7 @@ impl std::fmt::Debug for Client {
 
 /// Making clients.
 impl Client {
-    /// Connects to a cluster by the address (`host:port`) of any of its nodes. Give several, so that it connects while
+    /// Connects to a cluster by the address (`host:port`, or that as a URL) of any of its nodes. Give several, so that it connects while
     /// some are down. Waits until the map is known. `ErrorKind::Unavailable` if no address answers in time.
     pub async fn connect(addrs: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, Error> {
         Self::connect_with(addrs, ClientOptions::default()).await

@@ -17,6 +17,7 @@ mod pipeline;
 mod silence;
 mod unusable;
 mod watch;
+mod wrong_server;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,7 +37,7 @@ use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::{CALLER_METADATA, CLUSTER_METADATA, NODE_METADATA, error};
 use kontiki_types::limits::MESSAGE_BYTES_MAX;
-use kontiki_types::{CallError, ClusterId, NodeId, Reject};
+use kontiki_types::{CallError, ClusterId, NodeId, Reject, address};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -50,6 +51,7 @@ use self::breaker::{Breaker, Outcome};
 use self::pipeline::{Carried, Lane, Pipeline};
 use self::silence::{Heard, Silence};
 pub(crate) use self::unusable::Unusable;
+use self::wrong_server::Greeting;
 use crate::dial::{Dial, secured};
 use crate::endpoint::Contact;
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
@@ -113,6 +115,7 @@ struct Node {
     breaker: Mutex<Breaker>,
     last: LastCall,
     silence: Silence,
+    greeting: Greeting,
     /// The last connection error.
     unreached: Mutex<Option<CallError>>,
     /// The ways through this node to others.
@@ -192,6 +195,7 @@ impl Node {
             breaker: Mutex::new(breaker),
             last: LastCall::default(),
             silence,
+            greeting: Greeting::default(),
             unreached: Mutex::default(),
             onward: Mutex::default(),
             home,
@@ -200,13 +204,14 @@ impl Node {
 }
 
 impl Remote {
-    /// The node at `addr` (`host:port`). The first call connects. Must be called inside a tokio runtime.
+    /// The node at `addr` (`host:port`, or that as a URL). The first call connects. Must be called inside a tokio runtime.
     pub fn new(addr: &str, dial: Arc<dyn Dial>, options: &ClientOptions) -> Result<Self, CallError> {
         Self::over(addr, secured(dial, options).map_err(|error| Reject::invalid(error.message()))?, options)
     }
 
     /// As [`Remote::new`], where `dial` applies the credentials already.
     pub(crate) fn over(addr: &str, dial: Arc<dyn Dial>, options: &ClientOptions) -> Result<Self, CallError> {
+        let addr = host_and_port(addr, options)?;
         let uri: Uri = format!("http://{addr}")
             .parse()
             .map_err(|error| Reject::invalid(format!("address `{addr}` is not host:port ({error}); give it as 10.0.0.7:7601")))?;
@@ -216,11 +221,16 @@ impl Remote {
             );
         }
         let (dialed, heard): (Arc<str>, _) = (addr.into(), Heard::default());
+        let greeting = Greeting::default();
         let connector = service_fn({
-            let (dialed, heard) = (Arc::clone(&dialed), heard.clone());
+            let (dialed, heard, greeting) = (Arc::clone(&dialed), heard.clone(), greeting.clone());
             move |_: Uri| {
                 let (dialing, heard) = (dial.dial(dialed.to_string()), heard.clone());
-                let note = move |bytes: &[u8]| heard.note(bytes);
+                let mut observe = greeting.observe();
+                let note = move |bytes: &[u8]| {
+                    observe(bytes);
+                    heard.note(bytes);
+                };
                 async move { Ok::<_, io::Error>(TokioIo::new(InspectReader::new(dialing.await?, note))) }
             }
         });
@@ -234,7 +244,7 @@ impl Remote {
             .connect_with_connector_lazy(connector);
         let silence = Silence::new(heard, options.keep_alive_interval + options.keep_alive_timeout);
         let breaker = Breaker::new(options.breaker_failures, options.breaker_open);
-        let node = Node::new(dialed, None, channel, breaker, silence, Home::here());
+        let node = Node { greeting, ..Node::new(dialed, None, channel, breaker, silence, Home::here()) };
         Ok(Self { node: Arc::new(node), known: KnownCluster::default(), on_behalf: Bytes::new() })
     }
 
@@ -330,6 +340,14 @@ impl Remote {
         })
     }
 
+    /// Replaces the failure of a call that every node implements with an explanation, if it shows a wrong server.
+    fn or_wrong_server(&self, status: Status) -> Status {
+        match self.node.greeting.explain(&self.node.addr, &status) {
+            Some(why) => error::to_status(&Reject::invalid(why).into()),
+            None => status,
+        }
+    }
+
     /// Runs one call behind the breaker and within its timeout. `applies`: it is a write, whose outcome is ambiguous
     /// without an answer.
     async fn call<T>(
@@ -370,6 +388,23 @@ impl Remote {
             Err(_) => Err(CallError::unavailable(format!("{addr} did not answer within {timeout:?}"))),
         }
     }
+}
+
+/// The `host:port` of an address, which may be written as a URL.
+fn host_and_port<'a>(addr: &'a str, options: &ClientOptions) -> Result<&'a str, Reject> {
+    let plain = match address::of_https(addr) {
+        Some(_) if options.credentials().is_empty() => {
+            return Err(Reject::invalid(format!(
+                "address `{addr}` asks for TLS, but the client has no credentials; give it a token, a secret or certificates"
+            )));
+        }
+        Some(plain) => plain,
+        None => address::without_url(addr),
+    };
+    if plain.contains(['/', '@']) {
+        return Err(Reject::invalid(format!("address `{addr}` is not host:port; give it as 10.0.0.7:7601")));
+    }
+    Ok(plain)
 }
 
 /// What a status shows about the node. An error of the node itself is an answer, a timeout of the transport is none.

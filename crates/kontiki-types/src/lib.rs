@@ -21,6 +21,7 @@
 //! A type moves in here only when two crates on different branches need it.
 
 pub mod access;
+pub mod address;
 pub mod command;
 pub mod encoding;
 pub mod error;

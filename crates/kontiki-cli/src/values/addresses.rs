@@ -73,7 +73,7 @@ fn plain(typed: &str, port: Option<u16>) -> Result<String, String> {
 
 /// etcd and others take URLs where Kontiki has addresses.
 fn without_scheme(text: &str) -> Result<&str, String> {
-    let Some((scheme, address)) = text.split_once("://") else { return Ok(text) };
+    let Some((scheme, address)) = text.split_once("://") else { return Ok(text.trim_end_matches('/')) };
     let address = address.trim_end_matches('/');
     match scheme.to_lowercase().as_str() {
         "http" | "tcp" | "grpc" | "https" | "grpcs" => Ok(address),
@@ -144,6 +144,7 @@ mod tests {
             ("10.0.0.1", "10.0.0.1:7601"),
             ("http://10.0.0.1:2379", "10.0.0.1:2379"),
             ("http://[::1]:2379/", "[::1]:2379"),
+            ("10.0.0.1:7602/", "10.0.0.1:7602"),
             ("tcp://10.0.0.1:7601", "10.0.0.1:7601"),
             (" '10.0.0.1:7602' ", "10.0.0.1:7602"),
         ] {

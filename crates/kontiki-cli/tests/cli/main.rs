@@ -2,6 +2,7 @@
 //! systems have saved, and with output that goes to full disks and to readers that have ended.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that starts processes and looks at files")]
 
+mod addresses;
 mod coordination;
 mod imports;
 mod locks;

@@ -174,7 +174,7 @@ impl Endpoint for Remote {
             let mut cluster = this.node.cluster.clone();
             let request = this.request(v1::PartitionsRequest {}, timeout);
             let known = this.known.clone();
-            let call = async move { cluster.partitions(request).await };
+            let call = async { cluster.partitions(request).await.map_err(|status| this.or_wrong_server(status)) };
             let response = this.call(timeout, false, call).await?;
             known.learn(response.metadata());
             convert::partition_map(response.into_inner())
@@ -186,8 +186,8 @@ impl Endpoint for Remote {
         Box::pin(async move {
             let mut cluster = this.node.cluster.clone();
             let request = this.request(v1::StatusRequest {}, timeout);
-            let call = async move { cluster.status(request).await.map(Response::into_inner) };
-            let status = this.call(timeout, false, call).await?.status;
+            let call = async { cluster.status(request).await.map_err(|status| this.or_wrong_server(status)) };
+            let status = this.call(timeout, false, call).await?.into_inner().status;
             status.ok_or_else(|| Reject::invalid("the response carries no status"))?.try_into()
         })
     }

@@ -30,6 +30,7 @@ impl Router {
         likely_first(&mut everyone, |endpoint| (self.peers.is_open(endpoint.as_ref()), endpoint.is_reachable()));
         let mut last = CallError::unavailable("no address is known; give the client at least one");
         let (count, mut untrusted) = (everyone.len(), Vec::new());
+        let mut wrong = Vec::new();
         for endpoint in everyone {
             let time = self.attempt_time(call)?;
             match limited(time, endpoint.map(time), false).await {
@@ -41,12 +42,20 @@ impl Router {
                     return Ok(());
                 }
                 Err(CallError::Denied(denied)) if denied.reason == Denial::UntrustedNode => untrusted.push(denied),
+                Err(CallError::Reject(Reject::Invalid { reason })) => wrong.push(reason),
                 Err(_) if matches!(last, CallError::Reject(Reject::OtherCluster { .. }) | CallError::Denied(_)) => {}
                 Err(error) => last = error,
             }
         }
         if matches!(last, CallError::Reject(Reject::OtherCluster { .. })) {
             self.replaced.seen();
+        }
+        if let Some(reason) = wrong.first().filter(|_| matches!(last, CallError::Retry(_))) {
+            // One wrong address must not end the call while a node at another one may still come up.
+            last = match count - wrong.len() - untrusted.len() {
+                0 => Reject::invalid(reason.clone()).into(),
+                _ => CallError::unavailable(format!("{last}; and {reason}")),
+            };
         }
         Err(match untrusted.first() {
             Some(denied) if untrusted.len() == count => denied.clone().into(),

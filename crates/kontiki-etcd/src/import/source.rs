@@ -48,7 +48,8 @@ pub struct Source {
 
 fn channel(dial: &Arc<dyn Dial>, endpoint: &str, certificates: Option<&Certificates>) -> Result<Channel, Error> {
     let wrong = |why: &str| Error::new(ErrorKind::Config, format!("the etcd at `{endpoint}` {why}"));
-    let (scheme, addr) = endpoint.trim().trim_end_matches('/').split_once("://").unwrap_or(("", endpoint.trim()));
+    let url = endpoint.trim().trim_end_matches('/');
+    let (scheme, addr) = url.split_once("://").unwrap_or(("", url));
     let uri = format!("http://{addr}").parse::<Uri>().ok().filter(|uri| uri.port().is_some() && uri.path() == "/");
     let uri = uri.ok_or_else(|| wrong("has no such address; give http://host:port"))?;
     let guard = match (scheme, certificates) {
@@ -96,6 +97,7 @@ impl Source {
         let all = self.channels.iter().map(|(endpoint, _)| endpoint.as_str()).collect::<Vec<_>>().join(", ");
         let causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
         let why = causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string);
+        let why = if why.is_empty() { status.code().to_string() } else { why };
         let (kind, advice) = match status.code() {
             _ if passes(status) => (ErrorKind::Unavailable, "look whether it runs, and whether it demands TLS"),
             Code::Unimplemented => (ErrorKind::Config, "give the client URL of an etcd of version 3.4 or later"),

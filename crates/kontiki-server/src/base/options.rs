@@ -8,6 +8,7 @@ use std::time::Duration;
 use kontiki_raft::{HistoryOptions, LogRetention, RaftOptions, SnapshotOptions};
 use kontiki_storage::engine::RocksOptions;
 use kontiki_storage::log::LogOptions;
+use kontiki_types::address::without_url;
 use kontiki_types::limits::{self, NODES_MAX, PARTITIONS_MAX};
 use kontiki_types::partition::even_boundaries;
 use kontiki_types::{Bytes, Error, ErrorKind, Level, NodeId};
@@ -309,6 +310,16 @@ impl NodeOptions {
         Ok(())
     }
 
+    /// The same options with all addresses as `host:port`: nodes store and compare them in that form.
+    pub(crate) fn without_urls(mut self) -> Self {
+        let optional = [&mut self.advertise, &mut self.http_listen, &mut self.etcd.listen, &mut self.etcd.advertise];
+        let listed = self.members.iter_mut().map(|(_, addr)| addr).chain(&mut self.join);
+        for addr in optional.into_iter().flatten().chain(listed).chain([&mut self.listen]) {
+            *addr = without_url(addr).to_owned();
+        }
+        self
+    }
+
     /// The addresses of nodes that the options name.
     pub(crate) fn node_addrs(&self) -> Vec<String> {
         self.members.iter().map(|(_, addr)| addr).chain(&self.join).chain(&self.advertise).cloned().collect()
@@ -332,7 +343,7 @@ fn config(message: impl Into<String>) -> Error {
 /// Splits `host:port`; a host may be an IPv6 address in brackets.
 fn host_and_port<'a>(option: &str, address: &'a str) -> Result<(&'a str, u16), Error> {
     let example = "give host:port, such as 127.0.0.1:7601";
-    let Some((host, port)) = address.rsplit_once(':') else {
+    let Some((host, port)) = without_url(address).rsplit_once(':') else {
         return Err(config(format!("{option} is `{address}`, which has no port; {example}")));
     };
     let bare_ipv6 = host.contains(':') && !(host.starts_with('[') && host.ends_with(']'));

@@ -81,6 +81,7 @@ impl ClusterService {
         let store = convert::store_id(&store_id).map_err(refused)?;
         let store =
             store.ok_or_else(|| refused(Reject::invalid("store_id is not set; a node joins with its data directory's id")))?;
+        let addr = kontiki_types::address::without_url(&addr).to_owned();
         if addr.is_empty() {
             return Err(refused(Reject::invalid("addr is not set; give the address that the node will serve at, as host:port")));
         }

@@ -102,6 +102,7 @@ impl Node {
     }
 
     async fn open(env: Env, options: NodeOptions) -> Result<Self, Error> {
+        let options = options.without_urls();
         options.check()?;
         let mut sockets = Sockets::take(&env, &options).await?;
         let (stopping, cut) = (CancellationToken::new(), CancellationToken::new());

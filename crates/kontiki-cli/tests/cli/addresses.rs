@@ -1,0 +1,47 @@
+//! Addresses as users give them: as URLs, and with the port of another server by mistake.
+
+use std::io::Write as _;
+use std::net::TcpListener;
+use std::process::Stdio;
+
+use crate::{Server, command, free_addr, run};
+
+#[tokio::test]
+async fn endpoints_may_be_urls() {
+    let server = Server::start(&[], &[], Stdio::null()).await;
+    let addr = &server.addr;
+    for endpoint in [format!("http://{addr}"), format!("http://{addr}/"), format!("{addr}/")] {
+        server.ok(&["--endpoints", &endpoint, "put", "a", "1"]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_wrong_server_is_named_without_waiting_for_the_timeout() {
+    let (http, etcd) = (free_addr(), free_addr());
+    let server = Server::start(&["--http", &http, "--etcd", &etcd], &[], Stdio::null()).await;
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let other = listener.local_addr().expect("it is bound").to_string();
+    std::thread::spawn(move || {
+        // The connections stay open: closing one with unread bytes could discard the greeting.
+        let mut connections = Vec::new();
+        for mut connection in listener.incoming().flatten() {
+            let _ = connection.write_all(b"SSH-2.0-Example\r\n");
+            connections.push(connection);
+        }
+    });
+    for (wrong, answer) in [(&http, "Unimplemented"), (&etcd, "Unimplemented"), (&other, "`SSH-2.0-Example`")] {
+        let (folder, sentence) = (tempfile::tempdir().expect("a folder"), format!("no Kontiki node serves gRPC at {wrong}"));
+        let (data, listen) = (folder.path().to_string_lossy(), free_addr());
+        let get = command(&["--endpoints", wrong, "--timeout", "10m", "get", "a"]);
+        for mut command in [get, command(&["server", "--data", &data, "--listen", &listen, "--join", wrong])] {
+            let (code, _, said) = run(&mut command).await;
+            assert!(code == Some(2) && said.contains(&sentence) && said.contains(answer), "{code:?}: {said}");
+        }
+        server.ok(&["--endpoints", &format!("{wrong},{}", server.addr), "put", "a", "1"]).await;
+    }
+
+    // A node at another address may still come up, so the client waits for that one.
+    let endpoints = format!("{},{http}", free_addr());
+    let (code, _, said) = run(&mut command(&["--endpoints", &endpoints, "--timeout", "3s", "get", "a"])).await;
+    assert!(code == Some(3) && said.contains(&format!("no Kontiki node serves gRPC at {http}")), "{code:?}: {said}");
+}

@@ -1,0 +1,31 @@
+//! Addresses of nodes. Users of other stores write them as URLs, so every option that takes `host:port` takes those too.
+
+/// `host:port` of an address that may begin with `http://` or end with a slash. Other schemes stay, because they
+/// promise something, such as TLS, that the caller has to check.
+pub fn without_url(address: &str) -> &str {
+    without_scheme(address, "http://").unwrap_or(address).trim_end_matches('/')
+}
+
+/// `host:port` of an address that begins with `https://`; `None` for any other address.
+pub fn of_https(address: &str) -> Option<&str> {
+    without_scheme(address, "https://").map(|rest| rest.trim_end_matches('/'))
+}
+
+fn without_scheme<'a>(address: &'a str, scheme: &str) -> Option<&'a str> {
+    let (start, rest) = address.split_at_checked(scheme.len())?;
+    start.eq_ignore_ascii_case(scheme).then_some(rest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_plaintext_scheme_and_a_final_slash_are_removed() {
+        for url in ["a:1", "a:1/", "http://a:1", "HTTP://a:1/"] {
+            assert_eq!((without_url(url), of_https(url)), ("a:1", None));
+        }
+        assert_eq!((without_url("https://a:1"), of_https("https://a:1/")), ("https://a:1", Some("a:1")));
+        assert_eq!([without_url("a:1/db"), without_url("ääää")], ["a:1/db", "ääää"]);
+    }
+}
