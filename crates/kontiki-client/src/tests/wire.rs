@@ -124,6 +124,9 @@ impl Kv for Service {
     async fn delete_range(&self, _: Request<v1::DeleteRangeRequest>) -> Result<Response<v1::DeleteRangeResponse>, Status> {
         Err(Status::unimplemented("the client sends Write"))
     }
+    async fn delete_prefix(&self, _: Request<v1::DeletePrefixRequest>) -> Result<Response<v1::DeletePrefixResponse>, Status> {
+        Err(Status::unimplemented("the client sends Write"))
+    }
     type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let (from, reply) = self.read(convert::read_of_scan(request.into_inner())).await?;

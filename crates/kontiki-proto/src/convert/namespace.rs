@@ -141,5 +141,5 @@ macro_rules! namespaced {
 namespaced! {
     GetRequest BatchGetRequest PutRequest DeleteRequest DeleteRangeRequest ScanRequest ChangesRequest WriteRequest
     ValidateRequest OpenSessionRequest ClockRequest RenewRequest ListLeasesRequest LifetimesRequest CreateWatch
-    CheckWriteRequest ReshapeRequest
+    CheckWriteRequest ReshapeRequest DeletePrefixRequest
 }

@@ -4,7 +4,9 @@ use bytes::Bytes;
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseId, LeaseRef, append_prefix, append_slot};
 use kontiki_types::txn::Txn;
-use kontiki_types::{CallError, Condition, Epoch, KeyRange, Op, OpResult, Reject, SessionId, Version, Write, WriteReply, limits};
+use kontiki_types::{
+    CallError, Condition, Epoch, KeyRange, Op, OpResult, Reject, SessionId, Version, Write, WriteReply, key, limits,
+};
 
 use super::lease::{lease_ref_from, lease_ref_in, life, life_to};
 use super::{Answerer, Asked, Space, header, missing, request_id, request_id_to, route_to, session_to, user_key};
@@ -48,6 +50,17 @@ pub fn write_of_delete_range(request: v1::DeleteRangeRequest) -> Result<Asked<Wr
     }
     let KeyRange { start, end } = space.range(&request.start, &request.end);
     checked(request.route, request.request_id, vec![], vec![Op::DeleteRange { start, end }])
+}
+
+/// The range of user keys that a deletion by prefix covers: its start and its end. An empty prefix is refused, because a
+/// request that has lost the field by mistake looks the same.
+pub fn bounds_of_prefix(prefix: Bytes) -> Result<(Bytes, Bytes), Reject> {
+    if prefix.is_empty() {
+        return Err(Reject::invalid("the prefix to delete is empty; give 1 byte or more, or delete a range to remove all keys"));
+    }
+    limits::at_most("prefix size in bytes", prefix.len(), limits::KEY_BYTES_MAX)?;
+    let end = key::prefix_end(&prefix);
+    Ok((prefix, end))
 }
 
 /// What a `Write` asks.
@@ -102,6 +115,11 @@ fn op(space: Space, at: usize, op: v1::Op) -> Result<Op<Bytes>, Reject> {
             let KeyRange { start, end } = space.range(&range.start, &range.end);
             Ok(Op::DeleteRange { start, end })
         }
+        Some(Change::DeletePrefix(delete)) => {
+            let (start, end) = bounds_of_prefix(delete.prefix)?;
+            let KeyRange { start, end } = space.range(&start, &end);
+            Ok(Op::DeleteRange { start, end })
+        }
         Some(Change::PutFor(put)) => Ok(Op::PutFor { key: space.key(&put.key), value: put.value, life: life(space, put.life)? }),
         Some(Change::Append(append)) => {
             let life = append.life.map(|given| life(space, Some(given))).transpose()?;
@@ -113,7 +131,7 @@ fn op(space: Space, at: usize, op: v1::Op) -> Result<Op<Bytes>, Reject> {
         }
         Some(Change::EndLease(lease)) => Ok(Op::End { lease: LeaseId(lease.id), at: space.key(&lease.at) }),
         None => Err(Reject::invalid(format!(
-            "operation {at} is empty; give it one of put, delete, delete_range, put_for, append, grant, end_lease"
+            "operation {at} is empty; give it one of put, delete, delete_range, delete_prefix, put_for, append, grant, end_lease"
         ))),
     }
 }

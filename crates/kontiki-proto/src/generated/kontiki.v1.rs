@@ -33,7 +33,7 @@ pub mod read_level {
         /// can be reached. UNAVAILABLE if no replica is young enough.
         #[prost(uint64, tag = "3")]
         BoundedStaleMs(u64),
-        /// The state at this version. OUT_OF_RANGE if it lies in the future or is older than what is kept (the retention, one hour unless set).
+        /// The state at this version; 0 does not mean the newest. OUT_OF_RANGE if it lies in the future or is older than what is kept (the retention, one hour unless set).
         #[prost(uint64, tag = "4")]
         SnapshotVersion(u64),
     }
@@ -74,7 +74,8 @@ pub struct Epoch {
     #[prost(uint64, tag = "2")]
     pub bounds: u64,
 }
-/// A session: who asks. Opened with `OpenSession`, valid at the partition that opened it. Never share one between two clients.
+/// Identifies a client. Copy it unchanged from the answer to `OpenSession`, and never share it between two clients. It is valid for all
+/// keys; below cluster level 10, only for those of the partition that opened it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Session {
     /// The partition that opened it.
@@ -90,8 +91,8 @@ pub struct RequestId {
     /// The session.
     #[prost(message, optional, tag = "1")]
     pub session: ::core::option::Option<Session>,
-    /// The number of this request in its session, from 1. A repeat carries the same number and the same content; other content
-    /// under the same number is refused (FAILED_PRECONDITION, SESSION_CONFLICT).
+    /// The number of this request in its session, from 1. A repeat carries the same number and the same content. A partition refuses
+    /// other content under a number that it has seen (FAILED_PRECONDITION, SESSION_CONFLICT).
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
     /// The caller has the answers of all its requests below this number: the store may forget them. At most `sequence`. 0 is
@@ -253,13 +254,13 @@ pub struct DeleteResponse {
     #[prost(bool, tag = "3")]
     pub existed: bool,
 }
-/// Removes the keys of `[start, end)`.
+/// Removes the keys of `[start, end)`. WARNING: with both left out, it removes ALL keys of the namespace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRangeRequest {
     /// The first key removed. Empty: from the first key.
     #[prost(bytes = "bytes", tag = "1")]
     pub start: ::prost::bytes::Bytes,
-    /// The first key kept. Empty: to the last key. Both empty removes EVERYTHING.
+    /// The first key kept. Empty: to the last key, NOT only `start` as in etcd.
     #[prost(bytes = "bytes", tag = "2")]
     pub end: ::prost::bytes::Bytes,
     /// For smart clients: requires `route`.
@@ -287,6 +288,29 @@ pub struct DeleteRangeResponse {
     /// Only with a `route`: the first key not looked at, if the page ended before the range did. Go on from here.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub resume: ::core::option::Option<::prost::bytes::Bytes>,
+}
+/// Removes the keys that start with a prefix.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeletePrefixRequest {
+    /// The prefix. 1 B to 16 KiB.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
+}
+/// The answer to `DeletePrefix`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeletePrefixResponse {
+    /// Who answered.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// How many keys were removed.
+    #[prost(uint64, tag = "2")]
+    pub deleted: u64,
 }
 /// Reads a range, in order.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -423,8 +447,8 @@ pub struct WriteRequest {
     /// write is refused as routed by an old map. So the caller's token names the partitions that have the write. Empty: not checked.
     #[prost(uint64, repeated, tag = "5")]
     pub participant_ids: ::prost::alloc::vec::Vec<u64>,
-    /// For callers who make their own request ids. The session is one of the partition that holds the anchor: the smallest key
-    /// that an operation names or, without operations, that a condition names.
+    /// For callers who make their own request ids. The partition that holds the anchor remembers the answer. The anchor is the
+    /// smallest key that an operation names or, without operations, that a condition names.
     #[prost(message, optional, tag = "14")]
     pub request_id: ::core::option::Option<RequestId>,
     /// For smart clients: the partition that holds the anchor.
@@ -459,10 +483,10 @@ pub mod condition {
     /// What must be true of the key.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Test {
-        /// The key has a value. The bool is ignored; set it to true.
+        /// The key has a value. Must be true: false is refused.
         #[prost(bool, tag = "2")]
         Exists(bool),
-        /// The key has no value. The bool is ignored; set it to true.
+        /// The key has no value. Must be true: false is refused.
         #[prost(bool, tag = "3")]
         Absent(bool),
         /// The key's newest value was set by the write of this version. 0: the key is absent.
@@ -607,7 +631,7 @@ pub struct StepResponse {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Op {
     /// What to do.
-    #[prost(oneof = "op::Op", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "op::Op", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub op: ::core::option::Option<op::Op>,
 }
 /// Nested message and enum types in `Op`.
@@ -636,6 +660,9 @@ pub mod op {
         /// Ends a lease with its keys. Its result is that of a delete.
         #[prost(message, tag = "7")]
         EndLease(super::LeaseRef),
+        /// As `delete_range`, for the keys that start with a prefix. An older node refuses the whole write.
+        #[prost(message, tag = "8")]
+        DeletePrefix(super::DeletePrefixOp),
     }
 }
 /// Sets a key that ends, unless it is written again before.
@@ -724,14 +751,22 @@ pub struct DeleteOp {
 }
 /// Removes the keys of `[start, end)`, at most 4096 in each partition. With more, a write inside one partition and without an else
 /// branch stops there (see `OpResult.resume`); any other is refused.
+/// WARNING: with both fields left out, it covers ALL keys of the namespace. Use `DeletePrefixOp` for a prefix.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRangeOp {
     /// The first key removed. Empty: from the first key.
     #[prost(bytes = "bytes", tag = "1")]
     pub start: ::prost::bytes::Bytes,
-    /// The first key kept. Empty: to the last key.
+    /// The first key kept. Empty: to the last key, NOT only `start` as in etcd.
     #[prost(bytes = "bytes", tag = "2")]
     pub end: ::prost::bytes::Bytes,
+}
+/// Removes the keys that start with a prefix, with the limits and the result of `DeleteRangeOp`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeletePrefixOp {
+    /// The prefix. 1 B to 16 KiB.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
 }
 /// The answer to `Write`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -795,7 +830,8 @@ pub struct DeleteRangeResult {
 /// Opens a session.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenSessionRequest {
-    /// The session is opened at the partition that holds this key. Ignored if `route` is given. May be empty: the first partition.
+    /// The session is opened at the partition that holds this key. May be empty: the first partition of the namespace. After
+    /// SESSION_EXPIRED, give the key of the refused write. Ignored if `route` is given.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
     /// For smart clients: the partition.
@@ -847,7 +883,7 @@ pub struct ClockRequest {
     /// in the future.
     #[prost(uint64, tag = "2")]
     pub advance_to: u64,
-    /// Left out: linearizable. Not with `advance_to`.
+    /// Left out: linearizable. Ignored with `advance_to`.
     #[prost(message, optional, tag = "3")]
     pub level: ::core::option::Option<ReadLevel>,
     /// For smart clients: the partition.
@@ -1157,6 +1193,8 @@ pub mod kv_client {
         }
         /// Removes all keys of a range. NOT one atomic step if the range holds more than 4096 keys or crosses a partition: it is then
         /// done in pages, each atomic for itself, in key order. If it fails in the middle, calling it again finishes the work.
+        /// WARNING: an empty request removes ALL keys of the namespace. The request has no field `prefix`, and some libraries, such as
+        /// Node's proto-loader, silently drop a field that they do not know. Use `DeletePrefix` for a prefix.
         pub async fn delete_range(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteRangeRequest>,
@@ -1178,6 +1216,33 @@ pub mod kv_client {
             );
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "DeleteRange"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes all keys that start with a prefix, in pages as `DeleteRange` does. An empty prefix is refused. A node whose program
+        /// knows no cluster level above 9 answers UNIMPLEMENTED, and removes nothing.
+        ///   grpcurl -plaintext -d '{"prefix":"dXNlci8="}' 127.0.0.1:7601 kontiki.v1.Kv/DeletePrefix
+        pub async fn delete_prefix(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeletePrefixRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeletePrefixResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Kv/DeletePrefix",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Kv", "DeletePrefix"));
             self.inner.unary(req, path, codec).await
         }
         /// Streams the keys of a range in order, forward or in reverse. The whole scan, over all partitions, reads one version: writes
@@ -1315,8 +1380,8 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Step"));
             self.inner.unary(req, path, codec).await
         }
-        /// Opens a session at one partition, for callers who make their own request ids. Most callers do not need it: for a write
-        /// without a `request_id` the node that takes the call uses a session of its own.
+        /// Opens a session, for callers who make their own request ids. For a write without a `request_id`, the node that takes the call
+        /// uses a session of its own. That covers the node's own retries, but not those of the caller.
         pub async fn open_session(
             &mut self,
             request: impl tonic::IntoRequest<super::OpenSessionRequest>,
@@ -1439,11 +1504,23 @@ pub mod kv_server {
         ) -> std::result::Result<tonic::Response<super::DeleteResponse>, tonic::Status>;
         /// Removes all keys of a range. NOT one atomic step if the range holds more than 4096 keys or crosses a partition: it is then
         /// done in pages, each atomic for itself, in key order. If it fails in the middle, calling it again finishes the work.
+        /// WARNING: an empty request removes ALL keys of the namespace. The request has no field `prefix`, and some libraries, such as
+        /// Node's proto-loader, silently drop a field that they do not know. Use `DeletePrefix` for a prefix.
         async fn delete_range(
             &self,
             request: tonic::Request<super::DeleteRangeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::DeleteRangeResponse>,
+            tonic::Status,
+        >;
+        /// Removes all keys that start with a prefix, in pages as `DeleteRange` does. An empty prefix is refused. A node whose program
+        /// knows no cluster level above 9 answers UNIMPLEMENTED, and removes nothing.
+        ///   grpcurl -plaintext -d '{"prefix":"dXNlci8="}' 127.0.0.1:7601 kontiki.v1.Kv/DeletePrefix
+        async fn delete_prefix(
+            &self,
+            request: tonic::Request<super::DeletePrefixRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeletePrefixResponse>,
             tonic::Status,
         >;
         /// Server streaming response type for the Scan method.
@@ -1500,8 +1577,8 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::StepRequest>,
         ) -> std::result::Result<tonic::Response<super::StepResponse>, tonic::Status>;
-        /// Opens a session at one partition, for callers who make their own request ids. Most callers do not need it: for a write
-        /// without a `request_id` the node that takes the call uses a session of its own.
+        /// Opens a session, for callers who make their own request ids. For a write without a `request_id`, the node that takes the call
+        /// uses a session of its own. That covers the node's own retries, but not those of the caller.
         async fn open_session(
             &self,
             request: tonic::Request<super::OpenSessionRequest>,
@@ -1818,6 +1895,49 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteRangeSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Kv/DeletePrefix" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeletePrefixSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::DeletePrefixRequest>
+                    for DeletePrefixSvc<T> {
+                        type Response = super::DeletePrefixResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeletePrefixRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::delete_prefix(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeletePrefixSvc(inner);
                         let codec = crate::codec::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -2267,7 +2387,8 @@ pub mod kv_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// A right, and where it holds.
+/// A right, and where it holds. WARNING: without `prefix` and `namespace_id` it holds for the WHOLE store. Unlike the requests of `Kv`, a
+/// grant has no field `namespace`, and some libraries silently drop a field that they do not know.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Grant {
     /// The right.
@@ -5930,7 +6051,7 @@ pub mod split_limit {
     /// Absent: the cluster chooses it.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Limit {
-        /// No partition is split for this reason. The bool is ignored; set it to true.
+        /// No partition is split for this reason. False has the same effect as true: to switch splits on again, leave `limit` out.
         #[prost(bool, tag = "1")]
         Off(bool),
         /// This figure.

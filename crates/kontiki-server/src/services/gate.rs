@@ -33,6 +33,7 @@ const METHODS: &[(&str, Need<'static>)] = &[
     ("Kv/BatchGet", Need::Known),
     ("Kv/Delete", Need::Known),
     ("Kv/DeleteRange", Need::Known),
+    ("Kv/DeletePrefix", Need::Known),
     ("Kv/Clock", Need::Known),
     ("Kv/Changes", Need::Known),
     ("Kv/OpenSession", Need::Known),
@@ -193,7 +194,7 @@ mod tests {
 
         for request in files.iter().flat_map(|file| &file.message_type).filter(|message| message.name().ends_with("Request")) {
             let has = |name: &str| request.field.iter().any(|field| field.name() == name);
-            let has_keys = ["key", "keys", "start", "ops", "reads", "leases"].into_iter().any(has);
+            let has_keys = ["key", "keys", "prefix", "start", "ops", "reads", "leases"].into_iter().any(has);
             assert!(!has_keys || (has("namespace") && has("namespace_id")), "{} names no namespace", request.name());
         }
 

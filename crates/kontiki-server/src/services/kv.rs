@@ -242,6 +242,23 @@ impl Kv for KvService {
         .await
     }
 
+    async fn delete_prefix(
+        &self,
+        request: Request<v1::DeletePrefixRequest>,
+    ) -> Result<Response<v1::DeletePrefixResponse>, Status> {
+        let (kv, time) = (self.caller(&request), time_for(&request));
+        let mut request = request.into_inner();
+        kv.counted("Kv/DeletePrefix", async {
+            let space = kv.space(&mut request)?;
+            let (start, end) = convert::bounds_of_prefix(request.prefix).map_err(refused)?;
+            let (client, _place) = kv.forward(space, time)?;
+            let seen = client.delete_range_with(start, end).await.map_err(client_failed)?;
+            let header = Some(header_with_token(kv.local.this().node(), &seen.token, seen.age_ms));
+            Ok(v1::DeletePrefixResponse { header, deleted: seen.value })
+        })
+        .await
+    }
+
     type ScanStream = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
