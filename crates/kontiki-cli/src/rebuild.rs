@@ -12,6 +12,7 @@
 
 mod fill;
 mod namespaces;
+mod sessions;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -167,7 +168,7 @@ impl Rebuild {
             let first = key::split_internal(&partition.range.start).map_or(&[][..], |(_, user)| user);
             self.client.advance_clock(Bytes::copy_from_slice(first), above).await?;
         }
-        Ok(())
+        Ok(sessions::refuse_up_to(&self.node, above).await?)
     }
 
     /// Gives the node all that the plan has, and rows in key order until the sender is gone or one fails; `took` is told how

@@ -19,10 +19,13 @@
 //! - Too many replies in one session, or too many bytes: its lowest sequence numbers go first, and with them everything
 //!   below.
 //! - A forgotten request is answered `SessionExpired`, never run a second time.
+//! - A session of another partition enters the table by `adoption`, unless it may have been forgotten here.
 
+mod adoption;
 mod reshape;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_types::lease::Life;
@@ -33,6 +36,7 @@ use kontiki_types::{
     ClockKind, Condition, Fault, Op, OpResult, PartitionId, Reject, RequestId, SessionId, Version, Write, encoding,
 };
 
+use self::adoption::Watermarks;
 use self::reshape::Inheritance;
 use crate::engine::{Batch, Engine};
 use crate::schema;
@@ -48,10 +52,14 @@ pub struct Sessions {
     sessions: BTreeMap<SessionId, Session>,
     /// The same sessions, least recently used first.
     by_use: BTreeSet<(Version, SessionId)>,
+    /// Their ids, shared with readers.
+    ids: Arc<BTreeSet<SessionId>>,
     size_bytes: usize,
     /// Changed since they were last written.
     dirty: BTreeSet<SessionId>,
     inheritance: Inheritance,
+    /// `None` until the partition tracks evictions. Stored after `inheritance`, in the same record.
+    watermarks: Option<Watermarks>,
     is_inheritance_dirty: bool,
 }
 
@@ -140,9 +148,11 @@ impl Sessions {
             partition,
             sessions: BTreeMap::new(),
             by_use: BTreeSet::new(),
+            ids: Arc::default(),
             size_bytes: 0,
             dirty: BTreeSet::new(),
             inheritance: Inheritance::default(),
+            watermarks: None,
             is_inheritance_dirty: false,
         }
     }
@@ -169,8 +179,12 @@ impl Sessions {
         }
         let key = schema::Key::<&[u8]>::Inheritance { partition }.encode();
         if let Some(stored) = engine.get(&key)? {
-            table.inheritance =
-                encoding::decode(&stored).map_err(|error| Fault::corrupt(schema::place(&key), error.to_string()))?;
+            let decoded = match encoding::decode(&stored) {
+                Err(encoding::DecodeError::Trailing(_)) => encoding::decode(&stored).map(|(first, rest)| (first, Some(rest))),
+                alone => alone.map(|inheritance| (inheritance, None)),
+            };
+            (table.inheritance, table.watermarks) =
+                decoded.map_err(|error| Fault::corrupt(schema::place(&key), error.to_string()))?;
         }
         Ok(table)
     }
@@ -190,6 +204,11 @@ impl Sessions {
         self.size_bytes
     }
 
+    /// The ids of the known sessions.
+    pub(crate) fn ids(&self) -> &Arc<BTreeSet<SessionId>> {
+        &self.ids
+    }
+
     /// Opens a session at the version that the opening command got.
     pub fn open(&mut self, opened: Version, kind: ClockKind) -> SessionId {
         self.open_at(opened, opened, kind)
@@ -198,10 +217,14 @@ impl Sessions {
     /// Opens a session with a number that no other one of the partition has had, while the clock is at `now`.
     pub(crate) fn open_at(&mut self, opened: Version, now: Version, kind: ClockKind) -> SessionId {
         let id = SessionId { partition: self.partition, opened };
+        self.add(id, now, kind);
+        id
+    }
+
+    fn add(&mut self, id: SessionId, now: Version, kind: ClockKind) {
         self.insert(id, Session::new(now));
         self.dirty.insert(id);
         self.evict(now, kind, Some(id));
-        id
     }
 
     /// Whether a write with this request id may run. Changes nothing.
@@ -244,12 +267,14 @@ impl Sessions {
         self.size_bytes += session.size_bytes;
         self.by_use.insert((session.used, id));
         self.sessions.insert(id, session);
+        Arc::make_mut(&mut self.ids).insert(id);
     }
 
     fn remove(&mut self, id: &SessionId) -> Option<Session> {
         let session = self.sessions.remove(id)?;
         self.size_bytes -= session.size_bytes;
         self.by_use.remove(&(session.used, *id));
+        Arc::make_mut(&mut self.ids).remove(id);
         Some(session)
     }
 
@@ -263,6 +288,7 @@ impl Sessions {
             self.remove(&id);
             self.dirty.insert(id);
             self.is_inheritance_dirty |= self.inheritance.note_evicted(id);
+            self.is_inheritance_dirty |= self.watermarks.as_mut().is_some_and(|watermarks| watermarks.cover(id));
         }
     }
 
@@ -270,7 +296,11 @@ impl Sessions {
     pub fn write_changes(&mut self, batch: &mut Batch) {
         if std::mem::take(&mut self.is_inheritance_dirty) {
             let key = schema::Key::<&[u8]>::Inheritance { partition: self.partition };
-            batch.put(&key.encode(), &encoding::encode(&self.inheritance));
+            let record = match &self.watermarks {
+                None => encoding::encode(&self.inheritance),
+                Some(watermarks) => encoding::encode(&(self.inheritance, watermarks)),
+            };
+            batch.put(&key.encode(), &record);
         }
         for id in std::mem::take(&mut self.dirty) {
             let key = schema::Key::<&[u8]>::Session { partition: self.partition, session: id };

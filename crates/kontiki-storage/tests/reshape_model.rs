@@ -1,6 +1,8 @@
 //! Splits and merges change no answer: partitions that are split and merged at random say the same as one that never is,
 //! to writes, to their retries, and to reads at every version. `ends` walks the same way with keys that end, and with watchers.
+//! `adoption` does so with sessions that write to many partitions.
 
+mod adoption;
 mod common;
 mod ends;
 

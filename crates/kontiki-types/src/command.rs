@@ -13,7 +13,7 @@ use crate::lease::{LeaseId, Life, append_prefix};
 use crate::level::Level;
 use crate::partition::{Descriptor, Epoch};
 use crate::reshape::Reshape;
-use crate::session::RequestId;
+use crate::session::{RequestId, SessionId};
 use crate::txn::Step;
 use crate::version::Version;
 
@@ -70,6 +70,19 @@ pub enum Command<B> {
         after: Version,
         /// As in `Steps`.
         steps: Vec<Step<B>>,
+    },
+    /// Makes the partition record every session that it evicts from now on, so that it can adopt sessions safely.
+    TrackEvictions {
+        /// No session that was opened at or below this version is adopted afterwards.
+        floor: Version,
+    },
+    /// Adds a session of another partition to the table, unless it may have been evicted here. Implies `TrackEvictions`.
+    /// The reply is that of `OpenSession`, or `SessionExpired`.
+    AdoptSession {
+        /// As in `Writes`.
+        stamp_ms: u64,
+        /// The session. The clock moves to at least the version at which it was opened.
+        session: SessionId,
     },
 }
 
@@ -208,6 +221,7 @@ impl<B> Command<B> {
             Self::Reshape(reshape) if matches!(**reshape, Reshape::Pin { .. }) => Level::PINNED,
             Self::Reshape(_) => Level::SPLITS,
             Self::Led { .. } => Level::LEASES,
+            Self::TrackEvictions { .. } | Self::AdoptSession { .. } => Level::HARDENING,
             Self::OpenSession { .. } | Self::AdvanceClock { .. } | Self::SetDescriptor { .. } | Self::AdvanceHorizon { .. } => {
                 Level::FIRST
             }

@@ -111,6 +111,13 @@ mod tests {
     }
 
     #[test]
+    fn golden_bytes_of_the_commands_that_adopt_sessions() {
+        let session = SessionId { partition: PartitionId(2), opened: Version(3) };
+        assert_eq!(encode(&Command::<Bytes>::TrackEvictions { floor: Version(5) }), [1, 8, 5]);
+        assert_eq!(encode(&Command::<Bytes>::AdoptSession { stamp_ms: 5, session }), [1, 9, 5, 2, 3]);
+    }
+
+    #[test]
     fn decoding_borrows_and_equals_what_was_owned() {
         let owned = encode(&command(Bytes::from_static(b"k"), Bytes::from_static(b"vv")));
         let borrowed: Command<&[u8]> = decode(&owned).expect("decodes");

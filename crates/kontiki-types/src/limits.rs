@@ -155,6 +155,9 @@ pub const SESSION_REPLIES_MAX: usize = 1024;
 pub const SESSION_BYTES_MAX: usize = 256 * 1024;
 /// Bytes of the session table of a partition.
 pub const SESSION_TABLE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Partitions whose evicted sessions one partition tracks separately. Beyond that the oldest share one watermark, which
+/// bounds the record that an eviction rewrites.
+pub const SESSION_WATERMARKS_MAX: usize = 64;
 /// A session unused for this long (by the partition's clock) may be forgotten, in ms.
 pub const SESSION_AGE_MS_MAX: u64 = 60 * 60 * 1000;
 /// Partitions of one node: openraft allocates about 1.7 MB of queues for each replica.

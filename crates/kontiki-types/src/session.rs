@@ -2,8 +2,8 @@
 //! (Ongaro, "Consensus: Bridging Theory and Practice", chapter 6.3).
 //!
 //! A command opens a session, and applying that command makes its id: `partition ++ version`. So a new session never
-//! has the id of a forgotten one, and a partition refuses a write in an unknown session with `SessionExpired` instead
-//! of applying it a second time.
+//! has the id of a forgotten one. Other partitions adopt the session at its first write there. A partition that may have
+//! forgotten it refuses the write with `SessionExpired` instead of applying it a second time.
 
 use std::fmt;
 
@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 use crate::id::PartitionId;
 use crate::version::Version;
 
-/// One client's session with a partition: the partition that opened it and the version of the opening. Unique in the
+/// One client's session: the partition that opened it and the version of the opening. Unique in the
 /// cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SessionId {
-    /// The partition that opened the session (its children after a split know it too).
+    /// The partition that opened the session.
     pub partition: PartitionId,
     /// The version given to the opening command.
     pub opened: Version,

@@ -9,6 +9,7 @@
 //!   namespaces, namespace_limits                                  their life; quotas and shares; simulated
 //!   unrouted                                                      a way in that lets the nodes do the routing
 //!   wire ── raw                                                   codes, routes, malformed calls
+//!   other_languages                                               the recipes of docs/grpc.md
 //!   streams                                                       many calls over one stream
 //! ```
 #![allow(
@@ -27,6 +28,7 @@ mod levels;
 mod limits;
 mod namespace_limits;
 mod namespaces;
+mod other_languages;
 mod raw;
 mod reshape_faults;
 mod reshapes;
@@ -98,6 +100,7 @@ async fn suite(client: &Client, prefix: &'static str) {
     limits::ranges(case).await;
 
     sessions::retries(case).await;
+    sessions::everywhere(case).await;
     sessions::too_old(case).await;
     sessions::window(case).await;
     sessions::shared(case).await;

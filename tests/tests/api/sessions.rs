@@ -45,6 +45,17 @@ pub async fn retries(case: &Case) {
     assert_eq!(gone, again, "it existed, also for the retry");
 }
 
+/// A session is also valid in the partitions that did not open it.
+pub async fn everywhere(case: &Case) {
+    let session = session(case, "q/everywhere").await;
+    for (sequence, name) in (1..).zip(["a/everywhere", "i/everywhere", "q/everywhere"]) {
+        let put = || case.client.write_with(WriteBatch::new().put(case.key(name), "first"), request(session, sequence, sequence));
+        let first = put().await.expect("write").value;
+        assert_eq!(put().await.expect("the first answer").value, first);
+        case.client.delete(case.key(name)).await.expect("delete");
+    }
+}
+
 /// A request id that is too old, or of a session that nobody opened, is refused and not applied.
 pub async fn too_old(case: &Case) {
     let (key, own) = (case.key("i/old"), session(case, "i/old").await);
@@ -65,9 +76,6 @@ pub async fn too_old(case: &Case) {
 
     let nobody = SessionId { partition: case.partition("i/old"), opened: Version(12345) };
     refused(case.client.write_with(put("3"), request(nobody, 1, 0)).await, ErrorKind::Session, &expired(nobody, 1));
-    // A session is valid at the partition that opened it.
-    let elsewhere = session(case, "q/old").await;
-    refused(case.client.write_with(put("3"), request(elsewhere, 1, 0)).await, ErrorKind::Session, &expired(elsewhere, 1));
     assert_eq!(case.get("i/old").await.as_deref(), Some("2"));
 
     for (sequence, below) in [(0, 0), (3, 4)] {

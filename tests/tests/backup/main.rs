@@ -10,6 +10,7 @@ mod ends;
 mod members;
 mod recover;
 mod reshapes;
+mod sessions;
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -46,6 +46,7 @@ fn constants() -> BTreeMap<&'static str, u64> {
         ("SESSION_BYTES_MAX", limits::SESSION_BYTES_MAX as u64),
         ("SESSION_REPLIES_MAX", limits::SESSION_REPLIES_MAX as u64),
         ("SESSION_TABLE_BYTES_MAX", limits::SESSION_TABLE_BYTES_MAX as u64),
+        ("SESSION_WATERMARKS_MAX", limits::SESSION_WATERMARKS_MAX as u64),
         ("SPLIT_KEY_BYTES_MAX", limits::SPLIT_KEY_BYTES_MAX as u64),
         ("STREAM_BYTES_MAX", limits::STREAM_BYTES_MAX as u64),
         ("STREAM_CALLS_MAX", limits::STREAM_CALLS_MAX as u64),

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   docs/limits.md ──────────── limits       states the limits of the code
+//!   docs/grpc.md ────────────── grpc         lists all calls
 //!   every .md file ──────────── links        links, headings and paths that it names exist
 //!   every text file ─────────── references   no document is cited that a reader does not have
 //! ```
@@ -9,6 +10,7 @@
 //! (The examples of README.md and of some pages are doc tests of `kontiki-tests`; `drills` pastes the commands of others.)
 #![allow(clippy::disallowed_methods, reason = "a test that reads the workspace's files")]
 
+mod grpc;
 mod limits;
 mod links;
 mod references;

@@ -64,7 +64,7 @@ impl Client {
     }
 
     /// As [`Client::write`], with the versions seen. `request`: the caller's own request id, instead of one of the
-    /// client's session; its session must be open at the partition of the smallest key that the batch changes.
+    /// client's session; its session comes from [`Client::open_session`].
     pub async fn write_with(&self, batch: WriteBatch, request: Option<RequestId>) -> Result<Seen<WriteReply>, Error> {
         let Seen { value: (_, value), token, age_ms } = if batch.leases.is_empty() {
             self.commit(Write { request, ..batch.into_write(self.namespace) }.into()).await?
@@ -203,7 +203,9 @@ impl Client {
     }
 
     /// Opens a session at the partition that holds `key` (an empty key: the first), for callers that make their own
-    /// request ids. The client opens sessions for its own writes by itself.
+    /// request ids. The session is valid for all keys; below cluster level 10, only for those of that partition. After
+    /// `ErrorKind::Session`, open the next one with the key that was refused. The client opens sessions for its own writes
+    /// by itself.
     pub async fn open_session(&self, key: impl Into<Bytes>) -> Result<Seen<SessionId>, Error> {
         let key = key::internal(self.namespace, &key.into());
         let (partition, session) = self.router().open_session(&key, self.call()).await.map_err(|error| self.failed(error))?;

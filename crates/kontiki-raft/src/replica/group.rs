@@ -5,6 +5,7 @@ mod ends;
 mod pinned;
 mod read;
 mod reshape;
+mod sessions;
 mod write;
 
 use std::collections::BTreeMap;

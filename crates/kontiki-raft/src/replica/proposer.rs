@@ -115,6 +115,11 @@ impl Proposer {
         }
     }
 
+    /// Whether the cluster has reached a level.
+    pub(crate) fn allows(&self, level: Level) -> bool {
+        self.level.allows(level)
+    }
+
     /// Proposes a lingering `Resolve` now: a call waits for a lock.
     pub(crate) fn hurry(&self) {
         self.hurry.notify_one();

@@ -6,7 +6,7 @@ use kontiki_raft::Group;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStep};
-use kontiki_types::{CallError, Level, PartitionId, Read, Reject, Version, Write, WriteReply, key, limits};
+use kontiki_types::{CallError, Level, PartitionId, Read, Reject, RequestId, Version, Write, WriteReply, key, limits};
 
 use super::Local;
 use crate::txn::coordinator;
@@ -36,6 +36,12 @@ impl Local {
         }
         txn.write.epoch = route.epoch;
         let _ticket = if self.this.tenants().is_used() { Box::pin(self.admit_write(&txn)).await?.map(Box::new) } else { None };
+        if let Some(request) = txn.write.request
+            && request.session.partition != route.partition
+            && !group.reader().knows_session(request.session)
+        {
+            Box::pin(self.adopt_session(&group, route, request, within)).await?;
+        }
         let committed = if txn.otherwise.is_none() && txn.lies_in(&group.descriptor().range) {
             let bytes = txn.size_bytes();
             let _admitted = self.this.admission().write(bytes)?;
@@ -50,6 +56,24 @@ impl Local {
             self.this.metrics().txn().conflicts.inc();
         }
         committed
+    }
+
+    /// Adopts the session of a write that another partition has opened, or refuses the write.
+    ///
+    /// This must come before the first `Prepare` of a transaction. An anchor records no abort in a session that it does
+    /// not know, so after an adoption a late `Commit` of the aborted attempt would succeed.
+    async fn adopt_session(&self, group: &Group, route: Route, request: RequestId, within: Duration) -> Result<(), CallError> {
+        let RequestId { session, sequence, .. } = request;
+        let expired = CallError::from(Reject::SessionExpired { session, sequence });
+        // An adoption moves the clock, which a user may move only to a version that the cluster has reached.
+        if !self.this.is_exempt(&self.origin) {
+            match self.judge_advance(route.partition, session.opened).await {
+                Err(CallError::Reject(Reject::VersionInFuture { .. })) => return Err(expired),
+                judged => judged?,
+            }
+        }
+        let is_known = self.of_whole(group, route, group.adopt_session(session, within).await)?;
+        if is_known { Ok(()) } else { Err(expired) }
     }
 
     async fn coordinate(

@@ -300,6 +300,8 @@ impl<'e> ApplyContext<'_, 'e> {
                 self.steps(*stamp_ms, *after, steps)
             }
             Command::OpenSession { stamp_ms } => Ok(self.open_session(index, *stamp_ms)),
+            Command::AdoptSession { stamp_ms, session } => Ok(self.adopt_session(*stamp_ms, *session)),
+            Command::TrackEvictions { floor } => Ok(self.track_evictions(*floor)),
             Command::AdvanceClock { to } => Ok(self.advance_clock(*to)),
             Command::SetDescriptor { descriptor } => Ok(self.set_descriptor(descriptor)),
             Command::AdvanceHorizon { to } => Ok(self.advance_horizon(*to)),

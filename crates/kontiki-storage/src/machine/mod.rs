@@ -35,6 +35,7 @@ mod plan;
 mod read;
 mod reshape;
 mod row_cache;
+mod sessions;
 mod tail;
 mod txn;
 mod write;

@@ -4,13 +4,14 @@
 mod pinned;
 mod watch;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_types::read::{Changes, ReadData, Scan};
 use kontiki_types::reshape::Seal;
 use kontiki_types::txn::Spans;
-use kontiki_types::{CallError, Descriptor, Fault, KeyRange, Read, ReadReply, Reject, Retry, Row, Version, limits};
+use kontiki_types::{CallError, Descriptor, Fault, KeyRange, Read, ReadReply, Reject, Retry, Row, SessionId, Version, limits};
 use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard};
 
 use super::State;
@@ -31,6 +32,8 @@ pub(super) struct Published {
     /// Follows `view`, so it may be one batch behind. Taken before it.
     tail: RwLock<Option<Tail>>,
     ends: RwLock<Ends>,
+    /// The ids of the known sessions. They follow `view`, so they may be one batch behind.
+    sessions: RwLock<Arc<BTreeSet<SessionId>>>,
     /// Of a pinned partition. It may be one batch ahead of `view`.
     pub(super) recent: RwLock<Recent>,
     /// Of a pinned partition.
@@ -57,6 +60,7 @@ struct View {
     decisions: Decisions,
     has_state: bool,
     has_ends: bool,
+    tracks_evictions: bool,
     pinned: Option<Arc<Head>>,
     seal: Option<Seal>,
     child: Option<Arc<Descriptor>>,
@@ -74,6 +78,7 @@ impl View {
             decisions: state.decisions.clone(),
             has_state: state.position.is_some(),
             has_ends: state.has_ends,
+            tracks_evictions: state.sessions.tracks_evictions(),
             pinned: state.pinned.clone(),
             seal: state.seal,
             child: state.child.clone(),
@@ -99,6 +104,7 @@ impl Published {
             cache,
             tail,
             ends,
+            sessions: RwLock::new(Arc::clone(state.sessions.ids())),
             recent: RwLock::default(),
             counts: Counts::default(),
         }
@@ -113,6 +119,9 @@ impl Published {
         if let Some(tail) = &mut *self.tail.write() {
             tail.follow(batch, state.locks.closed(state.clock));
         }
+        if !Arc::ptr_eq(&self.sessions.read(), state.sessions.ids()) {
+            *self.sessions.write() = Arc::clone(state.sessions.ids());
+        }
     }
 
     /// Shows readers a state that did not come from the one before by a batch, or has another range.
@@ -122,6 +131,7 @@ impl Published {
         if let Some(tail) = &mut *self.tail.write() {
             *tail = Tail::new(state.clock, state.locks.closed(state.clock), tail.bytes_max);
         }
+        *self.sessions.write() = Arc::clone(state.sessions.ids());
     }
 
     fn view(&self) -> View {
@@ -178,6 +188,16 @@ impl MachineReader {
     /// Whether it has applied an entry, or has begun with a snapshot or with its parent's state.
     pub fn has_state(&self) -> bool {
         self.published.view.read().has_state
+    }
+
+    /// Whether the partition has a session in its table.
+    pub fn knows_session(&self, session: SessionId) -> bool {
+        self.published.sessions.read().contains(&session)
+    }
+
+    /// Whether the partition records which sessions it evicts.
+    pub fn tracks_evictions(&self) -> bool {
+        self.published.view.read().tracks_evictions
     }
 
     /// The seal, while the partition waits to be absorbed.

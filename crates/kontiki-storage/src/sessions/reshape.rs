@@ -11,7 +11,7 @@ use super::{Outcome, Session, Sessions};
 /// What a partition remembers of the changes of its bounds. It is stored from the first one on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Inheritance {
-    /// The clock at the last change. No session that was opened later is known to another partition.
+    /// The clock at the last change. A session that was opened later reaches another partition only by adoption.
     pub(super) reshaped_at: Version,
     /// The newest opening of a session that was evicted here, and that another partition may still know.
     forgotten_upto: Version,
@@ -42,24 +42,39 @@ impl Sessions {
 
     /// Takes over the sessions of an absorbed partition. `now` is the joint clock.
     pub(crate) fn unite(&mut self, mut other: Self, now: Version) {
-        let (own_upto, other_upto) = (self.inheritance.forgotten_upto, other.inheritance.forgotten_upto);
+        if self.tracks_evictions() || other.tracks_evictions() {
+            self.track_evictions(Version::ZERO, now);
+            other.track_evictions(Version::ZERO, now);
+        }
         let mut ids: Vec<_> = self.sessions.keys().chain(other.sessions.keys()).copied().collect();
         ids.sort_unstable();
         ids.dedup();
         for id in ids {
             let united = match (self.remove(&id), other.sessions.remove(&id)) {
                 (Some(own), Some(other)) => Some(own.united(other)),
-                (own, None) => own.filter(|_| id.opened > other_upto),
-                (None, other) => other.filter(|_| id.opened > own_upto),
+                (own, None) => own.filter(|_| !other.may_have_evicted(id)),
+                (None, other) => other.filter(|_| !self.may_have_evicted(id)),
             };
             if let Some(session) = united {
                 self.insert(id, session);
             }
             self.dirty.insert(id);
         }
-        self.inheritance = Inheritance { reshaped_at: now, forgotten_upto: own_upto.max(other_upto) };
+        let forgotten_upto = self.inheritance.forgotten_upto.max(other.inheritance.forgotten_upto);
+        self.inheritance = Inheritance { reshaped_at: now, forgotten_upto };
+        if let Some((own, other)) = self.watermarks.as_mut().zip(other.watermarks) {
+            own.include(other);
+        }
         self.is_inheritance_dirty = true;
         self.evict(now, ClockKind::Hybrid, None);
+    }
+
+    /// Whether a session that only the other side of a merge knows may have been evicted here.
+    fn may_have_evicted(&self, id: SessionId) -> bool {
+        match &self.watermarks {
+            Some(watermarks) => watermarks.covers(id),
+            None => id.opened <= self.inheritance.forgotten_upto,
+        }
     }
 }
 

@@ -169,3 +169,31 @@ fn a_fingerprint_tells_requests_apart_and_never_changes() {
     assert_eq!(distinct.len(), prints.len());
     assert_eq!(prints.map(|print| format!("{print:08x}"))[1], "96cf3ee4");
 }
+
+#[test]
+fn golden_record_with_watermarks() {
+    let (engine, mut table) = (MemoryEngine::new(), table());
+    table.track_evictions(Version(3), Version(5));
+    let mut batch = Batch::new();
+    table.clone().write_changes(&mut batch);
+    let Some(crate::engine::Change::Put { key, value }) = batch.changes().next() else { panic!("one record") };
+    assert_eq!(hex::encode(key), "030000000000000002ffffffffffffffff09");
+    assert_eq!(hex::encode(value), "01 0000 03 01 0205".replace(' ', ""));
+    check_disk(&engine, &mut table);
+}
+
+#[test]
+fn too_many_openers_share_a_watermark_that_covers_all_their_evicted_sessions() {
+    let (engine, mut table) = (MemoryEngine::new(), table());
+    table.track_evictions(Version::ZERO, Version::ZERO);
+    let of = |opener: u64, opened| SessionId { partition: PartitionId(opener), opened: Version(opened) };
+    let last = 10 + 2 * kontiki_types::limits::SESSION_WATERMARKS_MAX as u64;
+    // Each adoption evicts the session before it.
+    for opener in 10..=last {
+        table.adopt(of(opener, opener), Version::from_ms(2 * HOUR * opener));
+    }
+    assert!((10..last).all(|opener| !table.may_adopt(of(opener, opener))));
+    assert!(!table.may_adopt(of(999, 11)), "the oldest watermarks apply to every opener");
+    assert!(table.may_adopt(of(999, last - 2)), "the newest ones apply only to their own");
+    check_disk(&engine, &mut table);
+}

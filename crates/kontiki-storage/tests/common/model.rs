@@ -132,6 +132,7 @@ impl Model {
             Some(Command::SetDescriptor { .. } | Command::Steps { .. } | Command::Led { .. } | Command::Reshape(_)) => {
                 unreachable!("never planned")
             }
+            Some(Command::TrackEvictions { .. } | Command::AdoptSession { .. }) => unreachable!("`adoption` has their model"),
         }
     }
 

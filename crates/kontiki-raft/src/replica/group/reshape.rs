@@ -56,7 +56,9 @@ impl Group {
     /// Proposes a step of a merge. Its caller vouches for what [`Reshape`] demands of it.
     pub async fn propose_reshape(&self, command: Reshape) -> Result<Reply, CallError> {
         self.leads().await?;
-        match self.propose(Command::Reshape(Box::new(command))).await {
+        // The first poll queues both commands, in this order.
+        let ((), reply) = tokio::join!(biased; self.track_evictions(), self.propose(Command::Reshape(Box::new(command))));
+        match reply {
             Ok(rejected @ Reply::Rejected(_)) => Err(unexpected(rejected)),
             Ok(reply) => Ok(reply),
             Err(error) => Err(self.named(error).await),

@@ -1,0 +1,45 @@
+//! Lets a partition adopt sessions that other partitions have opened. The state machine decides whether that is safe.
+
+use kontiki_types::{CallError, Command, Level, Reject, Reply, SessionId, Version};
+use tokio::time::Duration;
+
+use super::{Group, unexpected};
+
+impl Group {
+    /// Adopts a session unless the partition knows it already, and returns whether it is known then. Below cluster
+    /// level 10 nothing is adopted. The partition's clock moves to the version at which the session was opened.
+    pub async fn adopt_session(&self, session: SessionId, wait: Duration) -> Result<bool, CallError> {
+        self.leads().await?;
+        if !self.inner.proposer.allows(Level::HARDENING) || self.check_not_far_ahead(session.opened).is_err() {
+            // A new leader may not have applied the entry that brought the session.
+            self.confirm(wait).await?;
+            return Ok(self.inner.reader.knows_session(session));
+        }
+        match self.propose(Command::AdoptSession { stamp_ms: (self.inner.wall_ms)(), session }).await {
+            Ok(Reply::SessionOpened(_)) => Ok(true),
+            Ok(Reply::Rejected(Reject::SessionExpired { .. })) => Ok(false),
+            Ok(other) => Err(unexpected(other)),
+            // The caller's write has not been proposed yet, and an adoption can be repeated.
+            Err(CallError::Ambiguous(lost)) => Err(CallError::unavailable(lost.reason)),
+            Err(error) => Err(self.named(error).await),
+        }
+    }
+
+    /// Makes the partition and its successors refuse unknown sessions that were opened at or below a version. A restore
+    /// calls this, because its rows contain writes of sessions that the new cluster does not know. Needs cluster level 10.
+    pub async fn refuse_sessions_up_to(&self, floor: Version) -> Result<(), CallError> {
+        self.leads().await?;
+        match self.propose(Command::TrackEvictions { floor }).await? {
+            Reply::None => Ok(()),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Starts to record evictions before the bounds change. Otherwise the new partitions would have to refuse all
+    /// unknown sessions that are older than the change. That is safe too, so a failure is ignored.
+    pub(super) async fn track_evictions(&self) {
+        if self.inner.proposer.allows(Level::HARDENING) && !self.inner.reader.tracks_evictions() {
+            let _ = self.propose(Command::TrackEvictions { floor: Version::ZERO }).await;
+        }
+    }
+}

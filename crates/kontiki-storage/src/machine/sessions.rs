@@ -1,0 +1,35 @@
+//! Applies the commands that make a session valid in more than one partition. `sessions::adoption` has the rules.
+
+use kontiki_types::{ClockKind, Reject, Reply, SessionId, Version};
+
+use super::apply::ApplyContext;
+
+impl ApplyContext<'_, '_> {
+    pub(super) fn track_evictions(&mut self, floor: Version) -> Reply {
+        // A counter cannot be compared with the version in a session's id, so such a partition adopts nothing.
+        if self.state.descriptor.clock == ClockKind::Hybrid {
+            self.state.sessions.track_evictions(floor, self.state.clock);
+        }
+        Reply::None
+    }
+
+    pub(super) fn adopt_session(&mut self, stamp_ms: u64, session: SessionId) -> Reply {
+        self.track_evictions(Version::ZERO);
+        if self.state.sessions.ids().contains(&session) {
+            return Reply::SessionOpened(session);
+        }
+        if !self.state.sessions.may_adopt(session) || session.opened.is_exhausted() {
+            return Reply::Rejected(Reject::SessionExpired { session, sequence: 0 });
+        }
+        match self.next_version(stamp_ms) {
+            Err(reject) => Reply::Rejected(reject),
+            Ok(version) => {
+                // Every write of a session gets a version above its id. A restored cluster relies on that: it refuses
+                // the sessions that may have written to the backup by their version alone.
+                self.state.clock = version.max(session.opened);
+                self.state.sessions.adopt(session, self.state.clock);
+                Reply::SessionOpened(session)
+            }
+        }
+    }
+}

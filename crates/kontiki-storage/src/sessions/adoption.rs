@@ -1,0 +1,95 @@
+//! Adoption: a partition adds a session that another partition has opened to its own table, so that a client needs only
+//! one session for all its keys.
+//!
+//! An unknown session may also be one that this partition has evicted. Adopting it again would apply its retries a
+//! second time. So the partition keeps a watermark for each partition that opens sessions: the newest session of that
+//! opener that was evicted here. Only newer sessions are adopted. Versions of one opener come from one clock, so skew
+//! between the partitions' clocks does not matter.
+//!
+//! Below cluster level 10 most evictions are not recorded. Tracking therefore starts with a log entry, and assumes the
+//! worst about the time before: every session that the partition could have known by then may have been evicted.
+//!
+//! **Invariant:** once a partition has forgotten a reply for one of its keys, neither it nor a successor adopts that session.
+
+use std::collections::BTreeMap;
+
+use kontiki_types::limits::SESSION_WATERMARKS_MAX;
+use kontiki_types::{ClockKind, PartitionId, SessionId, Version};
+use serde::{Deserialize, Serialize};
+
+use super::Sessions;
+
+/// Upper bounds of the sessions that a partition, or a predecessor, may have evicted. They only rise.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Watermarks {
+    /// Applies to the sessions of all openers.
+    floor: Version,
+    /// Applies to the sessions that one partition has opened. Each is above the floor.
+    by_opener: BTreeMap<PartitionId, Version>,
+}
+
+impl Watermarks {
+    /// Whether the session may have been evicted.
+    pub(super) fn covers(&self, id: SessionId) -> bool {
+        id.opened <= *self.by_opener.get(&id.partition).unwrap_or(&self.floor)
+    }
+
+    /// Records an eviction, and returns whether that has changed anything.
+    pub(super) fn cover(&mut self, id: SessionId) -> bool {
+        if self.covers(id) {
+            return false;
+        }
+        self.by_opener.insert(id.partition, id.opened);
+        if self.by_opener.len() > SESSION_WATERMARKS_MAX {
+            self.raise_floor(self.by_opener.values().copied().min().unwrap_or_default());
+        }
+        true
+    }
+
+    /// Covers everything that the other side of a merge covers.
+    pub(super) fn include(&mut self, other: Self) {
+        self.raise_floor(other.floor);
+        for (partition, opened) in other.by_opener {
+            self.cover(SessionId { partition, opened });
+        }
+    }
+
+    fn raise_floor(&mut self, to: Version) {
+        self.floor = self.floor.max(to);
+        self.by_opener.retain(|_, opened| *opened > self.floor);
+    }
+}
+
+impl Sessions {
+    /// Whether all evictions are recorded.
+    pub(crate) fn tracks_evictions(&self) -> bool {
+        self.watermarks.is_some()
+    }
+
+    /// Records all evictions from now on, and adopts no session that was opened at or below `floor`. `now` is the
+    /// partition's clock.
+    pub(crate) fn track_evictions(&mut self, floor: Version, now: Version) {
+        let watermarks = self.watermarks.get_or_insert_with(|| {
+            // So far the table has held only its own sessions, and those that it inherited when its bounds changed.
+            let mut first = Watermarks { floor: self.inheritance.reshaped_at, by_opener: BTreeMap::new() };
+            first.cover(SessionId { partition: self.partition, opened: now });
+            first
+        });
+        watermarks.raise_floor(floor);
+        self.is_inheritance_dirty = true;
+    }
+
+    /// Whether an unknown session may be adopted.
+    pub(crate) fn may_adopt(&self, id: SessionId) -> bool {
+        // An own session that is unknown was evicted or never opened. The highest id marks other records in the engine.
+        let is_foreign = ![self.partition, PartitionId(0), PartitionId(u64::MAX)].contains(&id.partition);
+        is_foreign && self.watermarks.as_ref().is_some_and(|watermarks| !watermarks.covers(id))
+    }
+
+    /// Adds an unknown session for which [`Sessions::may_adopt`] holds. `now` is the partition's clock, and not below
+    /// the version at which the session was opened.
+    pub(crate) fn adopt(&mut self, id: SessionId, now: Version) {
+        debug_assert!(!self.ids.contains(&id) && self.may_adopt(id) && id.opened <= now);
+        self.add(id, now, ClockKind::Hybrid);
+    }
+}
