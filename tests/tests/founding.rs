@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, NodeId};
+use kontiki::{Client, ClusterId, ErrorKind, Level, NodeId, WatchOptions};
 use tokio::time::sleep;
 
 kontiki::testing::deterministic!();
@@ -131,4 +131,83 @@ fn two_first_members_with_empty_disks_do_not_begin_anew_beside_the_third() {
         assert!(may_vote(&cluster, NodeId(3))?, "{}", cluster.situation().await);
         Ok(())
     });
+}
+
+/// The id on which all nodes agree.
+fn cluster_id(cluster: &Cluster) -> Outcome<ClusterId> {
+    let mut ids = Vec::new();
+    for node in cluster.nodes() {
+        ids.push(cluster.status(node)?.ok_or("it runs")?.cluster);
+    }
+    assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
+    Ok(ids[0])
+}
+
+#[test]
+fn a_cluster_that_is_wiped_and_created_again_refuses_what_its_predecessor_gave_out() {
+    // Of five members, two have no vote in the system partition. The last member may start after the cluster is created.
+    for (nodes, is_last_late) in [(1, false), (3, false), (3, true), (5, false), (5, true)] {
+        Cluster::builder().seed(nodes).nodes(nodes).run(move |cluster| async move {
+            let mut ids = vec![cluster_id(&cluster)?];
+            for _ in 0..2 {
+                let former = cluster.client().await?;
+                former.put("old", "1").await?;
+                let mut watch = former.watch(WatchOptions::prefix("").rows_first());
+                let mark = watch.next().await.ok_or("an update")??.mark;
+                wipe_all(&cluster).await?;
+                for node in 1..=nodes {
+                    if is_last_late && node == nodes {
+                        until_written(&cluster).await;
+                    }
+                    cluster.restart(node).await?;
+                }
+                cluster.ready().await?;
+                let id = cluster_id(&cluster)?;
+                assert!(!ids.contains(&id), "{id} is among {ids:?}");
+                ids.push(id);
+
+                let ended = loop {
+                    if let Err(error) = watch.next().await.ok_or("an update")? {
+                        break error;
+                    }
+                };
+                assert_eq!(ended.kind(), ErrorKind::HistoryChanged, "{ended}");
+                assert_eq!(former.put("old", "2").await.expect_err("refused").kind(), ErrorKind::HistoryChanged);
+                let new = cluster.client().await?;
+                let resumed = new.watch(WatchOptions::prefix("").after(mark)).next().await.ok_or("an update")?;
+                assert_eq!(resumed.expect_err("refused").kind(), ErrorKind::HistoryChanged);
+                assert_eq!(new.merge_token(&former.token()).expect_err("refused").kind(), ErrorKind::HistoryChanged);
+                for node in cluster.nodes() {
+                    let written = cluster.on(node, |node| async move { node.client().put("new", "1").await }).await?;
+                    assert_eq!(written.map(|_| ()).map_err(|error| error.to_string()), Ok(()));
+                }
+            }
+            cluster.blackout().await;
+            cluster.restart_all().await;
+            cluster.ready().await?;
+            assert_eq!(Some(&cluster_id(&cluster)?), ids.last(), "a restart keeps the id");
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_cluster_with_an_older_first_member_keeps_the_id_that_older_programs_derive() {
+    for (nodes, older) in [(3, 1), (3, 3), (5, 5)] {
+        // The builder makes the options of one node after the other, and sets the number afterwards.
+        let made = std::cell::Cell::new(0);
+        let limit = move |options: &mut kontiki::NodeOptions| {
+            made.set(made.get() + 1);
+            if made.get() == older {
+                options.level_max = Level::PINNED;
+            }
+        };
+        Cluster::builder().seed(older).nodes(nodes).options(limit).run(|cluster| async move {
+            cluster.client().await?.put("k", "v").await?;
+            let members: Vec<_> = cluster.nodes().into_iter().zip(cluster.addresses()).collect();
+            let name = cluster.status(1)?.ok_or("it runs")?.cluster_name;
+            assert_eq!(cluster_id(&cluster)?, kontiki_server::cluster_id(&name, &members));
+            Ok(())
+        });
+    }
 }

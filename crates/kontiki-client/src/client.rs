@@ -130,7 +130,8 @@ impl Client {
                 .map_err(|error| Error::with_source(ErrorKind::Config, error.to_string(), error))?;
         }
         let shared = Arc::new_cyclic(|client| {
-            let connect = informing(client.clone(), remotes(dial, options.clone(), KnownCluster::default()));
+            let known = KnownCluster::default();
+            let connect = informing(client.clone(), remotes(dial, options.clone(), move || known.clone()));
             Shared::new(None, seeds, connect, &options)
         });
         let client = Self::over(shared, &options);
@@ -144,7 +145,9 @@ impl Client {
     /// replaced by the defaults. `dial` secures the connections: the credentials of the options are not used.
     pub fn embedded(node: NodeId, local: Arc<dyn Endpoint>, dial: Arc<dyn Dial>, options: ClientOptions) -> Self {
         let options = if options.check().is_ok() { options } else { ClientOptions::default() };
-        let known = KnownCluster::is(local.cluster());
+        // A node of a new cluster learns the id after its start, but before it has a map with the addresses of other nodes.
+        let own = Arc::clone(&local);
+        let known = move || KnownCluster::is(own.cluster());
         Self::new(Some((node, local)), Vec::new(), remotes(dial, options.clone(), known), &options)
     }
 
@@ -210,9 +213,9 @@ impl Client {
     }
 }
 
-fn remotes(dial: Arc<dyn Dial>, options: ClientOptions, known: KnownCluster) -> Connect {
+fn remotes(dial: Arc<dyn Dial>, options: ClientOptions, known: impl Fn() -> KnownCluster + Send + Sync + 'static) -> Connect {
     Box::new(move |addr| match Remote::over(addr, Arc::clone(&dial), &options) {
-        Ok(remote) => Arc::new(remote.of(known.clone())),
+        Ok(remote) => Arc::new(remote.of(known())),
         Err(error) => Arc::new(Unusable(error)),
     })
 }

@@ -328,7 +328,7 @@ impl Endpoint for Local {
     }
 
     fn cluster(&self) -> Option<ClusterId> {
-        Some(self.this.identity().cluster)
+        (!self.this.is_id_provisional()).then(|| self.this.identity().cluster)
     }
 
     fn contact(&self) -> Contact {

@@ -15,7 +15,7 @@
 //! **Invariant:** a message alone never stops a node, because any process could forge one. If another node takes this
 //! one for an older copy, or for one that was removed, this node asks the others ([`Members::suspect`]).
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use kontiki_types::partition::Incarnation;
@@ -63,7 +63,10 @@ pub trait Members: Send + Sync + 'static {
 /// This node, and what it knows of the others.
 #[derive(Clone)]
 pub(crate) struct Identity {
+    /// The cluster's id when the node was started.
     pub(crate) cluster: ClusterId,
+    /// The id that takes its place, if the cluster has been created since.
+    pub(crate) founded: Arc<OnceLock<ClusterId>>,
     pub(crate) node: NodeId,
     pub(crate) store: StoreId,
     pub(crate) incarnation: Incarnation,
@@ -74,6 +77,11 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
+    /// The cluster's present id.
+    pub(crate) fn cluster(&self) -> ClusterId {
+        self.founded.get().copied().unwrap_or(self.cluster)
+    }
+
     /// What is known of a node.
     pub(crate) fn known(&self, node: NodeId) -> Member {
         self.members.member(node).unwrap_or_default()
@@ -82,8 +90,8 @@ impl Identity {
     /// Checks a message, or an answer: meant for this node, from a member of its cluster, in a format that is known
     /// here.
     pub(crate) fn check(&self, message: &Envelope) -> Result<(), TransportError> {
-        if message.cluster != self.cluster {
-            let why = format!("the message is of cluster {}, this node is in {}", message.cluster, self.cluster);
+        if message.cluster != self.cluster() {
+            let why = format!("the message is of cluster {}, this node is in {}", message.cluster, self.cluster());
             return Err(TransportError::refused(Refusal::Misdelivered, why));
         }
         if message.to_node != self.node {
@@ -165,7 +173,7 @@ impl Identity {
     ) -> Envelope {
         let known = self.known(to_node);
         Envelope {
-            cluster: self.cluster,
+            cluster: self.cluster(),
             from_node: self.node,
             from_store: self.store,
             from_incarnation: self.incarnation,

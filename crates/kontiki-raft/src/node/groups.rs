@@ -157,6 +157,7 @@ impl Groups {
         config.exec.spawn_log_writer(writer).map_err(|error| Fault::io("starting the log writer", error))?;
         let identity = Identity {
             cluster: config.cluster,
+            founded: Arc::default(),
             node: config.node,
             store: config.store,
             incarnation: config.lineage.newest(),
@@ -239,7 +240,13 @@ impl Groups {
 
     /// The cluster.
     pub fn cluster(&self) -> ClusterId {
-        self.config.cluster
+        self.identity.cluster()
+    }
+
+    /// Replaces the provisional id with which a new node was started. Call it before the first replica is created; only
+    /// the first call has an effect.
+    pub fn adopt_cluster(&self, cluster: ClusterId) {
+        self.identity.founded.get_or_init(|| cluster);
     }
 
     /// This node.

@@ -68,14 +68,14 @@ impl Plan {
 /// Creates the cluster together with its other first members, or goes on with that; ends when a map is known here.
 /// `opens`: whether this directory has had no replica of the system partition yet.
 pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens: bool) {
-    let system = plan.system().filter(|system| opens && system.replica_on(this.node()).is_some());
+    // A member without a vote in the system partition only waits for the cluster's id.
+    let system = plan.system().filter(|system| opens && (system.replica_on(this.node()).is_some() || this.is_id_provisional()));
     let mut nodes: Vec<_> =
         plan.members.iter().map(|(id, addr)| NodeInfo { id: *id, addr: addr.clone(), ..NodeInfo::default() }).collect();
     if let Some(system) = system {
-        let votes = |id: &NodeId| *id != this.node() && system.replica_on(*id).is_some();
-        let others: Vec<_> = plan.members.iter().filter(|(id, _)| votes(id)).cloned().collect();
+        let voters: Vec<_> = system.replicas.iter().map(|replica| replica.node).collect();
         let known = tokio::select! {
-            known = founding::is_to_begin(&this, &others) => known,
+            known = founding::is_to_begin(&this, &dir, &plan.members, &voters) => known,
             () = this.stopping().cancelled() => return,
             () = restored::appears(&this, &plan.members) => return restored::give_way(&this, dir.clone()).await,
         };

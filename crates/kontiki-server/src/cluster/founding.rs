@@ -10,21 +10,31 @@
 //!
 //! The question is asked only for a directory that has no replica of the system partition yet.
 //!
+//! The members also settle the cluster's id here (`directory::cluster_ids`). The first voter, without which no cluster is
+//! created, chooses it. Every other member adopts a unique id as soon as one member reports it, and keeps the derived id
+//! if the first voter has opened its replica under that.
+//!
+//! **Invariant:** a node stores the cluster's final id before it opens a replica or accepts a map.
+//!
 //! **Invariant:** where the map is known, only the map lets a new directory vote: it names disks that a majority has
 //! registered.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki_client::{ClientOptions, Endpoint, NodeStatus};
-use kontiki_types::{Level, NodeId, NodeInfo, PartitionId};
+use kontiki_types::{ClusterId, Level, NodeId, NodeInfo, PartitionId, PartitionMap};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::base::env::DataDir;
 use crate::base::remote::remote;
+use crate::directory::cluster_ids::{is_derived, may_be_same, unique};
+use crate::directory::identity::Identity;
 use crate::state::this_node::ThisNode;
 
 /// Members that are silent for so long are taken for ones that have not started yet. One that has the data, and starts
@@ -34,37 +44,135 @@ const SILENT_FOR: Duration = Duration::from_secs(10);
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// Between two questions to one member: a cluster that is being created waits for this.
 const AGAIN_AFTER: Duration = Duration::from_millis(50);
+/// After the cluster's id could not be stored.
+const STORE_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// Waits until it is known whether the cluster is still to begin. `others` are the other voters of its system
-/// partition; if it is, those that have answered are returned as they are. `None`: it has begun, and this node has
-/// heard the map.
-pub(crate) async fn is_to_begin(this: &ThisNode, others: &[(NodeId, String)]) -> Option<BTreeMap<NodeId, NodeInfo>> {
-    let makes_first_entry = others.iter().all(|(id, _)| this.node() < *id);
+/// The member that was asked, its status, and its map.
+type Answer = (NodeId, NodeStatus, PartitionMap);
+
+/// Waits until it is known whether the cluster is still to begin, and what its id is. `voters` are those of the `members`
+/// that hold the system partition. If it is to begin and this node is a voter, returns the members that have answered.
+/// `None`: it has begun, and this node has heard the map.
+pub(crate) async fn is_to_begin(
+    this: &ThisNode,
+    dir: &Arc<dyn DataDir>,
+    members: &[(NodeId, String)],
+    voters: &[NodeId],
+) -> Option<BTreeMap<NodeId, NodeInfo>> {
+    let others: Vec<_> = members.iter().filter(|(id, _)| *id != this.node()).collect();
     let (tell, mut told) = mpsc::channel(others.len().max(1));
-    let mut asking: FuturesUnordered<_> = others.iter().map(|other| ask(this, other, makes_first_entry, &tell)).collect();
-    let (mut map, mut know_of_none) = (this.map_copy().subscribe(), BTreeMap::new());
-    let until = Instant::now() + SILENT_FOR;
+    let mut asking: FuturesUnordered<_> = others.iter().map(|other| ask(this, other, &tell)).collect();
+    let first_voter = voters.iter().min().copied();
+    let mut founding = Founding { this, dir, first_voter, know_of_none: BTreeMap::new(), keeps_derived_id: false };
+    let (mut map, until) = (this.map_copy().subscribe(), Instant::now() + SILENT_FOR);
     loop {
         if !map.borrow_and_update().partitions.is_empty() {
             return None;
         }
         let is_late = Instant::now() >= until;
-        if enough(know_of_none.len(), others.len(), is_late) {
-            for (node, addr) in others.iter().filter(|(id, _)| !know_of_none.contains_key(id)) {
-                if *node < this.node() && others.iter().all(|(other, _)| node <= other) {
-                    tracing::warn!(%node, addr, "the cluster waits for the member with the lowest id, which creates it; start that node");
-                } else {
-                    tracing::warn!(%node, addr, "a member has never answered; the cluster can be created without it");
-                }
+        let answered_voters = founding.know_of_none.keys().filter(|id| voters.contains(id)).count();
+        let may_begin = voters.contains(&this.node()) && enough(answered_voters, voters.len() - 1, is_late);
+        if may_begin && founding.settle_id(is_late || founding.know_of_none.len() == others.len()).await {
+            let silent = others.iter().filter(|(id, _)| voters.contains(id) && !founding.know_of_none.contains_key(id));
+            for (node, addr) in silent {
+                tracing::warn!(%node, addr, "a member has never answered; the cluster can be created without it");
             }
-            return Some(know_of_none);
+            let voting = founding.know_of_none.into_iter().filter(|(id, _)| voters.contains(id));
+            return Some(voting.map(|(id, status)| (id, status.node)).collect());
         }
         tokio::select! {
-            Some(info) = told.recv() => drop(know_of_none.insert(info.id, info)),
+            Some(answer) = told.recv() => founding.hear(answer).await,
             Some(never) = asking.next() => match never {},
             Ok(()) = map.changed() => {}
-            () = sleep_until(until), if !is_late => {}
+            () = sleep_until(until), if !is_late => {
+                let first = others.iter().find(|(id, _)| Some(*id) == first_voter && !founding.know_of_none.contains_key(id));
+                if let Some((node, addr)) = first {
+                    tracing::warn!(%node, addr, "the cluster waits for the member with the lowest id, which creates it; start that node");
+                }
+            }
         }
+    }
+}
+
+/// What this node has learned from the other members.
+struct Founding<'a> {
+    this: &'a ThisNode,
+    dir: &'a Arc<dyn DataDir>,
+    /// The member that chooses the id and writes the first entry.
+    first_voter: Option<NodeId>,
+    /// The members that know of no cluster.
+    know_of_none: BTreeMap<NodeId, NodeStatus>,
+    /// Whether the first voter has begun under the derived id.
+    keeps_derived_id: bool,
+}
+
+impl Founding<'_> {
+    fn is_first_voter(&self) -> bool {
+        self.first_voter == Some(self.this.node())
+    }
+
+    async fn hear(&mut self, (asked, status, map): Answer) {
+        let this = self.this;
+        if !is_derived(status.cluster) && this.is_id_provisional() {
+            self.adopt(status.cluster).await;
+        }
+        if !may_be_same(status.cluster, this.identity().cluster) {
+            return;
+        }
+        if !map.partitions.is_empty() {
+            if status.cluster == this.identity().cluster {
+                this.map_copy().hear(&map);
+            }
+            return;
+        }
+        if status.node.id != asked {
+            return;
+        }
+        let has_opened = status.partitions.iter().any(|partition| partition.id == PartitionId::SYSTEM);
+        let has_decided = has_entries(&status) || (has_opened && self.first_voter == Some(asked));
+        self.keeps_derived_id |= is_derived(status.cluster) && has_decided;
+        let has_begun = has_had_map(&status) || (self.is_first_voter() && has_entries(&status));
+        if !has_begun {
+            self.know_of_none.entry(asked).or_insert(status);
+        }
+    }
+
+    /// Returns whether this node has the cluster's final id. The first voter chooses it once it `has_waited` for all
+    /// members, because one of them may run an older program.
+    async fn settle_id(&self, has_waited: bool) -> bool {
+        let this = self.this;
+        if !this.is_id_provisional() {
+            // A map that was heard is about to be published.
+            return this.map_copy().heard().borrow().partitions.is_empty();
+        }
+        if !self.is_first_voter() {
+            return self.keeps_derived_id;
+        }
+        let mut levels = self.know_of_none.values().map(|status| status.known_level).chain([this.level().known()]);
+        if levels.any(|known| known < Level::HARDENING) {
+            return true;
+        }
+        if has_waited {
+            self.adopt(unique(this.identity().cluster, this.identity().store)).await;
+        }
+        has_waited
+    }
+
+    /// Stores the cluster's unique id, and then uses it. Tries until the disk takes it.
+    async fn adopt(&self, cluster: ClusterId) {
+        let identity = Identity { cluster, ..self.this.identity().clone() };
+        loop {
+            let (dir, kept) = (self.dir.clone(), identity.clone());
+            let why = match self.this.blocking(move || kept.keep(dir.as_ref())).await {
+                Ok(Ok(())) => break,
+                Ok(Err(error)) => error.to_string(),
+                Err(fault) => fault.to_string(),
+            };
+            tracing::warn!(%cluster, why, "the id of the cluster could not be stored; retrying");
+            sleep(STORE_AGAIN_AFTER).await;
+        }
+        tracing::info!(node = %identity.node, %cluster, "the cluster has its final id");
+        self.this.note_founded(identity);
     }
 }
 
@@ -87,27 +195,19 @@ fn has_had_map(status: &NodeStatus) -> bool {
     status.cluster_level > Level::FIRST || status.partitions.iter().any(|partition| partition.id != PartitionId::SYSTEM)
 }
 
-/// Asks one member again and again. What it knows of the map is heard here; that it knows of none is `told`.
-async fn ask(
-    this: &ThisNode,
-    (id, addr): &(NodeId, String),
-    makes_first_entry: bool,
-    tell: &mpsc::Sender<NodeInfo>,
-) -> Infallible {
+/// Asks one member again and again, and passes on its answers unless it is of a cluster with other first members.
+async fn ask(this: &ThisNode, (id, addr): &(NodeId, String), tell: &mpsc::Sender<Answer>) -> Infallible {
     // It may start in any moment: no question may wait for a breaker.
     let options = ClientOptions { breaker_failures: u32::MAX, ..ClientOptions::default() };
-    let member = remote(this.dial(), addr, Some(this.identity().cluster), &options).ok();
-    let mut has_told = false;
+    let member = remote(this.dial(), addr, None, &options).ok();
     loop {
         if let Some(member) = &member
-            && let (Ok(map), Ok(status)) = (member.map(ANSWER_WITHIN).await, member.status(ANSWER_WITHIN).await)
+            && let Ok(status) = member.status(ANSWER_WITHIN).await
+            && may_be_same(status.cluster, this.identity().cluster)
+            && let Ok(map) = member.clone().in_cluster(status.cluster).map(ANSWER_WITHIN).await
         {
-            let has_begun = has_had_map(&status) || makes_first_entry && has_entries(&status);
-            if !map.partitions.is_empty() {
-                this.map_copy().hear(&map);
-            } else if status.node.id == *id && !has_told && !has_begun {
-                has_told = tell.send(status.node).await.is_ok();
-            }
+            // The receiver outlives this future.
+            let _ = tell.send((*id, status, map)).await;
         }
         sleep(AGAIN_AFTER).await;
     }

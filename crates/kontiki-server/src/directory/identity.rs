@@ -1,4 +1,4 @@
-//! The owner of a data directory: the file IDENTITY, written once when the directory is created. It keeps a node from
+//! The owner of a data directory: the file IDENTITY, written when the directory is created. It keeps a node from
 //! starting on the data of another node or cluster, or on a disk that lost its data: each could lose acknowledged
 //! writes.
 //!
@@ -20,18 +20,16 @@ use kontiki_types::{ClusterId, Error, NodeId, PartitionMap, StoreId};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
 use crate::base::env::DataDir;
 use crate::base::layout::{IDENTITY_FILE, JOINING_FILE, RESTORED_FILE, check_ours, storage};
 use crate::base::options::NodeOptions;
 use crate::base::small_file;
 use crate::base::small_file::io_error;
+use crate::directory::cluster_ids::cluster_id;
 
 /// What to do about an identity that cannot be trusted.
 const DAMAGED: &str = "restore it from a backup, or empty the directory and start again: it joins as a new node";
-/// The name space of cluster ids (UUID version 5).
-const CLUSTER_NAMES: Uuid = Uuid::from_u128(0x6b6f_6e74_696b_692d_636c_7573_7465_7273);
 
 /// The owner of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +75,7 @@ impl Identity {
         Ok(Some(found))
     }
 
-    /// Gives a new directory its identity, once and for all. Blocking.
+    /// Gives a new directory its identity, or the unique id of its cluster in place of the derived one. Blocking.
     pub fn keep(&self, dir: &dyn DataDir) -> Result<(), Error> {
         let fail = |error| io_error(dir.path(), "cannot be given an identity", error);
         let root = dir.root().map_err(fail)?;
@@ -100,7 +98,8 @@ impl Identity {
         small_file::read(dir, IDENTITY_FILE, DAMAGED)
     }
 
-    /// The identity of a first member of a new cluster.
+    /// The identity of a first member of a new cluster. With a list of members, the cluster's id is provisional until the
+    /// cluster is created.
     pub fn founder(options: &NodeOptions, store: StoreId, seed: u64) -> Self {
         let members = sorted(&options.members);
         let cluster = if members.is_empty() {
@@ -224,15 +223,6 @@ pub(crate) fn new_store(dir: &dyn DataDir, seed: u64) -> Result<StoreId, Error> 
     let root = dir.root().map_err(fail)?;
     small_file::write(root.as_ref(), JOINING_FILE, &store).map_err(fail)?;
     Ok(store)
-}
-
-/// The id of a cluster: the same on every node that was given the same name and members, and different for any other.
-pub fn cluster_id(name: &str, members: &[(NodeId, String)]) -> ClusterId {
-    let mut text = format!("{}:{name}", name.len());
-    for (id, address) in sorted(members) {
-        text.push_str(&format!(";{}={address}", id.0));
-    }
-    ClusterId(Uuid::new_v5(&CLUSTER_NAMES, text.as_bytes()).into_bytes())
 }
 
 fn sorted(members: &[(NodeId, String)]) -> Vec<(NodeId, String)> {

@@ -114,7 +114,10 @@ impl Cluster for ClusterService {
     async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<v1::PartitionsResponse>, Status> {
         let map = self.local.this().map_for(&origin(request.extensions()), self.local.this().map_copy().current());
         let mut response = Response::new(convert::partitions_response(&map, &self.local.this().leaders()));
-        if let Ok(cluster) = self.local.this().identity().cluster.to_string().parse() {
+        // A client keeps the first id that it is told.
+        if !self.local.this().is_id_provisional()
+            && let Ok(cluster) = self.local.this().identity().cluster.to_string().parse()
+        {
             response.metadata_mut().insert(CLUSTER_METADATA, cluster);
         }
         let result = Ok(response);

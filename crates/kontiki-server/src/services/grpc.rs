@@ -28,7 +28,7 @@ use tonic_health::server::HealthReporter;
 use crate::local::Local;
 use crate::services::{
     AccessService, ClusterService, Gate, KvService, LeasesService, NamespacesService, PartitioningService, PeerService, Relay,
-    WatchService, only_this_cluster,
+    WatchService, only_this_cluster, only_this_founded_cluster,
 };
 use crate::state::metrics::Metrics;
 use crate::state::this_node::ThisNode;
@@ -64,7 +64,8 @@ impl Services {
         let reflection_v1 = reflection().build_v1().map_err(refused)?;
         // Tools of before 2023 know only this name of the same protocol.
         let reflection_v1alpha = reflection().build_v1alpha().map_err(refused)?;
-        let only_this_cluster = only_this_cluster(this.clone());
+        let also_while_founding = only_this_cluster(this.clone());
+        let only_this_cluster = only_this_founded_cluster(this.clone());
         let local = Local::new(this.clone());
         let kv = KvServer::new(KvService::new(local.clone(), client.clone()))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -98,8 +99,8 @@ impl Services {
             .add_service(InterceptedService::new(watch, only_this_cluster.clone()))
             .add_service(InterceptedService::new(leases, only_this_cluster.clone()))
             .add_service(InterceptedService::new(namespaces, only_this_cluster.clone()))
-            .add_service(InterceptedService::new(pinned, only_this_cluster.clone()))
-            .add_service(InterceptedService::new(cluster, only_this_cluster))
+            .add_service(InterceptedService::new(pinned, only_this_cluster))
+            .add_service(InterceptedService::new(cluster, also_while_founding))
             .add_service(
                 peer.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX).max_encoding_message_size(PEER_MESSAGE_BYTES_MAX),
             );

@@ -90,6 +90,19 @@ pub(crate) fn only_this_cluster(this: ThisNode) -> impl tonic::service::Intercep
     }
 }
 
+/// As [`only_this_cluster`], for the services that have streams or data. A provisional id may also be that of a former
+/// cluster with the same members, whose clients must not open a stream that lasts into the new one.
+pub(crate) fn only_this_founded_cluster(this: ThisNode) -> impl tonic::service::Interceptor + Clone {
+    let mut check_id = only_this_cluster(this.clone());
+    move |request: tonic::Request<()>| {
+        if this.is_id_provisional() && request.metadata().contains_key(CLUSTER_METADATA) {
+            let why = format!("{} does not know its cluster yet: the cluster is being created", this.node());
+            return Err(error::to_status(&CallError::unavailable(why)));
+        }
+        tonic::service::Interceptor::call(&mut check_id, request)
+    }
+}
+
 /// The timeout of callers that state no deadline.
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
 /// No call is worked on for longer than this, whatever its caller says.

@@ -25,7 +25,8 @@ use crate::base::env::{DataDir, Env};
 use crate::base::options::{DEFAULT_CLUSTER_NAME, NodeOptions};
 use crate::base::remote::remote;
 use crate::cluster::restored;
-use crate::directory::identity::{self, Identity};
+use crate::directory::cluster_ids::{cluster_id, may_be_same};
+use crate::directory::identity::Identity;
 use crate::services::http::Probes;
 
 /// How long a node goes on asking before it gives up: the cluster may be starting too, or electing.
@@ -71,7 +72,7 @@ pub(crate) async fn check_cluster(env: &Env, options: &NodeOptions, identity: Id
     let asked = others.map(|(_, addr)| addr).chain(&options.join).map(|addr| async move {
         let member = remote(&env.dial, addr, None, &ClientOptions::default()).ok()?;
         let status = member.status(MOMENT).await.ok().filter(|status| !(ignores_empty && status.partitions.is_empty()))?;
-        (status.cluster != identity.cluster).then_some((addr, status.cluster))
+        (!may_be_same(status.cluster, identity.cluster)).then_some((addr, status.cluster))
     });
     let other = join_all(asked).await.into_iter().flatten().next();
     let Some((addr, other)) = other else { return Ok(identity) };
@@ -144,7 +145,7 @@ async fn join_restored(
 /// Whether some other member is in this very cluster and knows this node's number with a disk, or as one that was given
 /// up.
 async fn knows_another_disk(env: &Env, options: &NodeOptions, others: &[String]) -> bool {
-    let cluster = identity::cluster_id(options.new_cluster_name(), &options.members);
+    let cluster = cluster_id(options.new_cluster_name(), &options.members);
     let patient =
         ClientOptions { connect_timeout: MEMBERS_WITHIN, keep_alive_timeout: MEMBERS_WITHIN, ..ClientOptions::default() };
     let asked: FuturesUnordered<_> = others
@@ -156,7 +157,7 @@ async fn knows_another_disk(env: &Env, options: &NodeOptions, others: &[String])
             };
             let entry = map.node(options.node_id);
             let taken = entry.is_none_or(|entry| entry.store.is_some() || entry.state != NodeState::Active);
-            status.cluster == cluster && !map.partitions.is_empty() && taken
+            may_be_same(status.cluster, cluster) && !map.partitions.is_empty() && taken
         })
         .collect();
     timeout(MEMBERS_WITHIN, asked.any(ready)).await.unwrap_or(false)

@@ -6,8 +6,8 @@ mod namespaces;
 mod status;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::base::blocking::blocking;
 use crate::base::remote::remote;
+use crate::directory::cluster_ids::is_derived;
 use crate::directory::identity::Identity;
 use crate::state::access::Access;
 use crate::state::admission::Admission;
@@ -50,6 +51,8 @@ pub(crate) struct ThisNode {
 
 struct Inner {
     parts: Parts,
+    /// The identity with the cluster's unique id, if this node has learned that since its start.
+    founded: OnceLock<Identity>,
     /// `None` once the node has stopped: a client that the application still holds must not keep files open.
     serving: ArcSwapOption<Serving>,
     started: Instant,
@@ -130,6 +133,7 @@ impl ThisNode {
         let starts = parts.lineage.newest().starts;
         let inner = Inner {
             parts,
+            founded: OnceLock::new(),
             serving,
             started: Instant::now(),
             broken: Mutex::default(),
@@ -156,7 +160,26 @@ impl ThisNode {
 
     /// The owner of the data directory.
     pub(crate) fn identity(&self) -> &Identity {
-        &self.inner.parts.identity
+        self.inner.founded.get().unwrap_or(&self.inner.parts.identity)
+    }
+
+    /// Whether the cluster's id may still change: it is the derived one, and this node has neither stored nor heard
+    /// anything under it.
+    pub(crate) fn is_id_provisional(&self) -> bool {
+        is_derived(self.identity().cluster)
+            && self.level().now() == Level::FIRST
+            && self.map_copy().current().partitions.is_empty()
+            && self.map_copy().heard().borrow().partitions.is_empty()
+            && self.replicas().is_empty()
+            && self.inner.broken.lock().is_empty()
+    }
+
+    /// Uses the cluster's unique id from now on. The directory must have it already.
+    pub(crate) fn note_founded(&self, identity: Identity) {
+        if let Some(groups) = self.groups() {
+            groups.adopt_cluster(identity.cluster);
+        }
+        self.inner.founded.get_or_init(|| identity);
     }
 
     /// This node as the map should name it.

@@ -63,6 +63,7 @@ fn messages_round_trip() {
     let (payload, attachments) = encode_append(&request);
     let identity = crate::base::identity::Identity {
         cluster: kontiki_types::ClusterId::default(),
+        founded: std::sync::Arc::default(),
         node: kontiki_types::NodeId(1),
         store: kontiki_types::StoreId::default(),
         incarnation: kontiki_types::Incarnation::UNKNOWN,

@@ -32,6 +32,7 @@ fn receiver(known: Member) -> (Identity, Arc<Known>) {
     let level = ClusterLevel::new(Level(2), Level(4));
     let identity = Identity {
         cluster: ClusterId([7; 16]),
+        founded: Arc::default(),
         node: NodeId(1),
         store,
         incarnation: START,

@@ -37,6 +37,7 @@ impl Leader {
     fn follower(self: &Arc<Self>, applied: watch::Receiver<u64>) -> Freshness {
         let identity = Identity {
             cluster: ClusterId([7; 16]),
+            founded: Arc::default(),
             node: NodeId(2),
             store: StoreId([2; 16]),
             incarnation: Incarnation::UNKNOWN,
