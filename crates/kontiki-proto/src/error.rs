@@ -71,6 +71,7 @@ fn of_kind(error: &Error) -> CallError {
         | ErrorKind::Invalid
         | ErrorKind::Session
         | ErrorKind::Version
+        | ErrorKind::HistoryChanged
         | ErrorKind::Config => Reject::Invalid { reason }.into(),
         ErrorKind::Unavailable | ErrorKind::Stopped => CallError::unavailable(reason),
         ErrorKind::Overloaded => Retry::Overloaded { what: reason, limit: 0, retry_after_ms: RETRY_AFTER_MS }.into(),

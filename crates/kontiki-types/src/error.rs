@@ -110,7 +110,7 @@ pub enum Reject {
     /// The request is meant for another cluster: this one was restored or recovered, or the address belongs to another
     /// cluster now.
     #[error(
-        "this is the cluster {here}, and the request is meant for {asked}: the cluster was restored or recovered since, or the address is that of \
+        "this is the cluster {here}, and the request is meant for {asked}: the cluster was restored or recovered since, or was created again, or the address is that of \
          another one; connect anew, and forget the tokens, versions and sessions of before"
     )]
     OtherCluster {
@@ -354,8 +354,8 @@ pub enum ErrorKind {
     Session,
     /// The version is older than what is kept, or lies in the future.
     Version,
-    /// The cluster is not the one that the client or its token knows. Connect again, and forget tokens, versions and
-    /// sessions of the old one.
+    /// The cluster is not the one that the client or its token knows, or a mark is from another cluster or namespace.
+    /// Connect again, and forget the tokens, marks, versions and sessions of the old one.
     HistoryChanged,
     /// No answer in time, and certainly not applied.
     Unavailable,

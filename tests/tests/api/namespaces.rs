@@ -97,7 +97,7 @@ fn a_namespace_is_renamed_deleted_brought_back_and_gone_after_a_day() {
         let mut watch = orders.watch(WatchOptions::key("k"));
         watch.try_next().await?;
         change(&client, delete("sales", false)).await?;
-        let deleted = "the namespace ns2 is deleted; `kontiki namespace undelete` takes that back";
+        let deleted = "the namespace ns2 is deleted or replaced; *`kontiki namespace undelete NAME`";
         refused(orders.put("k", "refused").await, ErrorKind::NoNamespace, deleted);
         refused(orders.get("k").await, ErrorKind::NoNamespace, deleted);
         refused(watch.try_for_each(async |_| Ok(())).await, ErrorKind::NoNamespace, "*is deleted*");

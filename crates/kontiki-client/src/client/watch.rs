@@ -74,8 +74,9 @@ impl Client {
     /// Watches keys. The watch begins when it is first polled, and its first update comes at once: every write that is
     /// sent after that update is told. It outlives the failures of nodes, splits and merges.
     ///
-    /// It ends with `ErrorKind::Version` if the history behind its mark is gone, with `HistoryChanged` in a restored
-    /// cluster, with `Denied` if the right to read is revoked, and with `Unavailable` only if it cannot begin.
+    /// It ends with `ErrorKind::Version` if the history behind its mark is gone, with `HistoryChanged` if the mark is
+    /// from another cluster or namespace, with `NoNamespace` if the namespace is deleted or replaced, with `Denied`
+    /// if the right to read is revoked, and with `Unavailable` only if it cannot begin.
     ///
     /// ```no_run
     /// # async fn example(client: kontiki_client::Client) -> Result<(), kontiki_types::Error> {

@@ -32,11 +32,15 @@ pub fn subscription(create: &v1::CreateWatch, here: ClusterId) -> Result<Subscri
         || Reject::invalid("a watch with a route needs `from`, and gives neither first rows nor `in_order`; leave the route out");
     let after = match create.from.as_ref().filter(|_| !create.rows_first && !create.in_order).ok_or_else(wrong)? {
         create_watch::From::AfterVersion(version) => Frontier::even(Version(*version)),
-        create_watch::From::Mark(mark) => match Mark::from_bytes(mark)?.into_parts() {
-            (asked, ..) if asked != here => return Err(Reject::OtherCluster { asked, here }),
-            (_, _, Some(_)) => return Err(wrong()),
-            (_, after, None) => after,
-        },
+        create_watch::From::Mark(mark) => {
+            let mark = Mark::from_bytes(mark)?;
+            let is_own = mark.check_namespace(space.id());
+            match mark.into_parts() {
+                (asked, ..) if asked != here => return Err(Reject::OtherCluster { asked, here }),
+                (_, _, Some(_)) => return Err(wrong()),
+                (_, after, None) => is_own.map(|()| after)?,
+            }
+        }
     };
     let (start, end) = bounds(create)?;
     let until = if create.until_version == 0 { Version::MAX } else { Version(create.until_version) };

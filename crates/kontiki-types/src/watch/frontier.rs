@@ -47,6 +47,21 @@ impl Frontier {
         self.steps.first().map(|(start, _)| start)
     }
 
+    /// Adds a step at `key` that changes nothing, unless there are steps already.
+    pub(super) fn anchor_at(&mut self, key: Bytes) {
+        if self.steps.is_empty() {
+            self.steps.push((key, self.first));
+        }
+    }
+
+    /// Takes [`Frontier::anchor_at`] back.
+    pub(super) fn without_anchor(mut self) -> Self {
+        if matches!(&self.steps[..], [(_, version)] if *version == self.first) {
+            self.steps.clear();
+        }
+        self
+    }
+
     /// The version of a key.
     pub fn at(&self, key: &[u8]) -> Version {
         let after = self.steps.partition_point(|(start, _)| start.as_ref() <= key);

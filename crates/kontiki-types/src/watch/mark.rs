@@ -1,4 +1,7 @@
 //! The mark of a watch, and the bytes and the text in which callers keep it.
+//!
+//! A mark names its namespace by its internal keys. One that would have no key gets a step at the start of the namespace,
+//! which changes no version. Older programs read such a mark as any other.
 
 use std::fmt;
 use std::str::FromStr;
@@ -26,10 +29,36 @@ impl Mark {
         Self { cluster, frontier, rows_from }
     }
 
+    /// The same mark, which now states that it is from this namespace.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_namespace(mut self, namespace: NamespaceId) -> Self {
+        if self.rows_from.is_none() {
+            self.frontier.anchor_at(key::internal(namespace, b""));
+        }
+        self
+    }
+
+    /// Checks that the mark is not from another namespace. A mark of an older program may name none, and then passes.
+    #[doc(hidden)]
+    pub fn check_namespace(&self, watched: NamespaceId) -> Result<(), Reject> {
+        match self.namespace() {
+            Some(own) if own != watched => Err(Reject::invalid(format!(
+                "the mark is from the namespace {own}, and this watch is of {watched}: another namespace has the name now, \
+                 or the mark is from another watch; discard the mark and the data that goes with it"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    fn namespace(&self) -> Option<NamespaceId> {
+        self.rows_from.as_ref().or(self.frontier.first_step()).map(|own| key::namespace_of(own))
+    }
+
     /// The parts of [`Mark::new`].
     #[doc(hidden)]
     pub fn into_parts(self) -> (ClusterId, Frontier, Option<Bytes>) {
-        (self.cluster, self.frontier, self.rows_from)
+        (self.cluster, self.frontier.without_anchor(), self.rows_from)
     }
 
     /// The version up to which the writes of all watched keys were delivered; zero while first rows are still to come.
@@ -40,8 +69,7 @@ impl Mark {
     /// The same for one watched user key. Its partition may be ahead of others.
     pub fn version_of(&self, key: &[u8]) -> Version {
         // A mark that holds no key has one version for all.
-        let namespace = self.rows_from.as_ref().or(self.frontier.first_step()).map(|own| key::namespace_of(own));
-        let key = key::internal(namespace.unwrap_or(NamespaceId::DEFAULT), key);
+        let key = key::internal(self.namespace().unwrap_or(NamespaceId::DEFAULT), key);
         if self.rows_from.as_ref().is_some_and(|from| key >= from) { Version::ZERO } else { self.frontier.at(&key) }
     }
 
@@ -102,6 +130,22 @@ mod tests {
         assert_eq!(mark().to_string(), TEXT);
         assert_eq!(format!(" {}\r\n", TEXT.to_uppercase()).parse(), Ok(mark()));
         assert_eq!([mark().version(), mark().version_of(b"e"), mark().version_of(b"f")], [5, 5, 300].map(Version));
+    }
+
+    #[test]
+    fn a_mark_names_its_namespace_and_one_of_an_older_program_passes_in_any() {
+        let (own, other) = (NamespaceId(2), NamespaceId(3));
+        let older: Mark = "0107070707070707070707070707070707050000".parse().expect("a mark");
+        assert_eq!([own, other].map(|id| older.check_namespace(id)), [Ok(()), Ok(())]);
+        let named = older.clone().of_namespace(own);
+        assert_eq!(named.to_string(), "0107070707070707070707070707070707050104000000020500");
+        assert!(named.check_namespace(own).is_ok() && named.check_namespace(other).is_err());
+        assert_eq!([named.version(), named.version_of(b"k")], [Version(5); 2]);
+        // Older programs cut the frontier to the watched keys.
+        assert_eq!(named.frontier.within(&KeyRange::namespace(own)), Frontier::even(Version(5)));
+        assert_eq!(named.into_parts(), older.into_parts());
+        assert_eq!(mark().of_namespace(NamespaceId::DEFAULT), mark());
+        assert!(mark().check_namespace(other).is_err());
     }
 
     #[test]

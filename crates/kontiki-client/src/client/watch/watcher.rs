@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::watch::{Event, Frontier, Mark, Subscription};
-use kontiki_types::{CallError, ClusterId, Error, KeyRange, Level, PartitionId, ReadLevel, Reject, Version, limits};
+use kontiki_types::{CallError, ClusterId, Error, ErrorKind, KeyRange, Level, PartitionId, ReadLevel, Reject, Version, limits};
 use tokio::time::{Instant, sleep};
 
 use super::options::{Start, WatchOptions};
@@ -86,7 +86,10 @@ impl Watcher {
     pub(super) async fn next(&mut self) -> Result<Told, Error> {
         loop {
             let step = match self.phase.clone() {
-                Phase::Begin => return Box::pin(self.begin()).await.map_err(|error| self.client.failed(error)),
+                Phase::Begin => {
+                    self.check_namespace()?;
+                    return Box::pin(self.begin()).await.map_err(|error| self.client.failed(error));
+                }
                 Phase::Restart => Box::pin(self.restart()).await.map(|()| None),
                 Phase::Rows(from, restarts) => Box::pin(self.rows(from, restarts)).await.map(Some),
                 Phase::Events => self.events().await,
@@ -99,6 +102,13 @@ impl Watcher {
                 Err(error) => return Err(self.client.failed(error)),
             }
         }
+    }
+
+    /// Refuses the mark of another namespace, such as one that had the same name.
+    fn check_namespace(&self) -> Result<(), Error> {
+        let Start::Mark(mark) = &self.options.from else { return Ok(()) };
+        let checked = mark.check_namespace(self.client.namespace).map_err(Error::from);
+        checked.map_err(|error| Error::new(ErrorKind::HistoryChanged, error.message()))
     }
 
     async fn begin(&mut self) -> Result<Told, CallError> {
@@ -302,7 +312,8 @@ impl Watcher {
         let rows_from = if let Phase::Rows(from, _) = &self.phase { Some(from.clone()) } else { None };
         let complete_at = self.complete_at();
         self.told = Some((Instant::now(), complete_at.is_some()));
-        Told { events, mark: Mark::new(self.cluster, frontier, rows_from), complete_at, restarts }
+        let mark = Mark::new(self.cluster, frontier, rows_from).of_namespace(self.client.namespace);
+        Told { events, mark, complete_at, restarts }
     }
 }
 

@@ -63,7 +63,11 @@ impl ThisNode {
         match policy.namespaces().get(id) {
             Some(found) if found.gone_at_ms.is_none() => Ok(()),
             Some(_) => {
-                Err(self.no_namespace(format!("the namespace {id} is deleted; `kontiki namespace undelete` takes that back")))
+                // Any caller may get this message, so it does not state the name.
+                Err(self.no_namespace(format!(
+                    "the namespace {id} is deleted or replaced; look its name up again, or find it in `kontiki namespace list` \
+                     and run `kontiki namespace undelete NAME`"
+                )))
             }
             None if policy.namespaces().is_gone(id) => Err(Denial::NoNamespace
                 .because(format!("the namespace {id} is gone with its keys; look its name up again"))
