@@ -1,8 +1,11 @@
 //! Pairs on their way into and out of a pinned namespace. The etcd that is imported is another front end.
 
+use std::collections::BTreeSet;
 use std::process::Stdio;
 
-use kontiki::Node;
+use kontiki::pinned::Pair;
+use kontiki::{Bytes, ErrorKind, Node, Watch, WatchOptions};
+use kontiki_etcd::import::Target;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::program;
 use nix::sys::signal::{Signal, kill};
@@ -140,4 +143,55 @@ async fn a_namespace_that_is_not_pinned_is_left_alone() {
     assert!(refused["code"] == 14 && refused.to_string().contains("not pinned"), "{refused}");
     program::run_at(&cluster.addrs(), &["namespace", "rename", "etcd", "other"]).await.expect_ok();
     healthy(&etcd).await;
+}
+
+/// Follows a watch until its copy has a key, and returns the keys of the copy.
+async fn keys_until(watch: &mut Watch, copy: &mut BTreeSet<Bytes>, last: &str) -> Vec<Bytes> {
+    until(last, async || {
+        let update = watch.next().await.unwrap().unwrap();
+        if update.restarts {
+            copy.clear();
+        }
+        copy.extend(update.events.into_iter().map(|event| event.key));
+        copy.contains(last.as_bytes())
+    })
+    .await;
+    copy.iter().cloned().collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_delivers_all_imported_keys_or_ends_with_an_error() {
+    let fronts = Fronts::start(1, &[]).await;
+    let own = fronts.cluster.client().await.with_timeout(DEADLINE).namespace("etcd").await.unwrap();
+    let (mut with_rows, mut without) = (own.watch(WatchOptions::prefix("").rows_first()), own.watch(WatchOptions::prefix("")));
+    for watch in [&mut with_rows, &mut without] {
+        until("the watch has caught up", async || watch.next().await.unwrap().unwrap().age.is_some()).await;
+    }
+    // Two of these do not fit into one step, so the copy of `a` is written when `b` is pushed.
+    let large = |key: &'static str| Pair {
+        key: key.into(),
+        value: vec![0; 600_000].into(),
+        created: 5,
+        modified: 5,
+        version: 1,
+        lease: 0,
+    };
+    let mut import = Target::begin(own.clone(), 1, 10).await.unwrap();
+    import.push(large("a")).await.unwrap();
+    import.push(large("b")).await.unwrap();
+    until("the watch without rows ends", async || {
+        without.next().await.unwrap().inspect_err(|error| assert_eq!(error.kind(), ErrorKind::Version)).is_err()
+    })
+    .await;
+    // Half of the copy is there. Updates come each second, also while the watch waits for the rest.
+    for _ in 0..3 {
+        let update = with_rows.next().await.unwrap().unwrap();
+        assert!(!update.restarts && update.events.is_empty(), "rows from an unfinished copy");
+    }
+    import.flush().await.unwrap();
+    let mut copy = BTreeSet::new();
+    assert_eq!(keys_until(&mut with_rows, &mut copy, "b").await, ["a", "b"], "a finished copy is readable");
+    import.finish().await.unwrap();
+    fronts.at[0].put("later", "").await;
+    assert_eq!(keys_until(&mut with_rows, &mut copy, "later").await, ["a", "b", "later"]);
 }

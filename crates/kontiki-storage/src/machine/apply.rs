@@ -213,7 +213,15 @@ impl Machine {
         if self.state.pinned.is_some() {
             self.published.recent.write().extend(changed.pinned.revisions);
         }
-        self.published.publish(&self.state, &batch);
+        if changed.pinned.skips_history {
+            // The tail would let watchers pass over the imported pairs. Without it they find their version compacted.
+            self.published.replace(&self.state);
+        } else {
+            self.published.publish(&self.state, &batch);
+        }
+        if let Some(revision) = changed.pinned.copied {
+            *self.published.copied.write() = Some(crate::pinned::version_of(revision));
+        }
         // After publishing: what is dropped must be refused to every reader that begins, and noticed by every reader
         // that has begun.
         if changed.horizon || changed.descriptor {

@@ -38,6 +38,8 @@ pub(super) struct Published {
     pub(super) recent: RwLock<Recent>,
     /// Of a pinned partition.
     counts: Counts,
+    /// Of a pinned partition: the version that an import has copied completely, if that was since the replica was opened.
+    pub(super) copied: RwLock<Option<Version>>,
 }
 
 /// Where readers find the data.
@@ -107,6 +109,7 @@ impl Published {
             sessions: RwLock::new(Arc::clone(state.sessions.ids())),
             recent: RwLock::default(),
             counts: Counts::default(),
+            copied: RwLock::default(),
         }
     }
 
@@ -263,6 +266,9 @@ impl MachineReader {
             return Err(later("caught up").into());
         }
         let (is_newest, at) = (at.is_none(), version_to_read(&view, at)?);
+        if !is_newest && *read != Read::Clock && self.is_being_copied(&view, at) {
+            return Err(CallError::unavailable(format!("an import is still copying the keys of version {at}; ask again later")));
+        }
         if !view.locks.is_empty() {
             let keys = match read {
                 Read::Clock => is_newest.then(KeyRange::all).into_iter().collect(),
@@ -294,6 +300,13 @@ impl MachineReader {
         }
         check_horizon(if let Read::Changes(asked) = read { asked.after.min(at) } else { at }, now.horizon)?;
         Ok(Ok(ReadReply { clock: view.clock, age_ms: 0, data }))
+    }
+
+    /// Whether an import may still add rows at or below a version. A watch that took its first rows from that version
+    /// would never deliver them.
+    fn is_being_copied(&self, view: &View, at: Version) -> bool {
+        let is_importing = view.pinned.as_ref().is_some_and(|head| head.importing.is_some());
+        is_importing && at == view.horizon && view.clock == at && *self.published.copied.read() != Some(at)
     }
 
     /// The engine, which is neither closed nor has its data replaced while this is held.

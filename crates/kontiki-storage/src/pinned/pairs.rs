@@ -23,6 +23,10 @@ pub(crate) struct Pending {
     pub(crate) revisions: Vec<Arc<[Event]>>,
     /// Revision and part of the new records of the history.
     pub(crate) parts: Vec<(Revision, u32)>,
+    /// Whether an import has moved the revision or changed pairs without events.
+    pub(crate) skips_history: bool,
+    /// The revision of which an import has copied the last pairs.
+    pub(crate) copied: Option<Revision>,
 }
 
 /// See the module.

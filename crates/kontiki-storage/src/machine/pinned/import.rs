@@ -41,6 +41,7 @@ impl ApplyContext<'_, '_> {
         }
         self.change_head(|head| (head.importing, head.trimmed) = (Some(source), if is_new { revision } else { head.trimmed }));
         (self.state.clock, self.state.horizon, self.changed.horizon) = (version_of(revision), version_of(revision), true);
+        self.changed.pinned.skips_history = true;
         Ok(())
     }
 
@@ -66,6 +67,10 @@ impl ApplyContext<'_, '_> {
         for pair in gone.iter().chain(pairs.iter().zip(is_new).filter_map(|(pair, is_new)| is_new.then_some(pair))) {
             self.know_lease(pair.lease);
             self.write_pair(pair);
+        }
+        self.changed.pinned.skips_history = true;
+        if range.end.is_empty() {
+            self.changed.pinned.copied = Some(revision);
         }
         Ok(Ok(()))
     }
