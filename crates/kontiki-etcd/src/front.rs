@@ -1,11 +1,12 @@
-//! One node's front end: finds its namespace, creates it if need be, and serves connections from it.
+//! One node's front end: finds its namespace, creates it the first time, and serves connections from it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use kontiki_client::{Client, Io};
-use kontiki_types::ErrorKind;
+use kontiki_types::namespace::NamespaceChange;
+use kontiki_types::{Error, ErrorKind, Level};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -34,31 +35,36 @@ impl Front {
         Self { client, current: Arc::new(Current::new(host, settings, stopping)) }
     }
 
-    /// Keeps the namespace open until the node stops. One that is deleted with its keys is created anew.
+    /// Keeps the namespace open until the node stops. While no namespace has the name, callers are refused: they
+    /// would take an empty store for the loss of all keys.
     pub async fn run(self) {
         let Current { host, settings, stopping, opened } = &*self.current;
         let run = async {
+            let mut has_served = false;
             loop {
-                let client = self.find().await;
+                let client = self.find(std::mem::replace(&mut has_served, true)).await;
                 let store = Arc::new(Store::new(host.clone(), settings.clone(), client, stopping.child_token()));
                 let denied = store.keep_up(|| drop(opened.send_replace(Opened::Yes(store.clone())))).await;
                 tracing::warn!("the namespace of etcd is not served any more: {denied}");
                 opened.send_replace(Opened::Refused(denied.to_string()));
                 store.ended.cancel();
-                sleep(REFUSED_AGAIN_AFTER).await;
+                // A replacement is served at once.
+                if host.pinned(&settings.namespace).is_none_or(|id| id == store.client.namespace_id()) {
+                    sleep(REFUSED_AGAIN_AFTER).await;
+                }
             }
         };
         stopping.run_until_cancelled(Box::pin(run)).await;
     }
 
-    async fn find(&self) -> Client {
+    async fn find(&self, has_served: bool) -> Client {
         let Current { host, settings: Settings { namespace, .. }, opened, .. } = &*self.current;
         let mut tell_at = Instant::now() + TELL_AFTER;
         loop {
             if let Some(id) = host.pinned(namespace) {
                 return self.client.in_namespace(id);
             }
-            let error = match self.client.pin_namespace(namespace).await {
+            let error = match self.create(namespace, has_served).await {
                 Ok(client) => return client,
                 Err(error) => error,
             };
@@ -72,6 +78,27 @@ impl Front {
             opened.send_replace(if is_refused { Opened::Refused(why) } else { Opened::NotYet(why) });
             sleep(if is_refused { REFUSED_AGAIN_AFTER } else { AGAIN_AFTER }).await;
         }
+    }
+
+    /// Creates the namespace, unless it is there or has been there.
+    async fn create(&self, name: &str, has_served: bool) -> Result<Client, Error> {
+        if has_served {
+            return Err(NamespaceChange::freed_name(name).into());
+        }
+        let level = self.client.refresh_map().await?.level;
+        if level < Level::PINNED {
+            let needed = Level::PINNED;
+            let why = format!(
+                "pinned namespaces need cluster level {needed}, and the cluster is at {level}; `kontiki status` shows why"
+            );
+            return Err(Error::new(ErrorKind::Unavailable, why));
+        }
+        if level >= Level::HARDENING {
+            self.client.change_namespace(NamespaceChange::PinOnce { name: name.to_owned() }).await?;
+            return self.client.namespace(name).await;
+        }
+        // Below that level the cluster remembers no former names.
+        self.client.pin_namespace(name).await
     }
 
     /// Serves one connection, with HTTP/1 or HTTP/2, until it ends or the node stops.

@@ -247,7 +247,8 @@ impl Endpoint for Local {
     fn change_namespace(&self, change: NamespaceChange, after: u64, timeout: Duration) -> Answer<u64> {
         let local = self.clone();
         let work = async move |local: &Self| match &change {
-            NamespaceChange::Pin { name } => pinning::pin(&local.this, &local.origin, name).await,
+            NamespaceChange::Pin { name } => pinning::pin(&local.this, &local.origin, name, false).await,
+            NamespaceChange::PinOnce { name } => pinning::pin(&local.this, &local.origin, name, true).await,
             NamespaceChange::Open { .. } => Err(Reject::invalid("only the cluster itself opens a pinned namespace").into()),
             _ => access_change::change_namespace(&local.this, &local.origin, &change, after).await,
         };

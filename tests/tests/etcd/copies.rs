@@ -120,13 +120,37 @@ async fn own_clients_read_the_namespace_and_neither_write_nor_split_it() {
     for refused in [own.put("a", "2").await.map(drop), own.split_at("m").await.map(drop)] {
         assert!(refused.as_ref().is_err_and(|error| error.message().contains("pinned")), "{refused:?}");
     }
-    for change in [["namespace", "rename", "etcd", "other"], ["namespace", "delete", "etcd", "--now"]] {
-        program::run_at(&addrs, &change).await.expect_ok();
-        until("the node has an empty one", async || {
-            etcd.call("KV.Range", json!({ "key": "a" })).await.is_ok_and(|found| revision(&found) == 1)
-        })
-        .await;
-        etcd.put("a", "1").await;
+}
+
+/// Waits until the front end says that its namespace is gone. It must not serve an empty store meanwhile.
+async fn until_refused(etcd: &Etcd) {
+    until("the front end refuses", async || match etcd.call("KV.Range", json!({ "key": "a" })).await {
+        Ok(found) => {
+            assert_eq!(found["count"], "1", "an empty store is served: {found}");
+            false
+        }
+        Err(refused) => refused["code"] == 14 && refused.to_string().contains("namespace create etcd --pinned"),
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renamed_or_deleted_namespace_is_not_replaced_by_an_empty_one_even_after_a_restart() {
+    let mut fronts = Fronts::start(1, &[]).await;
+    let (etcd, addrs) = (fronts.at[0].clone(), fronts.cluster.addrs());
+    etcd.put("a", "1").await;
+    let rename = (["namespace", "rename", "etcd", "other"], ["namespace", "rename", "other", "etcd"], 1);
+    let delete = (["namespace", "delete", "etcd", "--now"], ["namespace", "create", "etcd", "--pinned"], 0);
+    for (free_name, take_name, keys) in [rename, delete] {
+        program::run_at(&addrs, &free_name).await.expect_ok();
+        until_refused(&etcd).await;
+        fronts.cluster.kill_all().await;
+        fronts.cluster.start_all();
+        fronts.cluster.all_ready().await;
+        until_refused(&etcd).await;
+        program::run_at(&addrs, &take_name).await.expect_ok();
+        healthy(&etcd).await;
+        assert_eq!(etcd.all().await["kvs"].as_array().map_or(0, Vec::len), keys);
     }
 }
 

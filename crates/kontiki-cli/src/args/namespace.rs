@@ -12,7 +12,13 @@ pub enum NamespaceCommand {
     /// Show the namespaces, with what each takes and may take
     List,
     /// Create an empty namespace
-    Create(QuotaArgs),
+    Create {
+        #[command(flatten)]
+        args: QuotaArgs,
+        /// Create it for the clients of etcd; set its quotas afterwards
+        #[arg(long, conflicts_with_all = ["bytes", "reads", "writes", "weight"])]
+        pinned: bool,
+    },
     /// Change the quotas of a namespace
     Set(QuotaArgs),
     /// Give a namespace another name; running clients notice nothing
@@ -97,7 +103,8 @@ impl NamespaceCommand {
     pub fn change(self) -> Option<NamespaceChange> {
         Some(match self {
             Self::List => return None,
-            Self::Create(args) => NamespaceChange::Create { quotas: args.quotas(), name: args.name },
+            Self::Create { args, pinned: true } => NamespaceChange::Pin { name: args.name },
+            Self::Create { args, pinned: false } => NamespaceChange::Create { quotas: args.quotas(), name: args.name },
             Self::Set(args) => NamespaceChange::SetQuotas { quotas: args.quotas(), name: args.name },
             Self::Rename { name, to, keep } => NamespaceChange::Rename { name, to, keep },
             Self::Delete { name, now } => NamespaceChange::Delete { name, now },

@@ -15,7 +15,7 @@ pub async fn run(client: &Client, output: Output, change: Option<NamespaceChange
     let Some(change) = change else { return list(&client.namespaces().await?, output) };
     let changed = client.change_namespace(change.clone()).await?;
     let unconfirmed = unconfirmed(&changed);
-    if matches!(change, NamespaceChange::Create { .. }) {
+    if matches!(change, NamespaceChange::Create { .. } | NamespaceChange::Pin { .. }) {
         warn_of_wide_grants(client).await;
     }
     let human = || match &change {

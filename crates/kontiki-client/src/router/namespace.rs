@@ -24,6 +24,9 @@ impl Router {
         change.check()?;
         match change {
             NamespaceChange::Pin { .. } => self.await_level(Level::PINNED, "pinned namespaces", &mut call).await?,
+            NamespaceChange::Replace { .. } | NamespaceChange::PinOnce { .. } => {
+                self.await_level(Level::HARDENING, "replacements of namespaces", &mut call).await?;
+            }
             _ => self.await_namespaces(&mut call).await?,
         }
         self.change_rules(call, |endpoint, after, time| endpoint.change_namespace(change.clone(), after, time)).await

@@ -31,6 +31,8 @@ pub fn change_request(change: NamespaceChange, after: u64) -> Result<v1::ChangeN
         NamespaceChange::Undelete { .. } => Change::Undelete(Empty {}),
         NamespaceChange::Expire { .. } => Change::Expire(Empty {}),
         NamespaceChange::Pin { .. } => Change::Pin(Empty {}),
+        NamespaceChange::Replace { with, .. } => Change::ReplaceWith(with),
+        NamespaceChange::PinOnce { .. } => Change::PinOnce(Empty {}),
         other => return Err(Reject::invalid(format!("gRPC has no message for the change `{other}`"))),
     };
     Ok(v1::ChangeNamespaceRequest { name, change: Some(change), after_version: Some(after) })
@@ -48,6 +50,8 @@ impl TryFrom<v1::ChangeNamespaceRequest> for NamespaceChange {
             Change::Undelete(Empty {}) => Self::Undelete { name },
             Change::Expire(Empty {}) => Self::Expire { name },
             Change::Pin(Empty {}) => Self::Pin { name },
+            Change::ReplaceWith(with) => Self::Replace { name, with },
+            Change::PinOnce(Empty {}) => Self::PinOnce { name },
         })
     }
 }

@@ -7969,7 +7969,10 @@ pub struct ChangeNamespaceRequest {
     #[prost(uint64, optional, tag = "15")]
     pub after_version: ::core::option::Option<u64>,
     /// What is changed.
-    #[prost(oneof = "change_namespace_request::Change", tags = "2, 3, 4, 5, 6, 7, 8")]
+    #[prost(
+        oneof = "change_namespace_request::Change",
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10"
+    )]
     pub change: ::core::option::Option<change_namespace_request::Change>,
 }
 /// Nested message and enum types in `ChangeNamespaceRequest`.
@@ -8018,6 +8021,13 @@ pub mod change_namespace_request {
         /// Creates it as a pinned namespace, unless it is one (docs/etcd.md). Needs cluster level 9.
         #[prost(message, tag = "8")]
         Pin(Empty),
+        /// In one step, gives its names, quotas and grants to the namespace that is named here, and deletes it under the name
+        /// `replaced-ID`. Needs cluster level 10.
+        #[prost(string, tag = "9")]
+        ReplaceWith(::prost::alloc::string::String),
+        /// As `pin`, but refused if a pinned namespace had the name before. Needs cluster level 10.
+        #[prost(message, tag = "10")]
+        PinOnce(Empty),
     }
 }
 /// The change is committed.

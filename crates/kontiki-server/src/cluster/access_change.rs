@@ -8,12 +8,15 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_raft::Group;
 use kontiki_storage::system;
-use kontiki_storage::system::access::{head_is, put_head, set_namespace, set_user};
+use kontiki_storage::system::access::{
+    head_is, put_former_pinned_names, put_head, read_former_pinned_names, set_namespace, set_user,
+};
 use kontiki_tls::sha256;
 use kontiki_types::access::{AccessChange, Facts as _, Fingerprint, Grant, Mode, Need, Policy, Rules, RulesHead};
-use kontiki_types::namespace::{NamespaceChange, Namespaces};
+use kontiki_types::namespace::{Namespace, NamespaceChange, Namespaces};
 use kontiki_types::{
-    Bytes, CallError, Condition, Level, NodeId, Op, PartitionId, PartitionMap, Read, ReadLevel, Reject, encoding,
+    Bytes, CallError, Condition, Descriptor, KeyRange, Level, NamespaceId, NodeId, Op, PartitionId, PartitionMap, Read, ReadLevel,
+    Reject, encoding,
 };
 use serde::Serialize;
 
@@ -71,7 +74,8 @@ pub(crate) async fn change_namespace(
     after: u64,
 ) -> Result<u64, CallError> {
     change.check()?;
-    this.level().check(Level::NAMESPACES)?;
+    let is_replacement = matches!(change, NamespaceChange::Replace { .. });
+    this.level().check(if is_replacement { Level::HARDENING } else { Level::NAMESPACES })?;
     let _one_at_a_time = this.access().changing.lock().await;
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
@@ -83,8 +87,27 @@ pub(crate) async fn change_namespace(
     }
     let id = change.apply(&mut table, this.now_ms())?;
     let ops = set_namespace(&table, id).into();
-    let next = Next { rules: policy.rules().clone(), table, conditions: Vec::new(), ops, hash, text: change.to_string() };
+    let mut next = Next { rules: policy.rules().clone(), table, conditions: Vec::new(), ops, hash, text: change.to_string() };
+    if let Some(before) = policy.namespaces().named(change.name()) {
+        let map = this.held(&system).await?.map;
+        let is_pinned = |id| map.lookup(&KeyRange::namespace(id).start).is_some_and(Descriptor::is_pinned);
+        if is_replacement {
+            if is_pinned(before.id) != is_pinned(id) {
+                let why = format!("cannot {change}: only one of them is pinned; delete {} first, or choose another", before.name);
+                return Err(Reject::invalid(why).into());
+            }
+            next.pass_on(before.id, id);
+        } else if is_pinned(before.id) && !before.is_reserved() && this.level().allows(Level::HARDENING) {
+            next.note_freed_names(this, &system, before).await?;
+        }
+    }
     next.write(this, origin, &system, &policy.rules().head).await
+}
+
+/// The names that pinned namespaces have lost.
+pub(crate) async fn former_pinned_names(this: &ThisNode, system: &Group) -> Result<Vec<String>, CallError> {
+    let reader = system.reader().clone();
+    Ok(this.blocking(move || read_former_pinned_names(&reader)).await??)
 }
 
 fn hash_of(change: &impl Serialize) -> u64 {
@@ -112,6 +135,34 @@ struct Next {
 }
 
 impl Next {
+    /// Completes a replacement: stores the record of the old namespace, and moves its grants to the new one.
+    fn pass_on(&mut self, old: NamespaceId, new: NamespaceId) {
+        let [record, _next_id] = set_namespace(&self.table, old);
+        self.ops.push(record);
+        let is_moved = |grant: &Grant| grant.namespace() == Some(old);
+        for (name, user) in self.rules.users.iter_mut().filter(|(_, user)| user.grants.iter().any(is_moved)) {
+            for grant in user.grants.iter_mut().filter(|grant| is_moved(grant)) {
+                *grant = grant.clone().within(new);
+            }
+            user.grants.sort();
+            user.grants.dedup();
+            self.ops.push(set_user(name, Some(user)));
+        }
+    }
+
+    /// Remembers the names that a pinned namespace had `before` and loses, for [`NamespaceChange::PinOnce`].
+    async fn note_freed_names(&mut self, this: &ThisNode, system: &Group, before: &Namespace) -> Result<(), CallError> {
+        let all = before.aliases.iter().chain([&before.name]);
+        let freed: Vec<String> = all.filter(|name| self.table.named(name).is_none()).cloned().collect();
+        if !freed.is_empty() {
+            let mut names = former_pinned_names(this, system).await?;
+            names.retain(|name| !freed.contains(name));
+            names.extend(freed);
+            self.ops.push(put_former_pinned_names(&names));
+        }
+        Ok(())
+    }
+
     /// Writes it as the version after `before`, and returns that.
     async fn write(mut self, this: &ThisNode, origin: &Origin, system: &Group, before: &RulesHead) -> Result<u64, CallError> {
         let RulesHead { version, recent, .. } = &mut self.rules.head;

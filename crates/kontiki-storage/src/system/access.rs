@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use kontiki_types::access::{AuditRow, Mode, Policy, Rules, RulesHead, User};
-use kontiki_types::limits::AUDIT_ROWS_MAX;
+use kontiki_types::limits::{AUDIT_ROWS_MAX, FORMER_PINNED_NAMES_MAX};
 use kontiki_types::namespace::{Namespace, Namespaces};
 use kontiki_types::{Condition, Fault, KeyRange, NamespaceId, Op, encoding, key};
 
@@ -14,6 +14,7 @@ const HEAD: &[u8] = b"access";
 const USER: &[u8] = b"user/";
 const NEXT_NAMESPACE: &[u8] = b"namespace";
 const NAMESPACE: &[u8] = b"namespace/";
+const FORMER_PINNED_NAMES: &[u8] = b"former-pinned-names";
 const LAST_ROW: &[u8] = b"audit";
 const ROW: &[u8] = b"audit/";
 
@@ -52,6 +53,17 @@ pub fn set_namespace(table: &Namespaces, id: NamespaceId) -> [Op<Bytes>; 2] {
         None => Op::Delete { key },
     };
     [record, Op::Put { key: system_key(NEXT_NAMESPACE), value: encoding::encode(&table.next()).into() }]
+}
+
+/// The names that pinned namespaces have lost by a rename or a deletion, the oldest first.
+pub fn read_former_pinned_names(reader: &MachineReader) -> Result<Vec<String>, Fault> {
+    Ok(value(reader, system_key(FORMER_PINNED_NAMES), reader.clock())?.unwrap_or_default())
+}
+
+/// Stores the newest of those names.
+pub fn put_former_pinned_names(names: &[String]) -> Op<Bytes> {
+    let newest = &names[names.len().saturating_sub(FORMER_PINNED_NAMES_MAX)..];
+    Op::Put { key: system_key(FORMER_PINNED_NAMES), value: encoding::encode(&newest).into() }
 }
 
 /// Demands that the rules have not changed.
@@ -110,6 +122,9 @@ mod tests {
         assert_eq!(set_user("ann", None).key(), b"\0\0\0\0user/ann");
         let [record, next] = set_namespace(&Namespaces::default(), NamespaceId(2));
         assert_eq!((record.key(), next.key()), (&b"\0\0\0\0namespace/\0\0\0\0\0\0\0\x02"[..], &b"\0\0\0\0namespace"[..]));
+        let names =
+            Op::Put { key: Bytes::from_static(b"\0\0\0\0former-pinned-names"), value: Bytes::from_static(b"\x01\x01\x04etcd") };
+        assert_eq!(put_former_pinned_names(&["etcd".to_owned()]), names);
         let (_, ops) = append_audit(&AuditRow { number: 10_001, at_ms: 0, user: String::new(), change: String::new() });
         let keys = ["0000000061756469742f0000000000002711", "000000006175646974", "0000000061756469742f0000000000000001"];
         assert_eq!(ops.map(|op| hex::encode(op.key())), keys);

@@ -63,6 +63,21 @@ pub enum NamespaceChange {
         /// The namespace.
         name: String,
     },
+    /// Puts another namespace in its place, in one step: that one takes over its names, quotas and grants. The replaced
+    /// namespace is deleted under the name `replaced-ID`, and its keys go after a day. Needs cluster level 10.
+    Replace {
+        /// The namespace that is replaced.
+        name: String,
+        /// The namespace that takes its place. It loses its own names.
+        with: String,
+    },
+    /// As [`NamespaceChange::Pin`], but refused if a pinned namespace had the name before. The front end for etcd makes
+    /// this change, so that it never serves an empty store in place of one that was renamed or deleted. Needs cluster
+    /// level 10.
+    PinOnce {
+        /// Its name.
+        name: String,
+    },
 }
 
 impl NamespaceChange {
@@ -76,7 +91,9 @@ impl NamespaceChange {
             | Self::Undelete { name }
             | Self::Expire { name }
             | Self::Pin { name }
-            | Self::Open { name } => name,
+            | Self::Open { name }
+            | Self::Replace { name, .. }
+            | Self::PinOnce { name } => name,
         }
     }
 
@@ -84,20 +101,26 @@ impl NamespaceChange {
     pub fn check(&self) -> Result<(), Reject> {
         check_name(self.name())?;
         match self {
-            Self::Rename { to, .. } => check_name(to),
+            Self::Rename { to: other, .. } | Self::Replace { with: other, .. } => check_name(other),
             Self::SetQuotas { quotas, .. } if *quotas == QuotaChange::default() => {
                 Err(Reject::invalid("the change sets no quota; give bytes, reads, writes or a weight"))
             }
             Self::Create { quotas, .. } | Self::SetQuotas { quotas, .. } => quotas.applied_to(Quotas::default()).map(drop),
-            Self::Delete { .. } | Self::Undelete { .. } | Self::Expire { .. } | Self::Pin { .. } | Self::Open { .. } => Ok(()),
+            Self::Delete { .. }
+            | Self::Undelete { .. }
+            | Self::Expire { .. }
+            | Self::Pin { .. }
+            | Self::Open { .. }
+            | Self::PinOnce { .. } => Ok(()),
         }
     }
 
-    /// Makes the change, and returns whose record is new, changed or removed. A refusal changes nothing.
+    /// Makes the change, and returns whose record is new, changed or removed; of a replacement, the successor. A refusal
+    /// changes nothing.
     pub fn apply(&self, table: &mut Namespaces, now_ms: u64) -> Result<NamespaceId, Reject> {
         self.check()?;
         let mut record = match self {
-            Self::Create { name, .. } | Self::Pin { name } => created(table, name)?,
+            Self::Create { name, .. } | Self::Pin { name } | Self::PinOnce { name } => created(table, name)?,
             _ => self.find(table)?.clone(),
         };
         let (id, name) = (record.id, self.name());
@@ -111,7 +134,8 @@ impl NamespaceChange {
                 )));
             }
             Self::Undelete { .. } => record.gone_at_ms = None,
-            Self::Pin { .. } => record.gone_at_ms = Some(RESERVED),
+            Self::Pin { .. } | Self::PinOnce { .. } => record.gone_at_ms = Some(RESERVED),
+            Self::Replace { with, .. } => return replace(table, record, with, now_ms),
             Self::Open { .. } => record.gone_at_ms = record.gone_at_ms.filter(|at_ms| *at_ms != RESERVED),
             Self::Expire { .. } if record.gone_at_ms.is_none_or(|at_ms| at_ms > now_ms) => {
                 return Err(Reject::invalid(format!("the namespace {name} is not due to go; delete it")));
@@ -124,6 +148,15 @@ impl NamespaceChange {
         table.next = table.next.max(NamespaceId(id.0 + 1));
         table.records.insert(id, record);
         Ok(id)
+    }
+
+    /// Why [`NamespaceChange::PinOnce`] is refused.
+    #[doc(hidden)]
+    pub fn freed_name(name: &str) -> Reject {
+        Reject::invalid(format!(
+            "the pinned namespace {name} was renamed or deleted; take that back, give another one its name, restore or import into it, or \
+             create an empty one: kontiki namespace create {name} --pinned"
+        ))
     }
 
     fn find<'t>(&self, table: &'t Namespaces) -> Result<&'t Namespace, Reject> {
@@ -182,6 +215,25 @@ fn rename(table: &Namespaces, record: &mut Namespace, to: &str, keep: bool) -> R
     }
 }
 
+fn replace(table: &mut Namespaces, old: Namespace, with: &str, now_ms: u64) -> Result<NamespaceId, Reject> {
+    let may_succeed = |found: &&Namespace| found.gone_at_ms.is_none() && ![old.id, NamespaceId::DEFAULT].contains(&found.id);
+    let Some(id) = table.named(with).filter(may_succeed).map(|found| found.id) else {
+        let name = &old.name;
+        return Err(Reject::invalid(format!(
+            "{with} cannot replace {name}; name another namespace that exists and is not built in"
+        )));
+    };
+    if old.is_reserved() {
+        return Err(Reject::invalid(format!("the namespace {} is being pinned; try again when that is done", old.name)));
+    }
+    let name = format!("replaced-{}", old.id);
+    check_free(table, &name)?;
+    let gone_at_ms = old.gone_at_ms.or(Some(now_ms + NAMESPACE_KEPT_MS));
+    table.records.insert(old.id, Namespace { name, aliases: Vec::new(), gone_at_ms, ..old.clone() });
+    table.records.insert(id, Namespace { id, gone_at_ms: None, ..old });
+    Ok(id)
+}
+
 /// The text of its audit row.
 impl fmt::Display for NamespaceChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -195,7 +247,8 @@ impl fmt::Display for NamespaceChange {
             Self::Delete { name, now: true } => write!(f, "delete namespace {name} with its keys"),
             Self::Undelete { name } => write!(f, "undelete namespace {name}"),
             Self::Expire { name } => write!(f, "remove the deleted namespace {name} with its keys"),
-            Self::Pin { name } => write!(f, "create the pinned namespace {name}"),
+            Self::Replace { name, with } => write!(f, "replace namespace {name} with {with}"),
+            Self::Pin { name } | Self::PinOnce { name } => write!(f, "create the pinned namespace {name}"),
             Self::Open { name } => write!(f, "open the pinned namespace {name}"),
         }
     }

@@ -13,20 +13,24 @@ use kontiki_types::namespace::NamespaceChange;
 use kontiki_types::pinned::{Body, Change, PinnedStep};
 use kontiki_types::{CallError, Descriptor, KeyRange, Level, Reject};
 
-use crate::cluster::access_change::{change_namespace, newest};
+use crate::cluster::access_change::{change_namespace, former_pinned_names, newest};
 use crate::cluster::reshape::Reshaper;
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 
-/// Creates a pinned namespace unless it is there. Returns the version of the rules that has it.
-pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str) -> Result<u64, CallError> {
-    this.level().check(Level::PINNED)?;
+/// Creates a pinned namespace unless it is there. Returns the version of the rules that has it. `only_once`: it is
+/// refused if a pinned namespace had the name before.
+pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once: bool) -> Result<u64, CallError> {
+    this.level().check(if only_once { Level::HARDENING } else { Level::PINNED })?;
     this.judge(origin, "Namespaces/Change", Need::Admin)?;
     let _one_at_a_time = this.reshaping().pinning.lock().await;
     let system = newest(this).await?;
     let change = async |change| change_namespace(this, origin, &change, this.access().version()).await;
     let known = || this.access().policy().namespaces().named(name).cloned();
     if known().is_none() {
+        if only_once && former_pinned_names(this, &system).await?.iter().any(|former| former == name) {
+            return Err(NamespaceChange::freed_name(name).into());
+        }
         change(NamespaceChange::Pin { name: name.to_owned() }).await?;
     }
     let namespace = known().ok_or_else(|| CallError::unavailable("the namespace has changed meanwhile; ask again"))?;
@@ -34,6 +38,11 @@ pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str) -> Result<
     if namespace.is_reserved() {
         Reshaper::new(this, &system)?.pin(&keys).await?;
         return change(NamespaceChange::Open { name: name.to_owned() }).await;
+    }
+    if namespace.gone_at_ms.is_some() {
+        let why =
+            format!("the namespace {name} is deleted; undelete it, or free the name: kontiki namespace delete {name} --now");
+        return Err(Reject::invalid(why).into());
     }
     if !this.held(&system).await?.map.lookup(&keys.start).is_some_and(Descriptor::is_pinned) {
         let why =
