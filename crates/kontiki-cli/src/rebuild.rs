@@ -13,6 +13,7 @@
 mod fill;
 mod namespaces;
 mod sessions;
+pub mod versions;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -219,3 +219,41 @@ async fn a_watch_delivers_all_imported_keys_or_ends_with_an_error() {
     fronts.at[0].put("later", "").await;
     assert_eq!(keys_until(&mut with_rows, &mut copy, "later").await, ["a", "b", "later"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_restore_repeats_a_revision_of_an_earlier_restore() {
+    let mut fronts = Fronts::start(1, &[]).await;
+    let (etcd, addrs, folder) = (fronts.at[0].clone(), fronts.cluster.addrs(), tempfile::tempdir().unwrap());
+    let at = |name: &str| folder.path().join(name).to_string_lossy().into_owned();
+    etcd.put("a", "monday").await;
+    program::run_at(&addrs, &["backup", "--to", &at("monday")]).await.expect_ok();
+    let mut seen = etcd.put("b", "tuesday").await;
+    program::run_at(&addrs, &["backup", "--to", &at("tuesday")]).await.expect_ok();
+    for (backup, keys) in [("tuesday", 2), ("monday", 1)] {
+        let mut watch = etcd.watch(json!({ "key": "a" })).await;
+        program::run_at(&addrs, &["-n", "etcd", "restore", "--from", &at(backup), "--into", "etcd", "--replace"])
+            .await
+            .expect_ok();
+        until("the copy is served", async || {
+            let Ok(found) = etcd.call("KV.Range", json!({ "key": "a" })).await else { return false };
+            assert_eq!(found["count"], "1", "an empty store is served: {found}");
+            revision(&found) > seen
+        })
+        .await;
+        assert_eq!(contents(&etcd).await.len(), keys);
+        assert!(watch.next().await.is_err(), "a watch of the replaced namespace ends");
+        let mut resumed = etcd.watch(json!({ "key": "a", "start_revision": seen + 1 })).await;
+        assert_eq!(resumed.next().await.unwrap()["canceled"], true);
+        seen = etcd.put("c", "").await;
+    }
+    fronts.cluster.kill_all().await;
+    for backup in ["tuesday", "monday"] {
+        let data = at(&format!("from-{backup}"));
+        program::run(["restore", "--from", &at(backup), "--data", &data]).await.expect_ok();
+        let node = Node::builder(data).etcd("127.0.0.1:0").start().await.unwrap();
+        let next = Etcd::new(node.etcd_addr().unwrap()).put("c", "").await;
+        assert!(next > seen, "{next} follows {seen}");
+        seen = next;
+        node.stop().await;
+    }
+}

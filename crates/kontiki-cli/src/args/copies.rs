@@ -43,6 +43,8 @@ pub struct RestoreInto {
     pub bases: Vec<PathBuf>,
     /// The name of the new namespace.
     pub name: String,
+    /// Whether it may take the place of a namespace with that name.
+    pub replace: bool,
 }
 
 /// Which cluster to build from what is left of which.

@@ -344,7 +344,7 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
 fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Result<Task, Failure> {
     let (from, bases) = (args.from, args.base);
     let data = match (args.data, args.into, namespace) {
-        (_, Some(name), _) => return Ok(Task::RestoreInto(RestoreInto { from, bases, name })),
+        (_, Some(name), _) => return Ok(Task::RestoreInto(RestoreInto { from, bases, name, replace: args.replace })),
         (Some(data), None, None) => data,
         _ => {
             return Err(Failure::usage(

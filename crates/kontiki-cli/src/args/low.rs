@@ -493,6 +493,10 @@ pub struct RestoreArgs {
     /// one of several
     #[arg(long, value_name = "NAME", value_parser = namespace::name, conflicts_with_all = ["data", "partitions", "boundaries", "replicas", "cluster_name"])]
     pub into: Option<String>,
+    /// With --into: if the namespace exists, replace it in one step. Its quotas and grants stay, and its former keys are kept
+    /// for 24 hours
+    #[arg(long, requires = "into", conflicts_with = "data")]
+    pub replace: bool,
     /// Number of even partitions of the new cluster [default: the boundaries of the old one]
     #[arg(long, value_name = "N", conflicts_with = "boundaries", value_parser = amounts::within::<1, { limits::PARTITIONS_MAX - 1 }>)]
     pub partitions: Option<u32>,

@@ -1,6 +1,8 @@
 //! `restore`: creates a new cluster of one node from a backup, or from a backup and the increments that end in it; or one
 //! new namespace in a running cluster.
 
+mod replaced;
+
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
@@ -12,12 +14,14 @@ use kontiki::{Client, NamespaceChange, NamespaceId};
 use serde_json::json;
 use tokio::sync::mpsc;
 
+use self::replaced::Replaced;
 use super::import::bar;
 use crate::args::{Restore, RestoreInto};
 use crate::backup::Chain;
 use crate::failure::Failure;
 use crate::lasting::Pinned;
 use crate::output::{Output, Stop};
+use crate::rebuild::versions::raise_clocks;
 use crate::rebuild::{Found, Place, Plan, Rebuild, create, fill, send};
 use crate::settings::Cut;
 use crate::text::for_shell;
@@ -93,8 +97,8 @@ async fn feed(
     Ok(rows)
 }
 
-/// Creates a namespace with the rows and quotas of one in a backup. It is filled under another name, so that no caller sees
-/// a part of it.
+/// Creates a namespace with the rows and quotas of one in a backup, or replaces one. It is filled under another name, so
+/// that no caller sees a part of it.
 pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: RestoreInto) -> Result<(), Stop> {
     let (chain, name) = (Chain::open(&asked.from, &asked.bases)?, asked.name);
     let Some(newest) = chain.newest().cloned() else { return Err(Failure::internal("a chain has a link").into()) };
@@ -103,18 +107,37 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
     let drafts = format!("restoring-{:08x}-", crc32fast::hash(name.as_bytes()));
     let draft = format!("{drafts}{:016x}", RandomState::new().hash_one(()));
     let existing = client.list_namespaces(Selection::All).await?.namespaces;
-    if existing.iter().any(|namespace| namespace.is_called(&name)) {
-        let why = format!("the namespace {name} exists already, and a restore overwrites nothing; give --into a new name");
-        return Err(Failure::usage(why).into());
+    let mut pinned: Pinned = newest.pinned().into_iter().filter(|(id, _)| *id == source.id).collect();
+    let replaced = match existing.iter().find(|namespace| namespace.is_called(&name)) {
+        Some(old) if asked.replace => Some(Replaced::check(client, old, !pinned.is_empty()).await?),
+        Some(_) => {
+            let why = format!("the namespace {name} exists already; give --into a new name, or add --replace");
+            return Err(Failure::usage(why).into());
+        }
+        None => None,
+    };
+    if let Some(replaced) = &replaced
+        && let Some(reached) = replaced.revision().await?
+    {
+        pinned.values_mut().for_each(|copied| *copied = reached.max(*copied));
     }
     let remove = async |draft: &str| client.change_namespace(NamespaceChange::Delete { name: draft.to_owned(), now: true }).await;
     for left in existing.iter().filter(|namespace| namespace.name.starts_with(&drafts)) {
         remove(&left.name).await?;
     }
-    let pinned: Pinned = newest.pinned().into_iter().filter(|(id, _)| *id == source.id).collect();
     let target = create(client, &draft, !pinned.is_empty()).await?;
-    let filling =
-        feed(chain, [source.id].into(), async |rows, took| fill(rows, &pinned, async |_| Ok(target.clone()), took).await);
+    let filling = async {
+        if pinned.is_empty() {
+            // The backup may be of a cluster whose clocks were ahead of this one's.
+            raise_clocks(&target, newest.version).await?;
+        }
+        let write = async |rows, took: &dyn Fn(u64)| fill(rows, &pinned, async |_| Ok(target.clone()), took).await;
+        let rows = feed(chain, [source.id].into(), write).await?;
+        if let Some(replaced) = &replaced {
+            replaced.be_passed_by(&target).await?;
+        }
+        Ok::<_, Failure>(rows)
+    };
     let filled = tokio::select! {
         filled = filling => filled,
         _ = async { crate::signals::Signals::listen().next().await } => Err(Failure::interrupted("interrupted")),
@@ -128,12 +151,21 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
                 .into());
         }
     };
-    client.change_namespace(NamespaceChange::SetQuotas { name: draft.clone(), quotas: source.quotas.into() }).await?;
-    client.change_namespace(NamespaceChange::Rename { name: draft.clone(), to: name.clone(), keep: false }).await?;
     let (version, of) = (newest.version, source.name);
+    let (change, into) = if replaced.is_some() {
+        let into = format!("{name}; `kontiki namespace list` shows the replaced namespace, which is kept for 24 hours");
+        (NamespaceChange::Replace { name: name.clone(), with: draft }, into)
+    } else {
+        client.change_namespace(NamespaceChange::SetQuotas { name: draft.clone(), quotas: source.quotas.into() }).await?;
+        (NamespaceChange::Rename { name: draft, to: name.clone(), keep: false }, format!("the new namespace {name}"))
+    };
+    let unconfirmed = super::user::unconfirmed(&client.change_namespace(change).await?);
     output.confirm(
-        || format!("restored {} of {of} at version {version} into the new namespace {name}", show_rows(rows)),
-        || json!({ "rows": rows, "version": crate::output::version(version), "from_namespace": of, "namespace": name }),
+        || format!("restored {} of {of} at version {version} into {into}", show_rows(rows)),
+        || {
+            let (version, replaced) = (crate::output::version(version), replaced.is_some());
+            json!({ "rows": rows, "version": version, "from_namespace": of, "namespace": name, "replaced": replaced, "unconfirmed": unconfirmed })
+        },
     )
 }
 

@@ -9,6 +9,7 @@ use kontiki::{Client, NamespaceId, WriteBatch, key};
 use kontiki_etcd::import::Target;
 use tokio::sync::mpsc;
 
+use super::versions::first_revision;
 use crate::failure::Failure;
 use crate::lasting::{Kept, Pinned};
 
@@ -18,9 +19,6 @@ const BATCH_BYTES: usize = 512 * 1024;
 const BATCH_ROWS: usize = 2048;
 /// Writes under way at once: they share fsyncs.
 const WRITES_AT_ONCE: usize = 16;
-/// A pinned namespace goes on so far above the revision of its copy. Its clients may have seen later ones, which must not
-/// come again: their watches now end as compacted, and they list anew.
-const REVISIONS_SKIPPED: i64 = 1_000_000_000;
 
 /// A row, with the namespace that it had.
 pub type Found = Result<(NamespaceId, Kept), Failure>;
@@ -35,7 +33,9 @@ pub async fn fill(
 ) -> Result<u64, Failure> {
     let mut imports = BTreeMap::new();
     for (id, revision) in pinned {
-        imports.insert(*id, Target::begin(target(*id).await?, 0, revision.saturating_add(REVISIONS_SKIPPED)).await?);
+        let client = target(*id).await?;
+        let first = first_revision(&client, *revision).await?;
+        imports.insert(*id, Target::begin(client, 0, first).await?);
     }
     let (mut open, mut under_way, mut count) = (None::<(NamespaceId, Batch)>, FuturesUnordered::new(), 0);
     while let Some(row) = rows.recv().await {

@@ -1,0 +1,65 @@
+//! The namespace that `restore --into --replace` replaces: whether that is possible, and what its successor must stay above.
+
+use kontiki::namespace::Namespace;
+use kontiki::pinned::Revision;
+use kontiki::{Client, Level, NamespaceId, Version};
+
+use crate::failure::Failure;
+use crate::rebuild::versions::{raise_clocks, revision};
+
+/// The successor's versions start so far above the last one seen in the replaced namespace, which takes writes until all
+/// nodes have heard of the replacement.
+const MARGIN_MS: u64 = 2000;
+
+/// A namespace that may be replaced.
+pub struct Replaced {
+    /// Its client; `None` if it is deleted, and takes no writes.
+    client: Option<Client>,
+    is_pinned: bool,
+}
+
+impl Replaced {
+    /// Checks, before any row is written, that a namespace can be replaced by one that `is_pinned` or is not.
+    pub async fn check(client: &Client, old: &Namespace, is_pinned: bool) -> Result<Self, Failure> {
+        let (own, name) = (client.namespace_of(old), &old.name);
+        if old.id == NamespaceId::DEFAULT {
+            return Err(Failure::usage(format!(
+                "the namespace {name} is built in and cannot be replaced; restore into another name, or restore the cluster with --data"
+            )));
+        }
+        if own.is_pinned().await? != is_pinned {
+            let (pinned, other) =
+                if is_pinned { ("the backup's namespace", &name[..]) } else { (&name[..], "the backup's namespace") };
+            return Err(Failure::usage(format!(
+                "{pinned} is pinned, and {other} is not; choose another backup, or another name"
+            )));
+        }
+        let (level, needed) = (own.map().level, Level::HARDENING);
+        if level < needed {
+            return Err(Failure::usage(format!(
+                "--replace needs cluster level {needed}, and the cluster is at {level}; upgrade all nodes, or restore into another name"
+            )));
+        }
+        Ok(Self { client: old.gone_at_ms.is_none().then_some(own), is_pinned })
+    }
+
+    /// Its present revision, if it is pinned and in use.
+    pub async fn revision(&self) -> Result<Option<Revision>, Failure> {
+        let Some(client) = self.client.as_ref().filter(|_| self.is_pinned) else { return Ok(None) };
+        Ok(Some(revision(client).await?))
+    }
+
+    /// Makes sure that the filled `successor` goes on above all versions of this namespace.
+    pub async fn be_passed_by(&self, successor: &Client) -> Result<(), Failure> {
+        match (&self.client, self.revision().await?) {
+            (_, Some(reached)) if reached >= revision(successor).await? => Err(Failure::usage(format!(
+                "the namespace has reached revision {reached} meanwhile, which the copy would repeat"
+            ))),
+            (Some(client), None) => {
+                let newest = client.snapshot_version().await?;
+                Ok(raise_clocks(successor, Version::from_ms(newest.ms() + MARGIN_MS)).await?)
+            }
+            _ => Ok(()),
+        }
+    }
+}
