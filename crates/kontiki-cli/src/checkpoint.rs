@@ -1,14 +1,16 @@
 //! The checkpoint of an import: a small JSON file, replaced atomically. It identifies the input by a fingerprint of the
-//! part that was imported, so that a checkpoint is never applied to another file.
+//! part that was imported, and the cluster and namespace by their ids, so that it is never applied to another file or
+//! to a store that lacks the rows.
 
 use std::path::{Path, PathBuf};
 
+use kontiki::{ClusterId, NamespaceId};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
 
-/// The format written today.
-const FORMAT: u32 = 1;
+/// The format written today. Format 1 has no `target`.
+const FORMAT: u32 = 2;
 
 /// Everything up to here is in the store and acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,12 +25,33 @@ pub struct Checkpoint {
     pub rows: u64,
     /// [`Fingerprint`] of those bytes.
     pub fingerprint: u64,
+    /// Where the rows are.
+    #[serde(default)]
+    target: Option<(ClusterId, NamespaceId)>,
 }
 
 impl Checkpoint {
     /// Nothing imported yet.
     pub fn start() -> Self {
-        Self { format: FORMAT, offset_bytes: 0, lines: 0, rows: 0, fingerprint: Fingerprint::default().0 }
+        Self { format: FORMAT, offset_bytes: 0, lines: 0, rows: 0, fingerprint: Fingerprint::default().0, target: None }
+    }
+
+    /// The same checkpoint for an import into a namespace of a cluster. Refused if its rows went into another one.
+    pub fn of_import_into(self, cluster: ClusterId, namespace: NamespaceId) -> Result<Self, Failure> {
+        match self.target {
+            Some((was_cluster, was_namespace)) if self.rows > 0 && (was_cluster, was_namespace) != (cluster, namespace) => {
+                Err(Failure::bad_file(format!(
+                    "the checkpoint is of an import into the namespace {was_namespace} of the cluster {was_cluster}, and this is \
+                     {namespace} of {cluster}, which may lack the first rows; add --restart to import from the start"
+                )))
+            }
+            _ => Ok(Self { format: FORMAT, target: Some((cluster, namespace)), ..self }),
+        }
+    }
+
+    /// This place in the input, for the same import as `earlier`.
+    pub fn with_target_of(self, earlier: &Self) -> Self {
+        Self { format: FORMAT, target: earlier.target, ..self }
     }
 
     /// Reads a checkpoint; `None` if there is none.
@@ -48,7 +71,7 @@ impl Checkpoint {
             ))
         };
         let checkpoint: Self = serde_json::from_str(&text).map_err(|error| broken(format!("does not parse ({error})")))?;
-        if checkpoint.format != FORMAT {
+        if !(1..=FORMAT).contains(&checkpoint.format) {
             return Err(broken(format!("has format {}, this program knows {FORMAT}", checkpoint.format)));
         }
         Ok(Some(checkpoint))
@@ -111,6 +134,23 @@ mod tests {
         Checkpoint::remove(&path).expect("removes");
         Checkpoint::remove(&path).expect("is gone already");
         assert_eq!(Checkpoint::load(&path).expect("none"), None);
+    }
+
+    #[test]
+    fn a_checkpoint_holds_for_its_own_target_and_one_of_format_1_for_any() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (path, cluster, namespace) = (folder.path().join("state"), ClusterId([7; 16]), NamespaceId(2));
+        std::fs::write(&path, r#"{"format":1,"offset_bytes":9,"lines":1,"rows":1,"fingerprint":5}"#).expect("writes");
+        let older = Checkpoint::load(&path).expect("loads").expect("is there");
+        older.of_import_into(cluster, namespace).expect("names no target").save(&path).expect("saves");
+        let golden =
+            r#"{"format":2,"offset_bytes":9,"lines":1,"rows":1,"fingerprint":5,"target":[[7,7,7,7,7,7,7,7,7,7,7,7,7,7,7,7],2]}"#;
+        assert_eq!(std::fs::read_to_string(&path).expect("reads").trim(), golden);
+        let bound = Checkpoint::load(&path).expect("loads").expect("is there");
+        assert_eq!(bound.of_import_into(cluster, namespace).expect("its own"), bound);
+        for (cluster, namespace) in [(ClusterId([8; 16]), namespace), (cluster, NamespaceId(3))] {
+            assert!(bound.of_import_into(cluster, namespace).expect_err("another one").message.contains("--restart"));
+        }
     }
 
     #[test]

@@ -56,7 +56,7 @@ impl Progress {
     }
 
     fn acknowledge(&mut self, after: Checkpoint) {
-        self.acknowledged = after;
+        self.acknowledged = after.with_target_of(&self.acknowledged);
         self.bar.set_position(after.offset_bytes);
         self.bar.set_message(show_rows(after.rows));
         if self.saved.elapsed() >= SAVE_EVERY {
@@ -117,6 +117,8 @@ pub async fn open(import: Import) -> Result<Opened, Failure> {
 /// Imports, to the end or to the first row that cannot be put.
 pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), Stop> {
     let Opened { import, mut lines, start } = opened;
+    let cluster = client.cluster().ok_or_else(|| Failure::internal("the cluster did not say which one it is"))?;
+    let start = start.of_import_into(cluster, client.namespace_id())?;
     let started = Instant::now();
     let bar = bar(lines.size_bytes);
     let mut progress = Progress::new(start, import.state.clone(), bar);
