@@ -1,10 +1,13 @@
 //! Namespaces on the command line: their life, and what backup, restore and `recover` keep of them.
 
 use std::process::Stdio;
+use std::time::Duration;
 
+use kontiki::{ErrorKind, QuotaChange, Version, WatchOptions, WriteBatch};
 use tempfile::TempDir;
+use tokio::time::timeout;
 
-use crate::{Server, command, run};
+use crate::{DEADLINE, Server, command, run};
 
 /// Runs a line of words, and returns standard output.
 async fn ok(server: &Server, line: &str) -> String {
@@ -156,4 +159,87 @@ async fn a_backup_of_all_leaves_out_a_namespace_that_is_deleted_meanwhile() {
     assert!(ok(&server, &backup).await.contains("1 row of 2 namespaces"));
     ok(&server, &format!("restore --from {dir}/all -n last --into copy")).await;
     assert_eq!(rows(&server, "-n copy").await, "k=v");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_namespace_is_replaced_from_a_backup_and_refuses_what_was_held_of_the_former_one() {
+    let (server, folder) = (Server::start(&[], &[], Stdio::inherit()).await, tempfile::tempdir().expect("a folder"));
+    let dir = folder.path().display();
+    for line in [
+        "namespace create sales",
+        "-n sales put good 1",
+        &format!("-n sales backup --to {dir}/base"),
+        "namespace rename sales orders --keep",
+        "namespace set orders --bytes 1GiB",
+        "user add billing --no-token",
+        "-n orders user grant billing read",
+        "-n orders put bad 1",
+    ] {
+        ok(&server, line).await;
+    }
+    // An import stops at its second line, and leaves a checkpoint.
+    std::fs::write(folder.path().join("rows"), "{\"key\":\"imported\",\"value\":\"1\"}\nnonsense\n").expect("written");
+    let import = format!("-n orders import {dir}/rows");
+    fails(&server, &import, 2, "1 row put and noted").await;
+    let root = kontiki::Client::connect([server.addr.clone()]).await.expect("connects");
+    let old = root.namespace("orders").await.expect("is there");
+    let mut watch = old.watch(WatchOptions::prefix("").rows_first());
+    let mark = watch.next().await.expect("an update").expect("rows").mark;
+    let lease = old.lease("lock", Duration::from_secs(1)).await.expect("granted");
+    // Its partition is an hour ahead of the wall clock, and is not the one that gets the next namespace.
+    root.create_namespace("next", QuotaChange::default()).await.expect("created").split_at("a").await.expect("splits");
+    let ahead = Version::from_ms(old.snapshot_version().await.expect("read").ms() + 3_600_000);
+    old.advance_clock("", ahead).await.expect("advances");
+
+    let restore = format!("restore --from {dir}/base --into");
+    fails(&server, &format!("{restore} orders"), 2, "or add --replace").await;
+    fails(&server, &format!("{restore} default --replace"), 2, "is built in and cannot be replaced").await;
+    ok(&server, "namespace create etcd --pinned").await;
+    fails(&server, &format!("{restore} etcd --replace"), 2, "etcd is pinned, and the backup's namespace is not").await;
+    ok(&server, &format!("{restore} orders --replace")).await;
+
+    assert_eq!([rows(&server, "-n orders").await, rows(&server, "-n sales").await], ["good=1"; 2]);
+    let listed = ok(&server, "namespace list").await + &ok(&server, "user list").await;
+    assert!(
+        listed.matches("of 1.0 GiB").count() == 2 && listed.contains("read in orders") && !listed.contains("restoring"),
+        "{listed}"
+    );
+    let new = root.namespace("orders").await.expect("is there");
+    let other_client = kontiki::Client::connect([server.addr.clone()]).await.expect("connects");
+    let fence = other_client.namespace("orders").await.expect("is there").put("k", "v").await.expect("written");
+    assert!(fence > ahead, "{fence} after {ahead}");
+
+    assert_eq!(old.put("k", "lost").await.expect_err("refused").kind(), ErrorKind::NoNamespace);
+    let ended = async {
+        loop {
+            if let Err(error) = watch.next().await.expect("ends with an error") {
+                break error;
+            }
+        }
+    };
+    assert_eq!(timeout(DEADLINE, ended).await.expect("in time").kind(), ErrorKind::NoNamespace);
+    timeout(DEADLINE, lease.in_doubt()).await.expect("the lease is not renewed any more");
+    new.write(WriteBatch::new().put_with(&lease, "lock", "")).await.expect_err("the lease is of the former namespace");
+    let resumed = new.watch(WatchOptions::prefix("").rows_first().after(mark.clone())).next().await.expect("an answer");
+    assert_eq!(resumed.expect_err("refused").kind(), ErrorKind::HistoryChanged);
+    fails(&server, &format!("-n orders watch --rows --after {mark}"), 2, "the mark is from the namespace ns2").await;
+    fails(&server, &import, 5, "add --restart").await;
+    fails(&server, &format!("-n orders backup --to {dir}/next --base {dir}/base"), 2, "--base").await;
+
+    ok(&server, "namespace undelete replaced-ns2").await;
+    assert_eq!(rows(&server, "-n replaced-ns2").await, "bad=1 good=1 imported=1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_that_are_restored_into_another_cluster_get_versions_above_the_backups() {
+    let (from, to) = tokio::join!(Server::start(&[], &[], Stdio::inherit()), Server::start(&[], &[], Stdio::inherit()));
+    let folder = tempfile::tempdir().expect("a folder");
+    let (dir, source) = (folder.path().display(), kontiki::Client::connect([from.addr.clone()]).await.expect("connects"));
+    let ahead = Version::from_ms(source.put("k", "v").await.expect("written").ms() + 3_600_000);
+    source.advance_clock("", ahead).await.expect("advances");
+    ok(&from, &format!("backup --to {dir}/all")).await;
+    ok(&to, &format!("restore --from {dir}/all --into copy")).await;
+    let target = kontiki::Client::connect([to.addr.clone()]).await.expect("connects");
+    let row = target.namespace("copy").await.expect("is there").get("k").await.expect("read").expect("restored");
+    assert!(row.version > ahead, "{} after {ahead}", row.version);
 }

@@ -15,8 +15,8 @@ use kontiki_tls::sha256;
 use kontiki_types::access::{AccessChange, Facts as _, Fingerprint, Grant, Mode, Need, Policy, Rules, RulesHead};
 use kontiki_types::namespace::{Namespace, NamespaceChange, Namespaces};
 use kontiki_types::{
-    Bytes, CallError, Condition, Descriptor, KeyRange, Level, NamespaceId, NodeId, Op, PartitionId, PartitionMap, Read, ReadLevel,
-    Reject, encoding,
+    Bytes, CallError, Condition, Descriptor, KeyRange, Level, NamespaceId, NodeId, Op, PartitionId, PartitionMap, Read,
+    ReadLevel, Reject, encoding,
 };
 use serde::Serialize;
 
