@@ -1,7 +1,10 @@
-//! Namespaces that come and go. Each caller creates one under a name of its own, works in it, deletes it, and begins anew.
+//! Namespaces that come and go. Each caller creates one under a name of its own, works in it, renames and replaces
+//! it, deletes it, and starts again. A watch keeps a copy of it through all of that.
 //!
 //! It writes the keys that the registers of `default` have, so a write that strays shows in their history too. As the only
 //! writer of its namespace it knows which values each key may have.
+
+mod consumer;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +14,7 @@ use kontiki_types::namespace::{NamespaceChange, QuotaChange};
 use kontiki_types::{Error, ErrorKind, NamespaceId, Row};
 use kontiki_workload::Caller as _;
 
+use self::consumer::Consumer;
 use super::Caller;
 use super::ledger::text;
 use crate::faults::Kind;
@@ -19,7 +23,8 @@ use crate::faults::Kind;
 pub(super) async fn run(caller: Caller) {
     let root = caller.shared.connect_as(None, caller.shared.plan.seed ^ caller.id << 32).await;
     let name = format!("team-{}", caller.id);
-    let mut team = Team { caller, root, name, newest: NamespaceId::DEFAULT, keys: BTreeMap::new() };
+    let mut team =
+        Team { caller, root, name, newest: NamespaceId::DEFAULT, keys: BTreeMap::new(), consumer: Consumer::default() };
     while team.caller.turn().await {
         if team.live().await.is_none() {
             team.name = format!("team-{}", team.caller.value());
@@ -33,6 +38,7 @@ struct Team {
     name: String,
     newest: NamespaceId,
     keys: BTreeMap<String, Values>,
+    consumer: Consumer,
 }
 
 /// What one key may hold.
@@ -46,32 +52,89 @@ struct Values {
 /// Its calls return `None` when the clients stop, or the state of the namespace is not known.
 impl Team {
     async fn live(&mut self) -> Option<()> {
-        let quotas = QuotaChange::default().weight(self.caller.dice.between(1, 3) as u32);
-        let quotas = if self.caller.chance(1, 2) { quotas.bytes(1 << 20).writes(30).reads(30) } else { quotas };
-        self.change(NamespaceChange::Create { name: self.name.clone(), quotas }).await?;
-        let own = loop {
-            match self.caller.client.namespace(&self.name).await {
-                Ok(own) => break own,
-                Err(error) => self.note(&error),
-            }
-            self.caller.turn().await.then_some(())?;
-        };
-        if std::mem::replace(&mut self.newest, own.namespace_id()) >= own.namespace_id() {
-            self.caller.violated(format!("namespaces: {} gets the id {} again", self.name, self.newest));
-        }
-        self.keys.clear();
+        let mut own = self.create(self.name.clone()).await?;
         for _ in 0..self.caller.dice.between(3, 30) {
             self.caller.turn().await.then_some(())?;
-            match self.caller.below(20) {
+            match self.caller.below(24) {
                 0 => self.rename().await?,
                 1 => self.delete(&own, false).await?,
                 2 => drop(self.root.in_namespace(own.namespace_id()).split_at(self.caller.key('r')).await),
-                3..10 => self.read(&own).await,
+                3 => own = self.replace(&own).await?,
+                4..8 => self.watch(&own).await,
+                8..14 => self.read(&own).await,
                 _ => self.write(&own).await,
             }
         }
         self.read(&own).await;
+        self.watch(&own).await;
         self.delete(&own, true).await
+    }
+
+    /// Creates an empty namespace, whose keys are the ones that are checked from now on.
+    async fn create(&mut self, name: String) -> Option<Client> {
+        let quotas = QuotaChange::default().weight(self.caller.dice.between(1, 3) as u32);
+        let quotas = if self.caller.chance(1, 2) { quotas.bytes(1 << 20).writes(30).reads(30) } else { quotas };
+        self.change(NamespaceChange::Create { name: name.clone(), quotas }).await?;
+        let own = self.look_up(&name).await?;
+        if std::mem::replace(&mut self.newest, own.namespace_id()) >= own.namespace_id() {
+            self.caller.violated(format!("namespaces: {name} gets the id {} again", self.newest));
+        }
+        self.keys.clear();
+        Some(own)
+    }
+
+    async fn look_up(&mut self, name: &str) -> Option<Client> {
+        loop {
+            match self.caller.client.namespace(name).await {
+                Ok(own) => return Some(own),
+                Err(error) => self.note(&error),
+            }
+            self.caller.turn().await.then_some(())?;
+        }
+    }
+
+    /// Does what `restore --into --replace` does: fills a draft, and puts it in the place of the namespace.
+    async fn replace(&mut self, old: &Client) -> Option<Client> {
+        let (name, with) = (self.name.clone(), format!("draft-{}", self.caller.value()));
+        let draft = self.create(with.clone()).await?;
+        self.write(&draft).await;
+        let is_confirmed = self.change(NamespaceChange::Replace { name: name.clone(), with }).await?;
+        self.check_refused(old, is_confirmed).await;
+        let new = self.look_up(&name).await?;
+        if new.namespace_id() != draft.namespace_id() {
+            self.caller.violated(format!("namespaces: {name} is {} after its replacement", new.namespace_id()));
+        }
+        self.watch(&new).await;
+        self.change(NamespaceChange::Delete { name: format!("replaced-{}", old.namespace_id()), now: true }).await?;
+        Some(new)
+    }
+
+    /// Lets the consumer catch up, and checks its copy.
+    async fn watch(&mut self, own: &Client) {
+        if self.caller.chance(1, 3) {
+            self.consumer.pause();
+        }
+        match self.consumer.catch_up(&self.caller.shared, own).await {
+            Ok(true) => self.check("the watched copy", &self.consumer.rows),
+            Ok(false) => {}
+            Err(why) => self.caller.violated(format!("namespaces: {}: {why}", self.name)),
+        }
+    }
+
+    /// Checks that a deleted or replaced namespace is neither read nor watched, if all nodes have confirmed the change.
+    async fn check_refused(&mut self, own: &Client, is_confirmed: bool) {
+        // A node with a new or an older disk may serve without having been asked.
+        let plan = &self.caller.shared.plan;
+        let keeps_nodes = plan.spares == 0 && !plan.kinds.contains(&Kind::Wipe) && !plan.kinds.contains(&Kind::OldCopy);
+        if !is_confirmed || !keeps_nodes {
+            return;
+        }
+        if own.get("a/r/0").await.is_ok() {
+            self.caller.violated(format!("namespaces: {} is read after all nodes have confirmed its deletion", self.name));
+        }
+        if let Err(why) = self.consumer.check_ended(&self.caller.shared, own.namespace_id()).await {
+            self.caller.violated(format!("namespaces: {}: {why}", self.name));
+        }
     }
 
     /// Makes a change, and returns whether all members have confirmed it. After one that may still be applied, the caller
@@ -97,12 +160,7 @@ impl Team {
     /// Deletes the namespace for good, or takes the deletion back.
     async fn delete(&mut self, own: &Client, now: bool) -> Option<()> {
         let is_confirmed = self.change(NamespaceChange::Delete { name: self.name.clone(), now }).await?;
-        // A node with a new or an older disk may serve without having been asked.
-        let plan = &self.caller.shared.plan;
-        let keeps_nodes = plan.spares == 0 && !plan.kinds.contains(&Kind::Wipe) && !plan.kinds.contains(&Kind::OldCopy);
-        if is_confirmed && keeps_nodes && own.get("a/r/0").await.is_ok() {
-            self.caller.violated(format!("namespaces: {} is read after all nodes have confirmed its deletion", self.name));
-        }
+        self.check_refused(own, is_confirmed).await;
         if !now && !self.change(NamespaceChange::Undelete { name: self.name.clone() }).await? {
             // A node may refuse it for two more seconds.
             tokio::time::sleep(std::time::Duration::from_secs(3)).await;
@@ -126,12 +184,16 @@ impl Team {
         written.inspect_err(|error| self.note(error)).ok();
     }
 
-    async fn read(&self, own: &Client) {
+    async fn read(&mut self, own: &Client) {
         let rows: Vec<Row> = match own.scan(ScanOptions::all()).try_collect().await {
             Ok(rows) => rows,
             Err(error) => return self.note(&error),
         };
-        let found: BTreeMap<_, _> = rows.iter().map(|row| (text(&row.key), text(&row.value))).collect();
+        self.check("a scan", &rows.iter().map(|row| (text(&row.key), text(&row.value))).collect());
+    }
+
+    /// Checks that the rows are those that the writes may have left.
+    fn check(&self, what: &str, found: &BTreeMap<String, String>) {
         let fits = |key: &String| {
             let value = found.get(key);
             let may_hold =
@@ -140,7 +202,7 @@ impl Team {
         };
         if let Some(key) = found.keys().chain(self.keys.keys()).find(|key| !fits(key)) {
             let (found, may) = (found.get(key), self.keys.get(key));
-            self.caller.violated(format!("namespaces: {key} of {} is {found:?}, and may be {may:?}", self.name));
+            self.caller.violated(format!("namespaces: {key} of {} is {found:?} in {what}, and may be {may:?}", self.name));
         }
     }
 

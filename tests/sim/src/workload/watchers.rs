@@ -10,7 +10,9 @@ use futures::TryStreamExt as _;
 use kontiki_checker::watch::{self as judged, Change, Watched, Written};
 use kontiki_client::{Client, ScanOptions, Update, WatchOptions, WriteBatch};
 use kontiki_types::watch::Mark;
-use kontiki_types::{Bytes, Error, ErrorKind, KeyRange, NamespaceId, OpResult, ReadLevel, Version, key, limits};
+use kontiki_types::{
+    Bytes, CallError, Error, ErrorKind, KeyRange, NamespaceId, OpResult, ReadLevel, Reject, Version, key, limits,
+};
 use kontiki_workload::Caller as _;
 use tokio::time::sleep;
 
@@ -149,10 +151,12 @@ impl Watcher {
     }
 
     fn may_end_with(&self, error: &Error, place: &Place) -> bool {
-        let plan = &self.caller.shared.plan;
-        let forgets = plan.history.retention_ms < limits::RETENTION_MS || plan.kinds.contains(&Kind::ClockJump);
         match error.kind() {
-            ErrorKind::Version => forgets && !(place.rows_first && place.mark.is_some()),
+            // With first rows it starts again, once it has begun. Without them, it needs no history before it has a mark.
+            ErrorKind::Version => {
+                let needed = place.mark.as_ref().map(|mark| mark.clone().into_parts().1.lowest());
+                place.rows_first != needed.is_some() && has_outlived_history(&self.caller.shared, error, needed)
+            }
             ErrorKind::Unavailable | ErrorKind::Overloaded => place.mark.is_none() || self.is_embedded,
             ErrorKind::Denied | ErrorKind::Stopped => self.is_embedded,
             _ => false,
@@ -277,8 +281,20 @@ impl Place {
     }
 }
 
+/// Whether an error refuses a version that the watcher needs (none below `needed`), and that the store was free to drop.
+pub(super) fn has_outlived_history(shared: &Shared, error: &Error, needed: Option<Version>) -> bool {
+    let cause = std::error::Error::source(error).and_then(|source| source.downcast_ref());
+    let Some(CallError::Reject(Reject::VersionTooOld { version, oldest })) = cause else { return false };
+    let retention_ms = shared.plan.history.retention_ms;
+    // A wall clock that is ahead shortens the retention; drift does so by far less than an hour.
+    let has_drift = shared.plan.kinds.contains(&Kind::ClockDrift) && retention_ms < limits::RETENTION_MS;
+    let has_wrong_clock = has_drift || shared.plan.kinds.contains(&Kind::ClockJump);
+    let is_due = oldest.ms() + retention_ms <= clock::Wall::default().now_ms();
+    needed.is_none_or(|needed| needed <= *version) && version < oldest && (is_due || has_wrong_clock)
+}
+
 /// Whether a node may have told a client of this moment by a clock that had just leapt ahead of real time.
-fn follows_leap(shared: &Shared, at_us: u64) -> bool {
+pub(super) fn follows_leap(shared: &Shared, at_us: u64) -> bool {
     shared.ledger().ends.upsets.leaps_us.iter().any(|leap_us| (*leap_us..leap_us + LEAP_MISLEADS_US).contains(&at_us))
 }
 

@@ -1,0 +1,116 @@
+//! A consumer that keeps a copy of whichever namespace has a name, by a watch and its stored mark. The namespace is
+//! renamed, deleted, undeleted and replaced under it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kontiki_client::{Client, Update, Watch, WatchOptions};
+use kontiki_types::watch::Mark;
+use kontiki_types::{Error, ErrorKind, NamespaceId};
+use tokio::time::{Instant, timeout_at};
+
+use crate::clock;
+use crate::workload::Shared;
+use crate::workload::ledger::text;
+use crate::workload::watchers::{follows_leap, has_outlived_history};
+
+/// How long it waits to catch up. Faults may keep it from that.
+const CATCH_UP_WITHIN: Duration = Duration::from_secs(3);
+
+/// The copy, and the watch that feeds it.
+#[derive(Default)]
+pub(super) struct Consumer {
+    pub(super) rows: BTreeMap<String, String>,
+    /// The mark as text, and the namespace that it is from.
+    stored: Option<(String, NamespaceId)>,
+    watch: Option<(Watch, NamespaceId)>,
+}
+
+impl Consumer {
+    /// Drops the watch, as a consumer does that restarts.
+    pub(super) fn pause(&mut self) {
+        self.watch = None;
+    }
+
+    /// Follows the namespace of `own`, which is in use. Returns whether the copy has all that was acknowledged before the
+    /// call, or else what is wrong.
+    pub(super) async fn catch_up(&mut self, shared: &Shared, own: &Client) -> Result<bool, String> {
+        let id = own.namespace_id();
+        if self.watch.as_ref().is_none_or(|(_, watched)| *watched != id) {
+            self.watch = Some((self.resume(own).await?, id));
+        }
+        match self.follow(shared).await {
+            Ok(has_caught_up) => Ok(has_caught_up),
+            // The watch may have been running while the namespace was deleted. Its mark stays valid.
+            Err(error) if error.kind() == ErrorKind::NoNamespace || is_transient(&error) => Ok(false),
+            // Only the first page of rows can be too old: afterwards the watch starts again by itself.
+            Err(error) if self.stored.is_none() && has_outlived_history(shared, &error, None) => Ok(false),
+            Err(error) => Err(format!("the watch of {id} ends with: {error}")),
+        }
+    }
+
+    /// Checks that a running watch does not go on after all nodes have confirmed the end of its namespace.
+    pub(super) async fn check_ended(&mut self, shared: &Shared, ended: NamespaceId) -> Result<(), String> {
+        // The watch may still be of a namespace that was abandoned after an ambiguous change.
+        if self.watch.as_ref().is_none_or(|(_, watched)| *watched != ended) {
+            return Ok(());
+        }
+        match self.follow(shared).await {
+            Ok(true) => Err("a watch catches up after its namespace was deleted or replaced".to_owned()),
+            Err(error) if error.kind() != ErrorKind::NoNamespace && !is_transient(&error) && self.stored.is_some() => {
+                Err(format!("the watch of a deleted or replaced namespace ends with: {error}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// A watch from the stored mark. The mark of a former namespace must be refused; the copy then starts again.
+    async fn resume(&mut self, own: &Client) -> Result<Watch, String> {
+        let from_start = WatchOptions::prefix("").rows_first();
+        let Some((mark, of)) = self.stored.clone() else { return Ok(own.watch(from_start)) };
+        let mark: Mark = mark.parse().map_err(|why| format!("the mark {mark} is not read back: {why}"))?;
+        let mut watch = own.watch(from_start.clone().after(mark));
+        if of == own.namespace_id() {
+            return Ok(watch);
+        }
+        match watch.next().await {
+            Some(Err(error)) if error.kind() == ErrorKind::HistoryChanged => {
+                *self = Self::default();
+                Ok(own.watch(from_start))
+            }
+            other => Err(format!("a mark of {of} is answered in {} with {other:?}", own.namespace_id())),
+        }
+    }
+
+    /// Takes updates until one vouches for all that was acknowledged before the call, or the time is up.
+    async fn follow(&mut self, shared: &Shared) -> Result<bool, Error> {
+        let Some((mut watch, id)) = self.watch.take() else { return Ok(false) };
+        let (since_us, until, mut has_caught_up) = (clock::now_us(), Instant::now() + CATCH_UP_WITHIN, false);
+        while !has_caught_up && let Ok(Some(update)) = timeout_at(until, watch.next()).await {
+            let update = update?;
+            let complete_us = update.age.map(|age| clock::now_us().saturating_sub(age.as_micros() as u64));
+            has_caught_up = complete_us.is_some_and(|at_us| at_us > since_us && !follows_leap(shared, at_us));
+            self.take(update, id);
+        }
+        self.watch = Some((watch, id));
+        Ok(has_caught_up)
+    }
+
+    fn take(&mut self, update: Update, id: NamespaceId) {
+        if update.restarts {
+            self.rows.clear();
+        }
+        for event in update.events {
+            match event.value {
+                Some(value) => self.rows.insert(text(&event.key), text(&value)),
+                None => self.rows.remove(&text(&event.key)),
+            };
+        }
+        self.stored = Some((update.mark.to_string(), id));
+    }
+}
+
+/// Whether a fault may have kept a watch from beginning.
+fn is_transient(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Overloaded)
+}
