@@ -188,3 +188,22 @@ async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises(
     println!("{} rows were put by clients of the released program", rows.len());
     nothing_failed(&load.end_beside(&rows).await);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs the released program: make upgrade"]
+async fn a_cluster_is_created_by_released_and_present_programs_together() {
+    // The first member chooses the cluster's id.
+    for older in [&[1][..], &[3], &[2, 3]] {
+        let mut cluster = Cluster::prepare(3, load::cuts());
+        for id in older {
+            cluster.node(*id).run_by(&released());
+        }
+        cluster.start_all();
+        cluster.all_ready().await;
+        let load = Load::start(&cluster).await;
+        for leader in 1..=3 {
+            led_by(&load, leader).await;
+        }
+        nothing_failed(&load.end_beside(&Rows::default()).await);
+    }
+}
