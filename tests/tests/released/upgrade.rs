@@ -204,6 +204,6 @@ async fn a_cluster_is_created_by_released_and_present_programs_together() {
         for leader in 1..=3 {
             led_by(&load, leader).await;
         }
-        nothing_failed(&load.end_beside(&Rows::default()).await);
+        nothing_failed(&load.end().await);
     }
 }
