@@ -1,5 +1,10 @@
 //! The network seam of the client: makes connections to nodes. Production uses TCP; simulations pass their own network.
 
+pub(crate) mod activity;
+pub(crate) mod connector;
+mod frames;
+pub(crate) mod monitor;
+
 use std::io;
 use std::sync::Arc;
 

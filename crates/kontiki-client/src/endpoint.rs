@@ -25,6 +25,7 @@ use kontiki_types::{
     CallError, ClusterId, KeyRange, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply, SessionId,
     Version, Write, WriteReply, pinned,
 };
+use tokio::time::Instant;
 
 use self::cluster_change::{ClusterChange, Joined};
 use self::delivery::Delivery;
@@ -262,6 +263,19 @@ pub trait Endpoint: Send + Sync + 'static {
     /// The way to another node through this one, which forwards the calls. `None` if it does not.
     fn toward(&self, node: NodeId) -> Option<Arc<dyn Endpoint>> {
         let _ = node;
+        None
+    }
+
+    /// The same node, with calls that outlast their `timeout` while data moves on the connection, but not `deadline`.
+    /// The node itself still works on a call for at most `timeout`. `None` if no network lies in between.
+    #[doc(hidden)]
+    fn extensible_until(&self, _deadline: Instant) -> Option<Arc<dyn Endpoint>> {
+        None
+    }
+
+    /// When data last moved in bulk on the connection to the node.
+    #[doc(hidden)]
+    fn last_transfer(&self) -> Option<Instant> {
         None
     }
 

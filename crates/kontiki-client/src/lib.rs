@@ -42,7 +42,8 @@
 //!   remote/      an endpoint over gRPC: connection, shared stream, circuit breaker      (the node's own endpoint is in kontiki-server)
 //!   router/      locate (map_cache) -> choose (leaders, replicas) -> send -> retry -> again
 //!   endpoint/    the seam: what one node can be asked, and how it answers
-//!   dial  options
+//!   dial/        the network seam; tells a slow connection from a dead one
+//!   options
 //! ```
 //!
 //! **Invariant:** no clock but `tokio::time`, no randomness but one seeded generator, no socket but those of
@@ -67,6 +68,12 @@ pub use client::watch::{Update, Watch, WatchOptions};
 pub use client::writes::Deletion;
 pub use client::{Client, Seen};
 pub use dial::{Dial, TcpDial};
+#[doc(hidden)]
+pub use dial::{
+    activity::{Activity, unless_stalled},
+    connector::Connector,
+    monitor::{KeepAlive, Monitored},
+};
 pub use endpoint::cluster_change::{ClusterChange, Join, Joined};
 pub use endpoint::delivery::Delivery;
 pub use endpoint::status::{NodeStatus, PartitionStatus};

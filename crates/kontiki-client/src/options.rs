@@ -11,14 +11,15 @@ pub struct ClientOptions {
     /// The timeout of a whole call with all its retries; for a scan, of each page. Default 10 s. `Client::with_timeout`
     /// overrides it.
     pub timeout: Duration,
-    /// The timeout of one attempt; then the client tries another node. Default 2 s.
+    /// How long one attempt may go without progress; then the client tries another node. The time that data spends on a
+    /// slow network does not count, and large writes get more time to be replicated. Default 2 s.
     pub attempt_timeout: Duration,
-    /// The timeout of making a connection. Default 1 s.
+    /// How long an attempt waits for a connection. A slower connect continues, and serves a later attempt. Default 1 s.
     pub connect_timeout: Duration,
     /// The interval of HTTP/2 pings on every connection, also while it is idle. Nothing else detects a connection that
     /// has died silently. Default 1 s.
     pub keep_alive_interval: Duration,
-    /// A ping that is not answered for this long closes the connection. Default 1 s.
+    /// A ping that is not answered for this long closes the connection, unless other data arrives. Default 1 s.
     pub keep_alive_timeout: Duration,
     /// The longest wait before the first retry. It doubles with each retry, and the real wait is a random part of it.
     /// Default 10 ms.

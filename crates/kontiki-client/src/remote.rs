@@ -35,7 +35,7 @@ use kontiki_proto::v1::partitioning_client::PartitioningClient;
 use kontiki_proto::v1::pinned_client::PinnedClient;
 use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
-use kontiki_proto::{CALLER_METADATA, CLUSTER_METADATA, NODE_METADATA, error};
+use kontiki_proto::{ATTEMPT_METADATA, CALLER_METADATA, CLUSTER_METADATA, NODE_METADATA, error};
 use kontiki_types::limits::MESSAGE_BYTES_MAX;
 use kontiki_types::{CallError, ClusterId, NodeId, Reject, address};
 use parking_lot::Mutex;
@@ -49,9 +49,12 @@ use tower::service_fn;
 
 use self::breaker::{Breaker, Outcome};
 use self::pipeline::{Carried, Lane, Pipeline};
-use self::silence::{Heard, Silence};
+use self::silence::Silence;
 pub(crate) use self::unusable::Unusable;
 use self::wrong_server::Greeting;
+use crate::dial::activity::{Activity, unless_stalled};
+use crate::dial::connector::Connector;
+use crate::dial::monitor::{KeepAlive, Monitored};
 use crate::dial::{Dial, secured};
 use crate::endpoint::Contact;
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
@@ -97,6 +100,8 @@ pub struct Remote {
     known: KnownCluster,
     /// The encoded callers that each call names; empty: none.
     on_behalf: Bytes,
+    /// Until when transfers may extend a call beyond its timeout; `None`: they do not.
+    deadline: Option<Instant>,
 }
 
 /// The state that all calls to the node share.
@@ -220,32 +225,31 @@ impl Remote {
                 Reject::invalid(format!("address `{addr}` has no port; give it as host:port, such as 10.0.0.7:7601")).into()
             );
         }
-        let (dialed, heard): (Arc<str>, _) = (addr.into(), Heard::default());
-        let greeting = Greeting::default();
+        let (activity, greeting) = (Arc::<Activity>::default(), Greeting::default());
+        activity.enable_reports();
+        let keep_alive = KeepAlive::new(options.keep_alive_interval, options.keep_alive_timeout);
         let connector = service_fn({
-            let (dialed, heard, greeting) = (Arc::clone(&dialed), heard.clone(), greeting.clone());
+            let connector = Connector::new(dial, addr, options.connect_timeout);
+            let (activity, greeting) = (activity.clone(), greeting.clone());
             move |_: Uri| {
-                let (dialing, heard) = (dial.dial(dialed.to_string()), heard.clone());
-                let mut observe = greeting.observe();
-                let note = move |bytes: &[u8]| {
-                    observe(bytes);
-                    heard.note(bytes);
-                };
-                async move { Ok::<_, io::Error>(TokioIo::new(InspectReader::new(dialing.await?, note))) }
+                let (connector, activity, observe) = (connector.clone(), activity.clone(), greeting.observe());
+                async move {
+                    let monitored = Monitored::client(connector.connect().await?, activity, keep_alive);
+                    Ok::<_, io::Error>(TokioIo::new(InspectReader::new(monitored, observe)))
+                }
             }
         });
         let channel = Channel::builder(uri)
-            .connect_timeout(options.connect_timeout)
             .http2_keep_alive_interval(options.keep_alive_interval)
-            .keep_alive_timeout(options.keep_alive_timeout)
+            .keep_alive_timeout(KeepAlive::LIBRARY_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .connect_with_connector_lazy(connector);
-        let silence = Silence::new(heard, options.keep_alive_interval + options.keep_alive_timeout);
+        let silence = Silence::new(activity, options.keep_alive_interval + options.keep_alive_timeout);
         let breaker = Breaker::new(options.breaker_failures, options.breaker_open);
-        let node = Node { greeting, ..Node::new(dialed, None, channel, breaker, silence, Home::here()) };
-        Ok(Self { node: Arc::new(node), known: KnownCluster::default(), on_behalf: Bytes::new() })
+        let node = Node { greeting, ..Node::new(addr.into(), None, channel, breaker, silence, Home::here()) };
+        Ok(Self { node: Arc::new(node), known: KnownCluster::default(), on_behalf: Bytes::new(), deadline: None })
     }
 
     /// The same node, with knowledge of the cluster that it shares with others.
@@ -262,7 +266,14 @@ impl Remote {
     /// A request with its timeout, its callers and the metadata of [`Remote::addressed`].
     pub(crate) fn request<T>(&self, message: T, timeout: Duration) -> Request<T> {
         let mut request = self.addressed(message);
-        request.set_timeout(timeout);
+        if let Some(deadline) = self.deadline {
+            // gRPC's own timeout includes the time on the network, at both ends.
+            request.set_timeout(timeout.max(deadline.saturating_duration_since(Instant::now())));
+            let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1);
+            request.metadata_mut().insert(ATTEMPT_METADATA, timeout_ms.into());
+        } else {
+            request.set_timeout(timeout);
+        }
         if !self.on_behalf.is_empty() {
             request.metadata_mut().insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&self.on_behalf));
         }
@@ -297,20 +308,20 @@ impl Remote {
         // Pinned here, so that the future of the call holds it once.
         let call = pin!(async {
             let since = Instant::now();
-            let until = since + timeout;
+            let until = self.deadline.unwrap_or_else(|| since + timeout);
             let place = self.node.pipeline.enter();
             let mut question = question;
             if place.has_company {
                 let bytes = question.encoded_len() + self.on_behalf.len();
                 if let Some(lane) = self.lane().filter(|_| Lane::takes(bytes)) {
-                    match lane.carry(question, self.on_behalf.clone(), bytes, since, until).await {
+                    match lane.carry(question, self.on_behalf.clone(), bytes, since, (timeout, until)).await {
                         Carried::Sent(result) => return result,
                         Carried::Kept(kept) => question = kept,
                     }
                 }
             }
             // Boxed, so that the futures of calls over the stream, of which there are many, stay small.
-            Box::pin(self.ask_alone(question, until.saturating_duration_since(Instant::now()))).await
+            Box::pin(self.ask_alone(question, timeout.min(until.saturating_duration_since(Instant::now())))).await
         });
         self.call(timeout, applies, call).await
     }
@@ -367,13 +378,14 @@ impl Remote {
                 )),
             });
         }
-        let mut probe = Probe { node: &self.node, since, heard: silence.heard.count(), outcome: Outcome::Unknown };
-        match tokio::time::timeout(timeout, call).await {
-            Ok(Ok(response)) => {
+        let mut probe = Probe { node: &self.node, since, heard: silence.activity.reads(), outcome: Outcome::Unknown };
+        let last_transfer = || self.deadline.and(silence.activity.last_transfer());
+        match unless_stalled(timeout, self.deadline, last_transfer, call).await {
+            Some(Ok(response)) => {
                 probe.outcome = Outcome::Reached;
                 Ok(response)
             }
-            Ok(Err(status)) => {
+            Some(Err(status)) => {
                 let error = error::from_status(&status, applies);
                 // A node of another cluster answers: this one was not reached.
                 let replaced =
@@ -384,9 +396,18 @@ impl Remote {
                 }
                 Err(with_addr(addr, error))
             }
-            Err(_) if applies => Err(CallError::ambiguous(format!("{addr} did not answer within {timeout:?}"))),
-            Err(_) => Err(CallError::unavailable(format!("{addr} did not answer within {timeout:?}"))),
+            None if applies => Err(CallError::ambiguous(self.too_late(timeout))),
+            None => Err(CallError::unavailable(self.too_late(timeout))),
         }
+    }
+
+    /// Why a call has run out of time.
+    fn too_late(&self, timeout: Duration) -> String {
+        let Node { addr, silence, .. } = self.node.as_ref();
+        if silence.activity.last_transfer().is_some_and(|last| last.elapsed() < timeout / 2) {
+            return format!("data was still moving between here and {addr}; on a slow network, raise the timeout");
+        }
+        format!("{addr} did not answer within {timeout:?}")
     }
 }
 

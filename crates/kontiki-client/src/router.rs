@@ -50,6 +50,7 @@ use self::peers::Peers;
 use self::replaced::Replaced;
 use self::retry::{Action, Pace, decide, may_be_applied};
 use self::session::Sessions;
+use crate::dial::activity::unless_stalled;
 use crate::endpoint::{Answer, Endpoint};
 use crate::options::ClientOptions;
 
@@ -58,7 +59,7 @@ use crate::options::ClientOptions;
 const REDIRECTS_MAX: u32 = 3;
 /// Failures of one call to find a serving node before the map is refreshed: the nodes' addresses may have changed.
 const FAILURES_PER_REFRESH: u32 = 3;
-/// An endpoint answers within its timeout. One that does not is cut off this much later.
+/// An endpoint answers within its timeout, counted from the last transfer. One that does not is cut off this much later.
 const GRACE: Duration = Duration::from_millis(250);
 
 /// A stopping node hands its leaderships over; within this time the other nodes serve its partitions.
@@ -186,7 +187,7 @@ impl Router {
     /// The time that the next attempt gets; an error if the call's time is over.
     fn attempt_time(&self, call: &Call) -> Result<Duration, CallError> {
         let left = call.left();
-        let usual = if call.is_patient { left } else { left.min(self.attempt_timeout) };
+        let usual = if call.is_patient { left } else { left.min(self.attempt_timeout.saturating_add(call.allowance)) };
         if left.is_zero() { Err(call.expired()) } else { Ok(usual.min(call.attempt_max)) }
     }
 
@@ -250,14 +251,24 @@ impl Router {
         applies: bool,
         send: impl FnOnce(Duration) -> Answer<T>,
     ) -> Result<Result<T, Next>, CallError> {
-        let time = self.attempt_time(call)?;
+        let mut time = self.attempt_time(call)?;
+        if call.attempts > 0 {
+            time = time.saturating_mul(call.escalation_at(target.node)).min(call.left()).min(call.attempt_max);
+        }
         call.attempts += 1;
-        match limited(time, send(time), applies).await {
+        let since = Instant::now();
+        match limited(call, target.endpoint.as_ref(), time, send(time), applies).await {
             Ok(answer) => {
                 self.succeeded(call, target, aim);
                 Ok(Ok(answer))
             }
-            Err(error) => self.after(call, target, error, applies).await.map(Err),
+            Err(error) => {
+                // The node gives up slightly before the client does.
+                if since.elapsed() >= time * 9 / 10 {
+                    call.note_timed_out(target.node);
+                }
+                self.after(call, target, error, applies).await.map(Err)
+            }
         }
     }
 
@@ -396,11 +407,17 @@ enum Next {
     NewSession(SessionId),
 }
 
-/// Awaits an endpoint's answer, but not much longer than `time`.
-async fn limited<T>(time: Duration, answer: impl Future<Output = Result<T, CallError>>, applies: bool) -> Result<T, CallError> {
-    match tokio::time::timeout(time + GRACE, answer).await {
-        Ok(result) => result,
-        Err(_) if applies => Err(CallError::ambiguous(format!("the node did not answer within {time:?}"))),
-        Err(_) => Err(CallError::unavailable(format!("the node did not answer within {time:?}"))),
+/// Awaits an endpoint's answer, but not much longer than `time` without a transfer, nor much beyond the call's deadline.
+async fn limited<T>(
+    call: &Call,
+    endpoint: &dyn Endpoint,
+    time: Duration,
+    answer: Answer<T>,
+    applies: bool,
+) -> Result<T, CallError> {
+    match unless_stalled(time + GRACE, Some(call.deadline + GRACE), || endpoint.last_transfer(), answer).await {
+        Some(result) => result,
+        None if applies => Err(CallError::ambiguous(format!("the node did not answer within {time:?}"))),
+        None => Err(CallError::unavailable(format!("the node did not answer within {time:?}"))),
     }
 }

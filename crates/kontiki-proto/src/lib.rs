@@ -21,6 +21,10 @@ pub const NODE_METADATA: &str = "kontiki-node";
 /// Metadata with the callers on whose behalf a node makes a call: an encoded `kontiki_types::access::OnBehalf`.
 pub const CALLER_METADATA: &str = "kontiki-caller-bin";
 
+/// Metadata with the time, in milliseconds, that a node may work on a request once it has received all of it.
+/// `grpc-timeout` also covers the time on the network. A node sends progress reports to a client that sets it.
+pub const ATTEMPT_METADATA: &str = "kontiki-attempt-ms";
+
 pub mod codec;
 pub mod convert;
 pub mod error;

@@ -14,7 +14,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, Stream, StreamExt, TryFutureExt};
 use hyper_util::rt::TokioIo;
-use kontiki_client::Dial;
+use kontiki_client::{Activity, Connector, Dial, KeepAlive, Monitored, unless_stalled};
 use kontiki_proto::v1::peer_client::PeerClient;
 use kontiki_proto::{convert, v1};
 use kontiki_raft::{Envelope, Refusal, Transport, TransportError};
@@ -33,7 +33,7 @@ use kontiki_types::{ClusterId, Descriptor, NodeId, PartitionId, ReplicaId, Store
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::Sender;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::io::InspectReader;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -50,24 +50,25 @@ use line::Line;
 
 /// Calls, or answers to them, in one message between nodes: each has some hundred bytes. More are refused.
 pub(crate) const PACKED_MAX: usize = 1024;
-/// An HTTP/2 ping goes out this often, also while the connection is idle: a peer that vanished without a word is found
-/// by nothing else. Well under an election.
-pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
-/// A ping not answered for this long closes the connection. Longer than the interval, so that a busy machine is not
-/// taken for a dead one.
-pub(crate) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// An HTTP/2 ping goes out twice a second, also on an idle connection: nothing else finds a peer that has vanished. The
+/// timeout is longer than the interval, so that a busy machine is not taken for a dead one.
+pub(crate) const KEEP_ALIVE: KeepAlive = KeepAlive::new(Duration::from_millis(500), Duration::from_millis(1500));
 /// Bytes of one stream that may be under way unread: several of the largest appends.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// Bytes of one connection that may be under way unread: one slow stream must not use up what the others need.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 /// A peer that does not take a connection within this is as good as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Transfers extend the wait for the rules at most to this. They may be those of other calls on the same connection.
+const RULES_WITHIN_MAX: Duration = Duration::from_secs(60);
 
 /// The channels to the other nodes.
 pub(crate) struct Peers {
     map: Arc<MapCopy>,
     dial: Arc<dyn Dial>,
-    channels: Mutex<HashMap<(NodeId, Lane), (String, Channel)>>,
+    channels: Mutex<HashMap<(NodeId, Lane), (String, Channel, Arc<Activity>)>>,
+    /// The connection on which each node has last sent a part of a snapshot here.
+    snapshots_from: Mutex<HashMap<NodeId, Weak<Activity>>>,
     /// The stream of calls to each node, with the address that it goes to.
     lines: Mutex<HashMap<NodeId, (String, Arc<Line>)>>,
     /// The node's own: a caller may come from another one, and connections must not end with that.
@@ -117,7 +118,7 @@ impl Peers {
     /// No channel yet. To be called on the node's runtime.
     pub(crate) fn new(map: Arc<MapCopy>, dial: Arc<dyn Dial>, ended: Sender<NodeId>) -> Self {
         let (channels, lines, runtime) = (Mutex::default(), Mutex::default(), Handle::current());
-        Self { map, dial, channels, lines, runtime, unreachable: Unreachable::default(), ended }
+        Self { map, dial, channels, snapshots_from: Mutex::default(), lines, runtime, unreachable: Unreachable::default(), ended }
     }
 
     fn addr(&self, to: NodeId) -> Result<String, TransportError> {
@@ -154,14 +155,26 @@ impl Peers {
         let addr = self.addr(to)?;
         let _entered = self.runtime.enter();
         let mut channels = self.channels.lock();
-        let known = channels.get(&(to, lane)).filter(|(known, _)| *known == addr);
-        if let Some((_, channel)) = known {
+        let known = channels.get(&(to, lane)).filter(|(known, ..)| *known == addr);
+        if let Some((_, channel, _)) = known {
             return Ok(channel.clone());
         }
-        let channel = channel(&addr, self.dial.clone(), (to, self.ended.clone()))
+        let activity = Arc::<Activity>::default();
+        activity.enable_reports();
+        let channel = channel(&addr, self.dial.clone(), activity.clone(), (to, self.ended.clone()))
             .map_err(|error| unreachable(format!("address {addr}: {error}")))?;
-        channels.insert((to, lane), (addr, channel.clone()));
+        channels.insert((to, lane), (addr, channel.clone(), activity));
         Ok(channel)
+    }
+
+    /// The activity on a channel that has been made.
+    fn activity(&self, to: NodeId, lane: Lane) -> Arc<Activity> {
+        self.channels.lock().get(&(to, lane)).map(|(.., activity)| activity.clone()).unwrap_or_default()
+    }
+
+    /// Notes the connection on which a node sends a snapshot here.
+    pub(crate) fn note_snapshot_from(&self, from: NodeId, activity: &Arc<Activity>) {
+        self.snapshots_from.lock().insert(from, Arc::downgrade(activity));
     }
 }
 
@@ -215,7 +228,10 @@ impl Peers {
         within: Duration,
     ) -> Result<Bytes, TransportError> {
         let message = v1::RulesRequest { cluster_id: Bytes::copy_from_slice(&own.cluster.0), known_version };
-        Ok(answer(to, within, self.client(to, Lane::Calls)?.rules(message)).await?.rules)
+        let (mut client, activity) = (self.client(to, Lane::Calls)?, self.activity(to, Lane::Calls));
+        let deadline = Some(Instant::now() + RULES_WITHIN_MAX);
+        let answer = unless_stalled(within, deadline, || activity.last_transfer(), client.rules(message)).await;
+        Ok(answer.ok_or_else(|| late(to, within))?.map_err(|status| refusal(to, &status))?.into_inner().rules)
     }
 
     /// Has the leader of the system partition write an audit row.
@@ -239,8 +255,12 @@ async fn answer<T>(
 ) -> Result<T, TransportError> {
     match timeout(within, call).await {
         Ok(answer) => answer.map(Response::into_inner).map_err(|status| refusal(to, &status)),
-        Err(_) => Err(TransportError::Timeout(format!("{to} did not answer within {} ms", within.as_millis()))),
+        Err(_) => Err(late(to, within)),
     }
+}
+
+fn late(to: NodeId, within: Duration) -> TransportError {
+    TransportError::Timeout(format!("{to} did not answer within {} ms", within.as_millis()))
 }
 
 /// Lives as long as a connection to a node, and tells of its end.
@@ -257,19 +277,23 @@ impl Drop for Connected {
 }
 
 /// A channel that connects when it is first used, and again after it broke. Each end of a connection is told.
-fn channel(addr: &str, dial: Arc<dyn Dial>, (to, ended): (NodeId, Sender<NodeId>)) -> Result<Channel, tonic::transport::Error> {
+fn channel(
+    addr: &str,
+    dial: Arc<dyn Dial>,
+    activity: Arc<Activity>,
+    (to, ended): (NodeId, Sender<NodeId>),
+) -> Result<Channel, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .http2_keep_alive_interval(KEEP_ALIVE.interval)
+        .keep_alive_timeout(KeepAlive::LIBRARY_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-    let addr = addr.to_owned();
+    let connector = Connector::new(dial, addr, CONNECT_TIMEOUT);
     let connector = tower::service_fn(move |_: http::Uri| {
-        let (dialling, ended) = (dial.dial(addr.clone()), ended.clone());
+        let (connector, activity, ended) = (connector.clone(), activity.clone(), ended.clone());
         async move {
-            let connection = dialling.await?;
+            let connection = Monitored::client(connector.connect().await?, activity, KEEP_ALIVE);
             let connected = Connected { to, ended };
             // The adapter does not read the data: it only keeps a value alive as long as the connection.
             Ok::<_, std::io::Error>(TokioIo::new(InspectReader::new(connection, move |_: &[u8]| {
@@ -289,7 +313,7 @@ impl Transport for Peers {
         async move {
             let result = match timeout(deadline, answer?).await {
                 Ok(result) => result,
-                Err(_) => Err(TransportError::Timeout(format!("{to} did not answer within {} ms", deadline.as_millis()))),
+                Err(_) => Err(late(to, deadline)),
             };
             unreachable.note(to, Lane::Messages, &result);
             result
@@ -305,7 +329,7 @@ impl Transport for Peers {
     ) -> BoxFuture<'static, Result<Answers, TransportError>> {
         let client = self.client(to, Lane::Entries);
         let opening = async move { client?.append(Upward(messages)).await.map_err(|status| refusal(to, &status)) };
-        opened(to, opening, deadline).boxed()
+        opened(to, opening, deadline, self.activity(to, Lane::Entries)).boxed()
     }
 
     fn snapshot(
@@ -316,7 +340,7 @@ impl Transport for Peers {
     ) -> BoxFuture<'static, Result<Answers, TransportError>> {
         let client = self.client(to, Lane::Snapshots);
         let opening = async move { client?.snapshot(Upward(messages)).await.map_err(|status| refusal(to, &status)) };
-        let (opened, unreachable) = (opened(to, opening, deadline), self.unreachable.clone());
+        let (opened, unreachable) = (opened(to, opening, deadline, self.activity(to, Lane::Snapshots)), self.unreachable.clone());
         async move {
             let result = opened.await;
             unreachable.note(to, Lane::Snapshots, &result);
@@ -324,16 +348,22 @@ impl Transport for Peers {
         }
         .boxed()
     }
+
+    fn last_snapshot_transfer(&self, peer: NodeId) -> Option<Instant> {
+        let incoming = self.snapshots_from.lock().get(&peer).and_then(Weak::upgrade);
+        incoming.and_then(|incoming| incoming.last_transfer()).max(self.activity(peer, Lane::Snapshots).last_transfer())
+    }
 }
 
-/// Waits for a stream to be opened, and hands on what it answers.
+/// Waits for a stream to be opened, and hands on what it answers. The request may wait behind the data of other streams.
 async fn opened(
     to: NodeId,
     opening: impl Future<Output = Result<Response<Streaming<v1::Envelope>>, TransportError>>,
     deadline: Duration,
+    activity: Arc<Activity>,
 ) -> Result<Answers, TransportError> {
-    let late = |_| TransportError::Unreachable(format!("{to} opened no stream within {} ms", deadline.as_millis()));
-    let answers = timeout(deadline, opening).await.map_err(late)??.into_inner();
+    let late = || TransportError::Unreachable(format!("{to} opened no stream within {} ms", deadline.as_millis()));
+    let answers = unless_stalled(deadline, None, || activity.last_transfer(), opening).await.ok_or_else(late)??.into_inner();
     Ok(answers.map(move |answer| answer.map_err(|status| refusal(to, &status)).and_then(from_wire)).boxed())
 }
 

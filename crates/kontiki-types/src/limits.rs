@@ -37,6 +37,12 @@ pub const PREPARED_MAX: usize = 1024;
 pub const PREPARED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A leader has a transaction aborted that holds locks for this long, in ms: about one election.
 pub const LOCK_PATIENCE_MS: u64 = 1000;
+/// A write gets one more second for each this many bytes before it is retried: it may be replicated over a link of
+/// 2 Mbit/s, and a retry would only add a second copy to the queue.
+pub const SLOW_LINK_BYTES_PER_SECOND: usize = 256 * 1024;
+/// How long a node keeps the connection of a client that answers no pings. Other gRPC servers wait 20 s, which garbage
+/// collections, throttled containers and proxies rely on.
+pub const CLIENT_SILENCE_MS_MAX: u64 = 30_000;
 /// Users of a cluster: every node holds them all.
 pub const USERS_MAX: usize = 4096;
 /// Bytes of all users with their keys and grants: nodes send them to each other in one message.
@@ -215,6 +221,11 @@ pub const PINNED_LEASED_MAX: usize = 4 * 1024 * 1024;
 pub const PINNED_LEASED_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// Bytes of the URLs of one member of a pinned namespace: all members are one record.
 pub const PINNED_MEMBER_BYTES_MAX: usize = 4096;
+
+/// The additional time for replicating a write of this size, in whole seconds: none for most writes.
+pub fn replication_allowance(size_bytes: usize) -> std::time::Duration {
+    std::time::Duration::from_secs((size_bytes / SLOW_LINK_BYTES_PER_SECOND) as u64)
+}
 
 /// Refuses a size above its limit. `what` names it with its unit.
 pub fn at_most(what: &str, actual: usize, limit: usize) -> Result<(), Reject> {

@@ -71,6 +71,8 @@ fn constants() -> BTreeMap<&'static str, u64> {
         ("PREPARED_MAX", limits::PREPARED_MAX as u64),
         ("PREPARED_BYTES_MAX", limits::PREPARED_BYTES_MAX as u64),
         ("LOCK_PATIENCE_MS", limits::LOCK_PATIENCE_MS),
+        ("SLOW_LINK_BYTES_PER_SECOND", limits::SLOW_LINK_BYTES_PER_SECOND as u64),
+        ("CLIENT_SILENCE_MS_MAX", limits::CLIENT_SILENCE_MS_MAX),
         ("TTL_MS_MIN", limits::TTL_MS_MIN),
         ("TTL_MS_MAX", limits::TTL_MS_MAX),
         ("LEASES_MAX", limits::LEASES_MAX as u64),

@@ -37,8 +37,41 @@ const SAVE_EVERY: Duration = Duration::from_millis(500);
 /// Between two tries of a row, beside the client's own waits.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// A row under way: its key, its place, and what came of it.
-type Flight = JoinHandle<(Line, Result<(), Error>)>;
+/// The bytes that may be in flight at first, and at least: about a second of a slow link.
+const WINDOW_BYTES_MIN: usize = 64 * 1024;
+/// A put that takes longer than this shrinks the window, and a faster one grows it.
+const PUT_TIME_TARGET: Duration = Duration::from_secs(1);
+
+/// A row under way: its key, its place, what came of it, and how long that took.
+type Flight = JoinHandle<(Line, Result<(), Error>, Duration)>;
+
+/// Bounds the bytes in flight by what the network carries in about a second. Too many large rows would share a slow
+/// link until every one of them had timed out.
+struct ByteWindow {
+    in_flight: usize,
+    limit: usize,
+}
+
+impl ByteWindow {
+    fn size_of(line: &Line) -> usize {
+        line.key.len() + line.value.len()
+    }
+
+    /// One row is always admitted, whatever its size.
+    fn admits(&self, line: &Line) -> bool {
+        self.in_flight == 0 || self.in_flight + Self::size_of(line) <= self.limit
+    }
+
+    fn acknowledge(&mut self, line: &Line, took: Duration) {
+        let size = Self::size_of(line);
+        if took > PUT_TIME_TARGET {
+            self.limit = self.limit.saturating_sub(size).max(WINDOW_BYTES_MIN);
+        } else if self.in_flight * 2 >= self.limit {
+            self.limit += size;
+        }
+        self.in_flight -= size;
+    }
+}
 
 /// What is known of an import while it runs.
 struct Progress {
@@ -197,15 +230,18 @@ where
     let mut stop = std::pin::pin!(stop);
     let mut flights: FuturesOrdered<Flight> = FuturesOrdered::new();
     let mut keys = HashSet::new();
+    let mut bytes = ByteWindow { in_flight: 0, limit: WINDOW_BYTES_MIN };
     let mut held: Option<Line> = None;
     let (mut reading, mut stopped) = (true, false);
     // A bad line is told only after the rows before it are acknowledged.
     let mut bad_line = None;
     while reading || held.is_some() || !flights.is_empty() {
-        if let Some(line) = held.take_if(|line| flights.len() < window && !keys.contains(&line.key)) {
+        if let Some(line) = held.take_if(|line| flights.len() < window && bytes.admits(line) && !keys.contains(&line.key)) {
             keys.insert(line.key.clone());
             let putting = put(Kept { key: line.key.clone(), value: line.value.clone(), ttl_ms: line.ttl_ms });
-            flights.push_back(tokio::spawn(async move { (line, putting.await) }));
+            bytes.in_flight += ByteWindow::size_of(&line);
+            let since = Instant::now();
+            flights.push_back(tokio::spawn(async move { (line, putting.await, since.elapsed()) }));
             continue;
         }
         tokio::select! {
@@ -215,10 +251,11 @@ where
                 held = None;
             }
             Some(flown) = flights.next(), if !flights.is_empty() => {
-                let (line, result) = flown.map_err(|error| Failure::internal(format!("a put did not end: {error}")))?;
+                let (line, result, took) = flown.map_err(|error| Failure::internal(format!("a put did not end: {error}")))?;
                 let key = || crate::encoding::Encoding::Text.show(&line.key);
                 result.map_err(|error| Failure { message: format!("line {} (key `{}`): {error}", line.after.lines, key()), ..Failure::from(error) })?;
                 keys.remove(&line.key);
+                bytes.acknowledge(&line, took);
                 progress.acknowledge(line.after);
             }
             line = lines.next(), if reading && held.is_none() => match line {

@@ -344,11 +344,19 @@ impl Endpoint for Remote {
         }
         let through = || {
             let addr = format!("{node} through {}", this.addr).into();
-            let silence = Silence::new(this.silence.heard.clone(), this.silence.lasts_max);
+            let silence = Silence::new(this.silence.activity.clone(), this.silence.lasts_max);
             Arc::new(Node::new(addr, Some(node), this.channel.clone(), this.breaker.lock().another(), silence, this.home.clone()))
         };
         let node = this.onward.lock().entry(node).or_insert_with(through).clone();
         Some(Arc::new(Self { node, ..self.clone() }))
+    }
+
+    fn extensible_until(&self, deadline: Instant) -> Option<Arc<dyn Endpoint>> {
+        Some(Arc::new(Self { deadline: Some(deadline), ..self.clone() }))
+    }
+
+    fn last_transfer(&self) -> Option<Instant> {
+        self.node.silence.activity.last_transfer()
     }
 
     fn is_reachable(&self) -> bool {

@@ -196,6 +196,7 @@ struct Waiting {
     on_behalf: Bytes,
     bytes: usize,
     since: Instant,
+    timeout: Duration,
     until: Instant,
     answer: oneshot::Sender<Carried>,
 }
@@ -231,8 +232,10 @@ impl State {
     fn pack(&mut self, now: Instant) -> v1::StreamRequest {
         let mut pack = Pack::default();
         while self.may_send() && self.waiting.front().is_some_and(|next| pack.has_room_for(next.bytes)) {
-            let Some(Waiting { id, question, on_behalf, bytes, until, answer, .. }) = self.waiting.pop_front() else { break };
-            let left_ms = until.saturating_duration_since(now).as_millis();
+            let Some(Waiting { id, question, on_behalf, bytes, timeout, until, answer, .. }) = self.waiting.pop_front() else {
+                break;
+            };
+            let left_ms = timeout.min(until.saturating_duration_since(now)).as_millis();
             let timeout_ms = u32::try_from(left_ms).unwrap_or(u32::MAX).max(1);
             pack.add(v1::StreamCall { id, timeout_ms, request: Some(question), on_behalf }, bytes);
             self.in_flight.insert(id, InFlight { bytes, answer });
@@ -283,14 +286,14 @@ impl Lane {
     }
 
     /// Sends a call of `bytes` with the others, and waits for its answer. The caller made it at `since`, and waits
-    /// until `until`.
+    /// at most until `until`. The node may work on it for `timeout`.
     pub(super) async fn carry(
         &self,
         question: Question,
         on_behalf: Bytes,
         bytes: usize,
         since: Instant,
-        until: Instant,
+        (timeout, until): (Duration, Instant),
     ) -> Carried {
         let (answer, carried) = oneshot::channel();
         let (id, sender) = {
@@ -307,7 +310,7 @@ impl Lane {
             state.last += 1;
             state.bytes += bytes;
             let id = state.last;
-            state.waiting.push_back(Waiting { id, question, on_behalf, bytes, since, until, answer });
+            state.waiting.push_back(Waiting { id, question, on_behalf, bytes, since, timeout, until, answer });
             (id, if state.may_send() { state.sender.take() } else { None })
         };
         if let Some(sender) = sender {

@@ -21,6 +21,10 @@ pub(crate) struct Call {
     pub(super) attempt_max: Duration,
     /// Whether an attempt may take longer than the client's own time for one: its work has no bound.
     pub(super) is_patient: bool,
+    /// What each attempt gets in addition, so that a large write can be replicated over slow links.
+    pub(super) allowance: Duration,
+    /// The last node at which an attempt has used up its time, and how many attempts have done so there.
+    timed_out: Option<(NodeId, u32)>,
     /// The callers whose rights count, if not the client's own.
     pub(super) on_behalf: Option<Arc<OnBehalf>>,
     /// Attempts made so far.
@@ -47,6 +51,8 @@ impl Call {
             deadline: Instant::now() + timeout,
             attempt_max: timeout,
             is_patient: false,
+            allowance: Duration::ZERO,
+            timed_out: None,
             on_behalf: None,
             attempts: 0,
             pauses: 0,
@@ -71,8 +77,30 @@ impl Call {
 
     /// An endpoint as this call has to use it.
     pub(super) fn through(&self, endpoint: Arc<dyn Endpoint>) -> Result<Arc<dyn Endpoint>, CallError> {
+        let endpoint = self.extensible(endpoint);
         let Some(callers) = &self.on_behalf else { return Ok(endpoint) };
         endpoint.on_behalf(callers).ok_or_else(|| CallError::unavailable("the node takes no calls on behalf of others"))
+    }
+
+    /// An endpoint whose attempts continue while data moves, until the deadline of this call.
+    pub(super) fn extensible(&self, endpoint: Arc<dyn Endpoint>) -> Arc<dyn Endpoint> {
+        endpoint.extensible_until(self.deadline).unwrap_or(endpoint)
+    }
+
+    /// Notes that an attempt at a node has used up its time.
+    pub(super) fn note_timed_out(&mut self, node: NodeId) {
+        self.timed_out = Some((node, self.timeouts_at(node) + 1));
+    }
+
+    fn timeouts_at(&self, node: NodeId) -> u32 {
+        self.timed_out.filter(|(last, _)| *last == node).map_or(0, |(_, count)| count)
+    }
+
+    /// The factor on the time of an attempt at a node. A leader that needs longer than an attempt, because its links
+    /// to the followers are slow, would never finish if every retry were as short. A small request gets one more usual
+    /// attempt first: it is cheap to repeat, and its leader is more likely to be failing than slow.
+    pub(super) fn escalation_at(&self, node: NodeId) -> u32 {
+        1 << self.timeouts_at(node).saturating_sub(self.allowance.is_zero().into()).min(16)
     }
 
     /// A call that is a part of this one, and ends with it.

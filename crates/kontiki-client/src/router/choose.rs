@@ -109,9 +109,9 @@ impl Router {
         };
         let deadline = Instant::now() + self.attempt_time(call)?;
         let ask = |endpoint: &Arc<dyn Endpoint>| {
-            let left = deadline.saturating_duration_since(Instant::now());
+            let (endpoint, left) = (endpoint.clone(), deadline.saturating_duration_since(Instant::now()));
             let answer = call.through(endpoint.clone()).map(|endpoint| send(endpoint.as_ref(), left));
-            async move { limited(left, answer?, false).await }
+            async move { limited(call, endpoint.as_ref(), left, answer?, false).await }
         };
         if self.peers.local().is_some() {
             // A node gives up another that it does not reach itself, also if a third one does.

@@ -32,8 +32,8 @@ impl Router {
         let (count, mut untrusted) = (everyone.len(), Vec::new());
         let mut wrong = Vec::new();
         for endpoint in everyone {
-            let time = self.attempt_time(call)?;
-            match limited(time, endpoint.map(time), false).await {
+            let (time, endpoint) = (self.attempt_time(call)?, call.extensible(endpoint));
+            match limited(call, endpoint.as_ref(), time, endpoint.map(time), false).await {
                 Ok(map) if map.partitions.is_empty() => {
                     last = CallError::unavailable("the cluster has no partitions yet: it is being created");
                 }

@@ -108,6 +108,7 @@ impl Router {
     /// Applies a step. `StaleEpoch` if the partition's bounds are not those of the route any more. `Ambiguous` if a
     /// `Commit` may have been applied.
     pub(crate) async fn step(&self, route: Route, step: &TxnStep, waits: bool, mut call: Call) -> Result<StepReply, CallError> {
+        call.allowance = limits::replication_allowance(step.size_bytes());
         loop {
             let (target, ()) =
                 self.target(&mut call, Aim::Leader, |map| place_of_route(map, route)).await.map_err(Failure::into_call)?;

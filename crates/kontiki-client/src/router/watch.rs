@@ -6,9 +6,10 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use kontiki_types::watch::Subscription;
 use kontiki_types::{CallError, PartitionId, PartitionMap, ReadLevel, Reject, Version};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::{Aim, Call, Failure, Place, Router, Target};
+use crate::dial::activity::unless_stalled;
 use crate::endpoint::Answers;
 use crate::endpoint::delivery::Delivery;
 
@@ -58,8 +59,11 @@ impl Router {
             let mut call = match follower.open.as_mut() {
                 None => call(),
                 Some((target, deliveries)) => {
-                    let error = match timeout(SILENT_AFTER, deliveries.next()).await {
-                        Ok(Some(Ok(delivery))) => {
+                    // On a slow link a delivery may wait behind other data, or take long itself.
+                    let (deadline, last_transfer) = (Some(call().deadline), || target.endpoint.last_transfer());
+                    let next = unless_stalled(SILENT_AFTER, deadline, last_transfer, deliveries.next()).await;
+                    let error = match next.flatten() {
+                        Some(Ok(delivery)) => {
                             let partition = target.partition;
                             if follower.note(&delivery)
                                 && let Some((_, deliveries)) = &mut follower.open
@@ -69,8 +73,8 @@ impl Router {
                             }
                             return Ok((partition, delivery));
                         }
-                        Ok(Some(Err(error))) => error,
-                        Ok(None) | Err(_) => CallError::unavailable(format!("the replica has told nothing for {SILENT_AFTER:?}")),
+                        Some(Err(error)) => error,
+                        None => CallError::unavailable(format!("the replica has told nothing for {SILENT_AFTER:?}")),
                     };
                     let mut call = call();
                     if let Some((target, _)) = follower.open.take() {

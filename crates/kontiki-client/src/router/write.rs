@@ -41,6 +41,7 @@ impl Router {
     /// `seen`: the highest version that the client has seen.
     pub(crate) async fn write(&self, mut txn: Txn, seen: Version, extent: Extent, mut call: Call) -> Result<Written, Failure> {
         limits::check_txn(&txn).map_err(CallError::from)?;
+        call.allowance = limits::replication_allowance(txn.size_bytes());
         if txn.ops().any(|op| op.level() == Level::LEASES) {
             Box::pin(self.await_leases(&mut call)).await?;
         }
@@ -105,7 +106,8 @@ impl Router {
         namespace: NamespaceId,
         time: Duration,
     ) -> Result<Ticket, CallError> {
-        let open = async || limited(time, target.endpoint.open_session(target.route, time), false).await;
+        let open =
+            async || limited(call, target.endpoint.as_ref(), time, target.endpoint.open_session(target.route, time), false).await;
         let begin = self.sessions.begin((target.partition, namespace), open);
         match tokio::time::timeout_at(call.deadline, begin).await {
             Ok(ticket) => ticket,

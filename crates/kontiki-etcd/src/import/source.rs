@@ -6,10 +6,10 @@ use std::time::Duration;
 use http::Uri;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
-use kontiki_client::{Certificates, Credentials, Dial};
+use kontiki_client::{Activity, Certificates, Credentials, Dial, KeepAlive, Monitored, unless_stalled};
 use kontiki_types::{Error, ErrorKind};
 use prost::Message;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tonic::client::Grpc;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
@@ -18,13 +18,15 @@ use tonic_prost::ProstCodec;
 
 use crate::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 
-/// One attempt: a page of some MiB over a slow network.
+/// One attempt may go this long without a transfer.
 const ATTEMPT_WITHIN: Duration = Duration::from_secs(30);
 /// All attempts of a call: etcd has elected a leader by then.
 const CALL_WITHIN: Duration = Duration::from_secs(5);
 const AGAIN_AFTER: Duration = Duration::from_millis(250);
 /// Between two pings: etcd ends the connection of a client that sends them more often than each 5 s.
 const PING_EVERY: Duration = Duration::from_secs(10);
+/// How long a silent etcd has to answer a ping: the default of gRPC.
+const PING_WITHIN: Duration = Duration::from_secs(20);
 
 /// How an etcd is reached.
 #[derive(Clone, Default)]
@@ -44,9 +46,15 @@ pub struct Source {
     channels: Vec<(String, Channel)>,
     user: Option<(String, String)>,
     token: Option<AsciiMetadataValue>,
+    activity: Arc<Activity>,
 }
 
-fn channel(dial: &Arc<dyn Dial>, endpoint: &str, certificates: Option<&Certificates>) -> Result<Channel, Error> {
+fn channel(
+    dial: &Arc<dyn Dial>,
+    endpoint: &str,
+    certificates: Option<&Certificates>,
+    activity: Arc<Activity>,
+) -> Result<Channel, Error> {
     let wrong = |why: &str| Error::new(ErrorKind::Config, format!("the etcd at `{endpoint}` {why}"));
     let url = endpoint.trim().trim_end_matches('/');
     let (scheme, addr) = url.split_once("://").unwrap_or(("", url));
@@ -66,13 +74,18 @@ fn channel(dial: &Arc<dyn Dial>, endpoint: &str, certificates: Option<&Certifica
     let (dial, addr) = (dial.clone(), addr.to_owned());
     let connector = tower::service_fn(move |_: Uri| {
         let (dialling, guard, addr) = (dial.dial(addr.clone()), guard.clone(), addr.clone());
+        let (activity, keep_alive) = (activity.clone(), KeepAlive::new(PING_EVERY, PING_WITHIN));
         async move {
             let io = dialling.await?;
-            Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io }))
+            let io = if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io };
+            Ok::<_, std::io::Error>(TokioIo::new(Monitored::client(io, activity, keep_alive)))
         }
     });
-    let endpoint =
-        Channel::builder(uri).connect_timeout(CALL_WITHIN).http2_keep_alive_interval(PING_EVERY).http2_adaptive_window(true);
+    let endpoint = Channel::builder(uri)
+        .connect_timeout(CALL_WITHIN)
+        .http2_keep_alive_interval(PING_EVERY)
+        .keep_alive_timeout(KeepAlive::LIBRARY_TIMEOUT)
+        .http2_adaptive_window(true);
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 
@@ -84,12 +97,14 @@ pub(super) fn passes(status: &Status) -> bool {
 impl Source {
     /// Connects with the first call.
     pub fn new(dial: &Arc<dyn Dial>, options: SourceOptions) -> Result<Self, Error> {
-        let one = |endpoint: &String| Ok((endpoint.clone(), channel(dial, endpoint, options.certificates.as_ref())?));
+        let activity = Arc::<Activity>::default();
+        let one =
+            |endpoint: &String| Ok((endpoint.clone(), channel(dial, endpoint, options.certificates.as_ref(), activity.clone())?));
         let channels = options.endpoints.iter().map(one).collect::<Result<Vec<_>, Error>>()?;
         if channels.is_empty() {
             return Err(Error::new(ErrorKind::Config, "no etcd is named; give its URL, such as http://127.0.0.1:2379"));
         }
-        Ok(Self { channels, user: options.user, token: None })
+        Ok(Self { channels, user: options.user, token: None, activity })
     }
 
     /// The error for the person who imports.
@@ -128,9 +143,9 @@ impl Source {
     {
         let answer =
             async { self.stream(method, request).await?.message().await?.ok_or_else(|| Status::unavailable("no answer")) };
-        timeout(ATTEMPT_WITHIN, answer)
+        unless_stalled(ATTEMPT_WITHIN, None, || self.activity.last_transfer(), answer)
             .await
-            .unwrap_or_else(|_| Err(Status::unavailable(format!("no answer within {ATTEMPT_WITHIN:?}"))))
+            .unwrap_or_else(|| Err(Status::unavailable(format!("no answer within {ATTEMPT_WITHIN:?}"))))
     }
 
     /// Makes a call, at one endpoint after the other, with a new token if it needs one.

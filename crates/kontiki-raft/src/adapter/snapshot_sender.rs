@@ -12,7 +12,6 @@ use kontiki_types::Fault;
 use openraft::errors::{ReplicationClosed, StreamingError, Unreachable};
 use openraft::raft::SnapshotResponse;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
 
 use crate::adapter::network::Peer;
 use crate::base::codec::kind;
@@ -21,7 +20,7 @@ use crate::base::type_config::{TypeConfig, Vote};
 use crate::log::exec::{Exec, run_blocking};
 use crate::snapshot::registry::{ChunkStart, Outgoing, Pin};
 use crate::snapshot::wire::{Down, Up, chunk_crc};
-use crate::snapshot::{Shared, WINDOW_CHUNKS, count};
+use crate::snapshot::{Shared, WINDOW_CHUNKS, count, while_progressing};
 
 /// Time to open the stream, connection included.
 const SETUP: Duration = Duration::from_secs(1);
@@ -193,7 +192,7 @@ impl Attempt<'_> {
 
     async fn send(&self, line: &mut Line, message: &Up, attachments: Vec<Bytes>) -> Result<(), TransportError> {
         let envelope = self.peer.envelope(kind::SNAPSHOT, message.encode(), attachments);
-        match timeout(line.patience, line.out.send(envelope)).await {
+        match while_progressing(self.peer.transport.as_ref(), self.peer.to_node, line.patience, line.out.send(envelope)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(self.broken("the stream ended")),
             Err(_) => Err(self.broken("nothing was taken in time")),
@@ -201,7 +200,7 @@ impl Attempt<'_> {
     }
 
     async fn answer(&self, line: &mut Line) -> Result<Down, TransportError> {
-        match timeout(line.patience, line.answers.next()).await {
+        match while_progressing(self.peer.transport.as_ref(), self.peer.to_node, line.patience, line.answers.next()).await {
             Ok(Some(answer)) => Down::decode(&self.peer.checked(answer)?.payload),
             Ok(None) => Err(self.broken("the stream ended")),
             Err(_) => Err(self.broken("no answer came in time")),

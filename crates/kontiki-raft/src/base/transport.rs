@@ -172,4 +172,10 @@ pub trait Transport: Send + Sync + 'static {
         messages: BoxStream<'static, Envelope>,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<BoxStream<'static, Result<Envelope, TransportError>>, TransportError>>;
+
+    /// When bytes of a snapshot last moved between this node and a peer, in either direction. One chunk may take longer
+    /// on a slow link than a transfer may go without progress.
+    fn last_snapshot_transfer(&self, _peer: NodeId) -> Option<tokio::time::Instant> {
+        None
+    }
 }

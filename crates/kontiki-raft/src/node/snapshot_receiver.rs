@@ -25,7 +25,7 @@ use crate::replica::group::Group;
 use crate::snapshot::registry::Staged;
 use crate::snapshot::room::Room;
 use crate::snapshot::wire::{Down, Totals, TransferId, Up, chunk_crc};
-use crate::snapshot::{PROGRESS_TIMEOUT_MS_MIN, WINDOW_CHUNKS, count};
+use crate::snapshot::{PROGRESS_TIMEOUT_MS_MIN, WINDOW_CHUNKS, count, while_progressing};
 
 type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
@@ -330,8 +330,9 @@ impl Session {
 
     async fn next(&mut self) -> Result<Envelope, TransportError> {
         let patience = self.groups.snapshots().options.progress_timeout();
+        let (transport, sender) = (self.groups.config().transport.as_ref(), self.template.from_node);
         let message = tokio::select! {
-            message = timeout(patience, self.messages.next()) => message,
+            message = while_progressing(transport, sender, patience, self.messages.next()) => message,
             () = self.taken_over.cancelled() => return Err(TransportError::Unreachable("another attempt has begun".to_owned())),
         };
         let message = message.map_err(|_| TransportError::Timeout("nothing more of the snapshot came".to_owned()))?;

@@ -32,10 +32,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use kontiki_types::{Error, ErrorKind};
+use kontiki_types::{Error, ErrorKind, NodeId};
 use tokio::sync::Semaphore;
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
 
 use self::rate::{BESIDE_WRITES, LogLook, Rate};
+use crate::base::transport::Transport;
 
 /// Bounds of snapshots that are sent and received.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,6 +114,27 @@ impl SnapshotOptions {
     pub(crate) fn chunk_bytes(&self) -> usize {
         let quarter = usize::try_from(self.bytes_per_second / u64::from(4 * BESIDE_WRITES)).unwrap_or(CHUNK_BYTES_MAX);
         self.chunk_bytes.min(quarter)
+    }
+}
+
+/// Awaits one step of a transfer with a peer, until a whole `patience` has passed in which no bytes have moved.
+pub(crate) async fn while_progressing<T>(
+    transport: &dyn Transport,
+    peer: NodeId,
+    patience: Duration,
+    step: impl Future<Output = T>,
+) -> Result<T, Elapsed> {
+    let mut step = std::pin::pin!(step);
+    let mut wait = patience;
+    loop {
+        let result = timeout(wait, &mut step).await;
+        if result.is_ok() {
+            return result;
+        }
+        wait = transport.last_snapshot_transfer(peer).map_or(Duration::ZERO, |last| patience.saturating_sub(last.elapsed()));
+        if wait.is_zero() {
+            return result;
+        }
     }
 }
 

@@ -125,6 +125,9 @@ impl Local {
         within: Duration,
     ) -> Result<StepReply, CallError> {
         self.judge("Kv/Step", Need::Node)?;
+        if matches!(&step, TxnStep::Abort { txn } if self.this.transactions().preparing.lock().contains(txn)) {
+            return Err(CallError::unavailable("the transaction is not abandoned: its coordinator is still sending its parts"));
+        }
         self.this.meters().step(route.partition, &step);
         if let TxnStep::Prepare { part, .. } = &step
             && let Some(op) = part.ops().next().filter(|_| self.this.tenants().is_used())

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Either, ready};
 use http::{Request, Response};
-use kontiki_proto::{CALLER_METADATA, error};
+use kontiki_proto::{ATTEMPT_METADATA, CALLER_METADATA, error};
 use kontiki_types::access::{Caller, Facts as _, Need, OnBehalf};
 use kontiki_types::{CallError, Reject};
 use tonic::Status;
@@ -21,6 +21,7 @@ use tonic::service::Routes;
 
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
+use crate::transport::KEEP_ALIVE;
 
 const PACKAGE: &str = "/kontiki.v1.";
 
@@ -123,6 +124,12 @@ impl Gate {
         };
         if let Some(link) = link {
             link.admitted.get_or_init(|| ());
+            if method.starts_with("Peer/") {
+                link.activity.set_timeout(KEEP_ALIVE.timeout);
+                link.activity.enable_reports();
+            } else if !link.activity.sends_reports() && request.headers().contains_key(ATTEMPT_METADATA) {
+                link.activity.enable_reports();
+            }
         }
         if origin.is_counted || origin.on_behalf.is_some() {
             request.extensions_mut().insert(origin);

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::Client;
+use futures::TryStreamExt as _;
+use kontiki_client::{Client, KeepAlive};
 use kontiki_proto::FILE_DESCRIPTOR_SET;
 use kontiki_proto::v1::access_server::AccessServer;
 use kontiki_proto::v1::cluster_server::ClusterServer;
@@ -15,7 +16,7 @@ use kontiki_proto::v1::partitioning_server::PartitioningServer;
 use kontiki_proto::v1::peer_server::PeerServer;
 use kontiki_proto::v1::pinned_server::PinnedServer;
 use kontiki_proto::v1::watch_server::WatchServer;
-use kontiki_types::limits::{ANSWER_BYTES_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
+use kontiki_types::limits::{ANSWER_BYTES_MAX, CLIENT_SILENCE_MS_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 use kontiki_types::{Error, ErrorKind};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -33,7 +34,7 @@ use crate::services::{
 use crate::state::metrics::Metrics;
 use crate::state::this_node::ThisNode;
 use crate::transport::incoming::Incoming;
-use crate::transport::{CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, Peers, STREAM_WINDOW_BYTES};
+use crate::transport::{CONNECTION_WINDOW_BYTES, KEEP_ALIVE, Peers, STREAM_WINDOW_BYTES};
 
 /// Calls at once on one connection: a peer has one append stream for each group it leads, and an embedded client many
 /// small calls.
@@ -88,8 +89,8 @@ impl Services {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let kv = Relay::new(kv, this.clone(), peers.clone());
-        let cluster = Relay::new(cluster, this.clone(), peers);
-        let peer = PeerServer::new(PeerService::new(this.clone()));
+        let cluster = Relay::new(cluster, this.clone(), peers.clone());
+        let peer = PeerServer::new(PeerService::new(this.clone(), peers));
         let routes = Routes::new(health_service.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))
             .add_service(reflection_v1.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))
             .add_service(reflection_v1alpha.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))
@@ -114,14 +115,17 @@ impl Services {
 
     /// Serves until `stopped`, and then until what is being answered is answered or the connections are cut.
     pub(crate) async fn serve(self, incoming: Incoming, stopped: CancellationToken) {
+        // The gate shortens the timeout for the connections of other nodes.
+        let keep_alive = KeepAlive::new(KEEP_ALIVE.interval, Duration::from_millis(CLIENT_SILENCE_MS_MAX));
+        let connections = incoming.into_stream().map_ok(move |connection| connection.monitored(keep_alive));
         let server = Server::builder()
-            .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
+            .http2_keepalive_interval(Some(keep_alive.interval))
+            .http2_keepalive_timeout(Some(KeepAlive::LIBRARY_TIMEOUT))
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
             .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX));
-        let serving = server.serve_with_incoming_shutdown(self.gate, incoming.into_stream(), stopped.cancelled_owned());
+        let serving = server.serve_with_incoming_shutdown(self.gate, connections, stopped.cancelled_owned());
         if let Err(error) = serving.await {
             tracing::error!(%error, "gRPC is no longer served");
         }

@@ -21,7 +21,7 @@ use std::time::Duration;
 use kontiki_client::Client;
 use kontiki_proto::convert::Space;
 use kontiki_proto::convert::namespace::Namespaced;
-use kontiki_proto::{CLUSTER_METADATA, error};
+use kontiki_proto::{ATTEMPT_METADATA, CLUSTER_METADATA, error};
 use kontiki_types::access::Proof;
 use kontiki_types::{CallError, ClusterId, Level, Reject};
 
@@ -110,9 +110,11 @@ const DEADLINE_MAX: Duration = Duration::from_secs(300);
 /// The caller's deadline, less this: an answer that says what happened must still arrive in time.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(20);
 
-/// The time for a call, from gRPC's `grpc-timeout` header.
+/// The time for a call, from gRPC's `grpc-timeout` header, or the time of one attempt if that is shorter.
 fn time_for<T>(request: &tonic::Request<T>) -> Duration {
-    time_within(request.metadata().get("grpc-timeout").and_then(|value| parse_timeout(value.to_str().ok()?)))
+    let header = |name: &str| request.metadata().get(name)?.to_str().ok();
+    let attempt = header(ATTEMPT_METADATA).and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
+    time_within(header("grpc-timeout").and_then(parse_timeout).into_iter().chain(attempt).min())
 }
 
 /// The time for a call, by the deadline that its caller states, if any.
@@ -157,6 +159,9 @@ mod tests {
         for nonsense in ["", "S", "1", "1x", "123456789S", "-1S"] {
             assert_eq!(time_for(&with_timeout(nonsense)), DEADLINE_DEFAULT - DEADLINE_MARGIN, "{nonsense}");
         }
+        let mut attempt = with_timeout("60S");
+        attempt.metadata_mut().insert(ATTEMPT_METADATA, 2000.into());
+        assert_eq!(time_for(&attempt), Duration::from_millis(1980));
         assert_eq!(time_for(&tonic::Request::new(())), DEADLINE_DEFAULT - DEADLINE_MARGIN);
     }
 }

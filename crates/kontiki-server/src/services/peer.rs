@@ -18,19 +18,20 @@ use super::origin;
 use crate::cluster::{audit, replica};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
-use crate::transport::{from_wire, store_from_wire, to_status, to_wire};
+use crate::transport::{Peers, from_wire, store_from_wire, to_status, to_wire};
 
 mod answers;
 
 /// `kontiki.v1.Peer`.
 pub(crate) struct PeerService {
     this: ThisNode,
+    peers: Arc<Peers>,
 }
 
 impl PeerService {
     /// Serves this node's replicas.
-    pub(crate) fn new(this: ThisNode) -> Self {
-        Self { this }
+    pub(crate) fn new(this: ThisNode, peers: Arc<Peers>) -> Self {
+        Self { this, peers }
     }
 
     fn sender<T>(&self, request: &Request<T>) -> Sender {
@@ -121,15 +122,25 @@ impl Peer for PeerService {
     type SnapshotStream = Self::AppendStream;
 
     async fn snapshot(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.serve(request, Groups::receive_snapshot)
+        let (peers, link) = (self.peers.clone(), origin(request.extensions()).link);
+        let note_sender = move |message: &Envelope| {
+            if let Some(link) = &link {
+                peers.note_snapshot_from(message.from_node, &link.activity);
+            }
+        };
+        self.serve(request, |groups, messages| groups.receive_snapshot(messages.inspect(note_sender).boxed()))
     }
 }
 
-/// What the groups do with a stream of messages.
-type Receive = fn(&Arc<Groups>, BoxStream<'static, Envelope>) -> BoxStream<'static, Result<Envelope, TransportError>>;
+/// What the groups answer to a stream of messages.
+type Received = BoxStream<'static, Result<Envelope, TransportError>>;
 
 impl PeerService {
-    fn serve(&self, request: Request<Streaming<v1::Envelope>>, receive: Receive) -> Result<Response<Envelopes>, Status> {
+    fn serve(
+        &self,
+        request: Request<Streaming<v1::Envelope>>,
+        receive: impl FnOnce(&Arc<Groups>, BoxStream<'static, Envelope>) -> Received,
+    ) -> Result<Response<Envelopes>, Status> {
         let groups = self.this.groups().ok_or_else(stopping)?;
         let unreadable = Unreadable::default();
         let messages = readable(unreadable.clone(), self.sender(&request), request.into_inner());

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use kontiki_client::Activity;
 use kontiki_types::access::{OnBehalf, Proof};
 use tokio::sync::{Notify, Semaphore};
 
@@ -22,6 +23,8 @@ pub(crate) struct Link {
     pub refused: Notify,
     /// The places of its calls that need no key.
     pub public_calls: Arc<Semaphore>,
+    /// What moves on it, and how its silence is judged.
+    pub activity: Arc<Activity>,
 }
 
 impl Link {
@@ -34,6 +37,7 @@ impl Link {
             keyless: OnceLock::new(),
             refused: Notify::new(),
             public_calls: Arc::new(Semaphore::new(PUBLIC_CALLS_MAX)),
+            activity: Arc::default(),
         })
     }
 }

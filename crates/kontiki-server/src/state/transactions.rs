@@ -17,6 +17,8 @@ pub(crate) struct Transactions {
     pub(crate) client: ArcSwapOption<Client>,
     /// Commits that all participants have resolved, for the keeper to forget.
     pub(crate) resolved: Mutex<BTreeSet<TxnId>>,
+    /// Large transactions whose coordinators here are waiting for votes. Their locks are old, but not abandoned.
+    pub(crate) preparing: Mutex<Vec<TxnId>>,
     /// When the keeper has first seen each lock and decision on this node's replicas.
     pub(crate) seen: Mutex<BTreeMap<(PartitionId, TxnId), Instant>>,
 }

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use kontiki_client::Io;
+use kontiki_client::{Io, KeepAlive, Monitored};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::transport::server::Connected;
@@ -33,6 +33,11 @@ impl Connection {
         place: Option<OwnedSemaphorePermit>,
     ) -> Self {
         Self { io, link, cut: cut.boxed(), is_cut: false, _place: place }
+    }
+
+    /// The same accepted HTTP/2 connection, which also breaks when its peer is silent.
+    pub(crate) fn monitored(self, keep_alive: KeepAlive) -> Self {
+        Self { io: Box::new(Monitored::server(self.io, self.link.activity.clone(), keep_alive)), ..self }
     }
 
     fn poll_cut(&mut self, cx: &mut Context<'_>) -> bool {

@@ -26,8 +26,8 @@ use crate::base::env::Accepted;
 use crate::state::access::Access;
 use crate::state::origin::Link;
 
-/// From a connection to the end of its handshake, or to its first byte of plaintext.
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
+/// From a connection to the end of its handshake, or to its first byte of plaintext. A client may pause there, too.
+const HANDSHAKE_WITHIN: Duration = Duration::from_millis(kontiki_types::limits::CLIENT_SILENCE_MS_MAX);
 /// Between two warnings of one kind: strangers can cause them, and clients try again many times a second.
 const WARN_EVERY: Duration = Duration::from_secs(600);
 

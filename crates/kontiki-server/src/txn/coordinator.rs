@@ -118,6 +118,25 @@ struct Ended {
     is_in_doubt: bool,
 }
 
+/// Protects an attempt from the keepers until it is dropped.
+struct Preparing<'n>(&'n ThisNode, TxnId);
+
+impl<'n> Preparing<'n> {
+    fn begin(this: &'n ThisNode, id: TxnId) -> Self {
+        this.transactions().preparing.lock().push(id);
+        Self(this, id)
+    }
+}
+
+impl Drop for Preparing<'_> {
+    fn drop(&mut self) {
+        let mut preparing = self.0.transactions().preparing.lock();
+        if let Some(at) = preparing.iter().position(|id| *id == self.1) {
+            preparing.swap_remove(at);
+        }
+    }
+}
+
 impl Coordinator {
     async fn run(mut self, caller: oneshot::Sender<Answer>) {
         let this = self.this.clone();
@@ -230,6 +249,9 @@ impl Coordinator {
         let mut votes = Votes::default();
         // The last quarter of the time is for the anchor. Locks do not wait for a silent participant beyond their patience.
         let left = || (self.within * 3 / 4).saturating_sub(self.started.elapsed());
+        // A large part travels twice: to the leader of its partition, and from there to the followers.
+        let allowance = 2 * limits::replication_allowance(self.txn.size_bytes());
+        let _preparing = (!allowance.is_zero()).then(|| Preparing::begin(&self.this, self.id));
         parts.sort_by_key(|(participant, _)| Some(participant.id) == self.contended);
         if (parts.len() == 1 || self.id.attempt > 0)
             && let Some((participant, part)) = parts.pop()
@@ -237,8 +259,10 @@ impl Coordinator {
             votes.add(participant, self.prepare_part(participant, part, true, left()).await);
         }
         if !votes.is_incomplete() {
-            let (participants, replies): (Vec<_>, Vec<_>) =
-                parts.into_iter().map(|(to, part)| (to, self.prepare_part(to, part, false, left().min(PATIENCE)))).unzip();
+            let (participants, replies): (Vec<_>, Vec<_>) = parts
+                .into_iter()
+                .map(|(to, part)| (to, self.prepare_part(to, part, false, left().min(PATIENCE + allowance))))
+                .unzip();
             let replies = join_all(replies).await;
             participants.into_iter().zip(replies).for_each(|(participant, reply)| votes.add(participant, reply));
         }

@@ -27,7 +27,8 @@ fn lane() -> (Arc<Lane>, Outgoing) {
 /// Makes a call, which has a second.
 fn call(lane: &Arc<Lane>, name: u64, bytes: usize) -> BoxFuture<'static, Carried> {
     let (lane, since) = (lane.clone(), Instant::now());
-    async move { lane.carry(question(name), Bytes::new(), bytes, since, since + Duration::from_secs(1)).await }.boxed()
+    async move { lane.carry(question(name), Bytes::new(), bytes, since, (Duration::MAX, since + Duration::from_secs(1))).await }
+        .boxed()
 }
 
 /// Begins a call, which waits from then on.

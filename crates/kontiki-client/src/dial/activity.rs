@@ -1,0 +1,84 @@
+//! What the monitor of a connection shares with the calls that use it, and the timeout that yields to progress.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+/// The activity on the connections to one peer.
+#[derive(Debug, Default)]
+pub struct Activity {
+    reads: AtomicU64,
+    last_transfer: Mutex<Option<Instant>>,
+    sends_reports: AtomicBool,
+    /// Replaces the monitor's own timeout, unless it is 0.
+    timeout_ms: AtomicU64,
+}
+
+impl Activity {
+    /// When data was last seen to move in bulk, in either direction. Pings and occasional small messages do not count.
+    pub fn last_transfer(&self) -> Option<Instant> {
+        *self.last_transfer.lock()
+    }
+
+    /// Lets the monitor send its reports. They are only for peers that are known to be Kontiki: other gRPC libraries
+    /// ignore unknown frames too, but some log an error for each.
+    pub fn enable_reports(&self) {
+        self.sends_reports.store(true, Relaxed);
+    }
+
+    /// Whether the monitor sends reports.
+    pub fn sends_reports(&self) -> bool {
+        self.sends_reports.load(Relaxed)
+    }
+
+    /// Changes how long the monitor waits for the answer to a ping.
+    pub fn set_timeout(&self, timeout: Duration) {
+        self.timeout_ms.store(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX), Relaxed);
+    }
+
+    /// The number of reads that have returned bytes.
+    pub(crate) fn reads(&self) -> u64 {
+        self.reads.load(Relaxed)
+    }
+
+    pub(super) fn timeout(&self) -> Option<Duration> {
+        Some(Duration::from_millis(self.timeout_ms.load(Relaxed))).filter(|timeout| !timeout.is_zero())
+    }
+
+    pub(super) fn note_read(&self) {
+        self.reads.fetch_add(1, Relaxed);
+    }
+
+    pub(super) fn note_transfer(&self) {
+        *self.last_transfer.lock() = Some(Instant::now());
+    }
+}
+
+/// Awaits `work`, or returns `None` once `timeout` has passed both since the start and since the last transfer.
+/// Transfers extend the wait at most until `deadline`.
+pub async fn unless_stalled<T>(
+    timeout: Duration,
+    deadline: Option<Instant>,
+    last_transfer: impl Fn() -> Option<Instant>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let stalled = async move {
+        let mut wait = timeout;
+        loop {
+            sleep(wait).await;
+            let left = deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
+            wait = last_transfer().map_or(Duration::ZERO, |last| timeout.saturating_sub(last.elapsed())).min(left);
+            if wait.is_zero() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        done = work => Some(done),
+        () = stalled => None,
+    }
+}

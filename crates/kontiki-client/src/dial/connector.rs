@@ -1,0 +1,95 @@
+//! Connects to one address within a timeout, without making a slow network unreachable.
+//!
+//! Nothing tells a slow connect from one that will never be answered, so the caller gets its error on time and can try
+//! another node. The connect itself continues in the background, and the next attempt uses it if it succeeds first.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki_tls::Io;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::Dial;
+
+/// How long a late connect continues, and how long its connection may be used for the first time.
+const LATE_FOR: Duration = Duration::from_secs(10);
+
+/// Makes the connections to one address.
+pub struct Connector {
+    dial: Arc<dyn Dial>,
+    addr: String,
+    timeout: Duration,
+    late: Mutex<Option<Late>>,
+}
+
+/// A connect that has outlasted its timeout.
+struct Late {
+    until: Instant,
+    task: AbortOnDropHandle<Option<Box<dyn Io>>>,
+}
+
+impl Connector {
+    /// A connector whose attempts, including the TLS handshake of `dial`, take at most `timeout`.
+    pub fn new(dial: Arc<dyn Dial>, addr: &str, timeout: Duration) -> Arc<Self> {
+        Arc::new(Self { dial, addr: addr.to_owned(), timeout, late: Mutex::default() })
+    }
+
+    /// Makes one attempt.
+    pub async fn connect(&self) -> io::Result<Box<dyn Io>> {
+        let mut late = self.late.lock().take().filter(|late| Instant::now() < late.until);
+        let mut dialling = self.dial.dial(self.addr.clone());
+        let earlier = async {
+            let connected = (&mut late.as_mut()?.task).await;
+            late = None;
+            connected.ok().flatten()
+        };
+        tokio::select! {
+            biased;
+            Some(io) = earlier => return Ok(io),
+            connected = &mut dialling => return connected,
+            () = sleep(self.timeout) => {}
+        }
+        let late = late.unwrap_or_else(|| {
+            let until = Instant::now() + LATE_FOR;
+            let task = tokio::spawn(async move { timeout_at(until, dialling).await.ok()?.ok() });
+            Late { until, task: AbortOnDropHandle::new(task) }
+        });
+        *self.late.lock() = Some(late);
+        Err(io::Error::new(io::ErrorKind::TimedOut, format!("connecting has timed out after {:?}", self.timeout)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::BoxFuture;
+
+    use super::*;
+
+    /// Every connect takes this long.
+    struct Slow(Duration);
+
+    impl Dial for Slow {
+        fn dial(&self, _: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+            let connecting = sleep(self.0);
+            Box::pin(async move {
+                connecting.await;
+                Ok(Box::new(tokio::io::empty()) as Box<dyn Io>)
+            })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_connect_fails_on_time_and_serves_a_later_attempt() {
+        let connector = Connector::new(Arc::new(Slow(Duration::from_millis(2500))), "far:1", Duration::from_secs(1));
+        let since = Instant::now();
+        for attempt in 1..=2 {
+            assert_eq!(connector.connect().await.err().map(|error| error.kind()), Some(io::ErrorKind::TimedOut));
+            assert_eq!(since.elapsed(), Duration::from_secs(attempt));
+        }
+        assert!(connector.connect().await.is_ok());
+        assert_eq!(since.elapsed(), Duration::from_millis(2500));
+    }
+}

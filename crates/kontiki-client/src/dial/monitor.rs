@@ -1,0 +1,269 @@
+//! Tells a slow HTTP/2 connection from a dead one. It lies between the HTTP/2 library and the (decrypted) byte stream.
+//!
+//! The library still sends the keepalive pings, but it must not judge them: on a slow link a ping waits in the socket
+//! buffers behind megabytes of data. The monitor fails a connection only if a ping is unanswered and nothing at all
+//! arrives. The sender of a large message would hear nothing for just as long, so the receiver reports to it:
+//!
+//! ```text
+//!   sender ── DATA ── DATA ── DATA ── ... ── PING ──> receiver
+//!          <── RECEIVING ──── RECEIVING ── ... ─────  at each tick in which data has arrived
+//! ```
+//!
+//! A node waits long for a client that may only be paused. If the client is in fact running, and only its direction of
+//! the connection is broken, it learns that from the reports `NOT_RECEIVING`, and connects again.
+//!
+//! Reports are empty extension frames, which a peer that does not know them ignores (RFC 9113, section 5.5). Time is
+//! counted in ticks of this process, so a pause of this process is not mistaken for silence of the peer.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use kontiki_tls::Io;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+
+use super::activity::Activity;
+use super::frames::{Frames, HEADER_BYTES, PREFACE_BYTES};
+
+/// The longest time between two ticks.
+const TICK_MAX: Duration = Duration::from_millis(250);
+/// This many bytes in one tick are a transfer. Pings and the heartbeats of a watch are far smaller.
+const TRANSFER_BYTES_MIN: usize = 1024;
+/// A peer that has been silent for this long, with a ping unanswered, is told so.
+const REPORT_SILENCE_AFTER: Duration = Duration::from_secs(1);
+
+/// The frame type of pings, and the flag of their answers.
+const PING: u8 = 0x6;
+const ACK: u8 = 0x1;
+/// The frame type of reports, and their two flags.
+const REPORT: u8 = 0xf4;
+const RECEIVING: u8 = 0x1;
+const NOT_RECEIVING: u8 = 0x2;
+
+/// The keepalive settings of one end of a connection.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct KeepAlive {
+    /// The idle time after which the HTTP/2 library sends a ping.
+    pub interval: Duration,
+    /// How long a silent peer has to answer it.
+    pub timeout: Duration,
+}
+
+impl KeepAlive {
+    /// The ping timeout to give the HTTP/2 library, so that it leaves the decision to the monitor.
+    pub const LIBRARY_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+
+    /// Pings after `interval`, and waits for `timeout`.
+    pub const fn new(interval: Duration, timeout: Duration) -> Self {
+        Self { interval, timeout }
+    }
+}
+
+/// A connection whose reads and writes fail with `TimedOut` once its peer is silent.
+pub struct Monitored {
+    io: Box<dyn Io>,
+    activity: Arc<Activity>,
+    keep_alive: KeepAlive,
+    ticks: Interval,
+    incoming: Frames,
+    outgoing: Frames,
+    tick: Tick,
+    /// How long the peer has shown no sign of life.
+    silent_for: Duration,
+    /// The age of the ping that is not answered yet.
+    pinged_for: Option<Duration>,
+    /// How long the peer has been reporting that it receives nothing.
+    unheard_for: Duration,
+    /// Whether the last write found the buffers full.
+    is_blocked: bool,
+    /// The last report, how much of it is still to be written, and whether it is still to be flushed.
+    report: [u8; HEADER_BYTES],
+    report_unwritten: usize,
+    is_report_unflushed: bool,
+}
+
+/// What has happened since the last tick.
+#[derive(Default)]
+struct Tick {
+    read_bytes: usize,
+    /// Whether the peer has made room for a blocked write.
+    was_unblocked: bool,
+    /// The flags of the peer's reports.
+    reported: u8,
+}
+
+impl Monitored {
+    /// Monitors the end that has dialled.
+    pub fn client(io: Box<dyn Io>, activity: Arc<Activity>, keep_alive: KeepAlive) -> Self {
+        Self { outgoing: Frames::after(PREFACE_BYTES), ..Self::new(io, activity, keep_alive) }
+    }
+
+    /// Monitors the end that has accepted.
+    pub fn server(io: Box<dyn Io>, activity: Arc<Activity>, keep_alive: KeepAlive) -> Self {
+        Self { incoming: Frames::after(PREFACE_BYTES), ..Self::new(io, activity, keep_alive) }
+    }
+
+    fn new(io: Box<dyn Io>, activity: Arc<Activity>, keep_alive: KeepAlive) -> Self {
+        let period = (keep_alive.timeout / 4).clamp(Duration::from_millis(1), TICK_MAX);
+        let mut ticks = interval_at(Instant::now() + period, period);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self {
+            io,
+            activity,
+            keep_alive,
+            ticks,
+            incoming: Frames::after(0),
+            outgoing: Frames::after(0),
+            tick: Tick::default(),
+            silent_for: Duration::ZERO,
+            pinged_for: None,
+            unheard_for: Duration::ZERO,
+            is_blocked: false,
+            report: [0; HEADER_BYTES],
+            report_unwritten: 0,
+            is_report_unflushed: false,
+        }
+    }
+
+    fn note_read(&mut self, bytes: &[u8]) {
+        if bytes.is_empty() {
+            return;
+        }
+        self.activity.note_read();
+        self.tick.read_bytes += bytes.len();
+        self.incoming.advance(bytes, |kind, flags| match kind {
+            REPORT => self.tick.reported |= flags,
+            PING => {
+                // The peer sends a new ping only after it has received the answer to its last one.
+                self.unheard_for = Duration::ZERO;
+                self.pinged_for = self.pinged_for.filter(|_| flags & ACK == 0);
+            }
+            _ => {}
+        });
+    }
+
+    fn note_written(&mut self, bytes: &[u8]) {
+        self.outgoing.advance(bytes, |kind, flags| {
+            if kind == PING && flags & ACK == 0 {
+                self.pinged_for.get_or_insert(Duration::ZERO);
+            }
+        });
+    }
+
+    /// Evaluates the tick that has ended, and prepares a report if one is due.
+    fn end_tick(&mut self) -> io::Result<()> {
+        let (tick, period) = (std::mem::take(&mut self.tick), self.ticks.period());
+        let is_receiving = tick.read_bytes >= TRANSFER_BYTES_MIN;
+        if is_receiving || tick.reported & RECEIVING != 0 {
+            self.activity.note_transfer();
+        }
+        if tick.reported & RECEIVING != 0 {
+            self.unheard_for = Duration::ZERO;
+        } else if tick.reported & NOT_RECEIVING != 0 {
+            self.unheard_for += period;
+        }
+        self.silent_for = if tick.read_bytes > 0 || tick.was_unblocked { Duration::ZERO } else { self.silent_for + period };
+        self.pinged_for = self.pinged_for.map(|age| age + period);
+
+        let timeout = self.activity.timeout().unwrap_or(self.keep_alive.timeout);
+        let is_overdue = self.is_blocked || self.pinged_for.is_some_and(|age| age >= timeout);
+        if is_overdue && self.silent_for >= self.keep_alive.interval.saturating_add(timeout) {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, format!("the peer has sent nothing for {:?}", self.silent_for)));
+        }
+        if self.unheard_for >= timeout.max(REPORT_SILENCE_AFTER) {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the peer reports that it receives nothing"));
+        }
+
+        let is_silent = self.pinged_for.is_some_and(|age| age > period) && self.silent_for >= REPORT_SILENCE_AFTER;
+        let may_report = self.activity.sends_reports() && self.report_unwritten == 0 && self.outgoing.allows_insertion();
+        if may_report && (is_receiving || is_silent) {
+            self.report = [0, 0, 0, REPORT, if is_receiving { RECEIVING } else { NOT_RECEIVING }, 0, 0, 0, 0];
+            (self.report_unwritten, self.is_report_unflushed) = (HEADER_BYTES, true);
+        }
+        Ok(())
+    }
+
+    /// Runs the ticks while the connection waits for its peer. It is ready only with an error.
+    fn poll_waiting<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+        while self.ticks.poll_tick(cx).is_ready() {
+            self.end_tick()?;
+        }
+        if self.is_report_unflushed {
+            // An error is left for the library's next write to find: there may still be answers to read.
+            self.is_report_unflushed =
+                self.poll_write_report(cx).is_pending() || Pin::new(&mut self.io).poll_flush(cx).is_pending();
+        }
+        Poll::Pending
+    }
+
+    fn poll_write_report(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.report_unwritten > 0 {
+            match ready!(Pin::new(&mut self.io).poll_write(cx, &self.report[HEADER_BYTES - self.report_unwritten..]))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.report_unwritten -= written,
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Runs a write or a flush of the library, after the report that precedes it.
+    fn poll_output<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        output: impl FnOnce(Pin<&mut Box<dyn Io>>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let result = if self.poll_write_report(cx)?.is_ready() { output(Pin::new(&mut self.io), cx) } else { Poll::Pending };
+        self.tick.was_unblocked |= self.is_blocked && result.is_ready();
+        self.is_blocked = result.is_pending();
+        if self.is_blocked { self.poll_waiting(cx) } else { result }
+    }
+}
+
+impl AsyncRead for Monitored {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        if Pin::new(&mut self.io).poll_read(cx, buf)?.is_pending() {
+            return self.poll_waiting(cx);
+        }
+        self.note_read(&buf.filled()[before..]);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Monitored {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let written = ready!(self.poll_output(cx, |io, cx| io.poll_write(cx, buf)))?;
+        self.note_written(&buf[..written]);
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        let written = ready!(self.poll_output(cx, |io, cx| io.poll_write_vectored(cx, bufs)))?;
+        let mut left = written;
+        for buf in bufs {
+            let taken = left.min(buf.len());
+            self.note_written(&buf[..taken]);
+            left -= taken;
+        }
+        Poll::Ready(Ok(written))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_output(cx, |io, cx| io.poll_flush(cx))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_output(cx, |io, cx| io.poll_shutdown(cx))
+    }
+}
+
+#[cfg(test)]
+mod tests;
