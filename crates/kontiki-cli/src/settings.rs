@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::ValueEnum as _;
-use kontiki::{EtcdOptions, NodeId, limits};
+use kontiki::{EtcdOptions, Level, NodeId, limits};
 
 pub use credentials::{CredentialSources, Credentials};
 pub use file::Lines;
@@ -69,6 +69,8 @@ pub struct ServerSettings {
     pub snapshot_rate: Option<u64>,
     /// Bytes of the disk that are kept for the raft log; none: the default.
     pub disk_reserve: Option<u64>,
+    /// The highest cluster level that the node agrees to; none: the newest.
+    pub level_max: Option<Level>,
     /// How a new cluster is cut, if that is said.
     pub cut: Option<Cut>,
     /// The cluster's name; empty: the one that the data directory has.
@@ -178,6 +180,7 @@ impl ServerSettings {
             retention: read(from.one("retention", args.retention, file.retention), amounts::duration)?.unwrap_or(RETENTION),
             snapshot_rate: read(from.one("snapshot_rate", args.snapshot_rate, file.snapshot_rate), amounts::rate)?,
             disk_reserve: read(from.one("disk_reserve", args.disk_reserve, file.disk_reserve), amounts::bytes)?,
+            level_max: read(from.one("level_max", args.level_max, file.level_max), level)?,
             cut,
             credentials,
             http_open: read(from.one("http_open", args.http_open, file.http_open), amounts::switch)?.unwrap_or(false),
@@ -208,6 +211,12 @@ fn etcd_options(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> R
     etcd.progress_every = read(progress_every, amounts::duration)?.unwrap_or(etcd.progress_every);
     etcd.compact_after = read(one("etcd_compact_after", &args.etcd_compact_after, &file.etcd_compact_after), amounts::duration)?;
     Ok(etcd)
+}
+
+fn level(typed: &str) -> Result<Level, String> {
+    let level = amounts::count(typed).ok().map(Level).filter(|level| (Level::FIRST..=Level::NEWEST).contains(level));
+    level
+        .ok_or_else(|| format!("give a level from {} to {}; `kontiki status` shows the present one", Level::FIRST, Level::NEWEST))
 }
 
 fn read<T>(given: Option<Given>, parser: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Failure> {

@@ -77,6 +77,9 @@ pub struct ServerArgs {
     /// Disk space reserved for the raft log: with less free, the node receives no snapshots [default: 256MiB]
     #[arg(long, env = "KONTIKI_DISK_RESERVE", hide_env_values = true, value_name = "BYTES")]
     pub disk_reserve: Option<String>,
+    /// Highest cluster level that this node agrees to: holds the level during an upgrade, so that a rollback stays possible [default: the newest that this program knows]
+    #[arg(long, env = "KONTIKI_LEVEL_MAX", hide_env_values = true, value_name = "N")]
+    pub level_max: Option<String>,
     /// Name of the cluster, the same on every node; a data directory or cluster with another name is refused [default: its own name, or kontiki for a new cluster]
     #[arg(long, env = "KONTIKI_CLUSTER_NAME", hide_env_values = true, value_name = "NAME")]
     pub cluster_name: Option<String>,

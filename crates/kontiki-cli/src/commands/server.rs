@@ -37,6 +37,7 @@ fn options(settings: ServerSettings) -> NodeOptions {
         join: settings.join,
         zone: settings.zone,
         replicas: settings.replicas.unwrap_or(options.replicas),
+        level_max: settings.level_max.unwrap_or(options.level_max),
         dead_after: settings.dead_after,
         partitions,
         boundaries,
@@ -53,7 +54,8 @@ fn by_flags(error: Error) -> Failure {
     const ETCD_FLAGS: [&str; 5] = ["advertise", "namespace", "version", "progress_every", "compact_after"];
     let by_flag =
         |text: String, name: &&str| text.replace(&format!("etcd.{name}"), &format!("--etcd-{}", name.replace('_', "-")));
-    let failure = Failure::from(error);
+    let mut failure = Failure::from(error);
+    failure.message = failure.message.replace("level_max", "--level-max");
     Failure {
         message: ETCD_FLAGS.iter().fold(failure.message.replace("http_listen", "http").replace("etcd.listen", "--etcd"), by_flag),
         ..failure

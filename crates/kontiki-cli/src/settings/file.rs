@@ -43,6 +43,8 @@ pub struct SettingsFile {
     pub snapshot_rate: Option<Line>,
     #[serde(alias = "disk-reserve")]
     pub disk_reserve: Option<Line>,
+    #[serde(alias = "level-max")]
+    pub level_max: Option<Line>,
     pub partitions: Option<Line>,
     pub boundaries: Option<Lines>,
     #[serde(alias = "cluster-name")]

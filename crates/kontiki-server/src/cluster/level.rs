@@ -66,7 +66,7 @@ async fn begin(this: &ThisNode, env: &Env, dir: &Arc<dyn DataDir>, level: Level)
     if level > known {
         this.note_excluded(format!(
             "the cluster is at level {level}, and this program ({}) knows only {known}: {node} no longer takes part; start a newer version, with the same data \
-             directory",
+             directory and without a lower level_max",
             env!("CARGO_PKG_VERSION")
         ));
         return true;
