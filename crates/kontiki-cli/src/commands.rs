@@ -87,6 +87,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::Partition(task) => partition::run(&with_keys().await?, output, task).await,
         Task::Transactions => txn::list(&connect().await?, output).await,
         Task::Nodes => node::list(&connect().await?, output).await,
+        Task::CanStop { nodes, wait } => node::can_stop(&connect().await?, output, &nodes, wait).await,
         Task::Decommission { node, wait } => node::decommission(&connect().await?, output, node, wait).await,
         Task::RemoveNode { node, force } => node::remove(&connect().await?, output, node, force).await,
         Task::TransferLeader { partition, node } => cluster::transfer_leader(&connect().await?, output, partition, node).await,

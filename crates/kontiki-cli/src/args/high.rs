@@ -135,6 +135,13 @@ pub enum Task {
     Transactions,
     /// The nodes.
     Nodes,
+    /// Check whether nodes can be stopped.
+    CanStop {
+        /// The nodes that would stop together.
+        nodes: Vec<NodeId>,
+        /// Whether to wait until they can.
+        wait: bool,
+    },
     /// Empty a node.
     Decommission {
         /// Which.
@@ -327,6 +334,7 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
         Command::Partitions => Task::Partition(PartitionTask::List),
         Command::Partition(command) => Task::Partition(command.checked(encoding)?),
         Command::Nodes | Command::Node(NodeCommand::List) => Task::Nodes,
+        Command::Node(NodeCommand::CanStop(args)) => Task::CanStop { nodes: args.nodes, wait: args.wait },
         Command::Node(NodeCommand::Decommission(args)) => Task::Decommission { node: args.node, wait: args.wait },
         Command::Node(NodeCommand::Remove(low)) => Task::RemoveNode { node: low.node, force: low.force },
         Command::TransferLeader(args) => Task::TransferLeader { partition: args.partition, node: args.node },

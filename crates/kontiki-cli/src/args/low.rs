@@ -227,6 +227,8 @@ pub enum Command {
 pub enum NodeCommand {
     /// Show the nodes of the cluster: their addresses, what they hold, their target state
     List,
+    /// Check that every partition keeps a caught-up majority while these nodes are stopped
+    CanStop(CanStopArgs),
     /// Move all replicas off a node, so that it can be switched off; the cluster serves meanwhile
     Decommission(DecommissionArgs),
     /// Remove a node that does not answer and will not return: other nodes rebuild its replicas from theirs
@@ -238,6 +240,20 @@ pub enum NodeCommand {
 pub enum TxnCommand {
     /// List the locks that transactions hold, and the commits that not all their partitions know yet; the oldest first
     List,
+}
+
+/// Arguments of `node can-stop`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The exit code is 0 if the nodes can be stopped, 1 if they cannot, 2 for an unknown node, and 3 if the cluster does not answer. The \
+check reserves nothing: let only one operator or script stop nodes at a time.")]
+pub struct CanStopArgs {
+    /// The node, such as 4 or n4; several if they are to stop together
+    #[arg(value_parser = values::node, required = true, value_name = "NODE")]
+    pub nodes: Vec<NodeId>,
+    /// Wait until they can be stopped
+    #[arg(long)]
+    pub wait: bool,
 }
 
 /// Arguments of `node remove`.

@@ -1,4 +1,6 @@
-//! `node`: lists, decommissions and removes nodes.
+//! `node`: lists, decommissions and removes nodes, and checks whether they can be stopped.
+
+mod can_stop;
 
 use std::time::Duration;
 
@@ -7,6 +9,7 @@ use kontiki_client::Client;
 use serde_json::json;
 use tokio::time::sleep;
 
+pub use self::can_stop::can_stop;
 use crate::output::{self, Output, Stop};
 
 /// Between two looks while waiting.
