@@ -232,6 +232,18 @@ impl Server {
     /// # Errors
     /// If the process ends before, or the time is over: with the tail of its log.
     pub async fn ready(&mut self) -> Result<(), String> {
+        self.ready_or_says(&[]).await
+    }
+
+    /// As [`Server::ready`], but does not wait for replicas that move to the node: for tests that disturb those moves.
+    ///
+    /// # Errors
+    /// As of [`Server::ready`].
+    pub async fn ready_or_receiving(&mut self) -> Result<(), String> {
+        self.ready_or_says(&["is still being copied", "lacks a replica", "may still move replicas"]).await
+    }
+
+    async fn ready_or_says(&mut self, reasons: &[&str]) -> Result<(), String> {
         let until = Instant::now() + DEADLINE;
         let mut last = String::from("it was not asked");
         loop {
@@ -242,7 +254,7 @@ impl Server {
                 return Err(format!("node {} ended ({status}) before it was ready:\n{}", self.id, self.log_tail(LOG_LINES)));
             }
             match get(&self.http, "/readyz").await {
-                Ok((200, _)) => return Ok(()),
+                Ok((code, body)) if code == 200 || reasons.iter().any(|reason| body.contains(reason)) => return Ok(()),
                 Ok((code, body)) => last = format!("/readyz said {code}: {body}"),
                 Err(error) => last = format!("/readyz: {error} (before: {last})").chars().take(300).collect(),
             }
@@ -406,6 +418,17 @@ impl Cluster {
         let ready = server.ready().await;
         self.servers.push(server);
         ready.unwrap_or_else(|why| panic!("{why}"));
+    }
+
+    /// Starts one more server, and waits until it has joined but not until it has its replicas.
+    ///
+    /// # Panics
+    /// If that does not happen in time.
+    pub async fn add_unfilled(&mut self, mut server: Server) {
+        server.start();
+        let joined = server.ready_or_receiving().await;
+        self.servers.push(server);
+        joined.unwrap_or_else(|why| panic!("{why}"));
     }
 
     /// Has every server started with one more option.

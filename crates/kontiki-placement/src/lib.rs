@@ -37,6 +37,7 @@ pub use class::{Class, Classes, Classifier};
 pub use limits::{AUTOMATIC_PARTITIONS_MAX, least_split_bytes};
 pub use members::{MemberStep, Membership, Progress, next_step};
 pub use refusal::{Refusal, can_decommission, can_remove};
+pub use replicas::short_of_replicas;
 pub use splits::first_leader;
 pub use view::View;
 

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_types::{Descriptor, NodeId, NodeState, Replica, Role};
+use kontiki_types::{Descriptor, NodeId, NodeState, PartitionId, Replica, Role};
 
 use crate::{CHANGES_MAX, Step, View, merges};
 
@@ -79,6 +79,20 @@ pub(crate) fn resize(view: &View) -> Option<Step> {
         let too_many = view.most() > 0 && has > view.most() && is_calm(view);
         too_many.then(|| surplus(view, descriptor)).flatten().map(|replica| step(descriptor, &[], &[replica]))
     })
+}
+
+/// A partition that lacks a replica which `node` could be given, to repair it or to bring it to the wanted number.
+/// Replicas that are already joining elsewhere count as present, and moves for balance are left out.
+pub fn short_of_replicas(view: &View, node: NodeId) -> Option<PartitionId> {
+    let may_take = |descriptor: &Descriptor, node: NodeId| view.may_take(node) && descriptor.replica_on(node).is_none();
+    let is_short = |descriptor: &Descriptor| {
+        let staying = || descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving);
+        let good = staying().filter(|replica| view.may_keep(replica.node)).count();
+        let takers = view.map.nodes.iter().filter(|info| may_take(descriptor, info.id)).count();
+        let needs_repair = good < staying().count() && (view.most() == 0 || good < view.most());
+        needs_repair || (good < view.wanted() && good + takers >= view.wanted())
+    };
+    view.by_id().into_iter().find(|descriptor| may_take(descriptor, node) && is_short(descriptor)).map(|descriptor| descriptor.id)
 }
 
 /// The replica that is missed least: its zone has another one, its node has the most to do, it does not lead, it is
@@ -199,5 +213,42 @@ fn step(descriptor: &Descriptor, add: &[NodeId], remove: &[Replica]) -> Step {
         conf: descriptor.epoch.conf,
         add: add.to_vec(),
         remove: remove.iter().map(|replica| replica.id).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_types::{KeyRange, NodeInfo, PartitionMap, ReplicaId};
+
+    use super::*;
+
+    /// One partition on `holders`, in a cluster of `nodes` nodes that all answer, with three replicas wanted.
+    fn view(holders: &[u64], nodes: u64) -> View {
+        let holders: Vec<_> = holders.iter().copied().map(NodeId).collect();
+        let descriptor = Descriptor::new(PartitionId(2), KeyRange::new("a", "b"), &holders);
+        let infos = (1..=nodes).map(|id| NodeInfo { id: NodeId(id), ..NodeInfo::default() }).collect();
+        View {
+            map: PartitionMap::new(vec![descriptor], infos),
+            factor: 3,
+            alive: (1..=nodes).map(NodeId).collect(),
+            ..View::default()
+        }
+    }
+
+    #[test]
+    fn a_node_waits_only_for_replicas_that_it_can_be_given() {
+        let waits = |view: &View, node| short_of_replicas(view, NodeId(node)).is_some();
+        assert!(!waits(&view(&[1], 2), 2), "two nodes keep one replica");
+        assert!(waits(&view(&[1], 3), 3));
+        assert!(!waits(&View { alive: [1, 3].map(NodeId).into(), ..view(&[1], 3) }, 3), "the second new node is down");
+
+        let mut repaired = view(&[1, 2, 3], 5);
+        assert!(!waits(&repaired, 4), "the partition is complete");
+        repaired.map.nodes[2].state = NodeState::Lost;
+        assert!(waits(&repaired, 4) && waits(&repaired, 5) && !waits(&repaired, 1));
+        let replicas = &mut repaired.map.partitions[0].replicas;
+        replicas[2].role = Role::Leaving;
+        replicas.push(Replica { id: ReplicaId(4), node: NodeId(4), role: Role::Joining });
+        assert!(!waits(&repaired, 5), "the replica goes to another node");
     }
 }

@@ -184,7 +184,7 @@ impl Cluster {
         self.wait(&what, LOOK_EVERY, move |_| leader(&hosts, &internal).filter(|leader| Some(*leader) != not)).await
     }
 
-    /// Waits until every node that runs is ready.
+    /// Waits until every node that runs is ready, and knows a leader for each of its replicas.
     ///
     /// # Errors
     /// One was not ready in time.
@@ -192,7 +192,8 @@ impl Cluster {
         let hosts = self.shared.hosts.clone();
         let ready = move |stage: &mut Stage| {
             let mut alive = hosts.iter().enumerate().filter(|(at, _)| stage.machines.is_alive(*at));
-            alive.all(|(_, host)| host.running().is_some_and(|node| node.status().ready)).then_some(())
+            let serves = |status: NodeStatus| status.ready && status.partitions.iter().all(|replica| replica.leader.is_some());
+            alive.all(|(_, host)| host.running().is_some_and(|node| serves(node.status()))).then_some(())
         };
         self.wait("all nodes are ready", LOOK_EVERY, ready).await
     }

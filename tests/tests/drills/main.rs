@@ -59,6 +59,7 @@ async fn a_node_is_removed() {
 #[tokio::test]
 async fn a_node_is_restarted_and_then_given_up() {
     let Some(mut shell) = Shell::grown().await else { return };
+    shell.line("kontiki node can-stop 2 --wait").await;
     shell.drill(OPERATIONS, RESTART).await;
     shell.until("! pgrep -f 'kontiki server --data ./n2 '", &[]).await;
     shell.nothing_is_lost().await;

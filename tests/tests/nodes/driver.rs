@@ -63,7 +63,7 @@ async fn killing_who_leads_the_changes_loses_none_and_repeats_none() {
         };
         assert!(is_left, "it was done before the leader of {of} died: this shows nothing");
         cluster.node(leader).start();
-        cluster.node(leader).ready().await.unwrap_or_else(|why| panic!("{why}"));
+        cluster.node(leader).ready_or_receiving().await.unwrap_or_else(|why| panic!("{why}"));
     }
     let is_done = |map: &PartitionMap| {
         is_redundant(map, 3)

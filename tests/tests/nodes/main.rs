@@ -14,7 +14,9 @@ mod overwrite;
 mod refused;
 mod relay;
 mod replace;
+mod rolling;
 mod settled;
+mod slow_links;
 mod stop;
 mod waiting;
 

@@ -28,9 +28,9 @@ fn state(status: &Result<NodeStatus, Error>) -> &'static str {
     }
 }
 
-/// Fails with exit code 3 unless every node serves, so that scripts can wait for it.
+/// Fails with exit code 3 unless every node serves and every partition has a leader, so that scripts can wait for it.
 fn all_serve(statuses: &Statuses) -> Result<(), Stop> {
-    let bad: Vec<String> = statuses
+    let mut bad: Vec<String> = statuses
         .iter()
         .filter(|(_, status)| state(status) != "ready")
         .map(|(node, status)| match status {
@@ -39,6 +39,11 @@ fn all_serve(statuses: &Statuses) -> Result<(), Stop> {
             Err(error) => format!("{} does not answer ({error})", node.id),
         })
         .collect();
+    let mut has_leader = BTreeMap::<_, bool>::new();
+    for replica in statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).flat_map(|status| &status.partitions) {
+        *has_leader.entry(replica.id).or_default() |= replica.leader.is_some();
+    }
+    bad.extend(has_leader.iter().find(|(_, has)| !**has).map(|(partition, _)| format!("{partition} has no leader")));
     if bad.is_empty() {
         return Ok(());
     }

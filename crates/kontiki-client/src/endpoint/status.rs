@@ -22,7 +22,7 @@ pub struct NodeStatus {
     pub version: String,
     /// Time since it was started, in ms.
     pub uptime_ms: u64,
-    /// Whether it serves: its replicas are open, and it knows the map.
+    /// Whether it serves: its replicas have caught up once since its start, and none of them has a fault.
     pub ready: bool,
     /// Its replicas, by partition id.
     pub partitions: Vec<PartitionStatus>,

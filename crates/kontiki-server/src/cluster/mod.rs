@@ -17,6 +17,7 @@ pub(crate) mod membership;
 pub(crate) mod namespaces;
 pub(crate) mod ping;
 pub(crate) mod placement;
+pub(crate) mod readiness;
 pub(crate) mod reconcile;
 pub(crate) mod replica;
 pub(crate) mod reshape;

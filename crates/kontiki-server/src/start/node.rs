@@ -27,7 +27,7 @@ use crate::base::env::{DataDir, Env};
 use crate::base::options::NodeOptions;
 use crate::cluster::{
     access_change, address_discovery, announce, audit, bootstrap, disk_recovery, failure_detector, level, map_sync, measure,
-    membership, namespaces, ping, placement, reconcile, replica, restored, rules,
+    membership, namespaces, ping, placement, readiness, reconcile, replica, restored, rules,
 };
 use crate::directory::identity::{self, Identity};
 use crate::directory::{self, incarnation};
@@ -222,8 +222,9 @@ impl Node {
         }
     }
 
-    /// Waits until the node serves everything it should. `Unavailable` says what was still missing when the time was
-    /// over.
+    /// Waits until the node has received the replicas that are meant for it, and these have caught up with their
+    /// leaders. For a new node, that includes copying their data. Afterwards only a fault of its own makes the node
+    /// unready. `Unavailable` says what was still missing when the time was over.
     pub async fn ready(&self, within: Duration) -> Result<(), Error> {
         let waited = timeout(within, async {
             while !self.this.is_ready() {
@@ -409,6 +410,7 @@ impl Starting<'_> {
             tokio::spawn(bootstrap::run(this.clone(), dir, plan, opens_system)),
             tokio::spawn(reconcile::run(this.clone(), changes)),
             tokio::spawn(disk_recovery::run(this.clone())),
+            tokio::spawn(readiness::run(this.clone(), options.balance)),
             tokio::spawn(announce::run(this.clone())),
             tokio::spawn(restored::invite(this.clone(), options.members.clone(), options.node_id)),
             tokio::spawn(keeper::run(this.clone())),

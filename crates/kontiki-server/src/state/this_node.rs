@@ -68,6 +68,8 @@ struct Inner {
     lost: CancellationToken,
     /// Why the other members do not use the address of this node.
     unannounced: Mutex<Option<String>>,
+    /// What the node still waits for after its start; `None` from the moment when its replicas have caught up.
+    catching_up: Mutex<Option<String>>,
     /// The content of the system partition when it was last read here, and its version.
     held: Mutex<Option<(Version, Held)>>,
     /// The last view of the driver of placement, while it runs here.
@@ -142,6 +144,7 @@ impl ThisNode {
             refused: CancellationToken::new(),
             lost: CancellationToken::new(),
             unannounced: Mutex::default(),
+            catching_up: Mutex::new(Some("its replicas have not been checked yet".to_owned())),
             held: Mutex::default(),
             view: Mutex::default(),
             round_trips: RoundTrips::default(),

@@ -17,8 +17,13 @@ impl ThisNode {
         log.or_else(|| self.inner.excluded.lock().clone())
     }
 
-    /// Whether the node serves everything it should: the map is known, and each partition that the map gives this node
-    /// has a running replica here with a known leader.
+    /// Records what the node still waits for after its start; `None`: nothing.
+    pub(crate) fn note_catching_up(&self, missing: Option<String>) {
+        *self.inner.catching_up.lock() = missing;
+    }
+
+    /// Whether the node serves everything it should: its replicas have caught up once since its start, and neither it
+    /// nor one of them has a fault.
     pub(crate) fn is_ready(&self) -> bool {
         self.not_ready().is_none()
     }
@@ -43,25 +48,17 @@ impl ThisNode {
         }
         // A replica that joins is opened when the partition's leader asks for it.
         let votes = |descriptor: &&Descriptor| descriptor.replica_on(self.node()).is_some_and(Replica::votes);
-        map.partitions.iter().filter(votes).find_map(|descriptor| {
+        let fault = map.partitions.iter().filter(votes).find_map(|descriptor| {
             let partition = descriptor.id;
             let Some(group) = self.replica(partition) else {
                 // A node that lags behind a split is as ready as one that lags behind any other entry.
-                if self.is_overlapped(descriptor) {
-                    return None;
-                }
                 let why = self.inner.broken.lock().get(&partition).cloned();
-                return Some(format!(
-                    "the replica of {partition} is not open: {}",
-                    why.unwrap_or_else(|| "it is being created".to_owned())
-                ));
+                let why = why.filter(|_| !self.is_overlapped(descriptor))?;
+                return Some(format!("the replica of {partition} is not open: {why}"));
             };
-            match (group.fault(), group.leader()) {
-                (Some(fault), _) => Some(format!("the replica of {partition} has stopped: {fault}")),
-                (None, None) => Some(format!("{partition} has no known leader")),
-                (None, Some(_)) => None,
-            }
-        })
+            group.fault().map(|fault| format!("the replica of {partition} has stopped: {fault}"))
+        });
+        fault.or_else(|| self.inner.catching_up.lock().clone())
     }
 
     /// The current status of the node.

@@ -1,0 +1,117 @@
+//! Decides, once after each start, when the node has received the replicas that are meant for it and these have caught
+//! up. A rolling update stops the next node at that moment, so this one must then count towards every majority.
+//!
+//! ```text
+//!   the map names this node ── no replica here is joining ── each voter here has caught up ── no partition needs it ── ready
+//! ```
+//!
+//! **Invariant:** the decision is never taken back. If lag or the death of another node made nodes unready, a load
+//! balancer would drop the healthy ones when they are needed most.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kontiki_placement::{View, short_of_replicas};
+use kontiki_types::{Descriptor, NodeState, PartitionId, PartitionMap, Read, ReadLevel};
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::survey::of_the_right_nodes;
+use crate::state::this_node::ThisNode;
+
+/// The bounds of the pause between two checks, which grows with the time that the start has taken.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// A replica has caught up when it has applied every write that is older than this.
+const AGE_MS_MAX: u64 = 5000;
+/// How long one check waits for a replica to catch up, and for the status of the other nodes.
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// Only the leader of the system partition knows which moves improve the balance, and which nodes it has given up.
+/// If it has a replica for a new node, the map says so within this time.
+const ASSIGNED_WITHIN: Duration = Duration::from_secs(3);
+
+/// The state of the checks of one start.
+struct Readiness {
+    this: ThisNode,
+    /// Whether placement moves replicas at all.
+    moves: bool,
+    caught_up: BTreeSet<PartitionId>,
+    /// When this node was last seen to be new, or to be receiving replicas.
+    filled_at: Option<Instant>,
+}
+
+/// Runs until the node is ready for the first time, or stops.
+pub(crate) async fn run(this: ThisNode, moves: bool) {
+    let (started, stopping) = (Instant::now(), this.stopping().clone());
+    let is_new = this.identity().joined && this.replicas().is_empty();
+    let mut readiness = Readiness { this, moves, caught_up: BTreeSet::new(), filled_at: is_new.then_some(started) };
+    let waiting = async {
+        while let Err(missing) = readiness.check().await {
+            readiness.this.note_catching_up(Some(missing));
+            sleep((started.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+        }
+        readiness.this.note_catching_up(None);
+        tracing::info!(node = %readiness.this.node(), "the node has its replicas, and they have caught up");
+    };
+    stopping.run_until_cancelled(waiting).await;
+}
+
+impl Readiness {
+    /// Returns what the node still waits for, if anything.
+    async fn check(&mut self) -> Result<(), String> {
+        let (map, node) = (self.this.map_copy().current(), self.this.node());
+        if map.partitions.is_empty() || map.node(node).is_none() {
+            return Err("the map does not list this node yet".to_owned());
+        }
+        let own: Vec<_> =
+            map.partitions.iter().filter_map(|descriptor| Some((descriptor, descriptor.replica_on(node)?))).collect();
+        if let Some((joining, _)) = own.iter().find(|(_, replica)| !replica.votes()) {
+            self.filled_at = Some(Instant::now());
+            return Err(format!("the replica of {} is still being copied to this node", joining.id));
+        }
+        let behind = own.iter().filter(|(descriptor, _)| !self.caught_up.contains(&descriptor.id));
+        let checked = join_all(behind.map(|(descriptor, _)| catch_up(&self.this, descriptor))).await;
+        self.caught_up.extend(checked.iter().flatten());
+        checked.into_iter().try_for_each(|checked| checked.map(drop))?;
+        if self.moves && own.len() < map.partitions.len() {
+            self.check_nothing_is_to_come(&map).await?;
+        }
+        // A map from before the system partition had caught up may lack replicas.
+        let now = self.this.map_copy().current();
+        if now.partitions == map.partitions { Ok(()) } else { Err("the map has just changed".to_owned()) }
+    }
+
+    /// Checks that placement is not about to give this node a replica.
+    async fn check_nothing_is_to_come(&mut self, map: &PartitionMap) -> Result<(), String> {
+        let client = self.this.client(ANSWER_WITHIN).map_err(|error| error.to_string())?;
+        let statuses = of_the_right_nodes(map, client.status().await.map_err(|error| error.to_string())?);
+        let answers = || statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).filter(|status| status.fault.is_none());
+        let (node, factor) = (self.this.node(), answers().map(|status| status.replicas as usize).max().unwrap_or(0));
+        let view = View { map: map.clone(), factor, alive: answers().map(|status| status.node.id).collect(), ..View::default() };
+        if !view.alive.contains(&node) || view.alive.len() < 2 {
+            return Err("no other node answers, so it is not known which replicas are meant for this one".to_owned());
+        }
+        if let Some(partition) = short_of_replicas(&view, node) {
+            self.filled_at = Some(Instant::now());
+            return Err(format!("{partition} lacks a replica, which this node may be given"));
+        }
+        let has_spare_nodes = map.nodes.iter().filter(|info| info.state == NodeState::Active).count() > factor;
+        if has_spare_nodes && self.filled_at.is_some_and(|at| at.elapsed() < ASSIGNED_WITHIN) {
+            return Err("the cluster may still move replicas to this node".to_owned());
+        }
+        Ok(())
+    }
+}
+
+/// Waits a moment for this node's replica of a partition to catch up with its leader.
+async fn catch_up(this: &ThisNode, descriptor: &Descriptor) -> Result<PartitionId, String> {
+    let partition = descriptor.id;
+    let group = this.replica(partition).ok_or_else(|| format!("the replica of {partition} is not open: it is being created"))?;
+    if group.leader().is_none() {
+        return Err(format!("{partition} has no known leader"));
+    }
+    // The read makes the replica ask its leader. Only the resulting age matters.
+    let _ = group.read(&ReadLevel::BoundedStale { age_ms_max: AGE_MS_MAX }, &Read::Clock, ANSWER_WITHIN).await;
+    let is_current = group.age().is_some_and(|age| age <= Duration::from_millis(AGE_MS_MAX));
+    if is_current { Ok(partition) } else { Err(format!("the replica of {partition} is catching up with its leader")) }
+}
