@@ -60,7 +60,21 @@ fn main() -> ExitCode {
     if let Some(signal) = signal.filter(|signal| signals::STOPPING.contains(signal)) {
         signals::raise_default(signal);
     }
+    limit_exit();
     code
+}
+
+/// Kills the process if its exit does not finish. On exit RocksDB joins its threads, and one of them may be waiting for
+/// a disk that hangs. Everything that was acknowledged is in the raft log.
+fn limit_exit() {
+    const EXIT_WITHIN: std::time::Duration = std::time::Duration::from_secs(3);
+    // Without a thread the exit is merely not limited.
+    let _ = std::thread::Builder::new().spawn(|| {
+        std::thread::sleep(EXIT_WITHIN);
+        let _ = nix::sys::signal::raise(nix::sys::signal::Signal::SIGKILL);
+        // The first process of a container cannot kill itself.
+        std::process::abort();
+    });
 }
 
 fn run(args: HighArgs) -> Result<(), Stop> {

@@ -38,6 +38,16 @@ pub trait Host: Send + Sync + 'static {
 
     /// Counts a call in its metrics.
     fn count(&self, method: &'static str, result: &Result<(), Status>);
+
+    /// Whether the node works, so that a scheduler need not restart it.
+    fn is_live(&self) -> bool {
+        true
+    }
+
+    /// Whether a call to its disk does not return.
+    fn disk_hangs(&self) -> bool {
+        false
+    }
 }
 
 /// The other end of one connection.

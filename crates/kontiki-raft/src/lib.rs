@@ -42,6 +42,7 @@ mod upkeep;
 pub use base::identity::{Member, Members, Suspicion};
 pub use base::options::{HistoryOptions, LogRetention, RaftOptions};
 pub use base::transport::{Envelope, Refusal, Transport, TransportError};
+pub use log::disk_watch::DiskHang;
 pub use log::exec::{Exec, run_blocking};
 pub use log::queue::LogWriter;
 pub use node::groups::{Groups, GroupsConfig, LogStats};

@@ -111,6 +111,11 @@ pub const SCAN_PAGE_BYTES_MAX: u32 = 1024 * 1024;
 /// Keys that one page reads, deleted ones included: bounds one read call over a range whose keys were deleted. The page
 /// then ends early, perhaps without a row, and states where the next one starts.
 pub const SCAN_KEYS_LOOKED_AT_MAX: usize = 64 * 1024;
+/// Reads of one node that may wait for the disk at once. Each holds a thread of the runtime's blocking pool, which has
+/// 512 by default, and a disk that hangs must not take them all.
+pub const DISK_READS_MAX: usize = 128;
+/// Engine batches of one node that are applied at once, for the same reason.
+pub const APPLIES_MAX: usize = 32;
 /// Bytes that the proposer packs into one log entry: large enough to amortise an entry (about 10 us), small enough that
 /// entries pipeline.
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;

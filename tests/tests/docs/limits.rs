@@ -126,7 +126,9 @@ fn the_limits_table_says_what_the_code_does() {
 }
 
 /// Limits that no caller ever meets: how the node works inside.
-const INSIDE: [&str; 19] = [
+const INSIDE: [&str; 21] = [
+    "APPLIES_MAX",
+    "DISK_READS_MAX",
     "APPENDS_UNANSWERED_MAX",
     "APPEND_BYTES_UNANSWERED_MAX",
     "LINK_ANSWERS_MAX",

@@ -51,7 +51,12 @@ pub(super) async fn answer(Connection { current, caller }: Connection, request: 
             Err(error) => refusal(StatusCode::FORBIDDEN, &error.to_string()),
         },
         // A node that waits for its cluster lives.
-        "/livez" => page(StatusCode::OK, TEXT, "ok\n"),
+        "/livez" if current.host.is_live() => page(StatusCode::OK, TEXT, "ok\n"),
+        "/livez" => refusal(StatusCode::SERVICE_UNAVAILABLE, "the node does not work; its log says why"),
+        "/readyz" if current.host.disk_hangs() => refusal(StatusCode::SERVICE_UNAVAILABLE, "the disk of the node hangs"),
+        "/health" if current.host.disk_hangs() => {
+            page(StatusCode::SERVICE_UNAVAILABLE, TEXT, r#"{"health":"false","reason":"DISK HANGS"}"#)
+        }
         _ => {
             let is_serializable =
                 request.uri().query().is_some_and(|query| query.split('&').any(|pair| pair == "serializable=true"));

@@ -17,9 +17,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kontiki_types::{NodeId, ReplicaId};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use crate::base::type_config::{LogId, Vote};
+
+/// A follower that has not answered for this long holds no entries back: it gets a snapshot when it returns.
+pub(crate) const SILENT_AFTER: Duration = Duration::from_secs(10);
 
 /// What each follower has acknowledged in the present leadership.
 #[derive(Default)]
@@ -27,6 +30,8 @@ pub(crate) struct Acknowledged {
     followers: Mutex<BTreeMap<u64, Follower>>,
     /// The entry after the last one that a follower knows to be committed.
     told_next: AtomicU64,
+    /// The entries before this one are to be purged.
+    purge_before: AtomicU64,
 }
 
 struct Follower {
@@ -59,6 +64,16 @@ impl Acknowledged {
     /// The entry after the last one that a follower may have applied at this leader's word.
     pub(crate) fn told_next(&self) -> u64 {
         self.told_next.load(Ordering::Relaxed)
+    }
+
+    /// Notes that the entries before `next` are to be purged. openraft puts that off while it sends any of them.
+    pub(crate) fn purges_before(&self, next: u64) {
+        self.purge_before.fetch_max(next, Ordering::Relaxed);
+    }
+
+    /// Whether an entry is to be purged.
+    pub(crate) fn is_to_be_purged(&self, index: u64) -> bool {
+        index < self.purge_before.load(Ordering::Relaxed)
     }
 
     /// Notes that the follower has answered a message that the leader with `vote` sent at `sent_at`: it knew of no

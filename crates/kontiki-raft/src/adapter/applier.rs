@@ -1,5 +1,5 @@
-//! Applies the committed entries of all groups: those of one turn in one engine batch. Each batch is a task of its
-//! own, so that the worker never waits for the engine, and several batches use several processors.
+//! Applies the committed entries of all groups: those of one turn in one engine batch. Each batch runs on a thread that
+//! may block, because any apply can wait for the disk, and a range delete can take seconds.
 //!
 //! A state machine lends its `Machine` for that time.
 
@@ -10,11 +10,12 @@ use kontiki_storage::machine::{self, Applied, Held, Machine};
 use kontiki_types::{Fault, limits};
 use openraft::EntryPayload;
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Semaphore, oneshot, watch};
 
-use crate::base::disk_waits::DiskWaits;
 use crate::base::type_config::{Entry, StoredMembership};
 use crate::base::{codec, worker};
+use crate::log::disk_watch::DiskWatch;
+use crate::log::exec::Exec as _;
 
 /// A machine that is away from its replica.
 pub(super) struct Lent {
@@ -33,22 +34,25 @@ struct Job {
 
 /// The applier of one node.
 pub(crate) struct Applier {
-    pub(super) waits: Arc<DiskWaits>,
+    disk: Arc<DiskWatch>,
+    places: Arc<Semaphore>,
     /// The jobs of the next batch, and the bytes of their commands.
     gathered: Mutex<(Vec<Job>, usize)>,
 }
 
 impl Applier {
-    pub(crate) fn new(waits: Arc<DiskWaits>) -> Self {
-        Self { waits, gathered: Mutex::default() }
+    pub(crate) fn new(disk: Arc<DiskWatch>) -> Self {
+        Self { disk, places: Arc::new(Semaphore::new(limits::APPLIES_MAX)), gathered: Mutex::default() }
     }
 
-    /// Applies entries as [`Machine::apply_now`] does, and returns the machine.
+    /// Applies entries and returns the machine. Only a batch that [is exclusive](Held::is_exclusive) is left to the
+    /// caller.
     pub(super) fn apply(self: &Arc<Self>, lent: Lent, entries: Vec<Prepared>) -> oneshot::Receiver<Outcome> {
         let bytes: usize = entries.iter().filter_map(|entry| entry.command.as_ref()).map(Bytes::len).sum();
         let (done, outcome) = oneshot::channel();
         let job = Job { lent, entries, done };
-        if bytes > limits::SHARED_BYTES_MAX {
+        // One change of a pinned partition may delete all its keys, and other groups must not wait for that.
+        if bytes > limits::SHARED_BYTES_MAX || job.lent.machine.descriptor().is_pinned() {
             self.start(vec![job]);
             return outcome;
         }
@@ -71,15 +75,31 @@ impl Applier {
         self.start(jobs);
     }
 
-    fn start(&self, mut jobs: Vec<Job>) {
-        let waits = self.waits.clone();
+    fn start(&self, jobs: Vec<Job>) {
+        if jobs.is_empty() {
+            return;
+        }
+        let (disk, places) = (self.disk.clone(), self.places.clone());
         tokio::spawn(async move {
-            let mut work: Vec<_> = jobs.iter_mut().map(|job| (&mut *job.lent.machine, as_entries(&job.entries))).collect();
-            let results = waits.during(|| Machine::apply_together(&mut work));
-            for (job, result) in jobs.into_iter().zip(results) {
-                let _ = job.done.send((job.lent, result));
-            }
+            let (_place, watched) = (places.acquire().await, disk.clone());
+            disk.blocking_apply(Box::new(move || run(jobs, &watched))).await;
         });
+    }
+}
+
+/// Applies the entries of all jobs in one batch. Blocks.
+fn run(mut jobs: Vec<Job>, disk: &DiskWatch) {
+    let mut work: Vec<_> = jobs.iter_mut().map(|job| (&mut *job.lent.machine, as_entries(&job.entries))).collect();
+    let results = Machine::apply_together(&mut work);
+    for (mut job, result) in jobs.into_iter().zip(results) {
+        let result = match result {
+            Ok(Err(held)) if !held.is_exclusive() => {
+                let _waiting = disk.held_back.begin();
+                job.lent.machine.finish(held).map(Ok)
+            }
+            result => result,
+        };
+        let _ = job.done.send((job.lent, result));
     }
 }
 
@@ -119,6 +139,6 @@ impl Prepared {
     }
 }
 
-pub(super) fn as_entries(prepared: &[Prepared]) -> Vec<machine::Entry<'_>> {
+fn as_entries(prepared: &[Prepared]) -> Vec<machine::Entry<'_>> {
     prepared.iter().map(Prepared::as_entry).collect()
 }

@@ -14,6 +14,7 @@ use kontiki_types::{Level, limits};
 use tokio::sync::oneshot;
 use tokio::time::{Duration, Instant, Sleep, sleep};
 
+use crate::adapter::acknowledged::SILENT_AFTER;
 use crate::adapter::link::{Answer, Lane, Link};
 use crate::adapter::network::Peer;
 use crate::base::transport::TransportError;
@@ -26,6 +27,8 @@ const COMMIT_WAITS_ROUND_TRIPS: u32 = 8;
 /// The bounds of that wait.
 const COMMIT_WAITS_MIN: Duration = Duration::from_millis(2);
 const COMMIT_WAITS_MAX: Duration = Duration::from_millis(20);
+/// How often a pipeline that waits for an answer checks whether it keeps the log from being trimmed.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The answers to the appends of `requests`. To be dropped after its first error.
 pub(super) struct Pipeline<'p, S> {
@@ -42,12 +45,16 @@ pub(super) struct Pipeline<'p, S> {
     single: Option<Arc<Link>>,
     unanswered: VecDeque<Sent>,
     unanswered_bytes: usize,
+    answered_at: Instant,
+    next_check: Pin<Box<Sleep>>,
 }
 
 struct Sent {
     vote: Vote,
     at: Instant,
     bytes: usize,
+    /// The index of its first entry.
+    first: u64,
     answer: oneshot::Receiver<Answer>,
 }
 
@@ -64,6 +71,8 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
             single: None,
             unanswered: VecDeque::new(),
             unanswered_bytes: 0,
+            answered_at: Instant::now(),
+            next_check: Box::pin(sleep(CHECK_EVERY)),
         }
     }
 
@@ -135,8 +144,9 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
                 break;
             };
             peer.acknowledged.tells(request.leader_commit);
+            let first = request.prev_log_id.map_or(0, |previous| previous.index + 1);
             let (at, answer) = (Instant::now(), link.send(peer.address(), request)?);
-            self.unanswered.push_back(Sent { vote, at, bytes, answer });
+            self.unanswered.push_back(Sent { vote, at, bytes, first, answer });
             self.unanswered_bytes += bytes;
         }
         Ok(())
@@ -144,14 +154,31 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
 
     /// The answer to the oldest append; `None` if all are answered.
     fn poll_answer(&mut self, context: &mut Context<'_>) -> Poll<Option<Answer>> {
-        let Some(Sent { vote, at, bytes, answer }) = self.unanswered.front_mut() else { return Poll::Ready(None) };
+        let Some(Sent { vote, at, bytes, answer, .. }) = self.unanswered.front_mut() else { return Poll::Ready(None) };
         let answer = ready!(answer.poll_unpin(context));
         let answer = answer.unwrap_or_else(|_| Err(TransportError::Unreachable("the link was dropped".to_owned())));
         let answer = answer.and_then(|reply| self.peer.believable(vote, *at, reply));
-        self.round_trip = at.elapsed();
+        self.answered_at = Instant::now();
+        self.round_trip = self.answered_at - *at;
         self.unanswered_bytes -= *bytes;
         self.unanswered.pop_front();
         Poll::Ready(Some(answer))
+    }
+
+    /// Fails if the follower is silent and its entries are to be purged. Its connection stays healthy if only its disk
+    /// hangs, and openraft purges nothing that is under way. Silence alone is no error, because the link may be slow.
+    fn poll_given_up(&mut self, context: &mut Context<'_>) -> Poll<TransportError> {
+        loop {
+            ready!(self.next_check.poll_unpin(context));
+            if let Some(oldest) = self.unanswered.front()
+                && oldest.at.max(self.answered_at).elapsed() >= SILENT_AFTER
+                && self.peer.acknowledged.is_to_be_purged(oldest.first)
+            {
+                let why = format!("{} has answered no append for {SILENT_AFTER:?}; it gets a snapshot", self.peer.to_node);
+                return Poll::Ready(TransportError::Unreachable(why));
+            }
+            self.next_check.as_mut().reset(Instant::now() + CHECK_EVERY);
+        }
     }
 }
 
@@ -166,6 +193,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Stream for Pipeline<'_, S> {
         self.send_due(context)?;
         match self.poll_answer(context) {
             Poll::Ready(None) if !self.requests.is_done() => Poll::Pending,
+            Poll::Pending => self.poll_given_up(context).map(|error| Some(Err(error))),
             answered => answered,
         }
     }

@@ -11,15 +11,14 @@ use kontiki_storage::machine::{self, Import, Machine};
 use kontiki_types::{Effect, Fault, PartitionId, ReplicaId, limits};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
-use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::adapter::applier::{Applier, Lent, Prepared, as_entries, membership_of};
+use crate::adapter::applier::{Applier, Lent, Prepared, membership_of};
 use crate::adapter::log_store::GroupLog;
 use crate::base::codec;
 use crate::base::type_config::{Entry, LogId, StoredMembership, TypeConfig, entry_bytes};
-use crate::log::exec::{Exec, executor_gone, run_blocking, try_blocking};
+use crate::log::exec::{Exec, discard, executor_gone, run_blocking, try_blocking};
 use crate::log::flush::{AppliedState, FlushBarrier, ReplicaProgress};
 use crate::snapshot::registry::{Outgoing, Pin};
 use crate::snapshot::wire::TransferId;
@@ -45,9 +44,7 @@ pub(crate) struct Received {
 
 impl Drop for Received {
     fn drop(&mut self) {
-        if let (Some(import), Ok(runtime)) = (self.import.take(), Handle::try_current()) {
-            runtime.spawn(self.exec.blocking(Box::new(move || drop(import))));
-        }
+        self.import.take().into_iter().for_each(|import| discard(self.exec.as_ref(), import));
     }
 }
 
@@ -235,30 +232,18 @@ impl StateMachine {
         Ok(Lent { machine: self.machine.take().ok_or_else(in_use)?, _applied: self.applied.clone() })
     }
 
-    /// Applies entries with those of the other groups, unless that would wait for the disk: a thread of the runtime
-    /// serves other tasks, too.
+    /// Applies entries together with those of the other groups.
     async fn apply_prepared(&mut self, prepared: Vec<Prepared>) -> Result<machine::Applied, Fault> {
-        let applied = if self.applier.waits.are_likely() {
-            let waits = self.applier.waits.clone();
-            let apply = move |machine: &mut Machine| match machine.apply_now(&as_entries(&prepared))? {
-                Err(held) if !held.is_exclusive() => machine.finish(held).map(Ok),
-                applied => Ok(applied),
-            };
-            self.lend(move |machine| waits.during(|| apply(machine))).await
-        } else {
-            let lent = self.take()?;
-            let lost = |_| {
-                Fault::Invariant(format!("the task that applied entries of {} has ended; see the node's log", self.partition))
-            };
-            let (lent, applied) = self.applier.apply(lent, prepared).await.map_err(lost)?;
-            self.machine = Some(lent.machine);
-            applied
-        };
+        let lent = self.take()?;
+        let lost =
+            |_| Fault::Invariant(format!("the task that applied entries of {} has ended; see the node's log", self.partition));
+        let (lent, applied) = self.applier.apply(lent, prepared).await.map_err(lost)?;
+        self.machine = Some(lent.machine);
         let held = match applied? {
             Ok(applied) => return Ok(applied),
             Err(held) => held,
         };
-        let alone = if held.is_exclusive() { Some(self.replicas.clone().lock_owned().await) } else { None };
+        let alone = self.replicas.clone().lock_owned().await;
         self.lend(move |machine| {
             let _alone = alone;
             machine.finish(held)

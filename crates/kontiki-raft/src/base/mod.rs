@@ -4,7 +4,6 @@
 //! **Invariant:** nothing here knows a log, a replica or a node.
 
 pub(crate) mod codec;
-pub(crate) mod disk_waits;
 pub(crate) mod identity;
 pub(crate) mod options;
 pub(crate) mod runtime;

@@ -16,6 +16,16 @@ pub trait Exec: Send + Sync + 'static {
     /// Runs work that blocks on the disk. The future ends when the work has ended.
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
 
+    /// As [`Exec::blocking`], for a caller's read of the engine. The future is always polled.
+    fn blocking_read(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        self.blocking(work)
+    }
+
+    /// As [`Exec::blocking`], for applying entries to the engine. The future is always polled.
+    fn blocking_apply(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        self.blocking(work)
+    }
+
     /// What a replica waits for before it applies a chunk of entries. A simulation has one thread, and so needs this to
     /// let one replica fall behind the others.
     fn before_apply(&self, _partition: PartitionId) -> Option<BoxFuture<'static, ()>> {
@@ -40,6 +50,13 @@ pub(crate) async fn try_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, Fault> {
     run_blocking(exec, work).await.ok_or_else(|| executor_gone(action))?
+}
+
+/// Drops a value where blocking is allowed, without waiting: for values that delete files when they are dropped.
+pub(crate) fn discard(exec: &dyn Exec, value: impl Send + 'static) {
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn(exec.blocking(Box::new(move || drop(value))));
+    }
 }
 
 /// The fault of an executor that has stopped.

@@ -22,6 +22,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::executor::block_on;
+use kontiki_storage::engine::{CallAges, CallSlot};
 use kontiki_storage::log::{Log, LogReader, Preallocation, Record};
 use kontiki_types::{Fault, PartitionId, limits};
 use openraft::storage::IOFlushed;
@@ -67,6 +68,7 @@ struct Turn {
     batch: Vec<Request>,
     written: Result<(), Fault>,
     since: Instant,
+    under_way: CallSlot,
 }
 
 struct Request {
@@ -103,6 +105,7 @@ pub struct LogWriter {
     preallocation: Preallocation,
     /// Wakes the [`Preallocator`].
     spare_wanted: mpsc::Sender<()>,
+    turns: Arc<CallAges>,
 }
 
 /// A queue, the writer that drains it, and the task that prepares its spare segments.
@@ -114,7 +117,7 @@ pub(crate) fn log_queue(log: Log, exec: Arc<dyn Exec>) -> (LogQueue, LogWriter, 
     let (spare_wanted, wanted) = mpsc::channel(1);
     let preallocation = log.preallocation();
     let preallocator = Preallocator::new(preallocation.clone(), wanted);
-    let writer = LogWriter { log, queue, progress, fsyncs, preallocation, spare_wanted };
+    let writer = LogWriter { log, queue, progress, fsyncs, preallocation, spare_wanted, turns: Arc::default() };
     writer.ask_for_spare();
     (queue_end, writer, preallocator)
 }
@@ -202,6 +205,11 @@ impl LogQueue {
 }
 
 impl LogWriter {
+    /// Marks each turn in `turns` while it lasts.
+    pub(crate) fn watched_by(self, turns: Arc<CallAges>) -> Self {
+        Self { turns, ..self }
+    }
+
     /// Writes until every group is gone. Blocks: for an OS thread.
     pub fn run(mut self) {
         while let Some(first) = block_on(recv_after_turn(&mut self.queue)) {
@@ -212,16 +220,22 @@ impl LogWriter {
 
     /// The same as a task, for an executor that has no threads. Each fsync takes as long as `fsync_takes` says; a
     /// machine that dies meanwhile has written, and not synced.
-    pub async fn run_inline(mut self, mut fsync_takes: impl FnMut() -> Duration + Send) {
+    pub async fn run_inline(self, mut fsync_takes: impl FnMut() -> Duration + Send) {
+        self.run_inline_with(move || tokio::time::sleep(fsync_takes())).await;
+    }
+
+    /// As [`LogWriter::run_inline`], where each fsync lasts until a future is ready.
+    pub async fn run_inline_with<F: Future<Output = ()>>(mut self, mut fsync: impl FnMut() -> F + Send) {
         while let Some(first) = recv_after_turn(&mut self.queue).await {
             let turn = self.write(first);
-            tokio::time::sleep(fsync_takes()).await;
+            fsync().await;
             self.finish(turn);
         }
     }
 
     /// The first half of a turn: everything that waits, up to a frame's size, in one write.
     fn write(&mut self, first: Request) -> Turn {
+        let under_way = self.turns.begin();
         let mut bytes = first.size_bytes();
         let mut batch = vec![first];
         while bytes < limits::FRAME_BYTES_MAX {
@@ -237,14 +251,15 @@ impl LogWriter {
             Some(fault) => Err(fault),
             None => self.log.write(&records),
         };
-        Turn { batch, written, since: Instant::now() }
+        Turn { batch, written, since: Instant::now(), under_way }
     }
 
     /// The second half: one fsync, then the completions in order.
     fn finish(&mut self, turn: Turn) {
-        let Turn { batch, written, since } = turn;
+        let Turn { batch, written, since, under_way } = turn;
         let durable = batch.last().map_or(0, |request| request.ticket);
         let result = written.and_then(|()| self.sync(since));
+        drop(under_way);
         match &result {
             Ok(()) => self.progress.send_modify(|progress| progress.durable = durable),
             Err(fault) => self.progress.send_modify(|progress| {

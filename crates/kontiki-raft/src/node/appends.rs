@@ -133,6 +133,9 @@ impl Group {
     }
 
     async fn append(&self, request: AppendRequest) -> Result<AppendReply, TransportError> {
+        if let Some(hang) = self.disk().refusal_of_appends() {
+            return Err(TransportError::Unreachable(hang.to_string()));
+        }
         self.check_may_replay(&request)?;
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kontiki_storage::disk::Disk;
-use kontiki_storage::engine::Engine;
+use kontiki_storage::engine::{Engine, EngineStats};
 use kontiki_storage::log::{Log, LogOptions, LogReader, Recovered, RecoveredGroup};
 use kontiki_storage::machine::Machine;
-use kontiki_types::{ClusterId, ClusterLevel, Fault, Lineage, NodeId, PartitionId, StoreId};
+use kontiki_types::{CallError, ClusterId, ClusterLevel, Fault, Lineage, NodeId, PartitionId, StoreId};
 use openraft::Config;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
@@ -25,11 +25,11 @@ use self::creating::Creating;
 use crate::adapter::applier::Applier;
 use crate::adapter::link::Links;
 use crate::adapter::state_machine::EffectSink;
-use crate::base::disk_waits::DiskWaits;
 use crate::base::identity::{Identity, Members};
 use crate::base::options::{HistoryOptions, LogRetention, RaftOptions};
 use crate::base::transport::Transport;
 use crate::base::worker::Worker;
+use crate::log::disk_watch::{DiskHang, DiskWatch};
 use crate::log::exec::{Exec, try_blocking};
 use crate::log::flush::FlushBarrier;
 use crate::log::queue::{LogQueue, log_queue};
@@ -101,7 +101,8 @@ pub struct LogStats {
     pub flushes: u64,
     /// How long ago the last of them ended; `None` if there was none.
     pub flushed_ago_ms: Option<u64>,
-    /// How long an fsync takes, in us: the median of the last ones. 0: none yet.
+    /// How long an fsync takes, in us: the median of the last ones, or the age of a disk call that is stalled. 0: none
+    /// yet.
     pub fsync_us: u64,
 }
 
@@ -130,8 +131,9 @@ pub struct Groups {
     heartbeats: Heartbeats,
     creating: Creating,
     births: Births,
-    /// Whether the engine's disk is slow.
-    waits: Arc<DiskWaits>,
+    disk: Arc<DiskWatch>,
+    /// The engine's figures when it was last asked: asking may block.
+    engine_stats: Mutex<EngineStats>,
     /// When the last attempt to open stopped replicas ended.
     reopening: tokio::sync::Mutex<Option<Instant>>,
     /// Why the engine could not be opened again, until it can.
@@ -141,16 +143,18 @@ pub struct Groups {
 impl Groups {
     /// Recovers the log, starts the log writer, and starts every replica that the engine holds. One that cannot be
     /// opened stays down alone ([`Groups::broken`]).
-    pub(crate) async fn recover(config: GroupsConfig) -> Result<Arc<Self>, Fault> {
+    pub(crate) async fn recover(mut config: GroupsConfig) -> Result<Arc<Self>, Fault> {
+        let watch = DiskWatch::new(config.exec.clone());
+        config.exec = watch.clone();
         let raft_config = config.options.config(config.cluster_name.clone());
         let raft_config = raft_config.map_err(|error| Fault::Invariant(format!("unchecked Raft options: {error}")))?;
         let (disk, store, options, had_log) = (config.disk.clone(), config.store, config.log.clone(), config.had_log);
         let engine = config.engine.clone();
         let opened = try_blocking(config.exec.as_ref(), "opening the raft log", move || {
             let held = Machine::list(engine.as_ref())?;
-            open_log(disk, store, options, had_log, &held).map(|log| (held, log))
+            open_log(disk, store, options, had_log, &held).map(|log| (held, log, engine.stats()))
         });
-        let (held, (log, recovered)): (_, (Log, Recovered)) = opened.await?;
+        let (held, (log, recovered), engine_stats): (_, (Log, Recovered), _) = opened.await?;
         let reader = log.reader();
         let (queue, writer, preallocator) = log_queue(log, config.exec.clone());
         tokio::spawn(preallocator.run(config.exec.clone()));
@@ -167,12 +171,11 @@ impl Groups {
         };
         let (requests, log, most_bytes) = (queue.counter(), reader.clone(), config.retention.node_bytes);
         let log_load = move || LogLoad { requests: requests(), is_full: log.size_bytes() > most_bytes };
-        let waits = Arc::<DiskWaits>::default();
         let groups = Arc::new(Self {
             worker: Worker::start(config.options.tick()),
             links: Arc::new(Links::new(identity.clone(), config.transport.clone())),
             rounds: Rounds::start(identity.clone(), config.transport.clone()),
-            applier: Arc::new(Applier::new(waits.clone())),
+            applier: Arc::new(Applier::new(watch.clone())),
             identity,
             raft_config: Arc::new(raft_config),
             queue,
@@ -189,7 +192,8 @@ impl Groups {
             heartbeats: Heartbeats::default(),
             creating: Creating::default(),
             births: Births::new(),
-            waits,
+            disk: watch,
+            engine_stats: Mutex::new(engine_stats),
             reopening: tokio::sync::Mutex::default(),
             closed: Mutex::default(),
             config,
@@ -327,7 +331,35 @@ impl Groups {
 
     /// Bytes that the engine has yet to compact.
     pub fn compaction_debt_bytes(&self) -> u64 {
-        self.engine().stats().compaction_debt_bytes
+        self.engine_stats().compaction_debt_bytes
+    }
+
+    /// The engine's figures. They are refreshed twice a second while the disk answers.
+    pub fn engine_stats(&self) -> EngineStats {
+        *self.engine_stats.lock()
+    }
+
+    pub(crate) fn note_engine_stats(&self, stats: EngineStats) {
+        *self.engine_stats.lock() = stats;
+    }
+
+    /// The disk call that does not return, if there is one. The node goes on by itself when it does.
+    pub fn disk_hang(&self) -> Option<DiskHang> {
+        self.disk.hang()
+    }
+
+    pub(crate) fn disk_watch(&self) -> &Arc<DiskWatch> {
+        &self.disk
+    }
+
+    /// Runs a caller's read of the engine where it may block. `Unavailable` if the disk hangs meanwhile.
+    pub async fn read_blocking<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> Result<T, CallError> {
+        self.disk.read(read).await
+    }
+
+    /// The executor for other work on this node's disk. If such work takes long, the disk is probed.
+    pub fn watched_exec(&self) -> Arc<dyn Exec> {
+        self.config.exec.clone()
     }
 
     /// Where the state machines live.
@@ -391,13 +423,19 @@ impl Groups {
 
     /// How long an fsync of the log takes, in us, as in [`Groups::log_stats`].
     pub fn fsync_us(&self) -> u64 {
-        self.queue.disk().fsync_us()
+        self.queue.disk().fsync_us().max(self.disk.stalled_us())
     }
 
     /// Notes how long an fsync takes on the slowest of the other nodes, in us. If that is long, this node's disk is
     /// probed too.
     pub fn note_other_disks(&self, slowest_us: u64) {
         self.queue.disk().note_others(slowest_us);
+    }
+
+    /// As [`Groups::note_other_disks`], for each node that has answered. No leadership is handed to one that is stalled.
+    pub fn note_peer_disks(&self, fsyncs_us: &[(NodeId, u64)]) {
+        self.note_other_disks(fsyncs_us.iter().map(|(_, us)| *us).max().unwrap_or(0));
+        self.disk.note_peers(fsyncs_us);
     }
 
     /// Stops every replica. What was acknowledged is durable already.

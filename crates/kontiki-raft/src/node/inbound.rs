@@ -22,9 +22,9 @@ impl Groups {
             kind::VOTE | kind::PRE_VOTE => {
                 self.identity().check(&message)?;
                 self.await_birth(message.partition).await;
-                self.addressee(&message)?
+                self.addressee(&message).await?
             }
-            _ => self.addressee(&message)?,
+            _ => self.addressee(&message).await?,
         };
         let (kind, payload) = match message.kind {
             kind::APPEND => (kind::APPEND_REPLY, group.append_single(&message).await?),
@@ -79,21 +79,24 @@ impl Groups {
     }
 
     /// The replica that a message is meant for. If there is none, the engine tells whether it was removed.
-    pub(crate) fn addressee(&self, message: &Envelope) -> Result<Group, TransportError> {
+    pub(crate) async fn addressee(&self, message: &Envelope) -> Result<Group, TransportError> {
         self.identity().check(message)?;
         let partition = message.partition;
-        self.replica_at(message.from_node, message.address()).map_err(|refusal| {
-            let held = self.get(partition).map(|group| group.replica());
-            let removed = || Machine::tombstone(self.engine().as_ref(), partition).ok().flatten();
-            if held.is_none() && Some(message.to_replica) <= removed() {
-                let why = format!("replica {} of {partition} was removed from {}", message.to_replica, self.node());
-                return TransportError::refused(Refusal::RemovedReplica, why);
-            }
-            if Some(message.to_replica) > held {
-                self.identity().members.suspect(Suspicion::UnknownReplica { partition });
-            }
-            refusal
-        })
+        let refusal = match self.replica_at(message.from_node, message.address()) {
+            Ok(group) => return Ok(group),
+            Err(refusal) => refusal,
+        };
+        let held = self.get(partition).map(|group| group.replica());
+        let engine = self.engine().clone();
+        let removed = move || Machine::tombstone(engine.as_ref(), partition).ok().flatten();
+        if held.is_none() && Some(message.to_replica) <= Box::pin(self.read_blocking(removed)).await.ok().flatten() {
+            let why = format!("replica {} of {partition} was removed from {}", message.to_replica, self.node());
+            return Err(TransportError::refused(Refusal::RemovedReplica, why));
+        }
+        if Some(message.to_replica) > held {
+            self.identity().members.suspect(Suspicion::UnknownReplica { partition });
+        }
+        Err(refusal)
     }
 
     /// The replica at an address that the node `from` has named.

@@ -19,6 +19,7 @@ use crate::adapter::state_machine::{Received, SnapshotData};
 use crate::base::codec::{self, kind};
 use crate::base::transport::{Envelope, Refusal, TransportError};
 use crate::base::type_config::{LogId, StoredMembership, TypeConfig, Vote};
+use crate::log::disk_watch::DiskHang;
 use crate::log::exec::run_blocking;
 use crate::node::groups::Groups;
 use crate::replica::group::Group;
@@ -89,10 +90,14 @@ async fn serve(
     let patience = groups.snapshots().options.progress_timeout();
     let first = timeout(patience, messages.next()).await.ok().flatten();
     let first = first.ok_or_else(|| TransportError::Unreachable("no snapshot was offered".to_owned()))?;
-    let group = groups.addressee(&first)?;
+    let group = groups.addressee(&first).await?;
     let template = Envelope { payload: Bytes::new(), attachments: Vec::new(), ..first.clone() };
     let mut session = Session { groups: groups.clone(), group, template, messages, out, taken_over: CancellationToken::new() };
     let offer = session.offer(&first)?;
+    // The sender would otherwise wait for this disk, and hold one of its places meanwhile.
+    if let Some(hang) = groups.disk_hang() {
+        return session.answer(Down::Refused { why: hang.to_string() }).await;
+    }
     if let Some(answer) = session.judge(&offer).await? {
         return session.answer(answer).await;
     }
@@ -187,8 +192,8 @@ impl Session {
 
     /// Receives the missing chunks, and finishes. If the transfer breaks off, the chunks stay in `place`.
     async fn receive(&mut self, offer: &Offer, place: &mut Option<Staged>) -> Result<(), TransportError> {
-        if offer.anew || place.as_ref().is_some_and(|staged| staged.id != offer.id) {
-            *place = None;
+        if let Some(outdated) = place.take_if(|staged| offer.anew || staged.id != offer.id) {
+            run_blocking(self.groups.exec(), move || drop(outdated)).await;
         }
         if place.is_none() {
             match self.begin(offer).await? {
@@ -274,7 +279,10 @@ impl Session {
             }
             // The disk is full or broken: the staged chunks are removed, and their space is free again. This node goes
             // on.
-            Err(fault) => Ok(refused(&fault)),
+            Err(fault) => {
+                run_blocking(self.groups.exec(), move || drop(staged)).await;
+                Ok(refused(&fault))
+            }
         }
     }
 
@@ -283,13 +291,14 @@ impl Session {
         let Some(staged) = place.take() else { return Err(malformed(&"there is no snapshot to finish")) };
         if staged.totals != totals || staged.import.next().is_some() {
             let why = format!("the snapshot should have {totals:?}, but {:?} came; it begins again", staged.totals);
+            run_blocking(self.groups.exec(), move || drop(staged)).await;
             return self.answer(Down::Refused { why }).await;
         }
         let partition = self.group.partition();
         tracing::debug!(%partition, rows = totals.rows, "all of a snapshot is here; it is made durable");
         let prepared = self.meanwhile(prepare(self.groups.clone(), staged.import)).await?;
-        let import = match prepared.ok_or_else(stopping)? {
-            Ok(import) => import,
+        let received = match prepared.ok_or_else(stopping)? {
+            Ok(received) => received,
             Err(fault) => return self.answer(refused(&fault)).await,
         };
         // The preparation took time: the offer may be refused by now.
@@ -298,7 +307,6 @@ impl Session {
         }
         tracing::debug!(%partition, "a snapshot is durable; it takes the place of what the replica holds");
         let meta = SnapshotMeta { last_log_id: Some(offer.last), last_membership: offer.membership.clone() };
-        let received = Received { import: Some(Box::new(import)), exec: self.groups.config().exec.clone() };
         let snapshot = Snapshot { meta, snapshot: SnapshotData::Staged(received) };
         let (group, vote) = (self.group.clone(), offer.vote);
         let installing = group.call_raft(move |raft| async move { raft.install_full_snapshot(vote, snapshot).await });
@@ -321,6 +329,9 @@ impl Session {
                 _ = still.tick() => {
                     if began.elapsed() > INSTALLING_WITHIN {
                         return Err(TransportError::Timeout(format!("the disk did not take the snapshot within {INSTALLING_WITHIN:?}")));
+                    }
+                    if let Some(hang) = self.groups.disk_hang().filter(DiskHang::is_stuck) {
+                        return Err(TransportError::Unreachable(hang.to_string()));
                     }
                     self.answer(Down::Installing).await?;
                 }
@@ -360,10 +371,13 @@ impl Session {
 
 /// Does everything that needs disk space and can fail, before openraft hears of it: an installation that fails ends the
 /// replica. `None`: the node stops.
-async fn prepare(groups: Arc<Groups>, mut import: Import) -> Option<Result<Import, Fault>> {
+async fn prepare(groups: Arc<Groups>, mut import: Import) -> Option<Result<Received, Fault>> {
     let sealed = run_blocking(groups.exec(), move || import.seal().map(|()| import)).await?;
     match sealed {
-        Ok(import) => Some(groups.flush().await.map(|()| import)),
+        Ok(import) => {
+            let received = Received { import: Some(Box::new(import)), exec: groups.watched_exec() };
+            Some(groups.flush().await.map(|()| received))
+        }
         Err(fault) => Some(Err(fault)),
     }
 }

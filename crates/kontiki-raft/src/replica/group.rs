@@ -28,10 +28,10 @@ use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
 
 use crate::adapter::raft::{Raft, run_to_completion};
-use crate::base::disk_waits::DiskWaits;
 use crate::base::type_config::{ReplicaNode, TypeConfig};
-use crate::log::exec::Exec;
+use crate::log::disk_watch::DiskWatch;
 use crate::log::flush::{FlushBarrier, ReplicaProgress};
+use crate::replica::bypass::Bypass;
 use crate::replica::claims::Claims;
 use crate::replica::election::Lease;
 use crate::replica::freshness::Freshness;
@@ -66,8 +66,8 @@ struct Inner {
     proposer: Proposer,
     read_index: Arc<ReadIndex>,
     reader: MachineReader,
-    waits: Arc<DiskWaits>,
-    exec: Arc<dyn Exec>,
+    disk: Arc<DiskWatch>,
+    bypass: Bypass,
     applied: watch::Receiver<u64>,
     leadership: Leadership,
     /// One hand-over at a time.
@@ -98,8 +98,7 @@ pub(crate) struct Parts {
     pub(crate) replica: ReplicaId,
     pub(crate) raft: Raft,
     pub(crate) reader: MachineReader,
-    pub(crate) waits: Arc<DiskWaits>,
-    pub(crate) exec: Arc<dyn Exec>,
+    pub(crate) disk: Arc<DiskWatch>,
     pub(crate) applied: watch::Receiver<u64>,
     pub(crate) acknowledged: Arc<Acknowledged>,
     pub(crate) rounds: Rounds,
@@ -118,8 +117,8 @@ impl Group {
         let Parts {
             node, partition, replica, raft, reader, applied, acknowledged, log, progress, flush, outgoing, wall_ms, ..
         } = parts;
-        let (waits, exec, freshness, quiescence) = (parts.waits, parts.exec, parts.freshness, parts.quiescence);
-        let proposer = Proposer::start(partition, raft.clone(), quiescence.clone(), wall_ms.clone(), parts.level);
+        let (disk, bypass, freshness, quiescence) = (parts.disk, Bypass::default(), parts.freshness, parts.quiescence);
+        let proposer = Proposer::start(partition, raft.clone(), quiescence.clone(), wall_ms.clone(), parts.level, bypass.clone());
         let read_index = Arc::new(ReadIndex {
             partition,
             replica,
@@ -128,6 +127,7 @@ impl Group {
             log: log.clone(),
             applied: applied.clone(),
             rounds: parts.rounds,
+            bypass: bypass.clone(),
             places: Semaphore::new(limits::READS_QUEUED_MAX),
         });
         let leadership = Leadership::follow(&raft, replica);
@@ -141,8 +141,8 @@ impl Group {
             proposer,
             read_index,
             reader,
-            waits,
-            exec,
+            disk,
+            bypass,
             applied,
             leadership,
             handing_over: tokio::sync::Mutex::default(),
@@ -223,6 +223,16 @@ impl Group {
         F: Future<Output = T> + Send + 'static,
     {
         run_to_completion(self.raft(), call).await
+    }
+
+    /// The watch over the node's disk.
+    pub(crate) fn disk(&self) -> &Arc<DiskWatch> {
+        &self.inner.disk
+    }
+
+    /// Whether callers are sent to other replicas.
+    pub(crate) fn bypass(&self) -> &Bypass {
+        &self.inner.bypass
     }
 
     /// Held while leadership is handed over.
@@ -388,7 +398,7 @@ impl Group {
     /// Replaces openraft's hint with the confirmed leader: the designated successor may still redirect callers back.
     async fn named(&self, error: CallError) -> CallError {
         let CallError::Retry(Retry::NotLeader { .. }) = error else { return error };
-        let leader = self.inner.leadership.led_by_another(self.node()).await;
+        let leader = if self.bypass().is_on() { self.leader() } else { self.inner.leadership.led_by_another(self.node()).await };
         // This node may still take itself for the leader: the caller must not be sent back to it.
         let leader = leader.filter(|leader| *leader != self.node());
         Retry::NotLeader { partition: self.inner.partition, leader }.into()
@@ -396,7 +406,11 @@ impl Group {
 
     /// Waits a moment if no leader is known.
     pub(crate) async fn settled(&self) -> Option<NodeId> {
-        self.inner.leadership.settled().await
+        match self.leader() {
+            // A replica behind a hanging disk learns of no new leader, because it cannot save its vote.
+            None if !self.bypass().is_on() => self.inner.leadership.settled().await,
+            leader => leader,
+        }
     }
 
     pub(crate) fn check_leads(&self) -> Result<(), CallError> {

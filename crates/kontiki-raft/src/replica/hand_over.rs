@@ -64,6 +64,7 @@ impl Group {
         let Ok(_alone) = self.handing_over().try_lock() else {
             return Err(CallError::unavailable(format!("the leadership of {} is being handed over already", self.partition())));
         };
+        let fit = |node| fit(node) && !self.disk().is_stalled(node);
         self.quiescence().ensure_active().await;
         // A heartbeat to idle followers: a voter that is down must not be chosen.
         let asked = Instant::now();

@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** a replica knows no other replica of its node.
 
+pub(crate) mod bypass;
 pub(crate) mod claims;
 pub(crate) mod election;
 pub(crate) mod freshness;
@@ -14,4 +15,5 @@ pub(crate) mod proposer;
 pub(crate) mod quiescence;
 pub(crate) mod read_index;
 pub(crate) mod status;
+pub(crate) mod step_down;
 pub(crate) mod trimming;

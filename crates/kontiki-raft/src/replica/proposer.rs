@@ -20,6 +20,7 @@ use tokio::time::{Duration, sleep};
 use crate::adapter::raft::Raft;
 use crate::base::type_config::{LeaderId, Payload, TypeConfig};
 use crate::base::worker;
+use crate::replica::bypass::Bypass;
 use crate::replica::led_time::Reading;
 use crate::replica::quiescence::Quiescence;
 
@@ -69,6 +70,7 @@ struct Packer {
     raft: Raft,
     quiescence: Arc<Quiescence>,
     wall_ms: WallMs,
+    bypass: Bypass,
     waiting: Waiting,
     in_flight: Arc<Semaphore>,
     hurry: Arc<Notify>,
@@ -93,13 +95,15 @@ impl Proposer {
         quiescence: Arc<Quiescence>,
         wall_ms: WallMs,
         level: ClusterLevel,
+        bypass: Bypass,
     ) -> Self {
         let (sender, queue) = mpsc::channel(limits::PROPOSALS_QUEUED_MAX);
         let queued_bytes = Arc::new(AtomicUsize::new(0));
         let in_flight = Arc::new(Semaphore::new(limits::ENTRIES_IN_FLIGHT_MAX));
         let waiting = Waiting { queue, queued_bytes: queued_bytes.clone(), held: None };
         let hurry = Arc::new(Notify::new());
-        let packer = Packer { partition, raft, quiescence, wall_ms, waiting, in_flight: in_flight.clone(), hurry: hurry.clone() };
+        let packer =
+            Packer { partition, raft, quiescence, wall_ms, bypass, waiting, in_flight: in_flight.clone(), hurry: hurry.clone() };
         worker::spawn(packer.run());
         Self { partition, sender, queued_bytes, in_flight, hurry, level }
     }
@@ -213,6 +217,9 @@ impl Packer {
         permit: OwnedSemaphorePermit,
         done: impl FnOnce(Result<Reply, CallError>) + Send + 'static,
     ) {
+        if self.bypass.is_on() {
+            return done(Err(Retry::NotLeader { partition: self.partition, leader: None }.into()));
+        }
         let payload = Payload(Bytes::from(command));
         let (responder, reply) = ProgressResponder::<TypeConfig, _>::complete_only();
         let partition = self.partition;
@@ -225,11 +232,15 @@ impl Packer {
             done(Err(CallError::unavailable(format!("the replica of {partition} has stopped: {fatal}"))));
             return;
         }
+        let bypass = self.bypass.clone();
         worker::spawn(async move {
-            let result = match reply.await {
-                Ok(Ok(response)) => Ok(response.data),
-                Ok(Err(error)) => Err(write_error(partition, error)),
-                Err(_) => Err(CallError::ambiguous(format!("the replica of {partition} stopped while the entry was under way"))),
+            let result = match bypass.or(reply).await {
+                Some(Ok(Ok(response))) => Ok(response.data),
+                Some(Ok(Err(error))) => Err(write_error(partition, error)),
+                Some(Err(_)) => {
+                    Err(CallError::ambiguous(format!("the replica of {partition} stopped while the entry was under way")))
+                }
+                None => Err(CallError::ambiguous(format!("the leader of {partition} has stepped down, because its disk hangs"))),
             };
             drop(permit);
             done(result);

@@ -29,6 +29,7 @@ use crate::adapter::log_store::GroupLog;
 use crate::adapter::raft::Raft;
 use crate::base::transport::Address;
 use crate::base::type_config::{StoredMembership, Vote};
+use crate::replica::bypass::Bypass;
 
 /// The entry before which everything must be applied; in most cases it is already. `None`: the leader has applied no
 /// entry of its own yet.
@@ -44,6 +45,7 @@ pub(crate) struct ReadIndex {
     /// Watches the next index to apply.
     pub(crate) applied: watch::Receiver<u64>,
     pub(crate) rounds: Rounds,
+    pub(crate) bypass: Bypass,
     /// One for each read that may wait.
     pub(crate) places: Semaphore,
 }
@@ -59,11 +61,12 @@ impl ReadIndex {
             // A new leader may have much to apply. Readers set their own timeouts.
             let mut metrics = self.raft.metrics();
             while self.leading()?.is_none() {
-                metrics.changed().await.map_err(|_| self.stopped())?;
+                self.bypass.or(metrics.changed()).await.ok_or_else(|| self.deposed(None))?.map_err(|_| self.stopped())?;
             }
         };
         if *self.applied.borrow() < all_before {
-            self.applied.clone().wait_for(|next| *next >= all_before).await.map_err(|_| self.stopped())?;
+            let applied = async { self.applied.clone().wait_for(|next| *next >= all_before).await.map(drop) };
+            Box::pin(self.bypass.or(applied)).await.ok_or_else(|| self.deposed(None))?.map_err(|_| self.stopped())?;
         }
         Ok(())
     }

@@ -22,6 +22,7 @@ impl Group {
         let waiting = raft.wait(Some(TRIMMED_WITHIN));
         let known = waiting.metrics(|metrics| metrics.snapshot.is_some_and(|at| at.index >= last), "a snapshot").await;
         known.map_err(|error| self.stopped(&error))?;
+        self.acknowledged().purges_before(last + 1);
         raft.trigger().purge_log(last).await.map_err(|fatal| self.stopped(&fatal))
     }
 

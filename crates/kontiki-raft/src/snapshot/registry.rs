@@ -203,12 +203,8 @@ impl Incoming {
         self.staged.lock().await.take()
     }
 
-    /// Throws away what no session has gone on with in this time.
-    pub(crate) fn sweep(&self, after: Duration) {
-        if let Ok(mut staged) = self.staged.try_lock()
-            && staged.as_ref().is_some_and(|staged| staged.used.elapsed() >= after)
-        {
-            *staged = None;
-        }
+    /// Takes the chunks that no session has added to in this time, to be dropped where blocking is allowed.
+    pub(crate) fn sweep(&self, after: Duration) -> Option<Staged> {
+        self.staged.try_lock().ok()?.take_if(|staged| staged.used.elapsed() >= after)
     }
 }

@@ -46,7 +46,7 @@ fn open(dir: &TempDir) -> (GroupLog, StateMachine) {
         machine,
         partition: GROUP,
         engine,
-        applier: Arc::new(Applier::new(Arc::default())),
+        applier: Arc::new(Applier::new(crate::log::disk_watch::DiskWatch::new(Arc::new(Threads)))),
         exec,
         log: group_log.clone(),
         outgoing: Arc::default(),

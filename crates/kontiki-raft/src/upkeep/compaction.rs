@@ -23,15 +23,15 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use crate::adapter::acknowledged::SILENT_AFTER;
 use crate::base::options::LogRetention;
 use crate::base::type_config::birth_position;
+use crate::log::exec::discard;
 use crate::node::groups::Groups;
 use crate::replica::group::Group;
 use crate::upkeep::ages::Ages;
 
-/// A follower that has not answered for this long holds nothing back: it gets a snapshot when it is back.
-const SILENT_AFTER: Duration = Duration::from_secs(10);
-/// What a group handle is made of.
+/// A log that exceeds a bound is trimmed to one part in this many of that bound.
 const KEEP_FRACTION: u64 = 4;
 /// A follower that lags by more entries than this holds nothing back once the node's log is over its size.
 const LAG_MAX_PRESSED: u64 = 1024;
@@ -108,7 +108,7 @@ async fn tick(groups: &Groups, ages: &mut Ages) {
     let resume_within = groups.snapshots().options.resume_within();
     for group in groups.all() {
         group.outgoing().sweep(resume_within);
-        group.incoming().sweep(resume_within);
+        group.incoming().sweep(resume_within).into_iter().for_each(|staged| discard(groups.exec(), staged));
     }
     for trimmed in trim(groups, trims).await {
         match trimmed {

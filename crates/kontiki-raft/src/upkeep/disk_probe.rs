@@ -2,7 +2,7 @@
 //!
 //! An idle node has no new fsyncs, and old figures would count for ever: of a disk that was slow, and of the disks that
 //! it is compared with. So while any disk of the cluster is slow, each idle node writes a record that changes nothing,
-//! and syncs it like any other.
+//! and syncs it like any other. Otherwise it does so only every few seconds, to notice a disk that hangs.
 
 use std::sync::Weak;
 
@@ -16,11 +16,15 @@ use crate::node::groups::Groups;
 /// How often a disk is probed. Half of the fsyncs in the median must be new for a judgement to change.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 
+/// While all disks are fast, a disk is probed only when it has been idle for this many intervals.
+const IDLE_INTERVALS: u32 = 5;
+
 /// No partition has this id: to forget it changes nothing.
 const NO_PARTITION: PartitionId = PartitionId(u64::MAX);
 
 /// Probes the disk until the node stops or its log has ended.
 pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
+    let mut idle = 0;
     loop {
         let Some(durable) = groups.upgrade().map(|groups| groups.log_queue().durable()) else { return };
         tokio::select! {
@@ -29,7 +33,9 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
         }
         let Some(groups) = groups.upgrade() else { return };
         let queue = groups.log_queue();
-        if queue.disk().needs_probing() && queue.durable() == durable {
+        idle = if queue.durable() == durable { idle + 1 } else { 0 };
+        if idle >= if queue.disk().needs_probing() { 1 } else { IDLE_INTERVALS } {
+            idle = 0;
             let no_change = vec![Record::Forget { group: NO_PARTITION }];
             tokio::select! {
                 synced = queue.push_and_wait(no_change) => if synced.is_err() && queue.has_ended() { return },

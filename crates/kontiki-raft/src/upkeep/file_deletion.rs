@@ -1,5 +1,5 @@
 //! Throttled file deletion: lets the engine free the space of compacted tables piece by piece, so that the log has the
-//! disk between the pieces.
+//! disk between the pieces. The same call fetches the engine's figures.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -29,7 +29,10 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
         let Some(groups) = groups.upgrade() else { return };
         let engine = Arc::clone(groups.engine());
         // Without an executor the node is stopping.
-        let Some(freed) = run_blocking(groups.exec(), move || engine.free_obsolete()).await else { return };
+        let Some((freed, stats)) = run_blocking(groups.exec(), move || (engine.free_obsolete(), engine.stats())).await else {
+            return;
+        };
+        groups.note_engine_stats(stats);
         wait = match freed {
             Ok(true) => PIECE_EVERY,
             Ok(false) => ASK_EVERY,

@@ -193,7 +193,9 @@ impl Group {
     /// without a leader for ever (openraft #2080). openraft's own remedy would hold back the heartbeat that wakes a
     /// group, too.
     fn give_way(&self, options: &RaftOptions, is_confirmed: bool) {
-        let is_alone = !is_confirmed && {
+        // If its own disk hangs too, the followers are probably silent for the same reason, and an election would not
+        // help. `replica/step_down.rs` limits how long such a leader stays.
+        let is_alone = !is_confirmed && self.disk().hang().is_none() && {
             let watched = self.raft().metrics();
             let now = watched.borrow_watched();
             now.state.is_leader() && self.led_ago(&now).is_none_or(|ago| ago > options.lease())

@@ -3,6 +3,7 @@
 
 mod ages;
 mod compaction;
+mod disk_hang;
 mod disk_probe;
 mod fast_failover;
 mod file_deletion;
@@ -24,6 +25,7 @@ impl Groups {
         tokio::spawn(Self::follow_reshapes(weak(), stopping()));
         tokio::spawn(compaction::run(weak(), stopping()));
         tokio::spawn(history::run(weak(), stopping()));
+        tokio::spawn(disk_hang::run(weak(), stopping()));
         tokio::spawn(disk_probe::run(weak(), stopping()));
         tokio::spawn(heartbeat::run(weak(), stopping()));
         tokio::spawn(file_deletion::run(weak(), stopping()));

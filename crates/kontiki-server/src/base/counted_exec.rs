@@ -20,6 +20,14 @@ impl CountedExec {
         Self { exec, running: TaskTracker::new() }
     }
 
+    fn counted(&self, work: Box<dyn FnOnce() + Send>) -> Box<dyn FnOnce() + Send> {
+        let running = self.running.token();
+        Box::new(move || {
+            work();
+            drop(running);
+        })
+    }
+
     /// Waits until nothing runs, also nothing that its caller has given up.
     pub(crate) async fn idle(&self) {
         self.running.close();
@@ -33,11 +41,15 @@ impl Exec for CountedExec {
     }
 
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-        let running = self.running.token();
-        self.exec.blocking(Box::new(move || {
-            work();
-            drop(running);
-        }))
+        self.exec.blocking(self.counted(work))
+    }
+
+    fn blocking_read(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        self.exec.blocking_read(self.counted(work))
+    }
+
+    fn blocking_apply(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        self.exec.blocking_apply(self.counted(work))
     }
 
     fn before_apply(&self, partition: PartitionId) -> Option<BoxFuture<'static, ()>> {

@@ -46,14 +46,14 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
             }
             let fsync_us = answered.as_ref().map_or(0, |answer| answer.fsync_us);
             trips.note(*node, answered.map(drop), since.elapsed());
-            fsync_us
+            (*node, fsync_us)
         }));
         let fsyncs_us = tokio::select! {
             fsyncs_us = asked => fsyncs_us,
             () = this.stopping().cancelled() => return,
         };
         if let Some(groups) = this.groups() {
-            groups.note_other_disks(fsyncs_us.into_iter().max().unwrap_or(0));
+            groups.note_peer_disks(&fsyncs_us);
         }
     }
 }

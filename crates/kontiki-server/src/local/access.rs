@@ -99,7 +99,7 @@ impl Local {
             changes.mark_unchanged();
             let reader = access_change::newest(&self.this).await?.reader().clone();
             self.judge("Access/Audit", Need::Admin)?;
-            let rows = self.this.blocking(move || read_audit(&reader, after)).await??;
+            let rows = self.this.read_blocking(move || read_audit(&reader, after)).await??;
             if !follow || !rows.is_empty() {
                 return Ok(rows);
             }

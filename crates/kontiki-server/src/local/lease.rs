@@ -118,6 +118,6 @@ impl Local {
         // This read finds nothing. It waits, as a scan does, for the version and for the transactions below it.
         self.with_heirs(&group, route, group.read(&ReadLevel::Snapshot(at), &read, wait).await)?;
         let reader = group.reader().clone();
-        self.with_heirs(&group, route, self.this.blocking(move || reader.lifetimes(&range, at)).await?)
+        self.with_heirs(&group, route, self.this.read_blocking(move || reader.lifetimes(&range, at)).await?)
     }
 }

@@ -32,7 +32,7 @@ impl Local {
             let asked = groups.clone();
             if is_for_here
                 && !self.this.is_broken(partition)
-                && matches!(self.this.blocking(move || asked.was_removed(partition)).await, Ok(Ok(false)))
+                && matches!(self.this.read_blocking(move || asked.was_removed(partition)).await, Ok(Ok(false)))
             {
                 found = groups.await_open(partition, WAITS).await;
             }

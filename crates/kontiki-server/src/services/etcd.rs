@@ -33,6 +33,14 @@ impl Host for EtcdHost {
     fn count(&self, method: &'static str, result: &Result<(), Status>) {
         self.0.metrics().grpc(method, result);
     }
+
+    fn is_live(&self) -> bool {
+        self.0.not_live().is_none()
+    }
+
+    fn disk_hangs(&self) -> bool {
+        self.0.disk_hang().is_some()
+    }
 }
 
 /// The other end of one connection.

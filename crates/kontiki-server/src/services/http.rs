@@ -8,7 +8,6 @@ use axum::Router;
 use axum::extract::{ConnectInfo, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use futures::FutureExt;
 use http::header::{ACCEPT, CONTENT_TYPE, VARY};
 use http::{HeaderMap, StatusCode};
 use kontiki_types::access::{Facts as _, Need};
@@ -91,12 +90,10 @@ async fn metrics_text(State(probes): State<Probes>, ConnectInfo(origin): Connect
     ([(CONTENT_TYPE, form.content_type()), (VARY, "accept")], text).into_response()
 }
 
-/// Fails for a node whose log is broken, or whose directory is gone: neither heals by itself, so a scheduler should
-/// restart the node.
+/// Fails for a node that a scheduler should restart.
 async fn livez(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Origin>) -> (StatusCode, String) {
     let Some(this) = probes.node.get() else { return (StatusCode::OK, "ok\n".to_owned()) };
-    let log_fault = this.log_fault().map(|fault| fault.to_string());
-    match log_fault.or_else(|| this.lost().now_or_never()) {
+    match this.not_live() {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(fault) => probes.failing(&origin, &fault),
     }

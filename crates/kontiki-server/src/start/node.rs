@@ -159,7 +159,7 @@ impl Node {
         }
         let metrics = Metrics::new(access.tenants.clone());
         let admission = Arc::new(Admission::new(options.admission.clone()));
-        let (zone, dial, exec) = (options.zone.clone(), env.dial.clone(), env.exec.clone());
+        let (zone, dial, exec) = (options.zone.clone(), env.dial.clone(), ground.groups.watched_exec());
         let (audit, audit_rows) = mpsc::channel(audit::WAITING_MAX);
         let parts = Parts {
             identity,
@@ -202,7 +202,7 @@ impl Node {
         running.tasks.push(tokio::spawn(map_sync::keep_members(this.clone(), dir.clone(), last_members)));
         running.tasks.push(tokio::spawn(measure::run(this.clone(), env.data_dirs.measuring())));
         running.tasks.push(tokio::spawn(namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)));
-        running.tasks.push(tokio::spawn(watchdog::run(this.clone(), env.clone(), dir.clone())));
+        running.tasks.push(tokio::spawn(watchdog::run(this.clone(), dir.clone())));
         running.tasks.push(tokio::spawn(map_sync::run(this.clone())));
         running.tasks.push(tokio::spawn(map_sync::inform(this.clone(), [client.clone(), for_steps])));
         running.tasks.push(tokio::spawn(ping::run(this.clone(), peers.clone())));
@@ -239,7 +239,8 @@ impl Node {
     }
 
     /// Stops the node: transfers its leaderships to nodes that can take them at once, refuses new requests, finishes
-    /// running ones for a moment, and releases the data directory. Takes well under two seconds if the disk answers.
+    /// running ones for a moment, and releases the data directory. Takes well under two seconds if the disk answers,
+    /// and under fifteen if it hangs; the directory is then released when the disk answers.
     /// Idempotent, and runs to completion even if the caller stops waiting.
     pub async fn stop(&self) {
         let Some(running) = self.running.lock().take() else { return };

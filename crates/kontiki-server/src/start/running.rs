@@ -19,7 +19,7 @@ use kontiki_types::{ClusterLevel, Effect, Error, ErrorKind, Fault, Lineage, Node
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::base::counted_exec::CountedExec;
@@ -129,11 +129,13 @@ impl Ground {
     /// Closes everything, the directory last. Closing an engine blocks.
     async fn close(self) {
         let Self { groups, exec, engine, log, dir } = self;
+        // Waiting does not help if the disk hangs.
+        let patience = if groups.disk_hang().is_some() { END_WITHIN } else { SETTLE_WITHIN };
         if timeout(END_WITHIN, groups.shutdown()).await.is_err() {
             tracing::warn!("the replicas did not stop in time; they are left to the runtime");
         }
         drop(groups);
-        let settled = timeout(SETTLE_WITHIN, exec.idle()).await;
+        let settled = timeout(patience, exec.idle()).await;
         let closed = timeout(END_WITHIN, async {
             while Arc::strong_count(&engine.0) > engine.1 || Arc::strong_count(&log.0) > log.1 {
                 sleep(LOOK_EVERY).await;
@@ -143,11 +145,13 @@ impl Ground {
             let user = if settled.is_err() { "the disk is slow, and work on it is" } else { "the replicas are" };
             tracing::warn!("{user} still using the data directory; it is released when that ends");
         }
-        exec.blocking(Box::new(move || {
+        let closing = tokio::spawn(exec.blocking(Box::new(move || {
             drop((engine, log));
             drop(dir);
-        }))
-        .await;
+        })));
+        if timeout(patience, closing).await.is_err() {
+            tracing::warn!("the disk does not answer; the data directory is released when it does");
+        }
     }
 
     /// Under the replicas.
@@ -275,8 +279,9 @@ impl Running {
     async fn end(self) {
         let Self { this, tasks, cut, ground, runtime: _ } = self;
         cut.cancel();
+        let deadline = Instant::now() + END_WITHIN;
         for mut task in tasks {
-            if timeout(END_WITHIN, &mut task).await.is_err() {
+            if timeout_at(deadline, &mut task).await.is_err() {
                 task.abort();
             }
         }

@@ -22,7 +22,7 @@ use std::time::Duration;
 use kontiki_types::{Incarnation, StoreId};
 use tokio::time::{Instant, sleep};
 
-use crate::base::env::{DataDir, Env};
+use crate::base::env::DataDir;
 use crate::base::layout::{IDENTITY_FILE, STARTS_FILE};
 use crate::directory::identity::Identity;
 use crate::directory::incarnation;
@@ -34,7 +34,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const COUNT_EVERY: Duration = Duration::from_secs(30);
 
 /// Runs until the node stops, or has lost its directory.
-pub(crate) async fn run(this: ThisNode, env: Env, dir: Arc<dyn DataDir>) {
+pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
     let (mut written, mut written_at) = (this.incarnation(), Instant::now());
     let (mut is_refused, mut is_registered) = (false, false);
     loop {
@@ -44,7 +44,7 @@ pub(crate) async fn run(this: ThisNode, env: Env, dir: Arc<dyn DataDir>) {
             // newer start.
             () = this.refused(), if !is_refused => {
                 is_refused = true;
-                if let Some(why) = begin_anew(&this, &env, &dir).await {
+                if let Some(why) = begin_anew(&this, &dir).await {
                     return this.note_lost(why);
                 }
             }
@@ -55,14 +55,14 @@ pub(crate) async fn run(this: ThisNode, env: Env, dir: Arc<dyn DataDir>) {
         let due = due(written, known, this.is_older_copy_of(known), written_at.elapsed());
         if !is_registered && known.nonce == written.nonce {
             let of = dir.clone();
-            is_registered = matches!(env.blocking(move || incarnation::note_registered(of.as_ref())).await, Ok(Ok(())));
+            is_registered = matches!(this.blocking(move || incarnation::note_registered(of.as_ref())).await, Ok(Ok(())));
         }
         let (looked_at, store) = (dir.clone(), this.identity().store);
         let look = move || match loss(looked_at.as_ref(), store, written) {
             Some(why) => Err(why),
             None => Ok(due.map(|due| incarnation::write(looked_at.as_ref(), due))),
         };
-        match env.blocking(look).await {
+        match this.blocking(look).await {
             Ok(Err(why)) => {
                 return this.note_lost(format!(
                     "data directory {} {why} while the node ran; bring it back and start the node again, or start it with an empty directory: then it joins as \
@@ -88,9 +88,9 @@ pub(crate) async fn run(this: ThisNode, env: Env, dir: Arc<dyn DataDir>) {
 
 /// Takes the number back that a new directory was started with, if the cluster knows it with another disk: when the
 /// others were asked at the start, none of them was reached. Returned is what is to be done.
-async fn begin_anew(this: &ThisNode, env: &Env, dir: &Arc<dyn DataDir>) -> Option<String> {
+async fn begin_anew(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Option<String> {
     let (of, node) = (this.clone(), dir.clone());
-    let done = env.blocking(move || of.is_new_after_all().then(|| of.identity().forget(node.as_ref()))).await.ok()??;
+    let done = this.blocking(move || of.is_new_after_all().then(|| of.identity().forget(node.as_ref()))).await.ok()??;
     match done {
         Ok(()) => Some(format!(
             "data directory {} is new, but the cluster knows {} with another disk: start this node again, and it joins as a new one",

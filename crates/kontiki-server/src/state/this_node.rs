@@ -13,7 +13,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use kontiki_client::{Client, ClientOptions, Dial, Remote};
 use kontiki_placement::View;
-use kontiki_raft::{Exec, Group, Groups};
+use kontiki_raft::{DiskHang, Exec, Group, Groups};
 use kontiki_storage::engine::Engine;
 use kontiki_storage::machine::Machine;
 use kontiki_storage::system::access::read_policy;
@@ -346,6 +346,21 @@ impl ThisNode {
     /// Runs work that blocks, such as reading the engine: never on a thread of the runtime.
     pub(crate) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Fault> {
         blocking(self.inner.parts.exec.as_ref(), work).await
+    }
+
+    /// Runs a caller's read of the engine. Unlike [`ThisNode::blocking`], it fails if the disk hangs, and callers that
+    /// retry cannot use up the threads.
+    pub(crate) async fn read_blocking<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        let groups = self.groups().ok_or_else(|| CallError::unavailable(format!("{} has stopped", self.node())))?;
+        groups.read_blocking(read).await
+    }
+
+    /// The disk call that does not return, if there is one.
+    pub(crate) fn disk_hang(&self) -> Option<DiskHang> {
+        self.inner.serving.load().as_ref()?.groups.disk_hang()
     }
 
     /// This node's replicas, by partition.

@@ -157,7 +157,7 @@ impl Watcher {
         let reading = self.this.feeds().runtime.spawn(async move {
             let _place = this.feeds().pages.acquire().await;
             this.metrics().watch().pages.inc();
-            this.blocking(move || reader.events(&missing)).await
+            this.read_blocking(move || reader.events(&missing)).await
         });
         match reading.await {
             // The replica was replaced meanwhile; the watcher has named no such version.
@@ -165,7 +165,8 @@ impl Watcher {
                 Err(CallError::unavailable(future.to_string()))
             }
             Ok(Ok(page)) => page,
-            Ok(Err(_)) | Err(_) => Err(CallError::unavailable(format!("{} has stopped", self.this.node()))),
+            Ok(Err(hangs)) => Err(hangs),
+            Err(_) => Err(CallError::unavailable(format!("{} has stopped", self.this.node()))),
         }
     }
 

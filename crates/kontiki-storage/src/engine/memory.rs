@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use kontiki_types::Fault;
@@ -33,6 +34,7 @@ const UNFLUSHED_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub struct MemoryEngine {
     shared: Arc<Shared>,
     cache_budget: Arc<CacheBudget>,
+    is_cold: AtomicBool,
 }
 
 /// What the engine and its stages share.
@@ -121,6 +123,11 @@ impl MemoryEngine {
         self.shared.disk.lock().fail_next = None;
     }
 
+    /// Sets whether the engine pretends that nothing is cached, so that every read counts as a read of the disk.
+    pub fn set_cold(&self, is_cold: bool) {
+        self.is_cold.store(is_cold, Ordering::Relaxed);
+    }
+
     /// Batches written and not yet flushed.
     pub fn unflushed(&self) -> usize {
         self.shared.disk.lock().unflushed.len()
@@ -128,6 +135,10 @@ impl MemoryEngine {
 }
 
 impl Engine for MemoryEngine {
+    fn cached(&self) -> Option<&dyn Engine> {
+        if self.is_cold.load(Ordering::Relaxed) { None } else { Some(self) }
+    }
+
     fn write(&self, batch: &Batch) -> Result<(), Fault> {
         let mut disk = self.shared.disk.lock();
         disk.fail("writing a batch to memory")?;

@@ -18,6 +18,7 @@
 
 mod batch;
 mod cache_budget;
+mod call_ages;
 mod garbage;
 mod horizons;
 pub mod memory;
@@ -31,6 +32,7 @@ use kontiki_types::Fault;
 
 pub use batch::{Batch, Change};
 pub use cache_budget::{Cache, CacheBudget};
+pub use call_ages::{CallAges, CallSlot};
 pub use garbage::{Part, Sample};
 pub use horizons::Horizons;
 pub use memory::MemoryEngine;
@@ -74,6 +76,20 @@ pub trait Engine: Send + Sync + 'static {
     fn tidy(&self) -> Result<bool, Fault> {
         self.free_obsolete()
     }
+
+    /// The same data for a thread that must not block: a read that would need the disk fails instead. To be used for
+    /// reads only. `None` if the engine cannot promise that.
+    fn cached(&self) -> Option<&dyn Engine> {
+        None
+    }
+
+    /// The reads under way that may wait for the disk, if the engine keeps track of them.
+    fn disk_reads(&self) -> Option<&CallAges> {
+        None
+    }
+
+    /// Writes, syncs and reads a small file beside the data. Returns when the disk has answered, even with an error.
+    fn probe_disk(&self) {}
 
     /// The value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fault>;
@@ -123,7 +139,7 @@ pub trait Engine: Send + Sync + 'static {
     /// read and write the range; other calls go on beside it. An empty bound is none.
     fn compact(&self, from: &[u8], to: &[u8]) -> Result<(), Fault>;
 
-    /// The engine's figures. Cheap enough to ask every second.
+    /// The engine's figures. Cheap enough to ask every second, but it may block while the disk hangs.
     fn stats(&self) -> EngineStats;
 }
 

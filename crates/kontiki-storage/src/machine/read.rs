@@ -256,9 +256,29 @@ impl MachineReader {
     /// As [`MachineReader::read`], for a caller that can wait for intents. The newest clock waits for all of them: a
     /// transaction may be acknowledged at a version above it.
     pub fn try_read(&self, read: &Read, at: Option<Version>) -> Result<Result<ReadReply, Hidden>, CallError> {
+        self.read_in(self.open()?.as_ref(), read, at)
+    }
+
+    /// As [`MachineReader::try_read`], for a thread that must not block. `None` if the read needs the disk.
+    pub fn try_read_cached(&self, read: &Read, at: Option<Version>) -> Option<Result<Result<ReadReply, Hidden>, CallError>> {
+        if *read == Read::Clock {
+            return Some(self.try_read(read, at));
+        }
+        self.in_cache(|engine| self.read_in(engine, read, at))
+    }
+
+    /// Runs a read on what the engine has in memory. After a fault the read is repeated with the disk, which tells a
+    /// cache miss from a real fault.
+    fn in_cache<T>(&self, read: impl FnOnce(&dyn Engine) -> Result<T, CallError>) -> Option<Result<T, CallError>> {
+        let result = match self.open() {
+            Ok(engine) => read(engine.cached()?),
+            Err(retry) => Err(retry.into()),
+        };
+        (!matches!(result, Err(CallError::Fault(_)))).then_some(result)
+    }
+
+    fn read_in(&self, engine: &dyn Engine, read: &Read, at: Option<Version>) -> Result<Result<ReadReply, Hidden>, CallError> {
         limits::check_read(read)?;
-        let gate = self.open()?;
-        let engine = gate.as_ref();
         let view = self.published.view();
         view.check_holds(read)?;
         // Tokens name the partition that held a key when it was written, so they cannot tell this replica what it lacks.

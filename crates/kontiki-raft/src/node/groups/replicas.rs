@@ -162,7 +162,15 @@ impl Groups {
     pub(super) async fn start(&self, machine: Machine) -> Result<Group, Fault> {
         let partition = machine.partition();
         let found = self.recovered.lock().get(&partition).cloned();
-        let log = GroupLog::open(partition, self.queue.clone(), self.reader.clone(), found.as_ref())?;
+        let (queue, reader) = (self.queue.clone(), self.reader.clone());
+        let log = match found {
+            // This reads the last entry.
+            Some(found) => {
+                let open = move || GroupLog::open(partition, queue, reader, Some(&found));
+                try_blocking(self.exec(), "opening the log of a replica", open).await?
+            }
+            None => GroupLog::open(partition, queue, reader, None)?,
+        };
         let group = self.worker.enter(self.start_on(machine, log)).await?;
         // Only now: another attempt after a fault must find the votes and the entries.
         self.recovered.lock().remove(&partition);
@@ -209,8 +217,7 @@ impl Groups {
             replica,
             raft,
             reader,
-            waits: self.waits.clone(),
-            exec: self.config.exec.clone(),
+            disk: self.disk.clone(),
             applied,
             acknowledged,
             rounds: self.rounds.clone(),

@@ -6,8 +6,8 @@ use kontiki_types::{CallError, Reply, Version};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Duration;
 
-use super::{Group, Inner, unexpected};
-use crate::log::exec::run_blocking;
+use super::{Group, unexpected};
+use crate::replica::bypass::Bypass;
 
 /// How long a watcher that keeps up waits for the next revision. It then learns of the term, and asks again.
 const NEXT_REVISION_WITHIN: Duration = Duration::from_secs(1);
@@ -36,26 +36,24 @@ impl Group {
             Freshness::Linearizable => self.confirm(wait).await?,
             Freshness::AtLeast(revision) => self.wait_clock(version(revision), wait).await?,
         }
-        let Inner { waits, exec, reader, .. } = &*self.inner;
+        let reader = self.reader();
         let is_in_memory = match &query {
             Query::History(asked) if asked.is_live => {
                 let reached = self.reached(version(asked.from), NEXT_REVISION_WITHIN.min(wait / 2)).await;
-                reached.ok_or_else(|| self.stopped(&"it was shut down"))?;
+                if !reached.ok_or_else(|| self.stopped(&"it was shut down"))? && self.bypass().is_on() {
+                    return Err(Bypass::refusal(self.partition()));
+                }
                 reader.has_recent(asked)
             }
-            Query::Members => true,
             _ => false,
         };
         let led_ms = if let Query::Lease { .. } = query { self.turn_led_time() } else { None };
-        let mut answer = if is_in_memory {
-            reader.query(&query, led_ms)?
-        } else if is_small && query != Query::Status && !waits.are_likely() {
-            waits.during(|| reader.query(&query, led_ms))?
-        } else {
-            let (waits, reader) = (waits.clone(), reader.clone());
-            let read =
-                move || if is_small { waits.during(|| reader.query(&query, led_ms)) } else { reader.query(&query, led_ms) };
-            run_blocking(exec.as_ref(), read).await.ok_or_else(|| self.stopped(&"the executor has stopped"))??
+        let mut answer = match (is_in_memory || is_small).then(|| reader.query_cached(&query, led_ms)).flatten() {
+            Some(answer) => answer?,
+            None => {
+                let reader = reader.clone();
+                Box::pin(self.disk().read(move || reader.query(&query, led_ms))).await??
+            }
         };
         if let Ok(Body::Status(status)) = &mut answer.body {
             status.leader = self.leader().filter(|_| self.age().is_some_and(|age| age <= LED_WITHIN));

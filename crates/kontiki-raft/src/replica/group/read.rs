@@ -3,21 +3,24 @@
 use std::sync::atomic::Ordering;
 
 use kontiki_storage::machine::Hidden;
-use kontiki_types::read::ReadData;
+use kontiki_types::read::{Changes, ReadData, Scan};
 use kontiki_types::txn::{ReadRange, Spans};
 use kontiki_types::{CallError, NodeId, Read, ReadLevel, ReadReply, Reject, ReplicaId, Version};
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Duration, Instant, timeout};
 
-use super::{Group, Inner, LOCK_WAIT_MAX};
+use super::{Group, LOCK_WAIT_MAX};
 use crate::base::type_config::TypeConfig;
-use crate::log::exec::run_blocking;
+use crate::replica::bypass::Bypass;
 use crate::replica::freshness::{self, ProbeReply, YOUNG_WITHIN};
 
 /// How long a follower waits for a snapshot's version: what the leader has applied is here with the next heartbeat or
 /// two.
 const FOLLOWER_BEHIND_MAX: Duration = Duration::from_millis(500);
+
+/// A page with more rows takes milliseconds even from memory, so it is not read on a thread of the runtime.
+const CACHED_ROWS_MAX: u32 = 1024;
 
 /// Leaves the time to tell the caller that a lock is the cause.
 fn lock_deadline(wait: Duration) -> Instant {
@@ -138,15 +141,17 @@ impl Group {
         }
     }
 
-    /// Reads on this thread, unless that would wait for the disk: a thread of the runtime serves other tasks, too.
+    /// Reads on this thread what is small and cached. Everything else is read where blocking is allowed.
     async fn try_read(&self, read: &Read, at: Option<Version>) -> Result<Result<ReadReply, Hidden>, CallError> {
-        let Inner { waits, exec, reader, .. } = &*self.inner;
-        if !waits.are_likely() {
-            return waits.during(|| reader.try_read(read, at));
+        let is_small = match read {
+            Read::Scan(Scan { rows_max, .. }) | Read::Changes(Changes { rows_max, .. }) => *rows_max <= CACHED_ROWS_MAX,
+            Read::Get { .. } | Read::Clock => true,
+        };
+        if is_small && let Some(result) = self.reader().try_read_cached(read, at) {
+            return result;
         }
-        let (waits, reader, read) = (waits.clone(), reader.clone(), read.clone());
-        let done = run_blocking(exec.as_ref(), move || waits.during(|| reader.try_read(&read, at))).await;
-        done.unwrap_or_else(|| Err(self.stopped(&"the executor has stopped")))
+        let (reader, read) = (self.reader().clone(), read.clone());
+        Box::pin(self.disk().read(move || reader.try_read(&read, at))).await?
     }
 
     /// Waits until this replica's clock has reached `version`, and returns whether it has. `None`: the replica was shut
@@ -154,10 +159,10 @@ impl Group {
     pub(super) async fn reached(&self, version: Version, wait: Duration) -> Option<bool> {
         let reader = &self.inner.reader;
         let mut applied = self.inner.applied.clone();
-        match timeout(wait, applied.wait_for(|_| reader.clock() >= version)).await {
-            Ok(Ok(_)) => Some(true),
-            Ok(Err(_)) => None,
-            Err(_) => Some(false),
+        let waiting = async { applied.wait_for(|_| reader.clock() >= version).await.is_ok() };
+        match timeout(wait, self.bypass().or(waiting)).await {
+            Ok(Some(is_reached)) => is_reached.then_some(true),
+            Ok(None) | Err(_) => Some(false),
         }
     }
 
@@ -166,6 +171,7 @@ impl Group {
         match self.reached(version, wait).await {
             Some(true) => Ok(()),
             None => Err(self.stopped(&"it was shut down")),
+            Some(false) if self.bypass().is_on() => Err(Bypass::refusal(self.partition())),
             Some(false) => {
                 let why = format!("this replica has reached version {}, version {version} was asked", self.inner.reader.clock());
                 Err(self.late(&why, wait))

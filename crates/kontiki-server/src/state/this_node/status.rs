@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use kontiki_client::{NodeStatus, PartitionStatus};
-use kontiki_raft::Group;
+use kontiki_raft::{DiskHang, Group};
 use kontiki_types::partition::Replica;
 use kontiki_types::{Descriptor, PartitionId, Version};
 
@@ -15,6 +16,18 @@ impl ThisNode {
         let log =
             self.log_fault().map(|fault| format!("the raft log is broken, this node neither votes nor acknowledges: {fault}"));
         log.or_else(|| self.inner.excluded.lock().clone())
+    }
+
+    /// As [`ThisNode::fault`], or that the disk hangs. Placement gives such a node neither leaderships nor replicas.
+    fn fault_or_hang(&self) -> Option<String> {
+        self.fault().or_else(|| self.disk_hang().map(|hang| hang.to_string()))
+    }
+
+    /// Why a scheduler should restart the node, if it should: its log is broken, its directory is gone, or its disk has
+    /// not answered for a long time.
+    pub(crate) fn not_live(&self) -> Option<String> {
+        let stuck = || self.disk_hang().filter(DiskHang::is_stuck).map(|hang| hang.to_string());
+        self.log_fault().map(|fault| fault.to_string()).or_else(|| self.lost().now_or_never()).or_else(stuck)
     }
 
     /// Records what the node still waits for after its start; `None`: nothing.
@@ -33,7 +46,7 @@ impl ThisNode {
         if self.stopping().is_cancelled() {
             return Some("the node is stopping".to_owned());
         }
-        if let Some(why) = self.fault().or_else(|| self.inner.unannounced.lock().clone()) {
+        if let Some(why) = self.fault_or_hang().or_else(|| self.inner.unannounced.lock().clone()) {
             return Some(why);
         }
         let map = self.map_copy().current();
@@ -72,7 +85,7 @@ impl ThisNode {
         }
         let serving = self.inner.serving.load();
         let log_bytes = serving.as_ref().map_or(0, |serving| serving.groups.log_stats().size_bytes);
-        let data_bytes = serving.as_ref().map_or(0, |serving| serving.engine.stats().data_bytes);
+        let data_bytes = serving.as_ref().map_or(0, |serving| serving.groups.engine_stats().data_bytes);
         partitions.sort_by_key(|status| status.id);
         NodeStatus {
             node: self.info(),
@@ -84,7 +97,7 @@ impl ThisNode {
             partitions,
             log_bytes,
             data_bytes,
-            fault: self.fault(),
+            fault: self.fault_or_hang(),
             fsync_us: serving.as_ref().map_or(0, |serving| serving.groups.log_stats().fsync_us),
             round_trips_us: self.round_trips().all(),
             known_level: self.level().known(),

@@ -12,6 +12,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use kontiki_types::Fault;
@@ -59,4 +60,19 @@ fn try_file(path: &Path) -> io::Result<()> {
     let mut file = File::create(path)?;
     file.write_all(&[0; PROBE_BYTES])?;
     file.sync_all()
+}
+
+/// Asks the disk for everything that the database needs of it: a new file, a write, a sync and a read.
+pub(super) fn probe(database: &Path) {
+    let directory = stage::directory(database);
+    let path = directory.join("canary.sst");
+    // Not with its parents: a data directory that was deleted must stay deleted.
+    let _ = fs::create_dir(directory);
+    // An error is an answer, too. The caller only wants to know whether the disk hangs.
+    let _ = File::options().read(true).write(true).create(true).truncate(true).open(&path).and_then(|mut file| {
+        file.write_all(&[0])?;
+        file.sync_data()?;
+        file.read_exact_at(&mut [0], 0)
+    });
+    let _ = fs::remove_file(path);
 }

@@ -31,21 +31,23 @@ self_cell!(
 #[derive(Default)]
 pub(super) struct IteratorPool {
     memtables: Mutex<Vec<PooledIterator>>,
+    block_cache: Mutex<Vec<PooledIterator>>,
     everywhere: Mutex<Vec<PooledIterator>>,
 }
 
 impl IteratorPool {
-    /// See `Engine::newest`.
-    pub(super) fn newest(&self, db: &Arc<DB>, from: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
+    /// See `Engine::newest`. Unless it `may_read_disk`, it fails if it needs a block that is not cached.
+    pub(super) fn newest(&self, db: &Arc<DB>, from: &[u8], may_read_disk: bool) -> Result<Option<(Bytes, Bytes)>, Error> {
         match first(&self.memtables, db, ReadTier::Memtable, from)? {
-            None => first(&self.everywhere, db, ReadTier::All, from),
+            None if may_read_disk => first(&self.everywhere, db, ReadTier::All, from),
+            None => first(&self.block_cache, db, ReadTier::BlockCache, from),
             found => Ok(found),
         }
     }
 
     /// Lets go of what the idle iterators hold.
     pub(super) fn clear(&self) {
-        for kept in [&self.memtables, &self.everywhere] {
+        for kept in [&self.memtables, &self.block_cache, &self.everywhere] {
             let kept = std::mem::take(&mut *kept.lock());
             // Without the lock: readers go on while memtables are freed.
             drop(kept);

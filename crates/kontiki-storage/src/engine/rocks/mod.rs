@@ -37,8 +37,10 @@ pub use self::options::RocksOptions;
 use self::pace::Pace;
 use self::stage::RocksStage;
 use self::throttled_deletion::ThrottledDeletion;
-use self::view::{ClosedView, RocksCursor, RocksView, StoreCursor};
-use super::{Batch, CacheBudget, Change, Cursor, Engine, EngineStats, Health, Horizons, Part, Sample, Stage, View, garbage};
+use self::view::{ClosedView, RocksCursor, RocksView, StoreCursor, Watched};
+use super::{
+    Batch, CacheBudget, CallAges, Change, Cursor, Engine, EngineStats, Health, Horizons, Part, Sample, Stage, View, garbage,
+};
 
 /// Pause between two looks whether a closing database is still at work, and their number: a part that is being
 /// rewritten takes seconds.
@@ -50,11 +52,14 @@ pub struct RocksEngine {
     path: PathBuf,
     options: RocksOptions,
     /// The open database, or why it is closed at present.
-    store: RwLock<Result<Arc<Store>, Fault>>,
+    store: Arc<RwLock<Result<Arc<Store>, Fault>>>,
     horizons: Arc<Horizons>,
     /// How many stages there were.
     stages: AtomicU64,
     cache_budget: Arc<CacheBudget>,
+    disk_reads: CallAges,
+    /// A second handle on the same database, which reads only memtables and the block cache. `None` in that handle.
+    cached: Option<Box<Self>>,
 }
 
 /// The open database, shared with the views and stages of it: it is closed when the last of them is gone.
@@ -88,9 +93,23 @@ impl RocksEngine {
     /// that is in use by another process, unreadable, or damaged gives a fault.
     pub fn open(path: &Path, options: RocksOptions) -> Result<Arc<Self>, Fault> {
         let horizons = Arc::default();
-        let store = RwLock::new(Ok(Store::open(path, &options, &horizons)?));
-        let (path, stages) = (path.to_owned(), AtomicU64::new(0));
-        Ok(Arc::new(Self { path, options, store, horizons, stages, cache_budget: Arc::default() }))
+        let store = Arc::new(RwLock::new(Ok(Store::open(path, &options, &horizons)?)));
+        let cache_budget = Arc::default();
+        let handle = |cached| Self {
+            path: path.to_owned(),
+            options: options.clone(),
+            store: Arc::clone(&store),
+            horizons: Arc::clone(&horizons),
+            stages: AtomicU64::new(0),
+            cache_budget: Arc::clone(&cache_budget),
+            disk_reads: CallAges::default(),
+            cached,
+        };
+        Ok(Arc::new(handle(Some(Box::new(handle(None))))))
+    }
+
+    fn may_read_disk(&self) -> bool {
+        self.cached.is_some()
     }
 
     /// Works with the open database.
@@ -296,7 +315,24 @@ impl Engine for RocksEngine {
         })
     }
 
+    fn cached(&self) -> Option<&dyn Engine> {
+        Some(self.cached.as_deref().unwrap_or(self))
+    }
+
+    fn disk_reads(&self) -> Option<&CallAges> {
+        Some(&self.disk_reads)
+    }
+
+    fn probe_disk(&self) {
+        health::probe(&self.path);
+    }
+
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
+        // Without the disk, RocksDB's own `Get` may report "this key may exist" as a success.
+        if !self.may_read_disk() {
+            return Err(Fault::io("reading a key from the cache", io::ErrorKind::WouldBlock.into()));
+        }
+        let _reading = self.disk_reads.begin();
         self.with(|store| {
             let value = store.db.get_pinned(key).map_err(|error| store.fault("reading a key", error))?;
             Ok(value.map(|value| Bytes::copy_from_slice(&value)))
@@ -304,11 +340,17 @@ impl Engine for RocksEngine {
     }
 
     fn newest(&self, from: &[u8]) -> Result<Option<(Bytes, Bytes)>, Fault> {
-        self.with(|store| store.iterators.newest(&store.db, from).map_err(|error| store.fault("seeking a record", error)))
+        let reading = self.may_read_disk().then(|| self.disk_reads.begin());
+        self.with(|store| {
+            store.iterators.newest(&store.db, from, reading.is_some()).map_err(|error| store.fault("seeking a record", error))
+        })
     }
 
     fn cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault> {
-        self.with(|store| Ok(Box::new(StoreCursor::between(store, from, to)) as Box<dyn Cursor>))
+        self.with(|store| match self.may_read_disk() {
+            true => Ok(Box::new(Watched::new(store, from, to, self.disk_reads.slot())) as Box<dyn Cursor>),
+            false => Ok(Box::new(StoreCursor::in_cache(store, from, to))),
+        })
     }
 
     fn view(&self) -> Arc<dyn View> {

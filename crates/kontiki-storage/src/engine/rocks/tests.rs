@@ -164,3 +164,25 @@ fn an_engine_that_is_opened_anew_has_what_was_flushed_and_waits_for_readers() {
     put(b"later").and_then(|()| engine.flush()).expect("it takes writes");
     assert!(found(b"later") && matches!(engine.health(), Health::Well));
 }
+
+#[test]
+fn the_cached_handle_fails_where_a_read_would_need_the_disk() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let key = |at: u32| crate::schema::Key::Data { key: &at.to_be_bytes()[..], version: kontiki_types::Version(1) }.encode();
+    let mut batch = Batch::new();
+    (0..100).for_each(|at| batch.put(&key(at), &[7; 4096]));
+    let engine = RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens");
+    engine.write(&batch).expect("written");
+    let cached = engine.cached().expect("RocksDB can read without its disk");
+    assert!(cached.newest(&key(50)).expect("it is in the memtable").is_some());
+
+    engine.flush().expect("flushed");
+    cached.newest(&key(50)).expect_err("its block is not cached");
+    assert!(engine.newest(&key(50)).expect("read from the disk").is_some());
+    assert!(cached.newest(&key(50)).expect("its block is cached now").is_some());
+
+    // A walk must not take the end of what is cached for the end of the data.
+    let mut cursor = cached.cursor(&[], &[]).expect("a cursor");
+    cursor.seek(&key(50)).expect("its block is cached");
+    (0..40).try_for_each(|_| cursor.next()).expect_err("the next blocks are not");
+}

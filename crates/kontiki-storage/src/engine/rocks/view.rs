@@ -15,7 +15,7 @@ use self_cell::self_cell;
 use super::Store;
 use super::errors::fault;
 use crate::engine::horizons::Pin;
-use crate::engine::{Cursor, View};
+use crate::engine::{CallSlot, Cursor, View};
 
 self_cell!(
     struct Pinned {
@@ -80,8 +80,17 @@ self_cell!(
 
 impl StoreCursor {
     /// On the state of now.
-    pub(super) fn between(store: &Arc<Store>, from: &[u8], to: &[u8]) -> Self {
+    fn between(store: &Arc<Store>, from: &[u8], to: &[u8]) -> Self {
         Self::new(Arc::clone(store), |store| RocksCursor::new(&store.path, store.db.raw_iterator_opt(between(from, to))))
+    }
+
+    /// On the state of now. A move that would need the disk fails.
+    pub(super) fn in_cache(store: &Arc<Store>, from: &[u8], to: &[u8]) -> Self {
+        let mut options = between(from, to);
+        options.set_read_tier(ReadTier::BlockCache);
+        // Dropping the cursor must not delete the files that only it has held.
+        options.set_background_purge_on_iterator_cleanup(true);
+        Self::new(Arc::clone(store), |store| RocksCursor::new(&store.path, store.db.raw_iterator_opt(options)))
     }
 
     /// On what was not flushed yet.
@@ -119,6 +128,49 @@ impl Cursor for StoreCursor {
 
     fn value(&self) -> &[u8] {
         self.borrow_dependent().value()
+    }
+}
+
+/// A cursor that may read the disk, and marks each move so that one that never returns is noticed.
+pub(super) struct Watched {
+    rows: StoreCursor,
+    slot: CallSlot,
+}
+
+impl Watched {
+    /// On the state of now.
+    pub(super) fn new(store: &Arc<Store>, from: &[u8], to: &[u8], slot: CallSlot) -> Self {
+        Self { rows: StoreCursor::between(store, from, to), slot }
+    }
+}
+
+impl Cursor for Watched {
+    fn seek(&mut self, key: &[u8]) -> Result<(), Fault> {
+        self.slot.during(|| self.rows.seek(key))
+    }
+
+    fn seek_for_prev(&mut self, key: &[u8]) -> Result<(), Fault> {
+        self.slot.during(|| self.rows.seek_for_prev(key))
+    }
+
+    fn next(&mut self) -> Result<(), Fault> {
+        self.slot.during(|| self.rows.next())
+    }
+
+    fn prev(&mut self) -> Result<(), Fault> {
+        self.slot.during(|| self.rows.prev())
+    }
+
+    fn valid(&self) -> bool {
+        self.rows.valid()
+    }
+
+    fn key(&self) -> &[u8] {
+        self.rows.key()
+    }
+
+    fn value(&self) -> &[u8] {
+        self.rows.value()
     }
 }
 

@@ -7,6 +7,7 @@ use kontiki_types::pinned::{Answer, Body, History, Lease, Op, Query, Refusal, Re
 use kontiki_types::{CallError, Fault, KeyRange, Reject, key};
 
 use super::{MachineReader, later};
+use crate::engine::Engine;
 use crate::pinned::{self, Pairs, Pending, Stage, revision_of};
 use crate::schema;
 
@@ -14,9 +15,21 @@ type Found = Result<Result<Body, Refusal>, Fault>;
 
 impl MachineReader {
     /// Answers a query as far as this replica has applied. `led_ms`: the led time, on a leader. The term of the answer is
-    /// 0, and a status has only what the engine knows. Blocks, unless the call is small.
+    /// 0, and a status has only what the engine knows. Blocks.
     pub fn query(&self, query: &Query, led_ms: Option<u64>) -> Result<Answer, CallError> {
-        let gate = self.open()?;
+        self.query_in(self.open()?.as_ref(), query, led_ms)
+    }
+
+    /// As [`MachineReader::query`], for a thread that must not block. `None` if the query needs the disk.
+    pub fn query_cached(&self, query: &Query, led_ms: Option<u64>) -> Option<Result<Answer, CallError>> {
+        match query {
+            Query::Members => Some(self.query(query, led_ms)),
+            Query::Status => None,
+            _ => self.in_cache(|engine| self.query_in(engine, query, led_ms)),
+        }
+    }
+
+    fn query_in(&self, engine: &dyn Engine, query: &Query, led_ms: Option<u64>) -> Result<Answer, CallError> {
         loop {
             let view = self.published.view();
             let Some(head) = &view.pinned else {
@@ -26,7 +39,7 @@ impl MachineReader {
                 return Err(later("caught up").into());
             }
             let (revision, compacted, range) = (revision_of(view.clock), revision_of(view.horizon), &view.descriptor.range);
-            let pairs = Pairs { engine: gate.as_ref(), namespace: key::namespace_of(&range.start), pending: &Pending::default() };
+            let pairs = Pairs { engine, namespace: key::namespace_of(&range.start), pending: &Pending::default() };
             let stage = Stage { pairs, revision, compacted, check_lease: &|_| Ok(()) };
             let (body, oldest) = match query {
                 Query::Read(txn) if txn.writes() => return Err(Reject::invalid("the read would change keys").into()),
@@ -57,7 +70,7 @@ impl MachineReader {
                 Query::Status => {
                     let (from, to) = schema::data(range);
                     let status =
-                        Status { applied_index: view.applied_index, bytes: gate.table_bytes(&from, &to)?, ..Status::default() };
+                        Status { applied_index: view.applied_index, bytes: engine.table_bytes(&from, &to)?, ..Status::default() };
                     (Ok(Body::Status(status)), Revision::MAX)
                 }
             };

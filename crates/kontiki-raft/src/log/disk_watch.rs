@@ -1,0 +1,235 @@
+//! Detects a disk that hangs: a call that neither returns nor fails. `upkeep/disk_hang.rs` checks ten times a second,
+//! and acts on the result.
+//!
+//! ```text
+//!   a write and sync of the log ──────────────────────── 1 s ─┐
+//!   one read of the engine ───────────────────────────── 1 s ─┤
+//!   any other blocking work ── 0.4 s ──> a probe file ── 1 s ─┼──> the disk hangs
+//!   a batch that the engine holds back ──────────────── 10 s ─┘
+//! ```
+//!
+//! Other work does not count by itself, because a compaction or a large range delete takes long on a healthy disk.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use std::{fmt, io};
+
+use futures::future::BoxFuture;
+use kontiki_storage::engine::{CallAges, Engine};
+use kontiki_types::{CallError, NodeId, PartitionId, limits};
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::log::exec::{Exec, executor_gone};
+use crate::log::queue::LogWriter;
+
+/// The interval between two checks.
+pub(crate) const CHECK_EVERY: Duration = Duration::from_millis(100);
+/// Blocking work starts a probe of the disk each time it has lasted another this many checks.
+const PROBE_EVERY_CHECKS: u32 = 4;
+/// A disk call that lasts this long is reported to the other nodes, which then hand no leadership to this one.
+const STALLED_AFTER: Duration = Duration::from_millis(500);
+/// A disk call that lasts this long counts as hanging. The hand-over that follows must fit into the 2 s of a client's
+/// first attempt.
+const HANGS_AFTER: Duration = Duration::from_secs(1);
+/// The engine may hold a batch back for this long before that counts as a hang: it waits for its own compactions.
+const HELD_BACK_MAX: Duration = Duration::from_secs(10);
+/// A disk call that lasts this long is not expected to return.
+const STUCK_AFTER: Duration = Duration::from_secs(20);
+
+/// A disk that does not answer. It is displayed as a sentence for an operator.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskHang {
+    /// How long the oldest call of each kind has lasted.
+    log: Duration,
+    read: Duration,
+    probe: Duration,
+    held_back: Duration,
+}
+
+impl DiskHang {
+    /// How long the oldest call has lasted.
+    pub fn lasted(&self) -> Duration {
+        self.longest_call().max(self.held_back)
+    }
+
+    /// Whether a disk call has lasted for 20 s, so that a supervisor should restart or move the node. The node still
+    /// goes on by itself if the disk answers.
+    pub fn is_stuck(&self) -> bool {
+        self.longest_call() >= STUCK_AFTER
+    }
+
+    /// Whether the log hangs, so that the node can neither vote nor acknowledge.
+    pub(crate) fn is_of_log(&self) -> bool {
+        self.log >= HANGS_AFTER
+    }
+
+    /// Whether the engine hangs, so that the node can neither apply entries nor read what is not cached.
+    pub(crate) fn is_of_engine(&self) -> bool {
+        self.read.max(self.probe) >= HANGS_AFTER || self.held_back >= HELD_BACK_MAX
+    }
+
+    fn longest_call(&self) -> Duration {
+        self.log.max(self.read).max(self.probe)
+    }
+}
+
+impl fmt::Display for DiskHang {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let call = match self.lasted() {
+            lasted if lasted == self.log => "a write or sync of the raft log",
+            lasted if lasted == self.read => "a read of the data",
+            lasted if lasted == self.probe => "a test write and read beside the data",
+            _ => "a write of the data",
+        };
+        write!(f, "the disk hangs: {call} has not returned for {} s", self.lasted().as_secs())
+    }
+}
+
+/// The executor of a node's groups. It passes work on to the real one, and keeps track of how long that lasts.
+pub(crate) struct DiskWatch {
+    exec: Arc<dyn Exec>,
+    work: CallAges,
+    probes: CallAges,
+    /// The turns of the log writer.
+    log: Arc<CallAges>,
+    /// Batches that the engine holds back.
+    pub(crate) held_back: CallAges,
+    probe_place: Arc<Semaphore>,
+    read_places: Arc<Semaphore>,
+    /// The result of the last check.
+    last: watch::Sender<DiskHang>,
+    /// The other nodes whose disks are stalled.
+    stalled_peers: Mutex<BTreeSet<NodeId>>,
+    refuses_appends: AtomicBool,
+}
+
+impl DiskWatch {
+    pub(crate) fn new(exec: Arc<dyn Exec>) -> Arc<Self> {
+        Arc::new(Self {
+            exec,
+            work: CallAges::default(),
+            probes: CallAges::default(),
+            log: Arc::default(),
+            held_back: CallAges::default(),
+            probe_place: Arc::new(Semaphore::new(1)),
+            read_places: Arc::new(Semaphore::new(limits::DISK_READS_MAX)),
+            last: watch::Sender::default(),
+            stalled_peers: Mutex::default(),
+            refuses_appends: AtomicBool::new(false),
+        })
+    }
+
+    /// Ages the calls under way, and returns the hang, if there is one. To be called every [`CHECK_EVERY`].
+    pub(crate) fn check(&self, engine: &Arc<dyn Engine>) -> Option<DiskHang> {
+        let age = |calls: &CallAges| CHECK_EVERY * calls.check();
+        let working = self.work.check();
+        if working > 0
+            && working.is_multiple_of(PROBE_EVERY_CHECKS)
+            && let Ok(place) = self.probe_place.clone().try_acquire_owned()
+        {
+            let (engine, probing) = (engine.clone(), self.probes.begin());
+            tokio::spawn(self.exec.blocking(Box::new(move || {
+                engine.probe_disk();
+                drop((probing, place));
+            })));
+        }
+        let read = engine.disk_reads().map_or(Duration::ZERO, age);
+        self.last.send_replace(DiskHang { log: age(&self.log), read, probe: age(&self.probes), held_back: age(&self.held_back) });
+        self.hang()
+    }
+
+    /// The hang that the last check has found, if any.
+    pub(crate) fn hang(&self) -> Option<DiskHang> {
+        Some(*self.last.borrow()).filter(|last| last.is_of_log() || last.is_of_engine())
+    }
+
+    /// How long the disk has been stalled, in us; 0 if it is not.
+    pub(crate) fn stalled_us(&self) -> u64 {
+        let lasted = self.hang().map_or_else(|| self.last.borrow().longest_call(), |hang| hang.lasted());
+        if lasted < STALLED_AFTER { 0 } else { u64::try_from(lasted.as_micros()).unwrap_or(u64::MAX) }
+    }
+
+    /// Notes what the other nodes report as the duration of an fsync, in us.
+    pub(crate) fn note_peers(&self, fsyncs_us: &[(NodeId, u64)]) {
+        let stalled = fsyncs_us.iter().filter(|(_, us)| Duration::from_micros(*us) >= STALLED_AFTER);
+        *self.stalled_peers.lock() = stalled.map(|(node, _)| *node).collect();
+    }
+
+    /// Whether another node has reported that its disk is stalled.
+    pub(crate) fn is_stalled(&self, peer: NodeId) -> bool {
+        self.stalled_peers.lock().contains(&peer)
+    }
+
+    /// Sets whether appends are refused, because they would only pile up behind the hang.
+    pub(crate) fn refuse_appends(&self, refuses: bool) {
+        self.refuses_appends.store(refuses, Ordering::Relaxed);
+    }
+
+    /// The reason to refuse an append, if there is one.
+    pub(crate) fn refusal_of_appends(&self) -> Option<DiskHang> {
+        self.refuses_appends.load(Ordering::Relaxed).then(|| self.hang())?
+    }
+
+    /// Runs a caller's read where it may block. If the engine hangs, the caller is told to ask another replica, and only
+    /// the thread goes on waiting.
+    pub(crate) async fn read<T: Send + 'static>(
+        self: &Arc<Self>,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        let (this, (done, result)) = (self.clone(), oneshot::channel());
+        // In a task of its own, so that a caller that stops polling holds no place.
+        let _reading = AbortOnDropHandle::new(tokio::spawn(async move {
+            let place = this.read_places.clone().acquire_owned().await;
+            let work = move || {
+                let _ = done.send(read());
+                drop(place);
+            };
+            this.blocking_read(Box::new(work)).await;
+        }));
+        let hangs = async {
+            // This read may succeed although another call hangs.
+            sleep(STALLED_AFTER).await;
+            self.last.subscribe().wait_for(DiskHang::is_of_engine).await.map(|hang| *hang)
+        };
+        tokio::select! {
+            biased;
+            result = result => result.map_err(|_| CallError::unavailable(executor_gone("reading").to_string())),
+            Ok(hang) = hangs => Err(CallError::unavailable(format!("{hang}; ask another node"))),
+        }
+    }
+
+    fn watched(&self, work: Box<dyn FnOnce() + Send>) -> Box<dyn FnOnce() + Send> {
+        let running = self.work.begin();
+        Box::new(move || {
+            work();
+            drop(running);
+        })
+    }
+}
+
+impl Exec for DiskWatch {
+    fn spawn_log_writer(&self, writer: LogWriter) -> io::Result<()> {
+        self.exec.spawn_log_writer(writer.watched_by(self.log.clone()))
+    }
+
+    fn blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        self.exec.blocking(self.watched(work))
+    }
+
+    fn blocking_read(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        self.exec.blocking_read(self.watched(work))
+    }
+
+    fn blocking_apply(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        self.exec.blocking_apply(self.watched(work))
+    }
+
+    fn before_apply(&self, partition: PartitionId) -> Option<BoxFuture<'static, ()>> {
+        self.exec.before_apply(partition)
+    }
+}

@@ -1,0 +1,63 @@
+//! Gives up a leadership whose disk hangs. The followers still commit its entries, but this replica cannot apply them,
+//! and its heartbeats would keep the others from electing a leader.
+//!
+//! Unlike an orderly hand-over, this waits for nothing that is under way. The callers of those writes are told that
+//! the outcome is unknown, and repeat them at the new leader under the same request ids.
+//!
+//! **Invariant:** a leader that is still confirmed steps down only if the others can go on without it. So a stall of a
+//! disk that all nodes share, or of a lone node's disk, costs no election.
+
+use std::collections::BTreeSet;
+
+use kontiki_types::{NodeId, ReplicaId};
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{Duration, Instant};
+
+use crate::base::options::RaftOptions;
+use crate::log::disk_watch::DiskHang;
+use crate::replica::group::Group;
+
+/// A group with nothing to write has no proof that its followers' disks work. It waits until their nodes have had the
+/// time to probe their disks and to report a stall.
+const IDLE_AFTER: Duration = Duration::from_secs(3);
+/// A leader that no majority answers steps down after this long. Another one may have been elected, of which it does not
+/// learn while its vote cannot be saved.
+const UNCONFIRMED_AFTER: Duration = Duration::from_secs(5);
+
+impl Group {
+    /// Steps down if this replica leads and another one can take over. Called at each check while the disk hangs.
+    pub(crate) fn step_down(&self, hang: &DiskHang, options: &RaftOptions) {
+        let Some((to, term)) = self.is_leader().then(|| self.successor(hang, options)).flatten() else { return };
+        tracing::info!(partition = %self.partition(), to, "the leadership is given up, because the disk hangs");
+        self.begin_hand_over(term);
+        let this = self.clone();
+        // An error means that the replica has stopped.
+        tokio::spawn(async move { this.call_raft(move |raft| async move { raft.trigger().transfer_leader(to).await }).await });
+    }
+
+    /// The replica that should take over, and the present term.
+    fn successor(&self, hang: &DiskHang, options: &RaftOptions) -> Option<(u64, u64)> {
+        let watched = self.raft().metrics();
+        let now = watched.borrow_watched();
+        let members = now.membership_config.membership();
+        let matched = |id: &u64| now.replication.as_ref()?.get(id).copied().flatten().map(|matched| matched.index);
+        let others = || members.voter_ids().filter(|id| *id != now.id);
+        if hang.lasted() >= UNCONFIRMED_AFTER && self.led_ago(&now).is_none_or(|ago| ago >= UNCONFIRMED_AFTER) {
+            return Some((others().max_by_key(matched)?, now.current_term));
+        }
+        let alive = self.acknowledged().alive_since(now.current_term, Instant::now().checked_sub(options.silent_after()));
+        let has_backlog = now.last_log_index > now.last_applied.map(|applied| applied.index);
+        let is_able = |id: &u64| {
+            let has_written = has_backlog && matched(id) >= now.last_log_index;
+            alive.contains(&ReplicaId(*id))
+                && members.get_node(id).is_some_and(|on| !self.disk().is_stalled(NodeId(on.node)))
+                && (has_written || hang.is_of_engine() || hang.lasted() >= IDLE_AFTER)
+        };
+        let able: BTreeSet<u64> = others().filter(is_able).collect();
+        // This replica can still vote for its successor if only the engine hangs.
+        let votes = |id: &&u64| able.contains(*id) || (**id == now.id && !hang.is_of_log());
+        let has_quorum = members.get_joint_config().iter().all(|set| set.iter().filter(votes).count() > set.len() / 2);
+        let best = able.iter().copied().max_by_key(matched).filter(|_| has_quorum)?;
+        Some((best, now.current_term))
+    }
+}

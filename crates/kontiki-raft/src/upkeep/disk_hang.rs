@@ -1,0 +1,50 @@
+//! Keeps a hanging disk from holding up the cluster. `log/disk_watch.rs` says when a disk counts as hanging.
+//!
+//! ```text
+//!   at once     leaders step down; calls that wait at other replicas are sent away; snapshots are refused
+//!   after 5 s   appends are refused, if they would pile up in memory or in the log
+//! ```
+//!
+//! **Invariant:** nothing is ended or closed, so the node goes on as soon as the disk answers.
+
+use std::sync::Weak;
+
+use tokio::time::{Duration, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::log::disk_watch::{CHECK_EVERY, DiskHang};
+use crate::node::groups::Groups;
+
+/// Until then a follower takes appends although it cannot answer them. It so hears its leader, and a short stall of
+/// all disks starts no election.
+const REFUSES_AFTER: Duration = Duration::from_secs(5);
+
+/// Checks the disk until the node stops.
+pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
+    let mut before: Option<DiskHang> = None;
+    while stopping.run_until_cancelled(sleep(CHECK_EVERY)).await.is_some() {
+        let Some(groups) = groups.upgrade() else { return };
+        let hang = groups.disk_watch().check(groups.engine());
+        match (before, hang) {
+            (None, None) => continue,
+            (None, Some(hang)) => tracing::warn!("{hang}; other nodes take over the partitions that this one leads, if they can"),
+            (Some(hang), None) => tracing::warn!(after_ms = hang.lasted().as_millis(), "the disk answers again"),
+            (Some(_), Some(_)) => {}
+        }
+        before = hang;
+        act(&groups, hang);
+    }
+}
+
+fn act(groups: &Groups, hang: Option<DiskHang>) {
+    let config = groups.config();
+    // Behind a hanging engine the log still works, and may be needed for a majority. But it cannot be trimmed.
+    let piles_up = |hang: DiskHang| hang.is_of_log() || groups.log_reader().size_bytes() > config.retention.node_bytes;
+    groups.disk_watch().refuse_appends(hang.is_some_and(|hang| hang.lasted() >= REFUSES_AFTER && piles_up(hang)));
+    for group in groups.all() {
+        group.bypass().set(hang.is_some() && !group.is_leader());
+        if let Some(hang) = &hang {
+            group.step_down(hang, &config.options);
+        }
+    }
+}
