@@ -40,6 +40,7 @@ use kontiki_types::{
     Reply, Retry, SessionId, Version, Write, WriteReply, limits,
 };
 use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::namespaces::{pinning, usage};
 use crate::cluster::{access_change, changes};
@@ -115,6 +116,14 @@ impl Local {
             limits::check_batch_get_answer(rows.iter().map(|row| limits::batch_get_bytes(row.as_ref())).sum())?;
         }
         Ok(reply)
+    }
+
+    /// Reads a page in a task of its own. A stream whose reader has paused stops polling in the middle of a page, which
+    /// must still finish and give its admission slot back.
+    fn in_own_task<T: Send + 'static>(&self, page: Answer<T>) -> Answer<T> {
+        let (runtime, node) = (self.this.feeds().runtime.clone(), self.this.node());
+        let stopped = move |_| Err(CallError::unavailable(format!("{node} has stopped")));
+        async move { AbortOnDropHandle::new(runtime.spawn(page)).await.unwrap_or_else(stopped) }.boxed()
     }
 
     /// Runs `work` until it ends, its time is up, or the node stops. `late` makes the error of the latter two. Frequent
@@ -194,11 +203,12 @@ impl Endpoint for Local {
 
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
         let local = self.clone();
-        let operation = if matches!(read, Read::Scan(_) | Read::Changes(_)) { "scan" } else { "read" };
-        async move {
+        let is_page = matches!(read, Read::Scan(_) | Read::Changes(_));
+        let operation = if is_page { "scan" } else { "read" };
+        let answer = async move {
             local.bounded(operation, timeout, pin!(local.read_now(route, &level, &read, timeout)), CallError::unavailable).await
-        }
-        .boxed()
+        };
+        if is_page { self.in_own_task(answer.boxed()) } else { answer.boxed() }
     }
 
     fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version> {
@@ -272,7 +282,9 @@ impl Endpoint for Local {
             PinnedCall::Query(Query::History(_), _) => ("pinned_history", CallError::unavailable),
             PinnedCall::Query(..) => ("pinned_query", CallError::unavailable),
         };
-        async move { local.bounded(operation, timeout, pin!(local.pinned_now(route, call, timeout)), late).await }.boxed()
+        let is_page = matches!(call, PinnedCall::Query(..)) && !call.is_small();
+        let answer = async move { local.bounded(operation, timeout, pin!(local.pinned_now(route, call, timeout)), late).await };
+        if is_page { self.in_own_task(answer.boxed()) } else { answer.boxed() }
     }
 
     fn lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {

@@ -11,6 +11,7 @@
 
 mod answers;
 mod calls;
+mod pages;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -142,7 +143,6 @@ impl KvService {
         let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node();
         let pages = client.scan_pages(options).map(move |page| {
-            let _held_until_the_scan_ends = &place;
             let page = page.map_err(client_failed)?;
             Ok(v1::ScanResponse {
                 header: Some(header_with_token(node, &page.token, page.age_ms)),
@@ -151,7 +151,7 @@ impl KvService {
                 snapshot_version: page.version.0,
             })
         });
-        Ok(self.until_stopped(pages))
+        Ok(self.until_stopped(pages::paced(self.local.this().clone(), (space.id(), place), pages)))
     }
 
     /// A stream that ends with an error if the node stops: a caller must not take what came until then for everything.
@@ -177,7 +177,6 @@ impl KvService {
         let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node();
         let pages = client.changes(options).map(move |page| {
-            let _held_until_all_is_told = &place;
             let page = page.map_err(client_failed)?;
             Ok(v1::ChangesResponse {
                 header: Some(header_with_token(node, &page.token, 0)),
@@ -186,7 +185,7 @@ impl KvService {
                 snapshot_version: page.version.0,
             })
         });
-        Ok(self.until_stopped(pages))
+        Ok(self.until_stopped(pages::paced(self.local.this().clone(), (space.id(), place), pages)))
     }
 }
 

@@ -14,6 +14,7 @@ mod hosts;
 mod measures;
 mod metrics;
 mod moved_map;
+mod paused;
 mod removal;
 mod slow;
 mod three;

@@ -28,10 +28,10 @@ use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::{Pack, error, v1};
 use kontiki_types::access::OnBehalf;
 use kontiki_types::limits::{ANSWER_BYTES_MAX, STREAM_BYTES_MAX, STREAM_CALLS_MAX};
-use kontiki_types::{CallError, Reject};
+use kontiki_types::{CallError, Reject, Retry};
 use tokio::sync::mpsc;
 use tokio::task::coop::unconstrained;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::{PollSender, WaitForCancellationFutureOwned};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming};
@@ -45,6 +45,12 @@ const CARRIED_BYTES_MAX: usize = ANSWER_BYTES_MAX - 64;
 /// After so much work without a pause other tasks of the thread come first. Tokio's own budget counts steps, and would
 /// end the turn after 128 answers, however little each was.
 const TURN: Duration = Duration::from_millis(1);
+
+/// How long the calls under way wait for a caller that has too many answers unread. Then they go on, so that they give
+/// their admission slots back, and large answers are replaced by errors.
+const UNREAD_WITHIN: Duration = Duration::from_secs(2);
+/// An answer up to this size is kept even then.
+const SMALL_BYTES_MAX: usize = 4096;
 
 type Message = Result<v1::StreamResponse, Status>;
 
@@ -92,6 +98,8 @@ struct Work {
     /// Answers that no message has taken yet, each with its size, and the bytes of all.
     ready: VecDeque<(v1::StreamAnswer, usize)>,
     ready_bytes: usize,
+    /// Runs while the calls under way wait for the caller to read.
+    unread: Option<Pin<Box<Sleep>>>,
     messages: PollSender<Message>,
 }
 
@@ -119,6 +127,7 @@ impl Work {
             bytes: 0,
             ready: VecDeque::new(),
             ready_bytes: 0,
+            unread: None,
             messages,
         }
     }
@@ -212,9 +221,9 @@ impl Work {
         self.keep(0, Err(refused(Reject::invalid(why))));
     }
 
-    /// Collects the answers that are there. With many bytes unread it stops: each may be as large as a message.
+    /// Collects the answers that are there. With many bytes unread it pauses: each may be as large as a message.
     fn gather(&mut self, since: Instant, cx: &mut Context<'_>) {
-        while self.ready_bytes < STREAM_BYTES_MAX
+        while (self.ready_bytes < STREAM_BYTES_MAX || self.has_stopped_reading(cx))
             && let Poll::Ready(Some(Answered { id, bytes, result })) = self.under_way.poll_next_unpin(cx)
         {
             self.numbers.remove(&id);
@@ -227,6 +236,10 @@ impl Work {
         }
     }
 
+    fn has_stopped_reading(&mut self, cx: &mut Context<'_>) -> bool {
+        self.unread.get_or_insert_with(|| Box::pin(sleep(UNREAD_WITHIN))).poll_unpin(cx).is_ready()
+    }
+
     /// Keeps an answer until a message takes it.
     fn keep(&mut self, id: u64, result: Result<Answer, Status>) {
         let failure = |status: Status| Answer::Failure(error::to_failure(&status));
@@ -235,6 +248,13 @@ impl Work {
         if size > CARRIED_BYTES_MAX {
             let (what, actual, limit) = ("bytes of the answer".to_owned(), size as u64, CARRIED_BYTES_MAX as u64);
             response = failure(refused(Reject::TooLarge { what, actual, limit }));
+            size = response.encoded_len();
+        }
+        if self.ready_bytes >= STREAM_BYTES_MAX
+            && size > SMALL_BYTES_MAX
+            && let Some(error) = dropped(&response)
+        {
+            response = failure(error::to_status(&error));
             size = response.encoded_len();
         }
         self.ready_bytes += size;
@@ -255,6 +275,7 @@ impl Work {
         if ready!(self.messages.poll_reserve(cx)).is_err() {
             return Poll::Ready(false);
         }
+        self.unread = None;
         let message = match self.end.take_if(|_| self.ready.is_empty()) {
             Some(status) => Err(status),
             None => Ok(v1::StreamResponse { answers: self.pack() }),
@@ -272,5 +293,19 @@ impl Work {
             pack.add(answer, size);
         }
         pack.into_items()
+    }
+}
+
+/// The error that replaces an answer for which there is no room. `None` for answers that are no larger than their
+/// requests.
+fn dropped(answer: &Answer) -> Option<CallError> {
+    let what = "bytes of answers that the caller has not read".to_owned();
+    match answer {
+        Answer::Get(_) | Answer::BatchGet(_) => {
+            Some(Retry::Overloaded { what, limit: STREAM_BYTES_MAX as u64, retry_after_ms: 50 }.into())
+        }
+        // It may be the answer to a change.
+        Answer::Pinned(_) => Some(CallError::ambiguous(format!("the answer was dropped: over {STREAM_BYTES_MAX} {what}"))),
+        _ => None,
     }
 }

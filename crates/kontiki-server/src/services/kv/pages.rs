@@ -1,0 +1,52 @@
+//! Streams the pages of a scan, or of changes, that this node routes for its caller.
+//!
+//! **Invariant:** a caller that stops reading holds no admission slot. The pages are read by a task that finishes each
+//! page that it has begun, and that holds its place among the forwarded calls only while it reads.
+
+use std::time::Duration;
+
+use futures::{Stream, StreamExt as _, stream};
+use kontiki_types::NamespaceId;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use super::failed;
+use crate::state::admission::ForwardPlace;
+use crate::state::this_node::ThisNode;
+
+/// The pause between two attempts to get a place again. A scan that has begun is delayed by overload, not refused.
+const AGAIN_AFTER: Duration = Duration::from_millis(50);
+
+/// Returns `pages` as the connection takes them. `place` is the one that the call was admitted with.
+pub(super) fn paced<T: Send + 'static>(
+    this: ThisNode,
+    (namespace, place): (NamespaceId, ForwardPlace),
+    pages: impl Stream<Item = Result<T, Status>> + Send + 'static,
+) -> impl Stream<Item = Result<T, Status>> + Send + 'static {
+    let (sender, mut receiver) = mpsc::channel(1);
+    let reading = tokio::spawn(async move {
+        let (mut pages, mut place) = (pages.boxed(), Some(place));
+        loop {
+            let room = tokio::select! {
+                biased;
+                Ok(room) = sender.reserve() => room,
+                retry = this.admission().evicted() => return Err(failed(retry.into())),
+            };
+            while place.is_none() {
+                match this.admission().forward_in(this.tenants(), namespace) {
+                    Ok(again) => place = Some(again),
+                    Err(_) => sleep(AGAIN_AFTER).await,
+                }
+            }
+            let Some(page) = pages.next().await else { return Ok(()) };
+            room.send(page);
+            place = None;
+        }
+    });
+    let reading = AbortOnDropHandle::new(reading);
+    // A caller must not take the pages of a task that has ended early for all of them.
+    let end = async move { reading.await.unwrap_or_else(|_| Err(Status::unavailable("the node is stopping"))).err().map(Err) };
+    stream::poll_fn(move |context| receiver.poll_recv(context)).chain(stream::once(end).filter_map(std::future::ready))
+}

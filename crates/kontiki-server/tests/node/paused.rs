@@ -1,0 +1,157 @@
+//! Callers that stop reading hold no admission slot, and calls that take long hold no thread of the runtime.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{StreamExt as _, stream};
+use kontiki_client::ScanOptions;
+use kontiki_proto::v1;
+use kontiki_proto::v1::kv_client::KvClient;
+use kontiki_proto::v1::stream_call::Request as Question;
+use kontiki_raft::{Exec, LogWriter};
+use kontiki_server::env::Env;
+use kontiki_server::{AdmissionOptions, Node, NodeOptions};
+use tokio::sync::watch;
+use tonic::Code;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::{PATIENCE, eventually};
+
+const ROWS: usize = 24;
+
+/// Starts a lone node with [`ROWS`] rows of half a MiB.
+async fn start(root: &std::path::Path, env: Env, admission: AdmissionOptions) -> Node {
+    let options =
+        NodeOptions { data_dir: root.join("node"), listen: "127.0.0.1:0".to_owned(), admission, ..NodeOptions::default() };
+    let node = Node::start_in(env, options).await.expect("starts");
+    node.ready(PATIENCE).await.expect("ready");
+    for at in 0..ROWS {
+        node.client().put(format!("row/{at:02}"), vec![7; 512 * 1024]).await.expect("written");
+    }
+    node
+}
+
+/// A connection that takes 64 KiB of each answer before its caller has to read.
+async fn narrow(node: &Node) -> KvClient<Channel> {
+    let endpoint = Endpoint::from_shared(format!("http://{}", node.addr())).expect("an address");
+    KvClient::new(endpoint.initial_stream_window_size(65_535).connect().await.expect("connected"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scan_that_is_paused_in_the_middle_of_a_page_gives_its_slot_back() {
+    let root = tempfile::tempdir().expect("a folder");
+    let node = start(root.path(), Env::production(), AdmissionOptions { scans_max: 1, ..AdmissionOptions::default() }).await;
+    let client = node.client().with_timeout(PATIENCE);
+    let mut paused = Vec::new();
+    for _ in 0..3 {
+        let mut pages = client.scan_pages(ScanOptions::prefix("row/"));
+        // Taking a page begins the next one.
+        let first = pages.next().await.expect("a page").expect("no paused scan holds the only slot");
+        paused.push((first.rows.len(), pages));
+    }
+    for (first, pages) in paused {
+        let rest: Vec<_> = pages.map(|page| page.expect("it goes on").rows.len()).collect().await;
+        assert_eq!(first + rest.iter().sum::<usize>(), ROWS);
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paused_scans_hold_no_forwarding_slot_and_the_oldest_of_too_many_is_ended() {
+    let root = tempfile::tempdir().expect("a folder");
+    let node = start(root.path(), Env::production(), AdmissionOptions { forwards_max: 2, ..AdmissionOptions::default() }).await;
+    let mut paused = Vec::new();
+    for _ in 0..6 {
+        let kv = narrow(&node).await;
+        eventually("a scan is admitted beside the paused ones", async || {
+            match kv.clone().scan(v1::ScanRequest::default()).await {
+                Ok(pages) => {
+                    paused.push(pages.into_inner());
+                    true
+                }
+                Err(status) if status.code() == Code::ResourceExhausted => false,
+                Err(status) => panic!("{status}"),
+            }
+        })
+        .await;
+    }
+    let mut ends = Vec::new();
+    for pages in paused.into_iter().rev() {
+        let pages: Vec<_> = pages.map(|page| page.map(|page| page.rows.len())).collect().await;
+        ends.push(pages.into_iter().sum::<Result<usize, _>>().map_err(|status| status.message().to_owned()));
+    }
+    assert!(ends.iter().flatten().all(|rows| *rows == ROWS), "no scan ends early without an error: {ends:?}");
+    assert!(ends[0].is_ok() && ends[5].as_ref().is_err_and(|why| why.contains("stopped reading")), "{ends:?}");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_of_calls_that_is_not_read_gives_its_slots_back() {
+    const SLOTS: u64 = 200;
+    let root = tempfile::tempdir().expect("a folder");
+    let admission = AdmissionOptions { reads_max: SLOTS as usize, ..AdmissionOptions::default() };
+    let node = start(root.path(), Env::production(), admission).await;
+    let get = || Some(Question::Get(v1::GetRequest { key: "row/00".into(), ..Default::default() }));
+    let calls = (1..=SLOTS).map(|id| v1::StreamCall { id, request: get(), ..Default::default() }).collect();
+    let requests = stream::iter([v1::StreamRequest { calls }]);
+    let mut unread = narrow(&node).await.stream(requests).await.expect("a stream").into_inner();
+    let mut answered = unread.message().await.expect("taken").expect("answers").answers.len();
+
+    // These calls begin together, so they get no refusal only if all slots are free.
+    let client = node.endpoint();
+    let map = client.map(PATIENCE).await.expect("the map");
+    let route = map.partitions.last().map(|of| kontiki_types::command::Route { partition: of.id, epoch: of.epoch }).expect("one");
+    eventually("all slots are free", async || {
+        let read = |_| client.read(route, kontiki_types::ReadLevel::Linearizable, kontiki_types::Read::Clock, PATIENCE);
+        futures::future::join_all((0..SLOTS).map(read)).await.iter().all(Result::is_ok)
+    })
+    .await;
+
+    while let Some(message) = unread.message().await.expect("taken") {
+        answered += message.answers.len();
+    }
+    assert_eq!(answered as u64, SLOTS, "every call has an answer or an error");
+    node.stop().await;
+}
+
+/// Passes work on, and holds applies back while the switch is on.
+struct HeldApplies(Arc<dyn Exec>, watch::Receiver<bool>);
+
+impl Exec for HeldApplies {
+    fn spawn_log_writer(&self, writer: LogWriter) -> std::io::Result<()> {
+        self.0.spawn_log_writer(writer)
+    }
+
+    fn blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        self.0.blocking(work)
+    }
+
+    fn blocking_apply(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        let mut is_held = self.1.clone();
+        self.0.blocking(Box::new(move || {
+            let _ = futures::executor::block_on(is_held.wait_for(|is_held| !is_held));
+            work();
+        }))
+    }
+}
+
+/// The runtime has one thread. An apply that takes long on a healthy disk, as a large range delete does, is no hang.
+#[tokio::test]
+async fn a_long_apply_leaves_the_node_ready_and_reading() {
+    let root = tempfile::tempdir().expect("a folder");
+    let (hold, is_held) = watch::channel(false);
+    let env = Env::production();
+    let env = Env { exec: Arc::new(HeldApplies(env.exec.clone(), is_held)), ..env };
+    let node = start(root.path(), env, AdmissionOptions::default()).await;
+    let client = node.client().with_timeout(PATIENCE);
+
+    hold.send_replace(true);
+    let mut delete = std::pin::pin!(client.delete_range("row/", "row0"));
+    assert!(tokio::time::timeout(Duration::from_millis(1800), &mut delete).await.is_err(), "the apply is held");
+    assert!(client.get("row/00").await.expect("read").is_some());
+    assert_eq!(node.status().fault, None);
+    hold.send_replace(false);
+    assert_eq!(delete.await.expect("deleted"), ROWS as u64);
+    node.stop().await;
+}
