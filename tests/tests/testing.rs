@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use kontiki::testing::{Builder, Cluster, DiskFault, Failure, Machine, Outcome};
+use kontiki::testing::{Builder, Cluster, DiskFault, Failure, Hang, Machine, Outcome};
 use kontiki::{ErrorKind, Node, NodeId, ReadLevel, ScanOptions, WriteBatch};
 use tokio::time::sleep;
 
@@ -52,6 +52,90 @@ fn fail_over() {
     // On a machine that does nothing else that is the wall time.
     assert!(busy < Duration::from_secs(1), "a fail-over is to take a tenth of a second, and took {busy:?} of CPU");
     assert!(without_writes < Duration::from_secs(4), "an election takes a second or two, not {without_writes:?}");
+}
+
+#[test]
+fn calls_resume_within_three_seconds_when_the_disk_of_a_leader_hangs() {
+    // After 8 s without a write the groups are quiescent.
+    for (hang, idle_s) in [Hang::Sync, Hang::Write, Hang::Read].into_iter().flat_map(|hang| [(hang, 0), (hang, 8)]) {
+        Cluster::builder().seed(3).partitions(4).run(move |cluster| async move {
+            let client = cluster.client().await?;
+            client.put("job", "old").await?;
+            sleep(Duration::from_secs(idle_s)).await;
+            let leader = cluster.leader_of("job").await?;
+            cluster.hang_disk(leader, hang).await?;
+
+            let since = cluster.now();
+            client.put("job", "new").await?;
+            assert_eq!(value(&client, "job").await?, "new");
+            let took = cluster.now() - since;
+            assert!(took < Duration::from_secs(3), "{hang:?} after {idle_s} idle seconds: {took:?}");
+
+            // The idle partitions leave too, and placement hands none back.
+            sleep(Duration::from_secs(4)).await;
+            for _ in 0..100 {
+                let status = cluster.status(leader)?.ok_or("it runs")?;
+                assert!(!status.ready && status.fault.is_some_and(|fault| fault.contains("the disk hangs")), "{hang:?}");
+                assert!(status.partitions.iter().all(|partition| partition.leader != Some(leader)), "{hang:?}: it leads");
+                sleep(Duration::from_millis(100)).await;
+            }
+
+            cluster.repair_disk(leader).await?;
+            cluster.ready().await?;
+            cluster.converged().await?;
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_short_hang_of_all_disks_costs_no_election() {
+    Cluster::builder().seed(3).partitions(4).options(|options| options.balance = false).run(|cluster| async move {
+        let client = cluster.client().await?;
+        client.put("job", "old").await?;
+        let terms = || -> Outcome<Vec<u64>> {
+            Ok(cluster.status(NodeId(1))?.ok_or("it runs")?.partitions.iter().map(|partition| partition.term).collect())
+        };
+        let before = terms()?;
+        for node in cluster.nodes() {
+            cluster.hang_disk(node, Hang::Sync).await?;
+        }
+        let repair = async {
+            sleep(Duration::from_secs(4)).await;
+            for node in cluster.nodes() {
+                cluster.repair_disk(node).await.expect("it exists");
+            }
+        };
+        tokio::join!(client.put("job", "new"), repair).0?;
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(terms()?, before);
+        Ok(())
+    });
+}
+
+#[test]
+fn the_log_is_trimmed_beside_a_follower_whose_disk_hangs() {
+    let tune = |options: &mut kontiki::NodeOptions| {
+        options.log_retention.entries_per_group = 16;
+        options.balance = false;
+    };
+    Cluster::builder().seed(3).options(tune).run(|cluster| async move {
+        let client = cluster.client().await?;
+        client.put("job", "old").await?;
+        let leader = cluster.leader_of("job").await?;
+        let follower = cluster.others(leader)[0];
+        cluster.hang_disk(follower, Hang::Sync).await?;
+        for at in 0..300 {
+            client.put("job", at.to_string()).await?;
+        }
+        sleep(Duration::from_secs(15)).await;
+        let kept = cluster.on(leader, |node| async move { node.groups().expect("it runs").log_stats().entries }).await?;
+        assert!(kept < 50, "the leader keeps {kept} entries");
+
+        cluster.repair_disk(follower).await?;
+        cluster.converged().await?;
+        Ok(())
+    });
 }
 
 #[test]

@@ -17,7 +17,7 @@ use kontiki_tls::{Credentials, Guard};
 use kontiki_types::{Error, ErrorKind, Fault, PartitionId};
 use turmoil::net::{TcpListener, TcpStream};
 
-use crate::host::Host;
+use crate::host::{Hang, Host};
 use crate::machines::STEP;
 use crate::tags::Tags;
 
@@ -78,18 +78,41 @@ impl Listener for Accept {
 
 struct Inline(Arc<Host>);
 
+impl Inline {
+    /// Runs work that takes no time unless its kind of call hangs.
+    fn unless(&self, hang: Hang, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        let host = Arc::clone(&self.0);
+        if !host.hangs(Some(hang)) {
+            return async move { work() }.boxed();
+        }
+        // As with a thread, the work outlives a caller that gives up.
+        let running = tokio::spawn(async move {
+            host.outlast(Some(hang)).await;
+            work();
+        });
+        running.map(drop).boxed()
+    }
+}
+
 impl Exec for Inline {
     fn spawn_log_writer(&self, writer: LogWriter) -> io::Result<()> {
         let host = Arc::clone(&self.0);
-        tokio::spawn(writer.run_inline(move || host.sync_takes()));
+        tokio::spawn(writer.run_inline_with(move || {
+            let host = Arc::clone(&host);
+            async move {
+                tokio::time::sleep(host.sync_takes()).await;
+                host.outlast(Some(Hang::Sync)).await;
+            }
+        }));
         Ok(())
     }
 
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-        let takes = self.0.work_takes();
+        let (host, takes) = (Arc::clone(&self.0), self.0.work_takes());
         // As with a pool of threads, the work is done even if its caller stops waiting.
         let running = tokio::spawn(async move {
             tokio::time::sleep(takes).await;
+            host.outlast(None).await;
             work();
         });
         async move {
@@ -97,6 +120,14 @@ impl Exec for Inline {
             let _ = running.await;
         }
         .boxed()
+    }
+
+    fn blocking_read(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        self.unless(Hang::Read, work)
+    }
+
+    fn blocking_apply(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        self.unless(Hang::Write, work)
     }
 
     fn before_apply(&self, partition: PartitionId) -> Option<BoxFuture<'static, ()>> {
@@ -159,6 +190,7 @@ impl DataDir for Dir {
     }
 
     fn engine(&self, _options: &RocksOptions) -> Result<Arc<dyn Engine>, Fault> {
+        self.host.engine().set_cold(self.host.hangs(Some(Hang::Read)));
         Ok(self.host.engine())
     }
 }

@@ -9,6 +9,7 @@
 //! The engine is in memory, and has a durable part. A crash keeps any prefix of the unflushed writes. So does the death
 //! of the process alone, because RocksDB without its own log keeps unflushed writes in the process.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -47,6 +48,18 @@ pub struct Pace {
     pub work_ms_max: u64,
 }
 
+/// The calls of a disk that do not return. Flushes, snapshots and small files need all three kinds, and so hang with each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Hang {
+    /// Syncs: the raft log makes nothing durable.
+    Sync,
+    /// Writes of the engine: nothing is applied, while the raft log goes on.
+    Write,
+    /// Reads of the engine, of which nothing is cached.
+    Read,
+}
+
 /// Work for the process of a node, beside the node.
 pub type Work = Box<dyn FnOnce(Arc<Node>) -> BoxFuture<'static, ()> + Send>;
 /// A service that runs beside the node in every process.
@@ -75,6 +88,7 @@ pub struct Host {
     own_pace: Pace,
     pace: Mutex<Pace>,
     stalled_until_us: AtomicU64,
+    hangs: Mutex<BTreeSet<Hang>>,
     dice: Mutex<Dice>,
     seed: u64,
     running: Mutex<std::sync::Weak<Node>>,
@@ -135,6 +149,7 @@ impl Host {
             own_pace: pace,
             pace: Mutex::new(pace),
             stalled_until_us: AtomicU64::new(0),
+            hangs: Mutex::default(),
             seed: dice.any(),
             dice: Mutex::new(dice),
             running: Mutex::default(),
@@ -339,6 +354,32 @@ impl Host {
     /// Stalls the disk until this time.
     pub fn stall_until_us(&self, until: u64) {
         self.stalled_until_us.store(until, Ordering::Relaxed);
+    }
+
+    /// Makes the calls of one kind hang, or lets them return.
+    pub fn set_hang(&self, hang: Hang, is_on: bool) {
+        let mut hangs = self.hangs.lock();
+        hangs.retain(|other| *other != hang);
+        hangs.extend(is_on.then_some(hang));
+        self.engine().set_cold(hangs.contains(&Hang::Read));
+    }
+
+    /// Lets all calls that hang return.
+    pub fn hang_no_more(&self) {
+        self.hangs.lock().clear();
+        self.engine().set_cold(false);
+    }
+
+    /// Whether the calls of this kind hang; for `None`, those of any kind.
+    pub(crate) fn hangs(&self, kind: Option<Hang>) -> bool {
+        self.hangs.lock().iter().any(|hang| kind.is_none_or(|kind| kind == *hang))
+    }
+
+    /// Waits for as long as [`Host::hangs`].
+    pub(crate) async fn outlast(&self, kind: Option<Hang>) {
+        while self.hangs(kind) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
     }
 
     /// The duration of an fsync that begins now.

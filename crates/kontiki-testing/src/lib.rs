@@ -84,3 +84,4 @@ pub use builder::{Builder, Outcome};
 pub use cluster::{Cluster, DiskFault, Machine};
 pub use env::{SimulatedDial, SimulatedListen};
 pub use failure::{Failure, SEED_VARIABLE};
+pub use host::Hang;

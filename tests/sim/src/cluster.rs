@@ -144,6 +144,7 @@ impl Cluster {
             What::Bridge { node, half } => {
                 format!("only {} reaches both {} and the other nodes for {for_ms} ms", name(*node), of(*half))
             }
+            What::Hang { node, hang } => format!("the disk of {} hangs for {for_ms} ms: {hang:?}", name(*node)),
             What::Hold { a, b } => format!("messages between {} and {} wait for {for_ms} ms", name(*a), name(*b)),
             What::Delay { side, ms_max } => {
                 format!("messages to and from {} take up to {ms_max} ms more for {for_ms} ms", of(*side))

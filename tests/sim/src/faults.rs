@@ -28,7 +28,7 @@ use kontiki_types::{NamespaceId, PartitionId, key};
 use crate::clock;
 use crate::cluster::Cluster;
 use crate::dice::Dice;
-use crate::host::{Death, Disks, Pace};
+use crate::host::{Death, Disks, Hang, Pace};
 use crate::plan::Plan;
 use crate::workload::Order;
 
@@ -67,6 +67,8 @@ pub enum What {
     Freeze { node: usize },
     /// The node's disk works at another pace.
     Disk { node: usize, pace: Pace },
+    /// The node's disk calls of this kind do not return.
+    Hang { node: usize, hang: Hang },
     /// The node's log disk has this much room left.
     Full { node: usize, room_bytes: u64 },
     /// The next such call fails.
@@ -134,6 +136,8 @@ pub struct Faults {
     operator: Operator,
     dice: Dice,
     healed: bool,
+    /// When the next hang may begin in a plan that has only hangs, in true us.
+    next_hang_us: u64,
     /// How many were begun.
     pub count: usize,
 }
@@ -156,6 +160,7 @@ impl Faults {
             operator: Operator::new(plan.machines()),
             dice: Dice::of(plan.seed, "faults"),
             healed: false,
+            next_hang_us: 0,
             count: 0,
         }
     }
@@ -264,6 +269,7 @@ impl Faults {
                 cluster.revive(node);
             }
             What::Disk { node, pace } => cluster.hosts()[node].set_pace(pace),
+            What::Hang { node, hang } => return self.hang(cluster, node, hang, until_us),
             What::Full { node, room_bytes } => {
                 let disk = &cluster.hosts()[node].log;
                 disk.full(Some(disk.used_bytes() + room_bytes));
@@ -289,6 +295,17 @@ impl Faults {
             What::Cut { .. } | What::OneWay { .. } | What::Bridge { .. } | What::Apart { .. } => {}
             What::Hold { .. } | What::Delay { .. } | What::Loss { .. } => {}
         }
+        Ok(())
+    }
+
+    /// Where hangs are the only faults they come one at a time, so that a majority can always take writes.
+    fn hang(&mut self, cluster: &Cluster, node: usize, hang: Hang, until_us: u64) -> Result<(), String> {
+        const CATCHES_UP_US: u64 = 2_000_000;
+        if cluster.plan().has_only_hangs() && clock::now_us() < self.next_hang_us {
+            return Err("another disk hangs, or its node is catching up".to_owned());
+        }
+        self.next_hang_us = until_us + CATCHES_UP_US;
+        cluster.hosts()[node].set_hang(hang, true);
         Ok(())
     }
 
@@ -374,6 +391,7 @@ impl Faults {
                 cluster.hosts()[node].leap(fault.for_ms);
             }
             What::Disk { node, .. } => cluster.hosts()[node].set_pace(cluster.plan().pace),
+            What::Hang { node, hang } => cluster.hosts()[node].set_hang(hang, false),
             What::Full { node, .. } => cluster.hosts()[node].log.full(None),
             What::Drift { node, .. } => cluster.hosts()[node].wall.drift(0),
             What::ClientCrash { host } => cluster.start_clients(host),

@@ -1,6 +1,6 @@
 //! Runs all judges on a history.
 
-use kontiki_checker::history::{Operation, Transaction};
+use kontiki_checker::history::{Call, Operation, Transaction};
 use kontiki_checker::linear::{self, Budget, Verdict};
 use kontiki_checker::{age, cut, explain, serial, session, watch};
 
@@ -9,6 +9,9 @@ use crate::workload::ledger::Ledger;
 
 /// Violations that are explained in full; more are counted.
 const EXPLAINED_MAX: usize = 2;
+
+/// Writes resume within this time after a disk has begun to hang.
+const RESUME_WITHIN_US: u64 = 3_000_000;
 
 /// What the judges say.
 #[derive(Clone, Debug, Default)]
@@ -60,6 +63,20 @@ pub fn judge(history: &[Operation], transactions: &[Transaction]) -> Judgement {
 }
 
 impl Judgement {
+    /// Judges a run in which one disk at a time has hung and nothing else went wrong: every put succeeds, and soon.
+    pub fn add_resumption(&mut self, history: &[Operation]) {
+        let puts = || history.iter().filter(|operation| matches!(operation.call, Call::Put { .. }));
+        let took_us = |put: &Operation| put.end_us.filter(|_| put.is_ok()).map_or(u64::MAX, |end| end - put.start_us);
+        match puts().max_by_key(|put| took_us(put)) {
+            Some(put) if took_us(put) > RESUME_WITHIN_US => self.violations.push(format!(
+                "writes did not resume within 3 s beside a hanging disk: `{put}` was called at {} ms",
+                put.start_us / 1000
+            )),
+            Some(put) => self.judged.push(format!("the slowest of {} puts took {} ms", puts().count(), took_us(put) / 1000)),
+            None => {}
+        }
+    }
+
     /// Judges what the callers of the extras have seen.
     pub fn add_extras(&mut self, ledger: &Ledger) {
         let verdicts = [

@@ -186,6 +186,10 @@ impl Plan {
             }
         }
         plan.draw_extras(cuts, &mut own);
+        if Dice::of(seed, "hangs alone").chance(1, 16) {
+            // Only without other faults is it known how soon writes must resume.
+            own = Kind::all().filter(|kind| kind.hangs()).collect();
+        }
         plan.kinds = cuts.only.clone().unwrap_or(own);
         plan.kinds.retain(|kind| !cuts.without.contains(kind));
         let mut dice = Dice::of(seed, "members");
@@ -290,6 +294,11 @@ impl Plan {
     pub fn converge_within_ms(&self) -> u64 {
         let replicas_move = self.reshapes() || self.kinds.iter().any(|kind| kind.changes_members());
         if replicas_move { SETTLE_WITHIN_MS } else { CONVERGE_WITHIN_MS }
+    }
+
+    /// Whether hanging disks are the only faults, in a cluster that can do without one node.
+    pub fn has_only_hangs(&self) -> bool {
+        self.nodes >= 3 && !self.kinds.is_empty() && self.kinds.iter().all(|kind| kind.hangs())
     }
 
     /// Whether partitions split or merge.

@@ -158,6 +158,9 @@ impl Run {
         let history = self.shared.history();
         let mut judgement = judge::judge(&history, &self.shared.transactions());
         judgement.add_extras(&self.shared.ledger());
+        if plan.has_only_hangs() {
+            judgement.add_resumption(&history);
+        }
         let mut failures: Vec<String> = self.broken.take().into_iter().collect();
         failures.extend(judgement.violations);
         Report {

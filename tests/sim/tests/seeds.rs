@@ -72,6 +72,11 @@ fn fixed_seeds_find_nothing() {
 }
 
 #[test]
+fn writes_resume_beside_a_disk_that_hangs() {
+    sweep(1, 6, &["--only", "sync-hang,write-hang,read-hang"]);
+}
+
+#[test]
 fn fresh_seeds_find_nothing() {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
     let from = now.as_micros() as u64 % 1_000_000_000 + 1_000_000;

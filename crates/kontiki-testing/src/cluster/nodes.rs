@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use super::Cluster;
 use crate::clock;
-use crate::host::{Death, Pace};
+use crate::host::{Death, Hang, Pace};
 use crate::links::{How, Trouble};
 
 /// The call that fails after [`Cluster::fail_disk`].
@@ -179,8 +179,19 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends the faults of a node's disk: it has its normal speed and free space again, and pending errors are
-    /// cancelled. Lost data stays lost.
+    /// Makes the calls of this kind on a node's disk hang until [`Cluster::repair_disk`]. The node keeps running.
+    ///
+    /// # Errors
+    /// There is no such node.
+    pub async fn hang_disk(&self, node: impl Into<NodeId>, hang: Hang) -> Result<(), Error> {
+        let host = self.host(node)?;
+        self.tell(format!("the disk of {} hangs: {hang:?}", host.node));
+        host.set_hang(hang, true);
+        Ok(())
+    }
+
+    /// Ends the faults of a node's disk: it has its normal speed and free space again, hanging calls return, and
+    /// pending errors are cancelled. Lost data stays lost.
     ///
     /// # Errors
     /// There is no such node.
@@ -188,6 +199,7 @@ impl Cluster {
         let host = self.host(node)?;
         self.tell(format!("the disk of {} is repaired", host.node));
         host.set_pace(host.own_pace());
+        host.hang_no_more();
         host.log.full(None);
         host.log.fail_no_more();
         host.engine().fail_no_more();

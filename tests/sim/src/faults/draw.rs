@@ -6,7 +6,7 @@ use kontiki_types::PartitionId;
 use super::ambush::{Ambush, Entry, Harm, Victims};
 use super::{Fault, Kind, Set, What, has};
 use crate::dice::Dice;
-use crate::host::{Death, Pace};
+use crate::host::{Death, Hang, Pace};
 use crate::plan::Plan;
 use crate::workload::Order;
 
@@ -93,6 +93,9 @@ fn draw(kind: Kind, plan: &Plan, dice: &mut Dice) -> (u64, What) {
             let ms = *dice.pick(&[20, 100, 500]);
             What::Disk { node, pace: Pace { sync_ms_max: ms, work_ms_max: ms } }
         }
+        Kind::SyncHang => return (hang_ms(dice), What::Hang { node, hang: Hang::Sync }),
+        Kind::WriteHang => return (hang_ms(dice), What::Hang { node, hang: Hang::Write }),
+        Kind::ReadHang => return (hang_ms(dice), What::Hang { node, hang: Hang::Read }),
         Kind::FullDisk => What::Full { node, room_bytes: dice.below(64 * 1024) },
         Kind::SyncError | Kind::WriteError | Kind::ReadError | Kind::EngineError => What::Error { node, kind },
         Kind::ClockJump => {
@@ -164,6 +167,12 @@ fn ambush(plan: &Plan, dice: &mut Dice) -> Ambush {
     let round_ms = 2 * plan.latency_ms_max + plan.pace.sync_ms_max + 2;
     let after_ms = if is_early { 0 } else { dice.below(4 * round_ms) };
     Ambush { order, entry, once_applied: !is_early && dice.chance(2, 3), after_ms, victims, harm }
+}
+
+/// From too short to be noticed, to long enough for a follower to be given up.
+fn hang_ms(dice: &mut Dice) -> u64 {
+    let most = *dice.pick(&[2_000, 8_000, 8_000, 16_000]);
+    dice.between(most / 4, most)
 }
 
 fn stall_ms(dice: &mut Dice) -> u64 {

@@ -43,6 +43,9 @@ pub enum Kind {
     Automatic,
     LeaderKills,
     Standstill,
+    SyncHang,
+    WriteHang,
+    ReadHang,
 }
 
 impl Kind {
@@ -85,6 +88,9 @@ impl Kind {
         (Self::Automatic, "automatic", "partitions split and merge by themselves, at low limits"),
         (Self::LeaderKills, "leader-kills", "the leader of a partition with leases is killed every third of a TTL"),
         (Self::Standstill, "standstill", "some nodes or all of them stand still for longer than a TTL"),
+        (Self::SyncHang, "sync-hang", "no fsync of a node returns, while its process goes on"),
+        (Self::WriteHang, "write-hang", "no write of a node's engine returns, while its log goes on"),
+        (Self::ReadHang, "read-hang", "no read of a node's engine returns"),
     ];
 
     /// All kinds.
@@ -95,6 +101,11 @@ impl Kind {
     /// Whether nodes come and go by it.
     pub(crate) fn changes_members(self) -> bool {
         self.needs_spares() || matches!(self, Self::Wipe | Self::OldCopy | Self::Rot)
+    }
+
+    /// Whether it makes disk calls hang.
+    pub(crate) fn hangs(self) -> bool {
+        matches!(self, Self::SyncHang | Self::WriteHang | Self::ReadHang)
     }
 
     /// Whether bounds change by it.
