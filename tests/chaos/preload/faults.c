@@ -9,12 +9,15 @@
  *   fsync, fdatasync, sync_file_range    slower; or an error, and then nothing was made durable
  *   connect                              from an address of its own, if it has one
  *   write, pwrite, writev, pwritev       slower; or an error. Regular files only, and never 0 to 2: what it logs is to be read
+ *   syncs, writes, read, pread           hang until the numbers change. Reads, like writes, of regular files only
  *
  * Of its files only those suffer whose path holds KONTIKI_CHAOS_FILES, if that is set.
  *
  * The order of the numbers is that of `Suffering` in tests/chaos/src/preload.rs.
  */
 #define _GNU_SOURCE
+/* The fortified headers define read and pread themselves. */
+#undef _FORTIFY_SOURCE
 #include <arpa/inet.h>
 #include <dlfcn.h>
 #include <errno.h>
@@ -42,6 +45,9 @@ struct suffering {
     int64_t sync_errno;
     int64_t write_delay_us;
     int64_t write_errno;
+    int64_t syncs_hang;
+    int64_t writes_hang;
+    int64_t reads_hang;
 };
 
 static const volatile struct suffering *told;
@@ -54,6 +60,8 @@ static int (*true_connect)(int, const struct sockaddr *, socklen_t);
 static int (*true_fsync)(int);
 static int (*true_fdatasync)(int);
 static int (*true_sync_file_range)(int, off64_t, off64_t, unsigned int);
+static ssize_t (*true_read)(int, void *, size_t);
+static ssize_t (*true_pread)(int, void *, size_t, off64_t);
 static ssize_t (*true_write)(int, const void *, size_t);
 static ssize_t (*true_pwrite)(int, const void *, size_t, off64_t);
 static ssize_t (*true_writev)(int, const struct iovec *, int);
@@ -66,6 +74,8 @@ static void look_up(void) {
     true_fsync = dlsym(RTLD_NEXT, "fsync");
     true_fdatasync = dlsym(RTLD_NEXT, "fdatasync");
     true_sync_file_range = dlsym(RTLD_NEXT, "sync_file_range");
+    true_read = dlsym(RTLD_NEXT, "read");
+    true_pread = dlsym(RTLD_NEXT, "pread64");
     true_write = dlsym(RTLD_NEXT, "write");
     true_pwrite = dlsym(RTLD_NEXT, "pwrite64");
     true_writev = dlsym(RTLD_NEXT, "writev");
@@ -151,9 +161,23 @@ static int suffers(int fd) {
     return strstr(path, part) != NULL;
 }
 
+static void hang_while(const volatile int64_t *hangs) {
+    while (*hangs) wait_us(10000);
+}
+
+/* Whether a file is a regular one that suffers. */
+static int is_suffering_file(int fd) {
+    int before = errno;
+    struct stat what;
+    int is = fd > 2 && fstat(fd, &what) == 0 && S_ISREG(what.st_mode) && suffers(fd);
+    errno = before;
+    return is;
+}
+
 /* Whether this sync fails; it was slow before that. */
 static int sync_fails(int fd) {
-    if (!told || (!told->sync_errno && !told->sync_delay_us) || !suffers(fd)) return 0;
+    if (!told || (!told->sync_errno && !told->sync_delay_us && !told->syncs_hang) || !suffers(fd)) return 0;
+    hang_while(&told->syncs_hang);
     wait_us(told->sync_delay_us);
     int error = (int)told->sync_errno;
     if (error) errno = error;
@@ -176,13 +200,9 @@ int sync_file_range(int fd, off64_t from, off64_t length, unsigned int flags) {
 }
 
 static int write_fails(int fd) {
-    if (!told || fd <= 2 || (!told->write_errno && !told->write_delay_us)) return 0;
+    if (!told || (!told->write_errno && !told->write_delay_us && !told->writes_hang) || !is_suffering_file(fd)) return 0;
     int before = errno;
-    struct stat what;
-    if (fstat(fd, &what) != 0 || !S_ISREG(what.st_mode) || !suffers(fd)) {
-        errno = before;
-        return 0;
-    }
+    hang_while(&told->writes_hang);
     wait_us(told->write_delay_us);
     int error = (int)told->write_errno;
     errno = error ? error : before;
@@ -215,4 +235,26 @@ ssize_t pwritev64(int fd, const struct iovec *parts, int count, off64_t at) {
 
 ssize_t pwritev(int fd, const struct iovec *parts, int count, off_t at) {
     return pwritev64(fd, parts, count, at);
+}
+
+/* Files of /proc and /sys are regular too, but lie on no disk. */
+static void before_read(int fd) {
+    struct stat what;
+    if (told && told->reads_hang && is_suffering_file(fd) && fstat(fd, &what) == 0 && what.st_blocks > 0) hang_while(&told->reads_hang);
+}
+
+ssize_t read(int fd, void *bytes, size_t length) {
+    look_up();
+    before_read(fd);
+    return true_read(fd, bytes, length);
+}
+
+ssize_t pread64(int fd, void *bytes, size_t length, off64_t at) {
+    look_up();
+    before_read(fd);
+    return true_pread(fd, bytes, length, at);
+}
+
+ssize_t pread(int fd, void *bytes, size_t length, off_t at) {
+    return pread64(fd, bytes, length, at);
 }

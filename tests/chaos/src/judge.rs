@@ -1,6 +1,7 @@
 //! The verdict on a run: the judges of histories, and counts that need no judge.
 
 pub mod counts;
+pub mod hangs;
 
 use std::fmt;
 

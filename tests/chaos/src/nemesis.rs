@@ -37,6 +37,8 @@ pub enum Kind {
     DiskFull,
     /// A disk whose writes and syncs take long
     DiskSlow,
+    /// A disk whose syncs, writes or reads do not return
+    DiskHang,
     /// A disk whose syncs, or all of whose writes, return errors
     DiskError,
     /// A disk that dies under a running node: every call returns an error, and what was not synced is lost
@@ -95,6 +97,18 @@ pub enum Whom {
     All,
 }
 
+/// Calls of a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Calls {
+    /// `fsync` and its relatives.
+    Syncs,
+    /// Writes to files.
+    Writes,
+    /// Reads of files.
+    Reads,
+}
+
 /// A shape of a cut network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -133,6 +147,8 @@ pub enum Fault {
     DiskFull(Whom),
     /// Writes and syncs take this many ms longer.
     DiskSlow(Whom, i64),
+    /// These calls do not return.
+    DiskHang(Whom, Calls),
     /// Syncs fail; or all writes.
     DiskError(Whom, bool),
     /// The disk dies, the node runs on.
@@ -191,6 +207,9 @@ impl fmt::Display for Fault {
             Self::Links(whom, _) => write!(f, "delay: {whom}"),
             Self::DiskFull(whom) => write!(f, "disk full: {whom}"),
             Self::DiskSlow(whom, _) => write!(f, "slow disk: {whom}"),
+            Self::DiskHang(whom, Calls::Syncs) => write!(f, "syncs hang: {whom}"),
+            Self::DiskHang(whom, Calls::Writes) => write!(f, "writes hang: {whom}"),
+            Self::DiskHang(whom, Calls::Reads) => write!(f, "reads hang: {whom}"),
             Self::DiskError(whom, false) => write!(f, "syncs fail: {whom}"),
             Self::DiskError(whom, true) => write!(f, "writes fail: {whom}"),
             Self::DiskGone(whom) => write!(f, "disk dies: {whom}"),

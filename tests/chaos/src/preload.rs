@@ -33,6 +33,12 @@ pub struct Suffering {
     pub write_delay_ms: i64,
     /// The error that every write ends with. 0: none.
     pub write_errno: i64,
+    /// Whether no sync returns.
+    pub syncs_hang: bool,
+    /// Whether no write returns.
+    pub writes_hang: bool,
+    /// Whether no read returns.
+    pub reads_hang: bool,
 }
 
 impl Suffering {
@@ -46,6 +52,9 @@ impl Suffering {
             self.sync_errno,
             self.write_delay_ms * 1000,
             self.write_errno,
+            self.syncs_hang.into(),
+            self.writes_hang.into(),
+            self.reads_hang.into(),
         ];
         numbers.iter().flat_map(|number| number.to_ne_bytes()).collect()
     }

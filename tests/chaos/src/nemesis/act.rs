@@ -7,7 +7,7 @@ use kontiki_types::{NodeId, NodeState};
 use tokio::time::{Instant, sleep};
 
 use super::draw::Planned;
-use super::{Fault, Shape, Whom};
+use super::{Calls, Fault, Shape, Whom};
 use crate::dice::Dice;
 use crate::links::Rule;
 use crate::node::Node;
@@ -72,6 +72,7 @@ pub async fn begin(operator: &Operator, planned: &Planned) -> Result<Going, Stri
             going.detail = format!("{}: {ms} ms", going.detail);
             suffer(operator, victims, |told| (told.sync_delay_ms, told.write_delay_ms) = (ms, ms / 20)).await?;
         }
+        Fault::DiskHang(_, calls) => suffer(operator, victims, |told| *hang_of(told, calls) = true).await?,
         Fault::DiskError(_, writes) => {
             let error = i64::from(libc::EIO);
             suffer(operator, victims, |told| (told.sync_errno, told.write_errno) = (error, if writes { error } else { 0 }))
@@ -117,6 +118,7 @@ pub async fn end(operator: &Operator, going: &Going) -> Result<Option<String>, S
             again = mend(operator, victims).await?;
         }
         Fault::DiskSlow(..) => suffer(operator, victims, |told| (told.sync_delay_ms, told.write_delay_ms) = (0, 0)).await?,
+        Fault::DiskHang(_, calls) => suffer(operator, victims, |told| *hang_of(told, calls) = false).await?,
         Fault::DiskError(..) => {
             suffer(operator, victims, |told| (told.sync_errno, told.write_errno) = (0, 0)).await?;
             again = mend(operator, victims).await?;
@@ -175,7 +177,7 @@ async fn in_order(operator: &Operator, leader_first: bool, dice: &mut Dice) -> V
 async fn victims(operator: &Operator, fault: Fault, dice: &mut Dice) -> Vec<u64> {
     let whom = match fault {
         Fault::Kill(whom) | Fault::Pause(whom) | Fault::Links(whom, _) | Fault::DiskFull(whom) | Fault::DiskSlow(whom, _) => whom,
-        Fault::DiskError(whom, _) | Fault::DiskGone(whom) | Fault::PowerCut(whom) => whom,
+        Fault::DiskHang(whom, _) | Fault::DiskError(whom, _) | Fault::DiskGone(whom) | Fault::PowerCut(whom) => whom,
         Fault::ClockJump(whom, _) | Fault::ClockDrift(whom, _) => whom,
         Fault::Wipe => Whom::One,
         Fault::RollingRestart => Whom::All,
@@ -190,6 +192,14 @@ async fn victims(operator: &Operator, fault: Fault, dice: &mut Dice) -> Vec<u64>
         Whom::All => all.len(),
     });
     all
+}
+
+fn hang_of(told: &mut Suffering, calls: Calls) -> &mut bool {
+    match calls {
+        Calls::Syncs => &mut told.syncs_hang,
+        Calls::Writes => &mut told.writes_hang,
+        Calls::Reads => &mut told.reads_hang,
+    }
 }
 
 async fn suffer(operator: &Operator, numbers: &[u64], change: impl Fn(&mut Suffering)) -> Result<(), String> {

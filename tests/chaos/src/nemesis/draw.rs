@@ -3,12 +3,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Fault, Kind, Shape, Whom};
+use super::{Calls, Fault, Kind, Shape, Whom};
 use crate::dice::Dice;
 use crate::links::Rule;
 
 /// How long a fault lasts, ms: longer than an election, mostly.
 const LASTS_MS: (u64, u64) = (1_500, 4_000);
+/// A disk hangs this much longer, in ms, so that writes must resume before it answers again.
+const HANGS_LONGER_MS: u64 = 4_000;
 /// How long nothing is wrong after it, ms: most recover within that.
 const RESTS_MS: (u64, u64) = (2_000, 4_000);
 
@@ -72,6 +74,7 @@ impl Iterator for Plan {
         }
         let fault = self.deck.pop()?;
         let (rests_ms, lasts_ms) = (self.dice.between(RESTS_MS.0, RESTS_MS.1), self.dice.between(LASTS_MS.0, LASTS_MS.1));
+        let lasts_ms = lasts_ms + if matches!(fault, Fault::DiskHang(..)) { HANGS_LONGER_MS } else { 0 };
         Some(Planned { rests_ms, fault, lasts_ms, salt: self.dice.below(u64::MAX) })
     }
 }
@@ -103,6 +106,10 @@ fn offered(kind: Kind, dice: &mut Dice) -> Vec<Fault> {
         }
         Kind::DiskFull => [Leader, One, Majority].map(Fault::DiskFull).to_vec(),
         Kind::DiskSlow => [Leader, One, All].map(|whom| Fault::DiskSlow(whom, size(20, 200))).to_vec(),
+        Kind::DiskHang => {
+            let of_leader = [Calls::Syncs, Calls::Writes, Calls::Reads].map(|calls| Fault::DiskHang(Leader, calls));
+            of_leader.into_iter().chain([One, All].map(|whom| Fault::DiskHang(whom, Calls::Syncs))).collect()
+        }
         Kind::DiskError => vec![Fault::DiskError(Leader, false), Fault::DiskError(One, true), Fault::DiskError(Leader, true)],
         Kind::DiskGone => [Leader, One].map(Fault::DiskGone).to_vec(),
         Kind::PowerCut => [Leader, One, Majority, All].map(Fault::PowerCut).to_vec(),

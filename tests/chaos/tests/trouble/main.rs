@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that plays operator")]
 
 mod clock;
+mod hang;
 mod leave;
 mod slow;
 mod snapshots;

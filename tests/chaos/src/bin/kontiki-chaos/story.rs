@@ -89,7 +89,8 @@ pub fn judge_again(report: &Path) -> Result<Verdict, String> {
 }
 
 fn finish(report: &Path, outcome: &Outcome, history: &[Operation]) -> Result<Verdict, String> {
-    let judgement = judge(history, &outcome.noticed());
+    let mut judgement = judge(history, &outcome.noticed());
+    judgement.checks.extend(kontiki_chaos::judge::hangs::check(history, &outcome.windows, outcome.stopped_us));
     std::fs::write(report.join(REPORT), kontiki_chaos::report::html(outcome, history, &judgement)).map_err(text)?;
     print(outcome, &judgement);
     print_gaps(outcome, history);
