@@ -1,9 +1,11 @@
 //! Logs that are trimmed while they are used, on nodes that crash.
 
+use kontiki_types::limits::APPENDS_UNANSWERED_MAX;
 use kontiki_types::read::ReadData;
 use kontiki_types::reshape::Split;
 use kontiki_types::{Descriptor, KeyRange, NamespaceId, NodeId, Op, PartitionId, Read, ReadLevel, key};
 
+use crate::testing::Part;
 use crate::testing::cluster::{Cluster, WAIT, descriptor_on, eventually, get, put, seen, user};
 use crate::{Group, LogRetention};
 
@@ -106,6 +108,27 @@ async fn a_follower_that_is_close_is_waited_for_and_one_that_is_silent_is_not() 
         leader.write(put(&format!("c{i}"), "v", None)).await.expect("two are enough");
     }
     eventually("the leader goes on without it", async || purged(&leader) > has).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_whose_open_stream_falls_behind_a_purge_gets_a_snapshot() {
+    let cluster = Cluster::start_with(3, eager()).await;
+    let leader = cluster.leader().await;
+    let behind = cluster.running().find(|group| group.replica() != leader.replica()).expect("a follower");
+    let at = leader.write(put("k", "old", None)).await.expect("writes").version;
+    get(&behind, &seen(at), "k").await.expect("its stream is open");
+
+    // Heartbeats still arrive. The stream stays open, and sends nothing more once its window is full.
+    let stream = (cluster.nodes[cluster.place_of(&leader)].id, cluster.nodes[cluster.place_of(&behind)].id, Part::Streams);
+    let sent_at_most = leader.status().last_next + 2 * APPENDS_UNANSWERED_MAX as u64;
+    cluster.wires.hold(stream, true);
+    eventually("the leader purges entries that it has not sent", async || {
+        leader.write(put("k", "new", None)).await.expect("two are enough");
+        purged(&leader) > sent_at_most
+    })
+    .await;
+    cluster.wires.hold(stream, false);
+    eventually("the follower catches up", async || behind.status().last_next > sent_at_most).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
