@@ -27,6 +27,9 @@ N ?= 200
 FROM ?= 1
 ARGS ?=
 
+# For upgrade.
+RELEASES ?= d5c9ecd 9499897
+
 help: ## Print this list
 	@echo "Kontiki. Targets:"
 	@grep -hE '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## (.*)/\1\t\2/' | while IFS=$$'\t' read -r name text; do printf '  make %-12s %s\n' "$$name" "$$text"; done
@@ -59,11 +62,13 @@ test: setup ## Every test: units, golden scripts, crash tests, the API suite, th
 	$(CALM_DISK)
 	PROPTEST_RNG_SEED=$(SEED) $(CARGO) test $(LOCKED) --workspace
 
-upgrade: setup ## From the released program to this one, node by node, under load, and back (builds the released one, once: scripts/released --help)
-	released=$$(scripts/released) && \
-	$(CARGO) build $(LOCKED) --workspace --all-targets && \
-	$(CALM_DISK) && \
-	KONTIKI_RELEASED=$$released $(CARGO) test $(LOCKED) --workspace --test released -- --ignored --nocapture upgrade
+upgrade: setup ## From each released program to this one, node by node, under load, and back (builds each once; RELEASES=COMMIT for one)
+	$(CARGO) build $(LOCKED) --workspace --all-targets
+	for commit in $(RELEASES); do \
+	    released=$$(scripts/released "$$commit"); \
+	    $(CALM_DISK); \
+	    KONTIKI_RELEASED=$$released $(CARGO) test $(LOCKED) --workspace --test released -- --ignored --nocapture upgrade; \
+	done
 
 sim: setup ## One simulated cluster from a seed, its story and its verdict: make sim SEED=7 (ARGS="--log kontiki=debug" and more: sim run --help)
 	$(CARGO) build $(LOCKED) --workspace --all-targets # as for the tests

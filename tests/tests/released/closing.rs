@@ -4,10 +4,11 @@
 use std::path::Path;
 
 use kontiki::access::Right;
-use kontiki::{ClientOptions, Secret};
+use kontiki::{ClientOptions, Level, Secret};
 use kontiki_tests::load::{self, Load};
 use kontiki_tests::processes::{Cluster, DEADLINE};
 use kontiki_tests::program;
+use kontiki_tests::progress::level_risen;
 
 use crate::released;
 use crate::upgrade::{OldClients, change, led_by, nothing_failed};
@@ -26,6 +27,7 @@ async fn there_and_back(old: &Path) {
     };
 
     let (plain, others) = (Load::start_beside(&cluster).await, OldClients::start(&cluster, old));
+    let old_level = level_risen(&plain.client, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
     for (id, secret) in [(1, secret.expose()), (2, secret.expose()), (3, "")] {
         cluster.node(id).set_env("KONTIKI_SECRET", secret);
         change(&mut cluster, &plain.client, id, &new).await;
@@ -52,8 +54,10 @@ async fn there_and_back(old: &Path) {
     assert_eq!(keyless.put("k", "v").await.expect_err("an old connection").kind(), kontiki::ErrorKind::Denied);
     cluster.node(2).start();
     cluster.node(2).says_often("the node is closed", 1).await;
-    // The released program knows no denial, and reports an invalid request: certainly not applied.
-    run(old, "", "put k v").await.expect_failure(if old == new { 6 } else { 2 }, &["takes no caller without a key"]);
+    // The first release knows no denial, and reports an invalid request: certainly not applied.
+    run(old, "", "put k v")
+        .await
+        .expect_failure(if old_level >= Level::ACCESS { 6 } else { 2 }, &["takes no caller without a key"]);
     load.writes(300).await;
     run(&new, secret.expose(), "access open").await.expect_ok();
     nothing_failed(&load.end_beside(&before).await);

@@ -20,7 +20,7 @@ use kontiki_tests::history::{Operation, Outcome};
 use kontiki_tests::load::{self, Load};
 use kontiki_tests::processes::{Cluster, DEADLINE};
 use kontiki_tests::program;
-use kontiki_tests::progress::{all_led, caught_up, statuses};
+use kontiki_tests::progress::{all_led, caught_up, level_risen, statuses};
 use kontiki_types::{Level, NodeId, PartitionId};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Child;
@@ -125,7 +125,7 @@ pub(crate) async fn led_by(load: &Load, id: u64) {
     load.writes(WRITES).await;
 }
 
-/// What the nodes say of the cluster level. Those of the released program say nothing, which is the first one.
+/// What the nodes say of the cluster level. Those of the first release say nothing, which means level 1.
 async fn levels(client: &Client) -> Vec<Level> {
     let statuses = statuses(client).await.unwrap_or_else(|why| panic!("{why}"));
     statuses.values().map(|status| status.cluster_level).collect()
@@ -153,13 +153,14 @@ async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises(
     cluster.start_all();
     cluster.all_ready().await;
     let (load, others) = (Load::start(&cluster).await, OldClients::start(&cluster, &old));
+    let old_level = level_risen(&load.client, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
 
     for (id, program) in [(1, &new), (2, &new), (2, &old), (1, &old), (3, &new), (1, &new)] {
         change(&mut cluster, &load.client, id, program).await;
         for leader in 1..=3 {
             led_by(&load, leader).await;
         }
-        assert_eq!(levels(&load.client).await, [Level::FIRST; 3], "a node of the released program is left");
+        assert_eq!(levels(&load.client).await, [old_level; 3], "a node of the released program is left");
         println!("n{id} runs {}", program.display());
     }
 
@@ -172,13 +173,14 @@ async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises(
     println!("the cluster is at level {}", Level::NEWEST);
     load.writes(WRITES).await;
 
-    // From now on there is no way back, and who tries it is told.
+    // From now on there is no way back, and the released program says why.
     let node = cluster.node(3);
     node.stop().await;
     node.run_by(&old);
     let (code, said) = node.refuses().await;
     assert_eq!(code, Some(STORAGE), "{said}");
-    let refusal = format!("IDENTITY has format {}, this program knows 1; it was written by a newer version", Level::NEWEST);
+    let refusal =
+        format!("IDENTITY has format {}, this program knows {old_level}; it was written by a newer version", Level::NEWEST);
     assert!(said.contains(&refusal), "{said}");
     node.run_by(&new);
     node.start();
