@@ -203,6 +203,11 @@ pub const LEASED_BYTES_MAX: usize = 32 * 1024 * 1024;
 pub const LEASE_KEYS_MAX: usize = 4096;
 /// Leases of one renewal, and of one page of a list.
 pub const LEASE_CALL_MAX: usize = 4096;
+/// The largest value of a lock's or a queue worker's leased key that a full namespace still accepts.
+pub const FULL_LEASED_VALUE_BYTES_MAX: usize = 1024;
+/// How much a write may add to a full namespace for each job of a queue that it finishes or marks as failed: enough for a
+/// receipt, or for the error of a dead letter.
+pub const FULL_JOB_GROWTH_BYTES_MAX: usize = 4096;
 /// Watches of one stream.
 pub const STREAM_WATCHES_MAX: usize = 16 * 1024;
 /// Watches of one node.

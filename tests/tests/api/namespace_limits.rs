@@ -138,3 +138,68 @@ fn a_busy_namespace_gets_a_partition_of_its_own_and_the_others_share() {
         Ok(())
     });
 }
+
+#[test]
+fn a_full_namespace_accepts_the_writes_that_make_room_and_no_others() {
+    Cluster::builder().run(|cluster| async move {
+        let orders = cluster.client().await?.create_namespace("orders", QuotaChange::default()).await?;
+        orders.split_at("m").await?;
+        let (large, batch) = (|| vec![0; 5000], WriteBatch::new);
+        orders
+            .write(["a", "b", "c", "range/1", "range/2", "y", "z"].into_iter().fold(batch(), |all, key| all.put(key, large())))
+            .await?;
+        set(&orders, "orders", QuotaChange::default().bytes(1000)).await?;
+        sleep(3 * SECOND).await;
+        let lease = orders.lease("a", 60 * SECOND).await?;
+        let growing = [
+            batch().put("new", ""),
+            batch().put("a", large()),
+            batch().put_with(&lease, "leased", ""),
+            batch().put_with(&lease, "x/.lock/large", large()),
+            batch().delete("absent").put("new", ""),
+            batch().delete("z").delete("z").delete_range("z", "").put("new", vec![0; 6000]),
+            batch().if_exists("a").put("new", ""),
+        ];
+        for write in growing {
+            refused(orders.write(write).await, ErrorKind::QuotaExceeded, "*its quota is 1000*");
+        }
+        refused(
+            orders.write_or_else(batch().if_absent("a").delete("a"), batch().put("new", "")).await,
+            ErrorKind::QuotaExceeded,
+            "*",
+        );
+        refused(orders.write(batch().if_absent("a").put("a", large())).await, ErrorKind::ConditionFailed, "condition 0 *");
+
+        orders.put("a", "small").await?;
+        orders.write(batch().delete("y").put("done/y", "its result")).await?;
+        orders.write(batch().delete_range("range/", "range0").put("summary", vec![0; 6000])).await?;
+        orders.write_or_else(batch().if_exists("b").delete("b"), batch().put("new", large())).await?;
+        orders.write_or_else(batch().if_exists("b").put("new", large()), batch().delete("c")).await?;
+        assert!(orders.get("c").await?.is_none() && orders.get("new").await?.is_none());
+        Ok(())
+    });
+}
+
+#[test]
+fn deletes_go_on_while_a_large_write_is_paid_off() {
+    Cluster::builder().run(|cluster| async move {
+        let orders = cluster.client().await?.create_namespace("orders", QuotaChange::default().writes(10)).await?;
+        let lease = orders.lease("lock", 600 * SECOND).await?;
+        sleep(2 * SECOND).await;
+        orders.put("large", vec![0; 1_000_000]).await?;
+        let hasty = orders.with_timeout(3 * SECOND);
+        refused(
+            hasty.put("k", "").await,
+            ErrorKind::Overloaded,
+            "*orders, which needs about * s to pay off earlier writes, is at its limit of 10*",
+        );
+        assert!(hasty.delete("large").await?.existed && hasty.end_lease(lease.id(), "lock").await?);
+        // They still keep to the rate.
+        let began = Instant::now();
+        for _ in 0..50 {
+            hasty.delete("k").await?;
+        }
+        assert!(began.elapsed() > 3 * SECOND, "{:?}", began.elapsed());
+        Ok(())
+    });
+}

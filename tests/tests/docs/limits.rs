@@ -80,6 +80,8 @@ fn constants() -> BTreeMap<&'static str, u64> {
         ("LEASED_BYTES_MAX", limits::LEASED_BYTES_MAX as u64),
         ("LEASE_KEYS_MAX", limits::LEASE_KEYS_MAX as u64),
         ("LEASE_CALL_MAX", limits::LEASE_CALL_MAX as u64),
+        ("FULL_LEASED_VALUE_BYTES_MAX", limits::FULL_LEASED_VALUE_BYTES_MAX as u64),
+        ("FULL_JOB_GROWTH_BYTES_MAX", limits::FULL_JOB_GROWTH_BYTES_MAX as u64),
         ("STREAM_WATCHES_MAX", limits::STREAM_WATCHES_MAX as u64),
         ("WATCHES_MAX", limits::WATCHES_MAX as u64),
         ("UPDATE_BYTES_MAX", limits::UPDATE_BYTES_MAX as u64),

@@ -226,6 +226,9 @@ async fn a_full_namespace_raises_the_alarm_and_old_history_is_compacted_on_reque
     };
     until("the quota is reached", async || put().await == full).await;
     assert_eq!(etcd.ok("Maintenance.Alarm", json!({})).await["alarms"][0]["alarm"], "NOSPACE");
+    program::run_at(&addrs, &["namespace", "set", "etcd", "--bytes", "1KiB"]).await.expect_ok();
+    assert_eq!(etcd.call("KV.Put", json!({ "key": "a", "value": "longer" })).await, full);
+    etcd.put("k1", "shorter").await;
     assert_eq!(etcd.ok("KV.DeleteRange", json!({ "key": "a" })).await["deleted"], "1");
     program::run_at(&addrs, &["namespace", "set", "etcd", "--bytes", "unlimited"]).await.expect_ok();
     until("puts are taken again", async || put().await.is_ok()).await;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use kontiki::testing::{Cluster, Machine};
-use kontiki::{Node, Row, WriteBatch};
-use kontiki_recipes::Queue;
+use kontiki::{ErrorKind, NamespaceChange, Node, QuotaChange, Row, WriteBatch};
+use kontiki_recipes::{Lock, Queue};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -180,5 +180,34 @@ fn wrong_settings_sizes_and_rows_are_refused() {
         client.put("mail/.queue/jobs/07/by-hand", "text").await?;
         assert_invalid(mail.work(1, run).await, "`mail/.queue/jobs/07/by-hand` is no job");
         Ok(())
+    });
+}
+
+#[test]
+fn a_queue_in_a_full_namespace_is_drained_under_a_lock() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?.create_namespace("full", QuotaChange::default()).await?;
+        let mail = Queue::new(&client, "mail").ttl(TTL).attempts(2);
+        for job in ["1", "2", "3", "poison"] {
+            mail.push(job, job).await?;
+        }
+        let quotas = QuotaChange::default().bytes(1);
+        client.change_namespace(NamespaceChange::SetQuotas { name: "full".into(), quotas }).await?;
+        sleep(3 * SECOND).await;
+        assert_eq!(mail.push("4", "4").await.map_err(|error| error.kind()), Err(ErrorKind::QuotaExceeded));
+
+        let held = Lock::new(&client, "drain").acquire().await?;
+        // Both a result and an error are larger than their job.
+        let work = mail.work(2, async |job| match &job.body[..] {
+            b"poison" => Err("e".repeat(2000).into()),
+            _ => Ok(WriteBatch::new().append("sent/", vec![0; 1000])),
+        });
+        tokio::select! {
+            biased;
+            ended = work => panic!("the worker ends with {ended:?}"),
+            drained = until_rows(&client, JOBS, 0) => drained?,
+        };
+        assert_eq!((rows(&client, "sent/").await?.len(), mail.dead_letters(10).await?.len()), (3, 1));
+        Ok(held.release().await?)
     });
 }

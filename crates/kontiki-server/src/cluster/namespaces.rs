@@ -3,12 +3,14 @@
 //! ```text
 //!   sizes    each leader estimates the bytes of each namespace in its partitions
 //!   usage    each node asks all others for the usage of the limited namespaces, and derives its part of each rate
-//!   purge    each leader deletes the keys of namespaces that are gone
+//!   purge    each leader deletes the keys and leases of namespaces that are gone
 //!   upkeep   the leader of the system partition removes deleted namespaces, and gives large ones partitions of their own
 //! ```
 //!
-//! `pinning` creates pinned namespaces, and drops their compacted history.
+//! `pinning` creates pinned namespaces, and drops their compacted history. `full` decides which writes a namespace still
+//! accepts when it has reached its quota of bytes.
 
+pub(crate) mod full;
 pub(crate) mod pinning;
 mod purge;
 mod sizes;

@@ -1,5 +1,7 @@
 //! The calls of [`Local`] about namespaces, and what every call with keys passes for its namespace.
 
+use std::time::Duration;
+
 use kontiki_raft::Group;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
@@ -9,7 +11,7 @@ use kontiki_types::{CallError, NamespaceId, Op, Read, key};
 
 use super::Local;
 use crate::cluster::access_change;
-use crate::cluster::namespaces::usage;
+use crate::cluster::namespaces::{full, usage};
 use crate::state::tenants::{Demand, Ticket};
 
 /// The namespace of the keys of a read; `None`: it has no key.
@@ -43,13 +45,14 @@ impl Local {
     }
 
     /// Lets a write in by the quotas and the share of its namespace.
-    pub(super) async fn admit_write(&self, txn: &Txn) -> Result<Option<Ticket<'_>>, CallError> {
+    pub(super) async fn admit_write(&self, txn: &Txn, within: Duration) -> Result<Option<Ticket<'_>>, CallError> {
         let id = txn.namespace();
-        let ops = || txn.write.ops.iter().chain(txn.otherwise.iter().flatten());
-        if ops().any(|op| matches!(op, Op::Put { .. } | Op::PutFor { .. } | Op::Append { .. })) {
+        if self.this.tenants().full(id).is_some() && !Box::pin(full::accepts(&self.this, txn, within / 2)).await? {
             usage::check_room(&self.this, id).await?;
         }
-        Ok(self.this.tenants().admit(id, Demand::of_write(ops().count(), txn.size_bytes())).await?)
+        let only_removes = txn.ops().all(|op| matches!(op, Op::Delete { .. } | Op::DeleteRange { .. } | Op::End { .. }));
+        let demand = Demand::of_write(txn.ops().count(), txn.size_bytes()).removing(only_removes);
+        Ok(self.this.tenants().admit(id, demand).await?)
     }
 
     pub(super) async fn namespaces_now(&self, selection: Selection) -> Result<NamespaceList, CallError> {

@@ -13,7 +13,7 @@ use kontiki_types::txn::ReadRange;
 use kontiki_types::{Bytes, CallError, KeyRange, Level, NamespaceId, Read, Reject, Version, key};
 
 use super::Local;
-use crate::cluster::namespaces::{pinning, usage};
+use crate::cluster::namespaces::{full, pinning, usage};
 use crate::state::tenants::Demand;
 
 /// How many pairs a reply holds, and their bytes.
@@ -41,7 +41,7 @@ impl Local {
         let judged_by = self.this.access().version();
         self.judge_pinned(&group, namespace, &call)?;
         match call {
-            Call::Change(step) => self.change_pinned(&group, namespace, step).await,
+            Call::Change(step) => self.change_pinned(&group, namespace, step, wait).await,
             Call::Renew(lease) => {
                 let ttls = group.renew(route.epoch, vec![LeaseId(lease.cast_unsigned())]).await?;
                 self.this.metrics().leases().renewals.inc();
@@ -62,14 +62,22 @@ impl Local {
         }
     }
 
-    async fn change_pinned(&self, group: &Group, namespace: NamespaceId, step: PinnedStep) -> Result<Answer, CallError> {
+    async fn change_pinned(
+        &self,
+        group: &Group,
+        namespace: NamespaceId,
+        step: PinnedStep,
+        wait: Duration,
+    ) -> Result<Answer, CallError> {
         step.change.check_size()?;
         let (keys, grows) = match &step.change {
             Change::Txn(txn) => {
                 if let Err(refusal) = txn.check() {
                     return Ok(Answer { revision: 0, compacted: 0, term: 0, body: Err(refusal) });
                 }
-                (txn.ops().count(), txn.ops().any(|op| matches!(op, Op::Put(_))))
+                let puts_when_full =
+                    self.this.tenants().full(namespace).is_some() && txn.ops().any(|op| matches!(op, Op::Put(_)));
+                (txn.ops().count(), puts_when_full && !Box::pin(full::accepts_pinned(group, txn, wait / 2)).await?)
             }
             Change::Import(Import::Copy { pairs, .. } | Import::Follow { changes: pairs }) => (pairs.len(), true),
             change => (0, matches!(change, Change::Grant { .. })),
@@ -79,7 +87,11 @@ impl Local {
         }
         let (bytes, compacts) =
             (step.change.size_bytes(), matches!(step.change, Change::Compact(_) | Change::Import(Import::Finish)));
-        let _ticket = self.this.tenants().admit(namespace, Demand::of_write(keys, bytes)).await?;
+        let only_removes = match &step.change {
+            Change::Txn(txn) => !txn.ops().any(|op| matches!(op, Op::Put(_))),
+            change => matches!(change, Change::Revoke(_)),
+        };
+        let _ticket = self.this.tenants().admit(namespace, Demand::of_write(keys, bytes).removing(only_removes)).await?;
         let _admitted = self.this.admission().write(bytes)?;
         self.this.meters().pinned(group.partition(), keys, Some(bytes));
         let answer = group.change_pinned(step).await?;

@@ -35,7 +35,8 @@ impl Local {
             Box::pin(self.judge_advance(route.partition, txn.after)).await.map_err(unreached)?;
         }
         txn.write.epoch = route.epoch;
-        let _ticket = if self.this.tenants().is_used() { Box::pin(self.admit_write(&txn)).await?.map(Box::new) } else { None };
+        let _ticket =
+            if self.this.tenants().is_used() { Box::pin(self.admit_write(&txn, within)).await?.map(Box::new) } else { None };
         if let Some(request) = txn.write.request
             && request.session.partition != route.partition
             && !group.reader().knows_session(request.session)

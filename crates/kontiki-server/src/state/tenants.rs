@@ -62,6 +62,8 @@ struct Tenant {
     bytes: u64,
     reads: Rate,
     writes: Rate,
+    /// Lets deletes through while `writes` pays off a large write.
+    removals: Rate,
     /// What it has asked of this node since the last tick, and per second before that.
     asking: Usage,
     asked: Usage,
@@ -86,6 +88,7 @@ pub(crate) struct Demand {
     kind: Kind,
     price_ns: u64,
     bytes: u64,
+    only_removes: bool,
 }
 
 impl Demand {
@@ -98,12 +101,17 @@ impl Demand {
             Read::Scan(scan) => page(scan.rows_max),
             Read::Changes(changes) => page(changes.rows_max),
         };
-        Self { kind, price_ns, bytes: 0 }
+        Self { kind, price_ns, bytes: 0, only_removes: false }
     }
 
     /// Of a write of `keys` keys, with `bytes` in all.
     pub(crate) fn of_write(keys: usize, bytes: usize) -> Self {
-        Self { kind: Kind::Write, price_ns: price::write_ns(keys, bytes), bytes: bytes as u64 }
+        Self { kind: Kind::Write, price_ns: price::write_ns(keys, bytes), bytes: bytes as u64, only_removes: false }
+    }
+
+    /// Says whether the write only deletes keys or ends leases.
+    pub(crate) fn removing(self, only_removes: bool) -> Self {
+        Self { only_removes, ..self }
     }
 }
 
@@ -124,6 +132,7 @@ impl Tenants {
             tenant.quotas = *quotas;
             tenant.reads.set_quota(quotas.reads);
             tenant.writes.set_quota(quotas.writes);
+            tenant.removals.set_quota(quotas.writes);
         }
         self.is_used.store(table.is_used(), Ordering::Release);
     }
@@ -205,6 +214,7 @@ impl Tenants {
             tenant.bytes = total.bytes;
             tenant.reads.divide(tenant.asked.reads, total.reads, nodes);
             tenant.writes.divide(tenant.asked.writes, total.writes, nodes);
+            tenant.removals.divide(tenant.asked.writes, total.writes, nodes);
         }
     }
 
@@ -232,8 +242,18 @@ impl Tenant {
         let (units, limit) = (demand.bytes.div_ceil(unit_bytes).max(1), rate.quota());
         *asking += units;
         if let Err(wait) = rate.take(units, now) {
-            let what = format!("the quota of {what} per second of the namespace {}", self.refuse(Limit::Rate));
-            return Err(Retry::Overloaded { what, limit, retry_after_ms: wait.as_millis() as u64 });
+            let debt_s = rate.debt_s();
+            if demand.only_removes && debt_s > 0 && self.removals.take(units, now).is_ok() {
+                rate.owe(units);
+            } else {
+                let debt = if demand.kind == Kind::Write && debt_s > 1 {
+                    format!(", which needs about {debt_s} s to pay off earlier writes,")
+                } else {
+                    String::new()
+                };
+                let what = format!("the quota of {what} per second of the namespace {}{debt}", self.refuse(Limit::Rate));
+                return Err(Retry::Overloaded { what, limit, retry_after_ms: wait.as_millis() as u64 });
+            }
         }
         if demand.kind == Kind::Write {
             self.written_at = Some(now);
@@ -282,7 +302,7 @@ impl Ticket<'_> {
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        let (now, Demand { kind, price_ns, bytes }) = (Instant::now(), self.demand);
+        let (now, Demand { kind, price_ns, bytes, .. }) = (Instant::now(), self.demand);
         let State { all, shares } = &mut *self.tenants.state.lock();
         shares.leave(self.id, kind, self.charge, now - self.began, now);
         let Some(tenant) = all.get_mut(&self.id) else { return };

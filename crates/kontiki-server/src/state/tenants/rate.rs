@@ -60,6 +60,12 @@ impl Rate {
         Ok(())
     }
 
+    /// The whole seconds until there is credit again, as of the last call.
+    pub(super) fn debt_s(&self) -> u64 {
+        // A quota of 0 refuses everything, and owes nothing.
+        if self.quota == 0 { 0 } else { (-self.credit / (self.quota as f64 * self.fraction)) as u64 }
+    }
+
     /// Takes units, with or without credit.
     pub(super) fn owe(&mut self, units: u64) {
         self.credit -= units as f64;

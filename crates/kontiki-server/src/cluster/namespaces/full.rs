@@ -1,0 +1,180 @@
+//! Decides which writes a namespace still accepts when it has reached its quota of bytes, so that it can always be drained.
+//!
+//! A write is judged by the branch that its conditions choose now. That branch is accepted if it puts nothing, or if it
+//! replaces and deletes more bytes than it puts. The lock and the queue of `docs/recipes.md` get two allowances, because
+//! the program that drains the namespace may depend on them: their small leased keys do not count, and a write that
+//! finishes a job may add a little.
+//!
+//! The keys are read before the write enters the log, and may change in between. Quotas are estimates, so that is good
+//! enough, and applying a put still reads nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kontiki_client::{Client, ScanOptions};
+use kontiki_raft::Group;
+use kontiki_types::limits::{DELETE_RANGE_KEYS_MAX, FULL_JOB_GROWTH_BYTES_MAX, FULL_LEASED_VALUE_BYTES_MAX};
+use kontiki_types::pinned::{self, Body, Freshness, OpReply, Query};
+use kontiki_types::txn::Txn;
+use kontiki_types::{Bytes, CallError, Condition, Error, KeyRange, Op, Row, key};
+use tokio::time::timeout;
+
+use crate::state::this_node::ThisNode;
+
+/// What the estimate of a namespace's size adds for each key.
+const FRAMING_BYTES: usize = 18;
+/// Reads that one write has under way.
+const READS_AT_ONCE: usize = 8;
+/// The keys of a range that are counted for a delete in a pinned namespace.
+const PINNED_RANGE_KEYS_MAX: u64 = 16;
+/// What the keys of a lock's candidates, of a queue's workers and of its jobs contain. No name of a recipe may contain it.
+const LOCK: &[u8] = b"/.lock/";
+const CREW: &[u8] = b"/.queue/crew/";
+const JOBS: &[u8] = b"/.queue/jobs/";
+
+/// Whether a full namespace accepts a write.
+pub(crate) async fn accepts(this: &ThisNode, txn: &Txn, within: Duration) -> Result<bool, CallError> {
+    let (then, otherwise) = (&txn.write.ops[..], txn.otherwise.as_deref().unwrap_or_default());
+    if added_bytes(then) + added_bytes(otherwise) == 0 {
+        return Ok(true);
+    }
+    let client = this.client(within)?.in_namespace(txn.namespace());
+    let judge = async {
+        let holds = conditions_hold(&client, &txn.write.conditions).await?;
+        let then_fits = holds == Some(false) || makes_room(&client, then).await?;
+        Ok::<_, Error>(then_fits && (holds == Some(true) || makes_room(&client, otherwise).await?))
+    };
+    let unread = |why: &str| {
+        CallError::unavailable(format!("the namespace is full, and the keys that this write replaces could not be read: {why}"))
+    };
+    timeout(within, judge).await.map_err(|_| unread("the time is up"))?.map_err(|error| unread(error.message()))
+}
+
+/// Whether all conditions hold now. `None` if that depends on a range, which only the log can tell.
+async fn conditions_hold(client: &Client, conditions: &[Condition<Bytes>]) -> Result<Option<bool>, Error> {
+    let mut holds = Some(true);
+    for condition in conditions {
+        if let Condition::Unchanged { .. } = condition {
+            holds = None;
+            continue;
+        }
+        let row = client.get(user_key(condition.key())).await?;
+        let found = row.as_ref().map(|row| row.version).unwrap_or_default();
+        let is_met = match condition {
+            Condition::Exists { .. } => row.is_some(),
+            Condition::Absent { .. } => row.is_none(),
+            Condition::VersionIs { version, .. } => found == *version,
+            Condition::VersionAbove { version, .. } => found > *version,
+            Condition::VersionBelow { version, .. } => found < *version,
+            Condition::ValueIs { value, .. } => row.is_some_and(|row| row.value == *value),
+            Condition::Unchanged { .. } => true,
+        };
+        if !is_met {
+            return Ok(Some(false));
+        }
+    }
+    Ok(holds)
+}
+
+/// Whether operations put nothing that counts, or free more than they put.
+async fn makes_room(client: &Client, ops: &[Op<Bytes>]) -> Result<bool, Error> {
+    let added = added_bytes(ops);
+    if added == 0 {
+        return Ok(true);
+    }
+    // A job that pushes further jobs does not drain its queue, and could grow the namespace without end.
+    let pushes_jobs = ops.iter().any(|op| matches!(op, Op::Append { slot, .. } if contains(slot, JOBS)));
+    let (mut counted, mut freed) = (BTreeSet::new(), 0);
+    let mut is_enough_with = |row: Row| {
+        let allowance = if contains(&row.key, JOBS) && !pushes_jobs { FULL_JOB_GROWTH_BYTES_MAX } else { 0 };
+        if counted.insert(Bytes::copy_from_slice(&row.key)) {
+            freed += row.key.len() + row.value.len() + FRAMING_BYTES + allowance;
+        }
+        freed > added
+    };
+    let replaced = ops.iter().filter(|op| matches!(op, Op::Put { .. } | Op::PutFor { .. } | Op::Delete { .. }));
+    let reads: Vec<_> = replaced.map(|op| client.get(user_key(op.key()))).collect();
+    let mut rows = stream::iter(reads).buffered(READS_AT_ONCE);
+    while let Some(row) = rows.try_next().await? {
+        if row.is_some_and(&mut is_enough_with) {
+            return Ok(true);
+        }
+    }
+    for op in ops {
+        let Op::DeleteRange { start, end } = op else { continue };
+        // The range of a whole namespace ends at the start of the next one, whose user key is empty too.
+        let mut rows = client.scan(ScanOptions::range(user_key(start), user_key(end)).limit(DELETE_RANGE_KEYS_MAX as u64));
+        while let Some(row) = rows.try_next().await? {
+            if is_enough_with(row) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// The bytes that operations put, without the leased keys of locks and of queue workers.
+fn added_bytes(ops: &[Op<Bytes>]) -> usize {
+    let added = |op: &Op<Bytes>| {
+        let (Op::Put { key, value } | Op::PutFor { key, value, .. } | Op::Append { slot: key, value, .. }) = op else { return 0 };
+        let is_small_and_leased = op.life().is_some_and(|life| life.at().is_some()) && value.len() <= FULL_LEASED_VALUE_BYTES_MAX;
+        if is_small_and_leased && (contains(key, LOCK) || contains(key, CREW)) {
+            return 0;
+        }
+        key.len().saturating_sub(key::NAMESPACE_PREFIX_BYTES) + value.len() + FRAMING_BYTES
+    };
+    ops.iter().map(added).sum()
+}
+
+/// As [`accepts`], for a transaction of etcd in a pinned namespace. Both of its branches have to make room, and a nested
+/// transaction never does.
+pub(crate) async fn accepts_pinned(group: &Group, txn: &pinned::Txn, within: Duration) -> Result<bool, CallError> {
+    let [block] = &txn.blocks[..] else { return Ok(false) };
+    for ops in [&block.success, &block.failure] {
+        let (mut added, mut reads) = (0, Vec::new());
+        for op in ops {
+            let range = match op {
+                pinned::Op::Put(pinned::Put { key, value: Some(value), .. }) => {
+                    added += key.len() + value.len() + FRAMING_BYTES;
+                    KeyRange::of_key(key)
+                }
+                pinned::Op::Delete(delete) => delete.range.clone(),
+                _ => continue,
+            };
+            reads.push(pinned::Op::Range(pinned::Range {
+                range,
+                limit: PINNED_RANGE_KEYS_MAX,
+                skips_count: true,
+                ..pinned::Range::default()
+            }));
+        }
+        let mut freed = BTreeMap::new();
+        for read in reads {
+            if added == 0 || freed.values().sum::<usize>() > added {
+                break;
+            }
+            let answer = group.query_pinned(Query::Read(read.into()), (Freshness::Linearizable, false), within).await?;
+            let Ok(Body::Txn(reply)) = answer.body else { return Ok(false) };
+            for reply in reply.replies {
+                if let OpReply::Range(_, page) = reply {
+                    freed.extend(
+                        page.pairs.iter().map(|pair| (pair.key.to_vec(), pair.key.len() + pair.value.len() + FRAMING_BYTES)),
+                    );
+                }
+            }
+        }
+        if added > 0 && freed.values().sum::<usize>() <= added {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn user_key(internal: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(internal.get(key::NAMESPACE_PREFIX_BYTES..).unwrap_or_default())
+}
+
+fn contains(key: &[u8], part: &[u8]) -> bool {
+    key.windows(part.len()).any(|window| window == part)
+}
