@@ -183,6 +183,11 @@ impl Table {
         self.by_deadline.iter().copied().take_while(move |(deadline, _)| *deadline <= led_ms)
     }
 
+    /// The leases whose home keys are in a range.
+    pub fn leases_in(&self, range: &KeyRange) -> impl Iterator<Item = LeaseId> {
+        self.leases.iter().filter(move |(_, lease)| lease.ttl_ms > 0 && range.contains(&lease.at)).map(|(id, _)| *id)
+    }
+
     /// The guests.
     pub fn guests(&self) -> impl Iterator<Item = LeaseRef> {
         self.guests.iter().filter_map(|id| Some(LeaseRef { id: *id, at: self.place_of(*id)?.clone() }))
@@ -193,7 +198,9 @@ impl Table {
         self.leases.range(from..).map(move |(id, lease)| {
             let mut status = LeaseStatus::new(*id, lease.at.clone());
             (status.ttl_ms, status.key_count) = (lease.ttl_ms, lease.keys.len() as u64);
-            status.left_ms = lease.deadline.saturating_sub(led_ms).min(lease.ttl_ms);
+            // More than the TTL is left after a grant with a shorter one. An imported lease has no deadline until it starts.
+            let left_ms = lease.deadline.saturating_sub(led_ms.max(self.led_ms()));
+            status.left_ms = if lease.deadline == u64::MAX { lease.ttl_ms } else { left_ms };
             status
         })
     }

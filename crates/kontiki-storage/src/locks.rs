@@ -7,9 +7,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kontiki_types::lease::{LeaseId, append_prefix, appended_key};
 use kontiki_types::limits::{self, TXN_RECORD_BYTES_MAX};
-use kontiki_types::txn::{Decision, Spans, TxnId, Vote};
+use kontiki_types::txn::{Decision, LeaseUses, Spans, TxnId, Vote};
 use kontiki_types::{Descriptor, Fault, KeyRange, PartitionId, Reject, Version, encoding};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::ends::Deeds;
 use crate::engine::{Batch, Engine};
@@ -18,8 +19,8 @@ use crate::schema::{self, Key};
 /// The rows that a transaction writes; `None` deletes the key.
 pub type Rows = BTreeMap<Bytes, Option<Bytes>>;
 
-/// What a transaction holds from `Prepare` to `Resolve`. Stored as `(anchor, vote, rows, reads)`, and then `deeds` if
-/// there are any.
+/// What a transaction holds from `Prepare` to `Resolve`. Stored as `(anchor, vote, rows, reads)`, then `deeds`, then
+/// `terms`. Empty trailing items are left out.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Prepared {
     /// The key whose partition decides.
@@ -34,28 +35,49 @@ pub struct Prepared {
     pub deeds: [Deeds; 2],
     /// The keys of `rows` and `deeds`: others may neither read nor write them.
     pub intents: Spans,
+    pub(crate) terms: Terms,
     size_bytes: usize,
 }
 
+/// What only `TxnStep::PrepareBranches` records.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Terms {
+    /// These leases neither expire nor end before the transaction is resolved.
+    pub(crate) leases: LeaseUses,
+    /// Whether a branch was refused, so that the vote alone does not tell a coordinator enough.
+    pub(crate) has_refusal: bool,
+}
+
 type Plain = (Bytes, Vote, [Rows; 2], Spans);
-type Stored = (Plain, [Deeds; 2]);
+type Stored = (Plain, [Deeds; 2], Terms);
 
 fn encode(stored: &Stored) -> Vec<u8> {
-    if stored.1.iter().all(Deeds::is_empty) { encoding::encode(&stored.0) } else { encoding::encode(stored) }
+    let (plain, deeds, terms) = stored;
+    if *terms != Terms::default() {
+        encoding::encode(stored)
+    } else if deeds.iter().all(Deeds::is_empty) {
+        encoding::encode(plain)
+    } else {
+        encoding::encode(&(plain, deeds))
+    }
 }
 
 fn decode(record: &[u8]) -> Result<Stored, encoding::DecodeError> {
     match encoding::decode(record) {
+        Err(encoding::DecodeError::Trailing(_)) => {}
+        plain => return Ok((plain?, Default::default(), Terms::default())),
+    }
+    match encoding::decode::<(Plain, [Deeds; 2])>(record) {
         Err(encoding::DecodeError::Trailing(_)) => encoding::decode(record),
-        plain => Ok((plain?, Default::default())),
+        both => both.map(|(plain, deeds)| (plain, deeds, Terms::default())),
     }
 }
 
 impl Prepared {
-    fn new(((anchor, vote, rows, reads), deeds): Stored, size_bytes: usize) -> Arc<Self> {
+    fn new(((anchor, vote, rows, reads), deeds, terms): Stored, size_bytes: usize) -> Arc<Self> {
         let written = rows.iter().flat_map(Rows::keys).map(|key| KeyRange::of_key(key));
         let intents = written.chain(deeds.iter().flat_map(Deeds::intents)).collect();
-        Arc::new(Self { anchor, vote, rows, reads, deeds, intents, size_bytes })
+        Arc::new(Self { anchor, vote, rows, reads, deeds, intents, terms, size_bytes })
     }
 
     /// What it holds inside a range; `None` if that is nothing.
@@ -66,7 +88,10 @@ impl Prepared {
         let reads: Spans = self.reads.ranges().iter().map(|read| read.intersect(range)).collect();
         let deeds = self.deeds.each_ref().map(|deeds| deeds.inside(range));
         let holds = !reads.ranges().is_empty() || rows.iter().any(|rows| !rows.is_empty()) || !deeds.iter().all(Deeds::is_empty);
-        holds.then(|| ((self.anchor.clone(), self.vote.clone(), rows, reads), deeds))
+        let mut terms = self.terms.clone();
+        terms.leases.iter_mut().for_each(|leases| leases.retain(|(_, at)| range.contains(at)));
+        let holds = holds || terms.leases.iter().any(|leases| !leases.is_empty());
+        holds.then(|| ((self.anchor.clone(), self.vote.clone(), rows, reads), deeds, terms))
     }
 }
 
@@ -152,6 +177,22 @@ impl Locks {
     /// The TTL with which a transaction may grant a lease.
     pub(crate) fn granting(&self, lease: LeaseId) -> Option<u64> {
         self.iter().flat_map(|(_, held)| &held.deeds).find_map(|deeds| Some(deeds.grants.get(&lease)?.1))
+    }
+
+    /// A transaction that puts keys under a lease, and so keeps it from ending.
+    pub(crate) fn using(&self, lease: LeaseId) -> Option<TxnId> {
+        let uses = |held: &Prepared| {
+            held.terms
+                .leases
+                .iter()
+                .any(|leases| leases.range((lease, Bytes::new())..).next().is_some_and(|(id, _)| *id == lease))
+        };
+        self.iter().find(|(_, held)| uses(held)).map(|(txn, _)| txn)
+    }
+
+    /// A transaction that may end a lease.
+    pub(crate) fn ending(&self, lease: LeaseId) -> Option<TxnId> {
+        self.iter().find(|(_, held)| held.deeds.iter().any(|deeds| deeds.ends.contains_key(&lease))).map(|(txn, _)| txn)
     }
 
     /// Whether a bound at a key could part a prepared append from the key that it will make.
@@ -245,6 +286,26 @@ impl Decisions {
     pub(crate) fn remove(&self, partition: PartitionId, txn: TxnId, batch: &mut Batch) {
         if self.0.lock().remove(&txn).is_some() {
             batch.delete(&Key::<&[u8]>::Decided { partition, txn }.encode());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_is_longer_only_if_it_has_terms() {
+        let plain = || (Bytes::from("a"), Vote { version: Version(5), ..Vote::default() }, Default::default(), Spans::default());
+        let leases = [[(LeaseId(7), Bytes::from("h"))].into(), [].into()];
+        let golden = [
+            (Terms::default(), "01 0161 05000000 0000 00"),
+            (Terms { leases, has_refusal: true }, "01 0161 05000000 0000 00 00000000 00000000 01070168 00 01"),
+        ];
+        for (terms, bytes) in golden {
+            let stored: Stored = (plain(), Default::default(), terms);
+            assert_eq!(hex::encode(encode(&stored)), bytes.replace(' ', ""));
+            assert_eq!(decode(&encode(&stored)), Ok(stored));
         }
     }
 }

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{Reject, Version, key, limits};
+use crate::{KeyRange, Reject, Version, key, limits};
 
 /// Bytes that an append adds to its prefix: the version, and the number of the operation.
 pub const APPENDED_BYTES: usize = 10;
@@ -121,6 +121,15 @@ pub enum EndStep {
         /// The clock before the leader asked. A guest with a newer key stays: its lease may have been granted since.
         asked_at: Version,
     },
+    /// Drops leases and deadlines of namespaces that are gone, whatever time they have left. Answered by `StepReply::Ended`.
+    Purge {
+        /// The keys of these namespaces. A lease or a key outside it is left alone.
+        range: KeyRange,
+        /// Leases whose home keys are in the range.
+        leases: Vec<LeaseId>,
+        /// Keys in the range that have a deadline.
+        keys: Vec<Bytes>,
+    },
 }
 
 impl EndStep {
@@ -129,7 +138,9 @@ impl EndStep {
         match self {
             Self::Time => 0,
             Self::Renew { leases } | Self::Gone { leases, .. } => size_of_val(leases.as_slice()),
-            Self::Expire { leases, keys } => size_of_val(leases.as_slice()) + keys.iter().map(Bytes::len).sum::<usize>(),
+            Self::Expire { leases, keys } | Self::Purge { leases, keys, .. } => {
+                size_of_val(leases.as_slice()) + keys.iter().map(Bytes::len).sum::<usize>()
+            }
         }
     }
 }

@@ -125,6 +125,14 @@ pub enum ReshapeStep {
     },
     /// On the leader: proposes [`Reshape::Pin`].
     Pin(Split),
+    /// On the leader, asked by a follower: compares their counts of the led time. Answered by `Reply::None` if they agree,
+    /// and by an empty `Reply::Steps` if the follower should ask again.
+    CompareTime {
+        /// The follower had applied this entry before it took its count.
+        applied_index: u64,
+        /// The follower's count, in ms.
+        led_ms: u64,
+    },
 }
 
 impl Split {

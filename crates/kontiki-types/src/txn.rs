@@ -4,6 +4,7 @@
 mod cut;
 mod spans;
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::spans::Spans;
 use crate::NamespaceId;
-use crate::lease::EndStep;
+use crate::lease::{EndStep, LeaseId};
 use crate::pinned::{Answer, PinnedStep, Refusal, Revision};
 use crate::read::{Changes, Read};
 use crate::{Condition, Epoch, KeyRange, Level, Op, OpResult, PartitionId, Reject, SessionId, Version, Write, WriteReply};
@@ -79,6 +80,12 @@ impl fmt::Display for TxnId {
 
 /// Items with their indices in the caller's request.
 pub type Indexed<T> = Vec<(u32, T)>;
+
+/// For each [`Branch`], the leases that must exist because it puts keys under them: their numbers and home keys.
+pub type LeaseUses = [BTreeSet<(LeaseId, Bytes)>; 2];
+
+/// For each [`Branch`], the reason why it cannot be applied. It counts only if the conditions choose that branch.
+pub type BranchRefusals = [Option<Reject>; 2];
 
 /// The share of a transaction that lies in one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -171,6 +178,8 @@ impl<B> Step<B> {
     pub fn level(&self) -> Level {
         match self {
             Self::Write(write) => write.level(),
+            Self::Txn(_, step) if step.leases().is_some() => Level::HARDENING,
+            Self::Ends(_, step) if matches!(**step, EndStep::Purge { .. }) => Level::HARDENING,
             Self::Txn(_, step) => {
                 step.part().into_iter().flat_map(Part::ops).map(Op::level).fold(Level::TRANSACTIONS, Level::max)
             }
@@ -233,6 +242,27 @@ pub enum TxnStep {
         /// Their attempts.
         txns: Vec<TxnId>,
     },
+    /// As `Prepare`, with two differences. It keeps leases from ending until `Resolve`. And a branch that cannot be applied
+    /// does not refuse the step: it is reported by `StepReply::VotedInPart`, because the other branch may be chosen.
+    PrepareBranches {
+        /// The attempt.
+        txn: TxnId,
+        /// The key whose partition decides.
+        anchor: Bytes,
+        /// The part. It is empty in a partition that has only leases of the transaction.
+        part: Part,
+        /// The leases whose home keys are in this partition.
+        leases: LeaseUses,
+    },
+    /// As `Commit`, but refused if the chosen branch lacks a lease or was refused by a participant.
+    CommitBranches {
+        /// The commit.
+        commit: Commit,
+        /// The leases whose home keys are in the anchor's partition.
+        leases: LeaseUses,
+        /// What the participants have refused.
+        refusals: Box<BranchRefusals>,
+    },
 }
 
 /// See [`TxnStep::Commit`].
@@ -256,22 +286,45 @@ impl TxnStep {
     /// The share of the transaction that it carries.
     pub fn part(&self) -> Option<&Part> {
         match self {
-            Self::Prepare { part, .. } | Self::Commit(Commit { part, .. }) => Some(part),
+            Self::Prepare { part, .. } | Self::PrepareBranches { part, .. } => Some(part),
+            Self::Commit(commit) | Self::CommitBranches { commit, .. } => Some(&commit.part),
             Self::Abort { .. } | Self::Resolve { .. } | Self::Forget { .. } => None,
         }
+    }
+
+    /// Whether it may commit the transaction.
+    pub fn is_commit(&self) -> bool {
+        matches!(self, Self::Commit(_) | Self::CommitBranches { .. })
+    }
+
+    /// The leases that it checks; `None` for the kinds of step that check none.
+    pub fn leases(&self) -> Option<&LeaseUses> {
+        match self {
+            Self::PrepareBranches { leases, .. } | Self::CommitBranches { leases, .. } => Some(leases),
+            _ => None,
+        }
+    }
+
+    /// The home keys of the leases that it checks.
+    pub fn lease_homes(&self) -> impl Iterator<Item = &Bytes> {
+        self.leases().into_iter().flatten().flatten().map(|(_, at)| at)
     }
 
     /// Payload bytes.
     pub fn size_bytes(&self) -> usize {
         /// An encoded result with its index, at most.
         const RESULT_BYTES: usize = 8;
+        let leases: usize = self.lease_homes().map(|at| at.len() + size_of::<LeaseId>()).sum();
         match self {
-            Self::Prepare { anchor, part, .. } => anchor.len() + part.size_bytes(),
-            Self::Commit(Commit { anchor, part, others, vote, .. }) => {
+            Self::Prepare { anchor, part, .. } | Self::PrepareBranches { anchor, part, .. } => {
+                anchor.len() + part.size_bytes() + leases
+            }
+            Self::Commit(commit) | Self::CommitBranches { commit, .. } => {
+                let Commit { anchor, part, others, vote, .. } = commit;
                 let ranges: usize = others.iter().map(|range| range.start.len() + range.end.len()).sum();
                 let results: usize = vote.results.iter().map(Vec::len).sum();
                 let unmet = vote.unmet.as_ref().map_or(0, |unmet| unmet.key.len());
-                anchor.len() + part.size_bytes() + ranges + results * RESULT_BYTES + unmet
+                anchor.len() + part.size_bytes() + ranges + results * RESULT_BYTES + unmet + leases
             }
             Self::Abort { .. } | Self::Resolve { .. } => size_of::<TxnId>(),
             Self::Forget { txns } => size_of_val(txns.as_slice()),
@@ -317,7 +370,7 @@ pub enum StepReply {
     Done,
     /// To `Renew`: the TTL of each lease in ms, or 0 if it does not lie here.
     Renewed(Vec<u64>),
-    /// To `Expire` and `Gone`: how many leases and timed keys have ended.
+    /// To `Expire`, `Gone` and `Purge`: how many leases and timed keys have ended.
     Ended {
         /// Leases, or guests.
         leases: u64,
@@ -326,6 +379,8 @@ pub enum StepReply {
     },
     /// To `Pinned`. Its term is 0, for the leader to set.
     Pinned(Box<Answer>),
+    /// To `PrepareBranches`, if a branch cannot be applied.
+    VotedInPart(Box<(Vote, BranchRefusals)>),
 }
 
 /// A transaction under way, as the leader of one partition sees it.

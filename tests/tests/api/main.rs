@@ -6,6 +6,7 @@
 //!   txn_faults                                                    transactions with dead nodes and wrong clocks, simulated
 //!   reshapes, reshape_faults                                      splits and merges, in clusters of their own
 //!   watches, leases, watch_faults, lease_faults, watch_wire       news and keys that end, in clusters of their own
+//!   lease_seams                                                   leases beside cuts, merges, restarts and deletions; simulated
 //!   namespaces, namespace_limits                                  their life; quotas and shares; simulated
 //!   unrouted                                                      a way in that lets the nodes do the routing
 //!   wire ── raw                                                   codes, routes, malformed calls
@@ -23,6 +24,7 @@ mod changes;
 mod conditions;
 mod keys;
 mod lease_faults;
+mod lease_seams;
 mod leases;
 mod levels;
 mod limits;

@@ -108,7 +108,9 @@ impl Client {
             );
             return Err(Reject::invalid(why).into());
         }
-        if let Some(ended) = branches.iter().flat_map(|(_, leases)| leases).find(|lease| lease.has_ended()) {
+        // A branch that is not taken refuses nothing, so only the store can decide if one of two branches is sound.
+        let ended: Option<Vec<_>> = branches.iter().map(|(_, leases)| leases.iter().find(|lease| lease.has_ended())).collect();
+        if let Some(ended) = ended.and_then(|ended| ended.first().copied()) {
             return Err(Reject::lease_ended(ended.at()).into());
         }
         let sent = Instant::now();

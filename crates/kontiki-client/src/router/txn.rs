@@ -113,7 +113,7 @@ impl Router {
             let (target, ()) =
                 self.target(&mut call, Aim::Leader, |map| place_of_route(map, route)).await.map_err(Failure::into_call)?;
             let send = |time| target.endpoint.step(target.route, step.clone(), waits, time);
-            match self.attempt(&mut call, &target, Aim::Leader, matches!(step, TxnStep::Commit(_)), send).await? {
+            match self.attempt(&mut call, &target, Aim::Leader, step.is_commit(), send).await? {
                 // Expired is not aborted: the anchor may have applied the first one, and forgotten it.
                 Ok(StepReply::Decided { outcome: Outcome::Rejected(expired @ Reject::SessionExpired { .. }), .. })
                     if call.may_be_applied =>

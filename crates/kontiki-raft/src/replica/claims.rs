@@ -1,8 +1,8 @@
 //! Keys that writers are waiting for, on a leader. New transactions give way to them: read locks that keep overlapping
 //! would else starve a writer. Claims only delay proposals, so nothing depends on them but fairness.
 
-use kontiki_types::txn::{Part, Spans};
-use kontiki_types::{Condition, Op};
+use kontiki_types::txn::{Spans, TxnStep};
+use kontiki_types::{Condition, KeyRange, Op};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Duration, timeout};
@@ -28,15 +28,17 @@ impl Claims {
         Claim(claim)
     }
 
-    /// Waits for the oldest claim on the keys of a part.
-    pub(crate) async fn give_way(&self, part: &Part) {
+    /// Waits for the oldest claim on the keys of a step, or on the home keys of its leases.
+    pub(crate) async fn give_way(&self, step: &TxnStep) {
+        let Some(part) = step.part() else { return };
         let first = {
             let mut claims = self.0.lock();
             claims.retain(|(_, ended)| !ended.is_closed());
             if claims.is_empty() {
                 return;
             }
-            let keys = part.conditions().map(Condition::span).chain(part.ops().map(Op::span)).collect();
+            let homes = step.lease_homes().map(|at| KeyRange::of_key(at));
+            let keys = part.conditions().map(Condition::span).chain(part.ops().map(Op::span)).chain(homes).collect();
             claims.iter().find(|(claimed, _)| claimed.overlaps(&keys)).map(|(_, ended)| ended.clone())
         };
         if let Some(ended) = first {

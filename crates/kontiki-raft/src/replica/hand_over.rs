@@ -65,6 +65,7 @@ impl Group {
             return Err(CallError::unavailable(format!("the leadership of {} is being handed over already", self.partition())));
         };
         let fit = |node| fit(node) && !self.disk().is_stalled(node);
+        self.pass_on_led_time().await;
         self.quiescence().ensure_active().await;
         // A heartbeat to idle followers: a voter that is down must not be chosen.
         let asked = Instant::now();

@@ -16,7 +16,7 @@ use kontiki_placement::{Classifier, Step, View, plan};
 use kontiki_raft::Group;
 use kontiki_types::command::Route;
 use kontiki_types::partitioning::ReplicaReport;
-use kontiki_types::{CallError, Error, Level, NodeId, NodeInfo, PartitionId, PartitionMap};
+use kontiki_types::{Bytes, CallError, Error, Level, NodeId, NodeInfo, PartitionId, PartitionMap, Reject};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::level::Raising;
@@ -42,6 +42,8 @@ const LAG_ENTRIES_MAX: u64 = 256;
 const UNAPPLIED_ENTRIES_MAX: u64 = 16;
 /// One status, one step.
 const CALL_WITHIN: Duration = Duration::from_secs(2);
+/// How long two partitions are left apart after their merge was refused, so that other merges get their turn.
+const REFUSED_MERGE_WAITS: Duration = Duration::from_secs(600);
 
 /// What the driver remembers while this node leads the system partition.
 struct Driver {
@@ -60,6 +62,8 @@ struct Driver {
     nodes: Option<Nodes>,
     /// What the last look asked for, if that takes two.
     wanted: Option<Step>,
+    /// The bounds at which a merge was refused, and when.
+    refused_merges: BTreeMap<Bytes, Instant>,
 }
 
 /// The nodes that are alive, dead, and slow.
@@ -80,6 +84,7 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
         level: Raising::default(),
         nodes: None,
         wanted: None,
+        refused_merges: BTreeMap::new(),
     };
     let mut pause = LOOK_SOON;
     loop {
@@ -167,6 +172,8 @@ impl Driver {
     fn add_bounds(&mut self, view: &mut View, held: &Held, reports: &[ReplicaReport]) {
         view.settings = held.partitioning.settings.unwrap_or_default();
         view.cuts = kept_bounds(self.this.access().policy().namespaces(), &held.partitioning.cuts);
+        self.refused_merges.retain(|_, at| at.elapsed() < REFUSED_MERGE_WAITS);
+        view.cuts.extend(self.refused_merges.keys().cloned());
         view.unsettled = reports::unsettled(&view.map, reports);
         view.may_reshape = view.map.level >= Level::SPLITS;
         let figures = reports.iter().filter(|report| is_of_leader(view, report));
@@ -229,7 +236,7 @@ impl Driver {
         dead
     }
 
-    async fn carry_out(&self, system: &Group, map: &PartitionMap, step: Step) {
+    async fn carry_out(&mut self, system: &Group, map: &PartitionMap, step: Step) {
         let planned = |Route { partition, epoch }| {
             let known = map.get(partition).filter(|known| known.epoch == epoch);
             known.ok_or_else(|| CallError::unavailable(format!("the map has {partition} at another epoch than {epoch}")))
@@ -257,7 +264,11 @@ impl Driver {
             }
             Step::Merge { left, right } => {
                 let merge = async { Reshaper::new(&self.this, system)?.merge(planned(left)?, planned(right)?, true).await };
-                merge.await.map(drop).map_err(Error::from)
+                let merged = merge.await;
+                if let (Err(CallError::Reject(Reject::Invalid { .. })), Some(right)) = (&merged, map.get(right.partition)) {
+                    self.refused_merges.insert(right.range.start.clone(), Instant::now());
+                }
+                merged.map(drop).map_err(Error::from)
             }
             Step::MarkGone { node } => changes::mark_gone(&self.this, system, node).await.map_err(Error::from),
         };

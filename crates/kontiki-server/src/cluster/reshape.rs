@@ -210,6 +210,11 @@ impl<'a> Reshaper<'a> {
         self.client.reshape_step(to.id, None, step).await.map_err(|error| match error {
             CallError::Reject(Reject::StaleEpoch { .. }) => has_changed(to.id),
             CallError::Reject(Reject::Invalid { reason }) => CallError::unavailable(reason),
+            // Only a seal is refused like this, and asking again at once would not help.
+            CallError::Reject(Reject::TooLarge { what, actual, limit }) => Reject::invalid(format!(
+                "the merged partition would have {actual} {what}, and a merge may leave at most {limit}; keep the partitions apart, or end leases first"
+            ))
+            .into(),
             error => error,
         })
     }

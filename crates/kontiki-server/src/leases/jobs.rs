@@ -7,8 +7,9 @@ use kontiki_raft::Group;
 use kontiki_storage::ends::Table;
 use kontiki_types::lease::{EndStep, LeaseId, LeaseRef};
 use kontiki_types::limits::{ENTRY_BYTES_MAX, LEASE_KEYS_MAX};
+use kontiki_types::reshape::ReshapeStep;
 use kontiki_types::txn::{Spans, StepReply};
-use kontiki_types::{Bytes, CallError, KeyRange};
+use kontiki_types::{Bytes, CallError, KeyRange, Reply};
 use tokio::time::{sleep, timeout};
 
 use crate::state::this_node::ThisNode;
@@ -19,6 +20,8 @@ const STEP_WITHIN: Duration = Duration::from_secs(3);
 const WALK_AHEAD_MS: u64 = 70_000;
 /// An apply that has run before a walk began is in the engine by then. Else its keys wait for the next walk.
 const APPLIED_WITHIN: Duration = Duration::from_millis(100);
+/// The pause before a follower compares its led time again.
+const COMPARE_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// Returns how many leases and timed keys have ended.
 async fn step(group: &Group, step: EndStep) -> Result<(u64, u64), CallError> {
@@ -35,7 +38,7 @@ fn keys_of(group: &Group, step: &EndStep) -> Spans {
     let (leases, timed): (&[LeaseId], &[Bytes]) = match step {
         EndStep::Expire { leases, keys } => (leases, keys),
         EndStep::Gone { leases, .. } => (leases, &[]),
-        EndStep::Time | EndStep::Renew { .. } => (&[], &[]),
+        EndStep::Time | EndStep::Renew { .. } | EndStep::Purge { .. } => (&[], &[]),
     };
     let ends = group.reader().ends();
     let table = ends.lock();
@@ -45,6 +48,23 @@ fn keys_of(group: &Group, step: &EndStep) -> Spans {
 /// Puts the led time into the log.
 pub(super) async fn record(group: &Group) -> Result<(), CallError> {
     step(group, EndStep::Time).await.map(drop)
+}
+
+/// On a follower: compares its count of the led time with the leader's, so that neither gives leases time back.
+pub(super) async fn compare(this: &ThisNode, group: &Group) -> Result<(), CallError> {
+    let client = this.client(STEP_WITHIN)?;
+    if let Some(leader) = group.leader() {
+        client.suggest_leader(group.partition(), leader);
+    }
+    let ask = |applied_index, led_ms| async move {
+        let reply = client.reshape_step(group.partition(), None, ReshapeStep::CompareTime { applied_index, led_ms }).await;
+        reply.map(|reply| reply == Reply::None)
+    };
+    let agreed = group.check_led_time(ask).await;
+    if !matches!(agreed, Ok(true)) {
+        sleep(COMPARE_AGAIN_AFTER).await;
+    }
+    agreed.map(drop)
 }
 
 /// As many leases as have the keys of one entry, and at least one. Returns them with what they leave of it.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki_raft::Group;
-use kontiki_types::PartitionId;
 use kontiki_types::lease::LeaseRef;
+use kontiki_types::{Level, PartitionId};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::jobs;
@@ -18,7 +18,7 @@ const TURN_EVERY: Duration = Duration::from_millis(100);
 const GUESTS_EVERY: u64 = 10;
 /// The led time enters the log at least this often while a deadline is to come, in ms. So much is lost if all nodes stop.
 const RECORD_EVERY_MS: u64 = 60_000;
-/// The same while a deadline is within that time. A node that was restarted knows no more than the last reading.
+/// The same while a deadline is within that time.
 const RECORD_NEAR_EVERY_MS: u64 = 1000;
 /// A walk begins this long before the timed keys in memory are used up, in ms.
 const WALK_BEFORE_MS: u64 = 10_000;
@@ -29,6 +29,8 @@ enum Job {
     Record,
     Expire,
     Walk,
+    /// The only job of a follower.
+    Compare,
     /// Of the leases that lie in this partition: one that is away holds up no other.
     Guests(Option<PartitionId>),
 }
@@ -73,6 +75,12 @@ fn turn(
     let mut table = ends.lock();
     let Some(now_ms) = now_ms else {
         table.forget_soon();
+        let has_deadlines = table.has_deadlines();
+        // The count locks the table, and so must not be locked inside it.
+        drop(table);
+        if has_deadlines && this.level().allows(Level::HARDENING) && group.doubts_led_time() {
+            due.insert(Job::Compare, Vec::new());
+        }
         return due;
     };
     led.insert(group.partition(), table.lease_count());
@@ -98,6 +106,7 @@ async fn work(this: &ThisNode, group: Group, job: Job, guests: Vec<LeaseRef>) ->
         Job::Record => jobs::record(&group).await,
         Job::Expire => jobs::expire(this, &group).await,
         Job::Walk => jobs::walk(this, &group).await,
+        Job::Compare => jobs::compare(this, &group).await,
         Job::Guests(_) => jobs::ask_about(this, &group, &guests).await,
     };
     if let Err(error) = worked {

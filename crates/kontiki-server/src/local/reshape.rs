@@ -53,10 +53,20 @@ impl Local {
                         self.check_is_sealed(&group, right, seal).await?;
                         record_time(&group, self.this.replica(right)).await?;
                     }
-                    Reshape::Seal { .. } if group.reader().seal().is_none() => record_time(&group, None).await?,
+                    Reshape::Seal { into, .. } if group.reader().seal().is_none() => {
+                        // Both partitions of a merge are on the same nodes.
+                        if let Some(left) = self.this.replica(into.partition) {
+                            left.reader().ends().check_room_to_merge(&group.reader().ends())?;
+                        }
+                        record_time(&group, None).await?;
+                    }
                     _ => {}
                 }
                 group.propose_reshape(command).await
+            }
+            ReshapeStep::CompareTime { applied_index, led_ms } => {
+                let is_agreed = group.compare_led_time(applied_index, led_ms).await?;
+                Ok(if is_agreed { Reply::None } else { Reply::Steps(Vec::new()) })
             }
             ReshapeStep::Fence(epoch) => group.fence(epoch).await.map(Reply::Descriptor),
             ReshapeStep::Flush { node, .. } if node != self.this.node() => {

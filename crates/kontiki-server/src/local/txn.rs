@@ -5,6 +5,7 @@ use std::time::Duration;
 use kontiki_raft::Group;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
+use kontiki_types::lease::LeaseRef;
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStep};
 use kontiki_types::{CallError, Level, PartitionId, Read, Reject, RequestId, Version, Write, WriteReply, key, limits};
 
@@ -43,7 +44,18 @@ impl Local {
         {
             Box::pin(self.adopt_session(&group, route, request, within)).await?;
         }
-        let committed = if txn.otherwise.is_none() && txn.lies_in(&group.descriptor().range) {
+        let (mut is_plain, has_remote_lease) = {
+            let own = group.descriptor();
+            (txn.otherwise.is_none() && txn.lies_in(&own.range), txn.uses_lease_outside(&own.range))
+        };
+        if is_plain && has_remote_lease && self.this.level().allows(Level::HARDENING) {
+            // The lease's partition has to take part, so this is a transaction. Without a request id it cannot be one.
+            is_plain = txn.write.request.is_none();
+            if is_plain {
+                Box::pin(self.look_at_leases(&txn, within / 2)).await?;
+            }
+        }
+        let committed = if is_plain {
             let bytes = txn.size_bytes();
             let _admitted = self.this.admission().write(bytes)?;
             self.this.meters().write(route.partition, &txn.write.ops, bytes);
@@ -75,6 +87,15 @@ impl Local {
         }
         let is_known = self.of_whole(group, route, group.adopt_session(session, within).await)?;
         if is_known { Ok(()) } else { Err(expired) }
+    }
+
+    /// Checks that the leases of a write exist now. They may still end before it is applied.
+    async fn look_at_leases(&self, txn: &Txn, within: Duration) -> Result<(), CallError> {
+        let leases: Vec<_> = txn.lease_uses().into_iter().flatten().map(|(id, at)| LeaseRef { id, at }).collect();
+        let ttls = self.this.client(within)?.renew_leases(&leases, true).await;
+        let ttls = ttls.map_err(|error| CallError::unavailable(error.message()))?;
+        let ended = leases.into_iter().zip(ttls).find(|(_, ttl_ms)| *ttl_ms == 0);
+        ended.map_or(Ok(()), |(lease, _)| Err(Reject::lease_ended(lease.at).into()))
     }
 
     async fn coordinate(
@@ -130,9 +151,11 @@ impl Local {
             return Err(CallError::unavailable("the transaction is not abandoned: its coordinator is still sending its parts"));
         }
         self.this.meters().step(route.partition, &step);
-        if let TxnStep::Prepare { part, .. } = &step
+        if let TxnStep::Prepare { part, .. } | TxnStep::PrepareBranches { part, .. } = &step
             && let Some(op) = part.ops().next().filter(|_| self.this.tenants().is_used())
         {
+            // A coordinator with older rules must not write into a namespace that has been purged here.
+            self.this.check_namespace(key::namespace_of(op.key()))?;
             self.this.tenants().note_written(key::namespace_of(op.key()));
         }
         let wait = if waits { PREPARE_WAITS.min(within / 2) } else { Duration::ZERO };

@@ -14,7 +14,7 @@ use kontiki_placement::load::{Sample, price};
 use kontiki_types::lease::append_prefix;
 use kontiki_types::partitioning::Figures;
 use kontiki_types::read::{Changes, ReadData, Scan};
-use kontiki_types::txn::{Commit, TxnStep};
+use kontiki_types::txn::TxnStep;
 use kontiki_types::{Bytes, Op, PartitionId, Read};
 use parking_lot::Mutex;
 
@@ -80,7 +80,7 @@ impl Meters {
 
     /// Counts a step of a transaction.
     pub(crate) fn step(&self, partition: PartitionId, step: &TxnStep) {
-        if let TxnStep::Prepare { part, .. } | TxnStep::Commit(Commit { part, .. }) = step
+        if let Some(part) = step.part()
             && let Some(meter) = self.led.load().get(&partition)
         {
             meter.write(part.ops().count(), step.size_bytes(), part.ops());

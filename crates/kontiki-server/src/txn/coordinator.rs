@@ -1,13 +1,16 @@
 //! Leads one transaction through its attempts. Two coordinators of one request are normal, after a retry or a change of
 //! leader: every step can be repeated, and the anchor's first word stands.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_client::Contention;
 use kontiki_storage::sessions::fingerprint_txn;
-use kontiki_types::txn::{Branch, Commit, Decision, Outcome, Part, StepReply, Txn, TxnId, TxnStep, Vote};
-use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, PartitionId, Reject, RequestId, Version, WriteReply, limits};
+use kontiki_types::txn::{
+    Branch, BranchRefusals, Commit, Decision, LeaseUses, Outcome, Part, StepReply, Txn, TxnId, TxnStep, Vote,
+};
+use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, PartitionId, Reject, RequestId, Version, WriteReply, limits};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -73,6 +76,8 @@ struct Coordinator {
 #[derive(Default)]
 struct Votes {
     merged: Vote,
+    /// The first refusal of each branch.
+    refusals: BranchRefusals,
     /// The participants that may hold locks.
     holders: Vec<KeyRange>,
     /// The last participant that has met a lock.
@@ -92,6 +97,12 @@ impl Votes {
                 let holds = vote.version > Version::ZERO;
                 self.merged.merge(vote);
                 holds
+            }
+            Ok(StepReply::VotedInPart(voted)) => {
+                let (vote, refusals) = *voted;
+                self.merged.merge(vote);
+                self.refusals.iter_mut().zip(refusals).for_each(|(first, refusal)| *first = first.take().or(refusal));
+                true
             }
             Ok(_) => {
                 self.locked = Some(participant.id);
@@ -193,23 +204,43 @@ impl Coordinator {
     /// After an error the anchor has not spoken, and locks stay for the keepers.
     async fn attempt(&mut self) -> Result<Ended, CallError> {
         let steps = Steps::of(&self.this, self.within + PATIENCE)?;
-        let (map, (home, mut parts)) = steps.locate(|map| map.index_of(&self.anchor).zip(self.txn.cut(map))).await?;
-        limits::at_most("partitions of one transaction", parts.len(), limits::TXN_PARTITIONS_MAX)?;
-        let part = parts.remove(&home).unwrap_or_default();
+        let checks_leases = self.this.level().allows(Level::HARDENING);
+        let (map, (home, mut parts, mut leases)) = steps
+            .locate(|map| {
+                let leases = if checks_leases { self.txn.cut_leases(map)? } else { BTreeMap::new() };
+                Some((map.index_of(&self.anchor)?, self.txn.cut(map)?, leases))
+            })
+            .await?;
+        let (part, own_leases) = (parts.remove(&home).unwrap_or_default(), leases.remove(&home).unwrap_or_default());
+        let unexpected = self.unexpected(parts.keys().map(|at| &map.partitions[*at]));
+        // The partition of a lease takes part even if it has no key of the write. The caller's token does not name it.
+        for at in leases.keys() {
+            parts.entry(*at).or_insert_with(|| Part { has_else: self.txn.otherwise.is_some(), ..Part::default() });
+        }
+        limits::at_most("partitions of one transaction", parts.len() + 1, limits::TXN_PARTITIONS_MAX)?;
         let others: Vec<_> = parts.keys().map(|at| map.partitions[*at].range.clone()).collect();
-        let parts: Vec<_> = parts.into_iter().map(|(at, part)| (&map.partitions[at], part)).collect();
-        let unexpected = self.unexpected(parts.iter().map(|(participant, _)| *participant));
+        let prepare = |(at, part): (usize, Part)| {
+            let (txn, anchor, leases) = (self.id, self.anchor.clone(), leases.remove(&at).unwrap_or_default());
+            let step = if checks_leases {
+                TxnStep::PrepareBranches { txn, anchor, part, leases }
+            } else {
+                TxnStep::Prepare { txn, anchor, part }
+            };
+            (&map.partitions[at], step)
+        };
+        let parts: Vec<_> = parts.into_iter().map(prepare).collect();
         let votes = self.prepare(parts).await;
         // Only their votes show that this node's map is right about the participants, and the caller's is not.
         let unexpected = unexpected.filter(|_| !votes.is_incomplete());
         let is_incomplete = votes.is_incomplete() || unexpected.is_some();
-        let Votes { merged: mut vote, holders, locked, mut error } = votes;
+        let Votes { merged: mut vote, refusals, holders, locked, mut error } = votes;
         self.contended = locked.or(self.contended);
         let mut verdict = None;
         if !is_incomplete {
             vote.version = vote.version.max(self.txn.after);
             let (txn, anchor, acknowledged_below) = (self.id, self.anchor.clone(), self.request.acknowledged_below);
-            let commit = TxnStep::Commit(Commit { txn, acknowledged_below, anchor, part, others: others.clone(), vote });
+            let commit =
+                commit_step(Commit { txn, acknowledged_below, anchor, part, others: others.clone(), vote }, own_leases, refusals);
             match steps.decide(map.partitions[home].route(), &commit).await {
                 Ok(decided) => verdict = Some(decided),
                 // The caller gets this only once the anchor has said that the attempt is aborted.
@@ -245,7 +276,7 @@ impl Coordinator {
 
     /// Only a transaction without locks waits for others, so there is no deadlock. After a conflict the contended part goes
     /// first and alone: rivals for the same keys then queue there, and do not abort each other.
-    async fn prepare(&self, mut parts: Vec<(&Descriptor, Part)>) -> Votes {
+    async fn prepare(&self, mut parts: Vec<(&Descriptor, TxnStep)>) -> Votes {
         let mut votes = Votes::default();
         // The last quarter of the time is for the anchor. Locks do not wait for a silent participant beyond their patience.
         let left = || (self.within * 3 / 4).saturating_sub(self.started.elapsed());
@@ -254,14 +285,14 @@ impl Coordinator {
         let _preparing = (!allowance.is_zero()).then(|| Preparing::begin(&self.this, self.id));
         parts.sort_by_key(|(participant, _)| Some(participant.id) == self.contended);
         if (parts.len() == 1 || self.id.attempt > 0)
-            && let Some((participant, part)) = parts.pop()
+            && let Some((participant, step)) = parts.pop()
         {
-            votes.add(participant, self.prepare_part(participant, part, true, left()).await);
+            votes.add(participant, self.prepare_part(participant, step, true, left()).await);
         }
         if !votes.is_incomplete() {
             let (participants, replies): (Vec<_>, Vec<_>) = parts
                 .into_iter()
-                .map(|(to, part)| (to, self.prepare_part(to, part, false, left().min(PATIENCE + allowance))))
+                .map(|(to, step)| (to, self.prepare_part(to, step, false, left().min(PATIENCE + allowance))))
                 .unzip();
             let replies = join_all(replies).await;
             participants.into_iter().zip(replies).for_each(|(participant, reply)| votes.add(participant, reply));
@@ -269,8 +300,7 @@ impl Coordinator {
         votes
     }
 
-    async fn prepare_part(&self, to: &Descriptor, part: Part, waits: bool, within: Duration) -> Result<StepReply, CallError> {
-        let step = TxnStep::Prepare { txn: self.id, anchor: self.anchor.clone(), part };
+    async fn prepare_part(&self, to: &Descriptor, step: TxnStep, waits: bool, within: Duration) -> Result<StepReply, CallError> {
         Steps::of(&self.this, within)?.send(to.route(), &step, waits).await
     }
 
@@ -281,4 +311,12 @@ impl Coordinator {
             self.this.transactions().resolved.lock().insert(self.id);
         }
     }
+}
+
+/// The step that commits. It is the plain one unless there is something to check for the chosen branch.
+fn commit_step(commit: Commit, leases: LeaseUses, refusals: BranchRefusals) -> TxnStep {
+    if leases == LeaseUses::default() && refusals == BranchRefusals::default() {
+        return TxnStep::Commit(commit);
+    }
+    TxnStep::CommitBranches { commit, leases, refusals: Box::new(refusals) }
 }

@@ -60,7 +60,7 @@ impl<'n> Steps<'n> {
                 biased;
                 reply = client.step(route, step, waits) => return reply,
                 // One call has to see all sendings of a `Commit`, to know whether one may have been applied.
-                Some(()) = changed, if !matches!(step, TxnStep::Commit(_)) => {}
+                Some(()) = changed, if !step.is_commit() => {}
             }
         }
     }

@@ -1,11 +1,31 @@
 //! Ends in splits and merges. A lease goes where its key goes, and the other side keeps a guest if it has keys of it. A
 //! child starts with its parent's led time. A merge keeps that of the left side, and moves the right side's deadlines.
 
-use kontiki_types::{Descriptor, Version};
+use kontiki_types::limits::{LEASE_KEYS_MAX, LEASED_BYTES_MAX, LEASED_KEYS_MAX, LEASES_MAX, at_most};
+use kontiki_types::{Descriptor, Reject, Version};
 
 use super::timed::Shift;
 use super::{Ends, Lease, Table};
 use crate::engine::Batch;
+
+impl Ends {
+    /// Checks that a merge with a neighbour leaves room: half of each limit of the partition stays free, and no lease gets
+    /// more keys than one partition may hold of it.
+    pub fn check_room_to_merge(&self, neighbour: &Self) -> Result<(), Reject> {
+        let (theirs, their_keys, their_bytes) = {
+            let table = neighbour.lock();
+            let key_counts: Vec<_> = table.leases.iter().map(|(id, lease)| (*id, lease.keys.len())).collect();
+            (key_counts, table.leased.len(), table.bytes)
+        };
+        let own = self.lock();
+        let added = theirs.iter().filter(|(id, _)| !own.leases.contains_key(id)).count();
+        at_most("leases", own.leases.len() + added, LEASES_MAX / 2)?;
+        at_most("leased keys", own.leased.len() + their_keys, LEASED_KEYS_MAX / 2)?;
+        at_most("bytes of leased keys", own.bytes + their_bytes, LEASED_BYTES_MAX / 2)?;
+        let largest = theirs.iter().map(|(id, keys)| keys + own.keys_of(*id).len()).max();
+        at_most("keys of one lease", largest.unwrap_or(0), LEASE_KEYS_MAX)
+    }
+}
 
 impl Table {
     /// Gives a child what is its own, and returns its table.

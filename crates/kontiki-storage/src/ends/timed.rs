@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kontiki_types::limits::SCAN_ROWS_MAX;
+use kontiki_types::limits::{ENTRY_BYTES_MAX, LEASE_KEYS_MAX, SCAN_ROWS_MAX};
 use kontiki_types::{Fault, KeyRange, Version, encoding};
 use serde::{Deserialize, Serialize};
 
@@ -131,6 +131,19 @@ impl Ends {
     pub(crate) fn timed(engine: &dyn Engine, key: &[u8]) -> Result<Option<(Version, u64)>, Fault> {
         let key = Key::Timed { key }.encode();
         engine.get(&key)?.map(|record| decode(&key, &record)).transpose()
+    }
+
+    /// The first keys of a range that have a record: as many as one log entry takes.
+    pub(crate) fn timed_keys(engine: &dyn Engine, range: &KeyRange) -> Result<Vec<Bytes>, Fault> {
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        walk(engine, schema::timed(range), |key, _, _| {
+            if let Key::Timed { key } = key {
+                bytes += key.len();
+                keys.push(key);
+            }
+            Ok(keys.len() < LEASE_KEYS_MAX && bytes < ENTRY_BYTES_MAX / 2)
+        })?;
+        Ok(keys)
     }
 
     /// Reads one page of the records from a key on, and keeps those that end soon. Returns where the next page starts.

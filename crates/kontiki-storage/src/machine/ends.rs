@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use kontiki_types::lease::{EndStep, LeaseId};
 use kontiki_types::txn::StepReply;
-use kontiki_types::{Epoch, Fault, Version};
+use kontiki_types::{Epoch, Fault, KeyRange, Version};
 
 use super::apply::{ApplyContext, Stop};
 use crate::ends::Ends;
@@ -43,7 +43,41 @@ impl ApplyContext<'_, '_> {
                 }
                 Ok(StepReply::Ended { leases: ended, keys: 0 })
             }
+            EndStep::Purge { range, leases, keys } => Ok(self.purge(range, leases, keys)),
         }
+    }
+
+    /// Drops leases and deadlines. The leader has deleted their keys before; a lease that still has some becomes a guest.
+    fn purge(&mut self, range: &KeyRange, leases: &[LeaseId], keys: &[Bytes]) -> StepReply {
+        let (range, mut table) = (range.intersect(&self.state.descriptor.range), self.state.ends.lock());
+        let mut dropped = (0, 0);
+        for lease in leases {
+            if table.place_of(*lease).is_some_and(|at| range.contains(at)) {
+                table.end(*lease, &mut self.batch);
+                dropped.0 += 1;
+            }
+        }
+        for key in keys.iter().filter(|key| range.contains(key)) {
+            self.batch.delete(&Key::Timed { key }.encode());
+            self.timed.insert(key.clone(), None);
+            table.note_soon(key, None);
+            dropped.1 += 1;
+        }
+        StepReply::Ended { leases: dropped.0, keys: dropped.1 }
+    }
+
+    /// Expires a lease whose time is over, before a transaction takes it. Transactions that keep overlapping would
+    /// otherwise keep it alive without a renewal.
+    pub(super) fn expire_if_over(&mut self, stamp_ms: u64, lease: LeaseId) -> Result<(), Stop> {
+        let table = self.state.ends.lock();
+        if !table.is_over(lease) {
+            return Ok(());
+        }
+        self.check_lease_free(lease, table.keys_of(lease))?;
+        drop(table);
+        let version = self.next_version(stamp_ms)?;
+        self.end_lease(lease, version)?;
+        Ok(())
     }
 
     fn renew(&mut self, lease: LeaseId) -> u64 {
@@ -54,13 +88,13 @@ impl ApplyContext<'_, '_> {
         }
     }
 
-    /// Ends a lease with its keys, unless a transaction holds one of them.
+    /// Ends a lease with its keys, unless a transaction holds it or one of them.
     fn end_lease(&mut self, lease: LeaseId, version: Version) -> Result<bool, Fault> {
         if self.state.pinned.is_some() {
             return self.revoke(lease).map(|()| true);
         }
         let keys: Vec<Bytes> = self.state.ends.lock().keys_of(lease).cloned().collect();
-        if self.check_keys_free(keys.iter()).is_err() {
+        if self.check_lease_free(lease, keys.iter()).is_err() {
             return Ok(false);
         }
         keys.iter().for_each(|key| self.expire(key, version));

@@ -2,6 +2,7 @@
 //! this way too if a key of it ends, because such a write can be refused for its last operation.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kontiki_types::lease::{LeaseId, LeaseRef, Life, append_prefix, appended_key};
@@ -91,7 +92,7 @@ impl ApplyContext<'_, '_> {
         let is_granted = plan.deeds.grants.get(&lease.id).is_some_and(|(at, _)| *at == lease.at);
         let existed = is_granted || table.ttl_of(&lease).is_some_and(|ttl_ms| ttl_ms > 0);
         if existed {
-            self.check_keys_free(table.keys_of(lease.id))?;
+            self.check_lease_free(lease.id, table.keys_of(lease.id))?;
             for key in table.keys_of(lease.id) {
                 plan.rows.entry(key.clone()).or_insert(None);
             }
@@ -104,6 +105,27 @@ impl ApplyContext<'_, '_> {
     pub(super) fn check_keys_free<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) -> Result<(), Stop> {
         let holder = self.state.locks.holder(std::iter::empty(), keys.map(|key| KeyRange::of_key(key)));
         holder.map_or(Ok(()), |txn| Err(Stop::Locked(txn)))
+    }
+
+    /// Checks that no transaction holds a lease or one of its keys, so that it may end.
+    pub(super) fn check_lease_free<'k>(&self, lease: LeaseId, keys: impl Iterator<Item = &'k Bytes>) -> Result<(), Stop> {
+        self.state.locks.using(lease).map_or_else(|| self.check_keys_free(keys), |txn| Err(Stop::Locked(txn)))
+    }
+
+    /// Checks that leases exist under which a transaction puts keys, in any partition. Their home keys are in this one.
+    pub(super) fn check_leases_exist(&self, leases: &BTreeSet<(LeaseId, Bytes)>) -> Result<(), Stop> {
+        for (id, at) in leases {
+            let ttl_ms = self.state.ends.lock().ttl_of(&LeaseRef { id: *id, at: at.clone() });
+            if ttl_ms.ok_or_else(|| self.stale_epoch())? == 0 {
+                // A transaction that grants it may be acknowledged, and not resolved here yet.
+                self.check_keys_free([at].into_iter())?;
+                return Err(Reject::lease_ended(at.clone()).into());
+            }
+            if let Some(txn) = self.state.locks.ending(*id) {
+                return Err(Stop::Locked(txn));
+            }
+        }
+        Ok(())
     }
 
     fn check_appended(&self, slot: &Bytes, key: Bytes) -> Result<(), Reject> {

@@ -3,14 +3,19 @@
 //! **Invariant:** the anchor answers without a decision only if the attempt cannot commit from then on.
 
 use bytes::Bytes;
-use kontiki_types::txn::{Branch, Commit, Decision, Indexed, Outcome, Part, StepReply, TxnId, TxnStep, Unmet, Vote};
+use kontiki_types::txn::{
+    Branch, BranchRefusals, Commit, Decision, Indexed, LeaseUses, Outcome, Part, StepReply, TxnId, TxnStep, Unmet, Vote,
+};
 use kontiki_types::{ClockKind, Condition, Epoch, Op, OpResult, PartitionId, Reject, RequestId, Version, WriteReply};
 
 use super::apply::{ApplyContext, Stop};
 use super::plan::Plan;
 use crate::ends::Deeds;
-use crate::locks::{Decided, Rows};
+use crate::locks::{Decided, Rows, Terms};
 use crate::sessions::Admission;
+
+/// What `TxnStep::CommitBranches` checks for the chosen branch; `None` for `TxnStep::Commit`.
+type Checks<'a> = Option<(&'a LeaseUses, &'a BranchRefusals)>;
 
 impl ApplyContext<'_, '_> {
     /// Runs one step.
@@ -25,8 +30,12 @@ impl ApplyContext<'_, '_> {
             return Err(Reject::invalid(format!("{partition} takes no part in transactions; write its keys alone")).into());
         }
         match step {
-            TxnStep::Prepare { txn, anchor, part } => self.prepare(stamp_ms, *txn, anchor, part).map(StepReply::Voted),
-            TxnStep::Commit(commit) => self.commit(stamp_ms, commit).map(|outcome| self.decided(&commit.txn, outcome)),
+            TxnStep::Prepare { txn, anchor, part } => self.prepare(stamp_ms, *txn, anchor, part, None),
+            TxnStep::PrepareBranches { txn, anchor, part, leases } => self.prepare(stamp_ms, *txn, anchor, part, Some(leases)),
+            TxnStep::Commit(commit) => self.commit(stamp_ms, commit, None).map(|outcome| self.decided(&commit.txn, outcome)),
+            TxnStep::CommitBranches { commit, leases, refusals } => {
+                self.commit(stamp_ms, commit, Some((leases, &**refusals))).map(|outcome| self.decided(&commit.txn, outcome))
+            }
             TxnStep::Abort { txn } => {
                 let outcome = self.abort(txn);
                 Ok(self.decided(txn, outcome))
@@ -50,24 +59,47 @@ impl ApplyContext<'_, '_> {
         self.unmet(part.conditions.iter().map(|(index, condition)| (*index, condition)))
     }
 
-    fn prepare(&mut self, stamp_ms: u64, txn: TxnId, anchor: &Bytes, part: &Part) -> Result<Vote, Stop> {
+    /// `leases` is `None` for `TxnStep::Prepare`, which is refused as a whole if either branch cannot be applied.
+    fn prepare(
+        &mut self,
+        stamp_ms: u64,
+        txn: TxnId,
+        anchor: &Bytes,
+        part: &Part,
+        leases: Option<&LeaseUses>,
+    ) -> Result<StepReply, Stop> {
         self.check_shape(part.conditions(), part.ops())?;
         if let Some(known) = self.state.locks.get(&txn) {
             // Locks from before a change of bounds are for another part than a coordinator cuts by the present ones.
             let is_same_part = known.vote.version > self.state.sessions.reshaped_at();
-            return if is_same_part { Ok(known.vote.clone()) } else { Err(Stop::Locked(txn)) };
+            // Refusals are not stored, because their texts differ between programs. The next attempt finds them again.
+            let is_repeatable = is_same_part && !known.terms.has_refusal;
+            return if is_repeatable { Ok(StepReply::Voted(known.vote.clone())) } else { Err(Stop::Locked(txn)) };
+        }
+        for (lease, _) in leases.into_iter().flatten().flatten() {
+            self.expire_if_over(stamp_ms, *lease)?;
         }
         self.check_free(part.conditions(), part.ops())?;
         let mut vote = Vote { unmet: self.unmet_in(part)?, ..Vote::default() };
         if vote.unmet.is_some() && !part.has_else {
-            return Ok(vote);
+            return Ok(StepReply::Voted(vote));
         }
         vote.version = self.next_version(stamp_ms)?;
         // A condition in another partition may still fail, so the else branch is always planned.
         let (mut rows, mut deeds) = <([Rows; 2], [Deeds; 2])>::default();
+        let (mut terms, mut refusals) = (Terms::default(), BranchRefusals::default());
         for (branch, ops) in part.ops.iter().enumerate().skip(vote.unmet.is_some().into()) {
-            Plan { rows: rows[branch], deeds: deeds[branch], results: vote.results[branch] } = self.plan(ops, vote.version)?;
+            let used = leases.map(|leases| leases[branch].clone()).unwrap_or_default();
+            match self.check_leases_exist(&used).and_then(|()| self.plan(ops, vote.version)) {
+                Ok(plan) => {
+                    Plan { rows: rows[branch], deeds: deeds[branch], results: vote.results[branch] } = plan;
+                    terms.leases[branch] = used;
+                }
+                Err(Stop::Rejected(reject)) if leases.is_some() => (refusals[branch], terms.has_refusal) = (Some(reject), true),
+                Err(stop) => return Err(stop),
+            }
         }
+        let has_refusal = terms.has_refusal;
         // A delete relies on the absence of the keys for which it has no row.
         let relies =
             |op: &&Op<Bytes>| matches!(op, Op::DeleteRange { .. }) || !rows.iter().any(|rows| rows.contains_key(op.key()));
@@ -75,11 +107,11 @@ impl ApplyContext<'_, '_> {
         self.state.locks.insert(
             self.state.descriptor.id,
             txn,
-            ((anchor.clone(), vote.clone(), rows, reads), deeds),
+            ((anchor.clone(), vote.clone(), rows, reads), deeds, terms),
             &mut self.batch,
         )?;
         self.state.clock = vote.version;
-        Ok(vote)
+        Ok(if has_refusal { StepReply::VotedInPart(Box::new((vote, refusals))) } else { StepReply::Voted(vote) })
     }
 
     /// The outcome of a request, unless this attempt of it may still commit.
@@ -92,14 +124,14 @@ impl ApplyContext<'_, '_> {
         }
     }
 
-    fn commit(&mut self, stamp_ms: u64, commit: &Commit) -> Result<Outcome, Stop> {
+    fn commit(&mut self, stamp_ms: u64, commit: &Commit, checks: Checks<'_>) -> Result<Outcome, Stop> {
         let Commit { txn, part, .. } = commit;
         self.check_shape(part.conditions(), part.ops())?;
         let request = request_of(txn, commit.acknowledged_below);
         if let Some(known) = self.known(&request, txn) {
             return Ok(known);
         }
-        let outcome = match self.decide(stamp_ms, commit) {
+        let outcome = match self.decide(stamp_ms, commit, checks) {
             Err(Stop::Locked(_)) => Outcome::Aborted(txn.attempt),
             decided => decided?,
         };
@@ -107,7 +139,7 @@ impl ApplyContext<'_, '_> {
         Ok(outcome)
     }
 
-    fn decide(&mut self, stamp_ms: u64, commit: &Commit) -> Result<Outcome, Stop> {
+    fn decide(&mut self, stamp_ms: u64, commit: &Commit, checks: Checks<'_>) -> Result<Outcome, Stop> {
         let Commit { txn, anchor, part, others, vote, .. } = commit;
         self.check_free(part.conditions(), part.ops())?;
         let branch = match self.unmet_in(part)?.into_iter().chain(vote.unmet.clone()).min() {
@@ -116,6 +148,10 @@ impl ApplyContext<'_, '_> {
             Some(unmet) => return Ok(Outcome::Rejected(unmet.into())),
         };
         let version = self.next_version(stamp_ms)?.max(Version(vote.version.0.saturating_add(1)));
+        if let Some((leases, refusals)) = checks {
+            refusals[branch as usize].clone().map_or(Ok(()), Err)?;
+            self.check_leases_exist(&leases[branch as usize])?;
+        }
         let Plan { rows, deeds, mut results } = self.plan(&part.ops[branch as usize], version)?;
         self.state.clock = version;
         self.carry_out(&rows, &deeds, version);

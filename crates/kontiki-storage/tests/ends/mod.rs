@@ -4,6 +4,7 @@
 //! chunks has the same content.
 
 mod model;
+mod uses;
 mod watcher;
 
 use std::collections::BTreeSet;
@@ -217,6 +218,7 @@ impl Walk {
         let (model, version) = (&mut self.model, self.node.machines[&home.id].reader().clock());
         let expected = match &step {
             EndStep::Time => StepReply::Done,
+            EndStep::Purge { .. } => unreachable!("the walk deletes no namespace"),
             EndStep::Renew { leases } => StepReply::Renewed(leases.iter().map(|id| model.renew(*id, own)).collect()),
             EndStep::Gone { leases, asked_at } => StepReply::Ended {
                 leases: leases.iter().map(|id| u64::from(model.gone(*id, own, *asked_at, version))).sum(),
@@ -313,7 +315,7 @@ impl Walk {
         for id in all_leases() {
             let (lease, keys) = (model.lease_in(id, own), model.keys_of(id, own));
             assert!(table.keys_of(id).eq(keys.iter().map(|(key, _)| key)), "the keys of {id}");
-            let times = lease.map(|it| (it.ttl_ms, it.left_ms.min(it.ttl_ms))).or((!keys.is_empty()).then_some((0, 0)));
+            let times = lease.map(|it| (it.ttl_ms, it.left_ms)).or((!keys.is_empty()).then_some((0, 0)));
             assert_eq!(table.statuses(id, now).next().filter(|it| it.id == id).map(|it| (it.ttl_ms, it.left_ms)), times, "{id}");
             assert_eq!(table.over(now).any(|(_, over)| over == id), lease.is_some_and(|it| it.left_ms == 0), "{id} is over");
             assert_eq!(table.guests().any(|guest| guest.id == id), lease.is_none() && !keys.is_empty(), "{id} is a guest");

@@ -1,10 +1,11 @@
 //! Cuts a transaction at the bounds of partitions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Part, Txn};
+use super::{LeaseUses, Part, Txn};
+use crate::lease::{LeaseId, Life};
 use crate::{Condition, KeyRange, NamespaceId, Op, PartitionMap};
 
 impl Txn {
@@ -62,6 +63,57 @@ impl Txn {
         }
         Some(parts)
     }
+
+    /// Whether it puts a key under a lease whose home key is outside a range.
+    pub fn uses_lease_outside(&self, range: &KeyRange) -> bool {
+        self.ops().filter_map(|op| op.life()?.at()).any(|at| !range.contains(at))
+    }
+
+    /// The leases that must exist for each branch.
+    pub fn lease_uses(&self) -> LeaseUses {
+        [&self.write.ops[..], self.otherwise.as_deref().unwrap_or_default()].map(leases_needed)
+    }
+
+    /// [`Txn::lease_uses`] by the index of the partition of each home key. `None` if the map has a gap there.
+    pub fn cut_leases(&self, map: &PartitionMap) -> Option<BTreeMap<usize, LeaseUses>> {
+        let mut homes = BTreeMap::<_, LeaseUses>::new();
+        for (branch, leases) in self.lease_uses().into_iter().enumerate() {
+            for (id, at) in leases {
+                homes.entry(map.index_of(&at)?).or_default()[branch].insert((id, at));
+            }
+        }
+        Some(homes)
+    }
+}
+
+/// The leases of the keys that some operations leave behind, unless the operations grant them. As in a single partition, a
+/// put that a later operation replaces or deletes needs no lease.
+fn leases_needed(ops: &[Op<Bytes>]) -> BTreeSet<(LeaseId, Bytes)> {
+    let (mut needed, mut later_keys, mut later_ranges) = (BTreeSet::new(), BTreeSet::new(), Vec::<KeyRange>::new());
+    if ops.iter().all(|op| op.life().is_none()) {
+        return needed;
+    }
+    for op in ops.iter().rev() {
+        let stays = match op {
+            Op::Put { key, .. } | Op::PutFor { key, .. } | Op::Delete { key } => {
+                later_keys.insert(key) && !later_ranges.iter().any(|range| range.contains(key))
+            }
+            Op::DeleteRange { .. } => {
+                later_ranges.push(op.span());
+                false
+            }
+            Op::Append { .. } | Op::Grant { .. } | Op::End { .. } => true,
+        };
+        if let Some(Life::Lease { lease, at }) = op.life().filter(|_| stays) {
+            needed.insert((*lease, at.clone()));
+        }
+    }
+    for op in ops {
+        if let Op::Grant { lease, at, .. } = op {
+            needed.remove(&(*lease, at.clone()));
+        }
+    }
+    needed
 }
 
 impl PartitionMap {

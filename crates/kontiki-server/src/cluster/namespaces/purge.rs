@@ -1,4 +1,4 @@
-//! Deletes the keys of namespaces that are gone, in the partitions that this node leads.
+//! Deletes the keys, leases and deadlines of namespaces that are gone, in the partitions that this node leads.
 //!
 //! Nothing records that it is done: each new leader looks once. So a purge outlasts crashes, splits and merges, and also
 //! finds what a node with older rules has written meanwhile.
@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kontiki_raft::Group;
+use kontiki_types::lease::EndStep;
+use kontiki_types::limits::LEASE_CALL_MAX;
 use kontiki_types::pinned::{self, Change, Delete, Import, PinnedStep};
 use kontiki_types::read::{ReadData, Scan};
-use kontiki_types::{Bytes, CallError, KeyRange, Op, OpResult, Read, Write};
+use kontiki_types::{Bytes, CallError, KeyRange, Level, Op, OpResult, Read, Write};
 use tokio::time::sleep;
 
 use super::pinning;
@@ -42,7 +44,11 @@ pub(super) async fn run(this: &ThisNode, tick: Duration) {
 /// Returns whether nothing is left.
 async fn purge(this: &ThisNode, group: &Group, gone: &[KeyRange]) -> bool {
     for keys in gone {
-        if let Err(error) = delete(this, group, keys.clone()).await {
+        let purged = async {
+            delete(this, group, keys.clone()).await?;
+            drop_expiry_records(this, group, keys).await
+        };
+        if let Err(error) = purged.await {
             tracing::debug!(partition = %group.partition(), %error, "a namespace is not purged yet; it is tried again");
             return false;
         }
@@ -59,6 +65,32 @@ async fn delete(this: &ThisNode, group: &Group, mut left: KeyRange) -> Result<()
         let reply = group.write(Write { epoch: group.descriptor().epoch, request: None, conditions: Vec::new(), ops }).await?;
         let Some(OpResult::DeletedRange { resume: Some(next), .. }) = reply.results.into_iter().next() else { break };
         left.start = next;
+        sleep(PAGE_PAUSE).await;
+    }
+    Ok(())
+}
+
+/// Drops the leases and the deadlines of a range whose keys are deleted. They would otherwise take room from the other
+/// namespaces of the partition until their TTLs are over.
+async fn drop_expiry_records(this: &ThisNode, group: &Group, range: &KeyRange) -> Result<(), CallError> {
+    let mut unread = range.clone();
+    while group.reader().has_ends() {
+        let (reader, all, rest) = (group.reader().clone(), range.clone(), unread.clone());
+        let look = move || {
+            let leases: Vec<_> = reader.ends().lock().leases_in(&all).take(LEASE_CALL_MAX).collect();
+            reader.timed_keys(&rest).map(|keys| (leases, keys))
+        };
+        let (epoch, own) = (group.descriptor().epoch, group.descriptor().range.clone());
+        let (leases, keys) = this.blocking(look).await??;
+        if leases.is_empty() && keys.is_empty() {
+            break;
+        }
+        this.level().check(Level::HARDENING)?;
+        if !own.contains_range(range) {
+            return Err(CallError::unavailable("the partition was split meanwhile"));
+        }
+        unread.start = keys.last().map_or(unread.start, Bytes::clone);
+        group.end_step(epoch, EndStep::Purge { range: range.clone(), leases, keys }).await?;
         sleep(PAGE_PAUSE).await;
     }
     Ok(())

@@ -6,14 +6,16 @@ use std::collections::BTreeMap;
 use kontiki_placement::load::Periods;
 use kontiki_placement::namespaces::{is_busy, next_cut};
 use kontiki_raft::Group;
+use kontiki_storage::system::partitioning::delete_cut;
+use kontiki_types::limits::WRITE_OPS_MAX;
 use kontiki_types::namespace::NamespaceChange;
-use kontiki_types::{CallError, NamespaceId, PartitionId};
+use kontiki_types::{CallError, NamespaceId, PartitionId, key};
 use tokio::time::{Instant, sleep};
 
 use super::usage;
 use crate::cluster::access_change::change_namespace;
 use crate::cluster::reshape::Reshaper;
-use crate::cluster::system_write::leading;
+use crate::cluster::system_write::{self, leading};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 
@@ -32,6 +34,9 @@ pub(super) async fn run(this: &ThisNode, periods: Periods, cuts: bool) {
         if let Err(error) = expire(this).await {
             tracing::info!(%error, "a deleted namespace is not removed yet");
         }
+        if let Err(error) = forget_cuts(this, &system).await {
+            tracing::info!(%error, "the cuts of a deleted namespace are not removed yet");
+        }
         if cuts && let Err(error) = cut(this, &system, periods, &mut busy_since).await {
             tracing::info!(%error, "a namespace has no partitions of its own yet");
         }
@@ -49,6 +54,20 @@ async fn expire(this: &ThisNode) -> Result<(), CallError> {
         change_namespace(this, &Origin::EMBEDDED, &change, this.access().version()).await?;
     }
     Ok(())
+}
+
+/// Removes the records of manual cuts in namespaces that are gone. They would keep the empty partitions from merging.
+async fn forget_cuts(this: &ThisNode, system: &Group) -> Result<(), CallError> {
+    if this.access().policy().namespaces().gone().next().is_none() {
+        return Ok(());
+    }
+    let held = this.held(system).await?;
+    let ops: Vec<_> = {
+        let policy = this.access().policy();
+        let gone = held.partitioning.cuts.iter().filter(|cut| policy.namespaces().is_gone(key::namespace_of(cut)));
+        gone.take(WRITE_OPS_MAX).map(|cut| delete_cut(cut)).collect()
+    };
+    if ops.is_empty() { Ok(()) } else { system_write::write(system, Vec::new(), ops).await }
 }
 
 async fn cut(

@@ -120,6 +120,12 @@ impl MachineReader {
         Ok(self.ends().walk_timed(gate.as_ref(), from)?)
     }
 
+    /// The first keys of a range that have a deadline recorded, whether or not they still exist. Blocks.
+    pub fn timed_keys(&self, range: &KeyRange) -> Result<Vec<Bytes>, CallError> {
+        let gate = self.open()?;
+        Ok(Ends::timed_keys(gate.as_ref(), range)?)
+    }
+
     /// Reads a range, and checks before and after that it lies here and has its history since a version.
     fn read_kept<T>(
         &self,

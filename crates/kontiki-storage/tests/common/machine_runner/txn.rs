@@ -107,5 +107,6 @@ pub(super) fn show_step(reply: &StepReply) -> String {
             )
         }
         StepReply::Done => "done".to_owned(),
+        StepReply::VotedInPart(voted) => format!("voted in part: {:?}", voted.1),
     }
 }
