@@ -7,7 +7,7 @@ use std::sync::Arc;
 use kontiki_storage::engine::Engine as _;
 use kontiki_storage::machine::Machine;
 use kontiki_storage::schema;
-use kontiki_types::{Descriptor, PartitionId, PartitionMap};
+use kontiki_types::{Bytes, Descriptor, KeyRange, NamespaceId, PartitionId, PartitionMap, encoding, key};
 
 use crate::cluster::Cluster;
 use crate::host::Host;
@@ -67,6 +67,29 @@ fn at_rest(seen: &Seen, partition: PartitionId) -> bool {
 fn is_resolved(node: &NodeSeen, partition: PartitionId) -> bool {
     let (from, to) = schema::transactions(partition);
     node.engine.view().cursor(&from, &to).is_ok_and(|mut records| records.seek(&from).is_ok() && !records.valid())
+}
+
+/// Whether no replica holds a lease, a leased key or a deadline of some namespaces.
+pub(crate) fn are_purged(seen: &Seen, deleted: &[NamespaceId]) -> bool {
+    let has_any = |node: &NodeSeen, (from, to): (Vec<u8>, Vec<u8>), is_meant: &dyn Fn(&[u8], &[u8]) -> bool| {
+        let view = node.engine.view();
+        let Ok(mut records) = view.cursor(&from, &to) else { return true };
+        let mut is_read = records.seek(&from).is_ok();
+        while is_read && records.valid() && !is_meant(records.key(), records.value()) {
+            is_read = records.next().is_ok();
+        }
+        !is_read || records.valid()
+    };
+    let is_deleted_lease = |on_disk: &[u8], record: &[u8]| {
+        matches!(schema::Key::decode(on_disk), Ok(schema::Key::Lease { .. }))
+            && encoding::decode::<(Bytes, u64, u64)>(record).is_ok_and(|(at, ..)| deleted.contains(&key::namespace_of(&at)))
+    };
+    seen.replicas().all(|(node, group)| {
+        let mut of_keys =
+            deleted.iter().map(|id| KeyRange::namespace(*id)).flat_map(|keys| [schema::timed(&keys), schema::leased(&keys)]);
+        !has_any(node, schema::ends(group.partition), &is_deleted_lease)
+            && !of_keys.any(|records| has_any(node, records, &|_, _| true))
+    })
 }
 
 /// The state of every node and replica in words, to explain a run that did not converge.

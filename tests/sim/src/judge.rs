@@ -1,5 +1,6 @@
 //! Runs all judges on a history.
 
+use kontiki_checker::ends::Ends;
 use kontiki_checker::history::{Call, Operation, Transaction};
 use kontiki_checker::linear::{self, Budget, Verdict};
 use kontiki_checker::{age, cut, explain, serial, session, watch};
@@ -84,6 +85,7 @@ impl Judgement {
             (ledger.ends.check(), format!("keys of {} leases and timed puts seen to end", ledger.ends.lives.len())),
             (ledger.turns.check_lock(&ledger.ends.upsets), "holders of the lock".to_owned()),
             (ledger.turns.check_queue(), "jobs of the queue".to_owned()),
+            (check_tenants(ledger), format!("expired keys, holders and jobs in {} further namespaces", ledger.tenants.len())),
             (ledger.etcd.check(), "events told to watchers of etcd".to_owned()),
         ];
         for (verdict, what) in verdicts {
@@ -94,4 +96,14 @@ impl Judgement {
             }
         }
     }
+}
+
+/// Judges leases and recipes in the namespaces other than `default`, and returns how much was seen.
+fn check_tenants(ledger: &Ledger) -> Result<usize, String> {
+    let upsets = &ledger.ends.upsets;
+    let counts = ledger.tenants.iter().map(|(ends, turns)| {
+        let ends = Ends { upsets: upsets.clone(), ..ends.clone() };
+        Ok(ends.check()? + turns.check_lock(upsets)? + turns.check_queue()?)
+    });
+    counts.sum::<Result<usize, String>>().map_err(|why| format!("in a namespace: {why}"))
 }

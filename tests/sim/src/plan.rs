@@ -293,7 +293,13 @@ impl Plan {
     /// After the clients have stopped, everything must have come to rest within this time.
     pub fn converge_within_ms(&self) -> u64 {
         let replicas_move = self.reshapes() || self.kinds.iter().any(|kind| kind.changes_members());
-        if replicas_move { SETTLE_WITHIN_MS } else { CONVERGE_WITHIN_MS }
+        // A deleted namespace is purged after up to 15 s.
+        if replicas_move || self.has_tenants() { SETTLE_WITHIN_MS } else { CONVERGE_WITHIN_MS }
+    }
+
+    /// Whether leases or recipes also run in namespaces that are renamed and deleted.
+    pub fn has_tenants(&self) -> bool {
+        self.extras.contains(&Extra::Namespaces) && (self.extras.contains(&Extra::Ends) || self.extras.contains(&Extra::Recipes))
     }
 
     /// Whether hanging disks are the only faults, in a cluster that can do without one node.

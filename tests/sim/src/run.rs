@@ -7,7 +7,7 @@ use kontiki_checker::history::{Operation, Outcome};
 
 use crate::clock;
 use crate::cluster::Cluster;
-use crate::converge::{converged, situation};
+use crate::converge::{are_purged, converged, situation};
 use crate::faults::Faults;
 use crate::judge;
 use crate::plan::{AFTER_HEAL_MS, Plan, SERVE_WITHIN_MS, START_WITHIN_MS};
@@ -121,6 +121,12 @@ impl Run {
         self.until(STOP_WITHIN_MS, "every client's call ends", |run| run.shared.is_idle())?;
         self.shared.enter(Phase::Reading);
         self.until(READ_WITHIN_MS, "every key is read", |run| run.shared.is_read())?;
+        let deleted = self.shared.ledger().deleted.clone();
+        if !deleted.is_empty() {
+            self.until(plan.converge_within_ms(), "no replica holds a lease or a deadline of a deleted namespace", |run| {
+                run.cluster.steps().is_multiple_of(100) && are_purged(&Seen::look(&run.cluster), &deleted)
+            })?;
+        }
         self.until(plan.converge_within_ms(), "all replicas have applied the same, hold the same, and no lock is left", |run| {
             run.cluster.steps().is_multiple_of(100) && converged(&run.cluster, &Seen::look(&run.cluster))
         })

@@ -6,7 +6,7 @@
 //!           ── a Client   ── caller   session: calls of other callers must not help it
 //!           ── Clients    ── caller   heirs: aimed at each change of bounds, with old maps
 //!                               └── Shared: the history, the phase
-//!           ── callers of the seed's extras: watchers, ends, recipes, etcd ── Ledger; namespaces
+//!           ── callers of the seed's extras: watchers, ends, recipes, etcd ── Ledger; namespaces, tenants
 //!   node    ── its own Client ── caller   stale, watchers
 //!   operator ── hands leaderships over; at the heal writes to every partition; at the end reads every key
 //!            ── reshape  splits and merges
@@ -28,6 +28,7 @@ pub mod operator;
 mod recipes;
 mod reshape;
 pub(crate) mod stale;
+mod tenants;
 pub(crate) mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -324,6 +325,9 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
             Extra::Etcd => drop((running.spawn(etcd::write(caller())), running.spawn(etcd::watch(caller())))),
             Extra::Recipes => drop((running.spawn(recipes::contend(caller())), running.spawn_local(recipes::queue(caller())))),
         }
+    }
+    if at == 0 && shared.plan.has_tenants() {
+        running.spawn_local(tenants::run(Caller::new(&shared, client.clone())));
     }
     if at == 0 && shared.plan.reshapes() {
         running.spawn(heirs::run(Arc::clone(&shared)));

@@ -5,6 +5,7 @@
 //! | writes a timed key | may write it again, for the same time |
 //! | writes a lease with its keys at once | renews it by hand, up to the last moment |
 //! | writes a lease, then key by key | lets its client renew it |
+//! | writes a lease with its keys at once | never renews it, and goes on writing under it after it has expired |
 //!
 //! It may put one key again without an end. At last it ends the lease, or leaves it alone.
 
@@ -14,8 +15,8 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use kontiki_checker::ends::{Life, Mortal, Sight};
 use kontiki_client::{Client, Lease, ScanOptions, WriteBatch};
-use kontiki_types::lease::{LeaseId, LeaseRef};
-use kontiki_types::{Error, ErrorKind, NamespaceId, key, limits};
+use kontiki_types::lease::{self, LeaseId, LeaseRef};
+use kontiki_types::{Epoch, Error, ErrorKind, Op, Write, key, limits};
 use kontiki_workload::Caller as _;
 use tokio::time::sleep;
 
@@ -31,6 +32,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 const LOOK_WITHIN: Duration = Duration::from_millis(700);
 /// Between two looks of a holder at what its client knows of a lease.
 const DOUBT_EVERY_MS: u64 = 20;
+/// Writes that a holder makes after it has learned that its lease has expired.
+const WRITES_AFTER_EXPIRY: usize = 5;
 
 /// The prefixes of the keys that end: in two of the first partitions, so that leases have guests.
 pub(super) fn prefixes(shared: &Shared) -> Vec<String> {
@@ -60,7 +63,7 @@ pub(super) async fn witness(shared: Arc<Shared>, client: Client, prefix: String)
 pub(super) async fn run(mut caller: Caller) {
     while caller.turn().await {
         let ttl_ms = *caller.dice.pick(&[limits::TTL_MS_MIN, caller.shared.plan.ttl_ms, caller.shared.plan.ttl_ms]);
-        let (kind, at) = (caller.dice.below(3), new_key(&mut caller));
+        let (kind, at) = (caller.dice.below(4), new_key(&mut caller));
         let guests = if kind == 0 { 0 } else { caller.dice.below(3) };
         let keys: Vec<_> = [at.clone()].into_iter().chain((0..guests).map(|_| new_key(&mut caller))).collect();
         let life = Life {
@@ -74,6 +77,7 @@ pub(super) async fn run(mut caller: Caller) {
         let held = match kind {
             0 => holder.timed().await,
             1 => holder.by_hand().await,
+            2 => holder.past_expiry().await,
             _ => holder.by_client().await,
         };
         if let Err(error) = held {
@@ -166,14 +170,51 @@ impl Holder<'_> {
         self.may_free().await
     }
 
-    async fn by_hand(&mut self) -> Result<(), Error> {
+    /// Writes a lease with all its keys. The client does not renew it.
+    async fn grant(&mut self) -> Result<[LeaseRef; 1], Error> {
         let (client, at) = (self.caller.client.clone(), self.keys[0].clone());
         let lease = client.new_lease(at.clone(), self.ttl());
-        let name = [LeaseRef { id: lease.id(), at: key::internal(NamespaceId::DEFAULT, at.as_bytes()) }];
+        let name = [LeaseRef { id: lease.id(), at: key::internal(client.namespace_id(), at.as_bytes()) }];
         let batch = self.keys.iter().fold(WriteBatch::new(), |batch, key| batch.put_with(&lease, key.clone(), "leased"));
         drop(lease);
         self.touch(client.write(batch), |_| true).await?;
         self.note_written(&self.keys);
+        Ok(name)
+    }
+
+    async fn past_expiry(&mut self) -> Result<(), Error> {
+        let (client, name) = (self.caller.client.clone(), self.grant().await?);
+        let user = self.caller.dice.pick(&self.keys).clone();
+        let life = Box::new(lease::Life::Lease { lease: name[0].id, at: name[0].at.clone() });
+        let put = Op::PutFor { key: key::internal(client.namespace_id(), user.as_bytes()), value: "leased".into(), life };
+        let write = Write { epoch: Epoch::default(), request: None, conditions: Vec::new(), ops: vec![put] };
+        while client.renew_leases(&name, true).await? != [0] {
+            if !self.caller.turn().await {
+                return Ok(());
+            }
+            // The write holds the lease until it is resolved, which takes a while if its coordinator dies.
+            self.note_touched();
+            client
+                .commit(write.clone().into())
+                .await
+                .map(drop)
+                .or_else(|error| if error.kind() == ErrorKind::LeaseEnded { Ok(()) } else { Err(error) })?;
+        }
+        self.note(|life, now_us| life.ended_us = Some(now_us));
+        for _ in 0..WRITES_AFTER_EXPIRY {
+            match client.commit(write.clone().into()).await {
+                Ok(_) => self
+                    .caller
+                    .violated(format!("ends: {user} is written under the lease at {}, which has expired", self.keys[0])),
+                Err(error) if error.kind() == ErrorKind::LeaseEnded => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    async fn by_hand(&mut self) -> Result<(), Error> {
+        let (client, name) = (self.caller.client.clone(), self.grant().await?);
         self.may_free().await?;
         while self.caller.chance(2, 3) && self.linger().await {
             self.touch(client.renew_leases(&name, false), |ttls| ttls != &[0]).await?;

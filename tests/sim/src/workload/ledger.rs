@@ -15,6 +15,10 @@ pub struct Ledger {
     pub ends: Ends,
     /// The lock and the queue.
     pub turns: Turns,
+    /// The same two of each further namespace in which they have run, without the faults.
+    pub tenants: Vec<(Ends, Turns)>,
+    /// Those of these namespaces whose deletion was answered.
+    pub deleted: Vec<kontiki_types::NamespaceId>,
     /// The clients of etcd.
     pub etcd: super::etcd::judge::Seen,
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions, WriteBatch};
 use kontiki_recipes::{Held, Job, JobError, Lock, Queue};
-use kontiki_types::{Error, ErrorKind, Row};
+use kontiki_types::{Error, ErrorKind, NamespaceId, Row};
 use kontiki_workload::Caller as _;
 use tokio::time::sleep;
 
@@ -138,7 +138,12 @@ async fn work(shared: &Shared, client: &Client, pushing: impl Future<Output = ()
     tokio::select! {
         biased;
         () = drained => {}
-        ended = queue.work(2, run) => shared.violated(format!("queue: a worker ends with {ended:?}")),
+        ended = queue.work(2, run) => {
+            let is_deleted = client.namespace_id() != NamespaceId::DEFAULT && ended.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoNamespace);
+            if !is_deleted {
+                shared.violated(format!("queue: a worker ends with {ended:?}"));
+            }
+        }
     }
 }
 
