@@ -109,6 +109,15 @@ impl Job<'_> {
         // A restore from the increment would lack all that it leaves out.
         let asked = |manifest: &Manifest| manifest.only().map(|only| only.id);
         if let Some(base) = base.filter(|base| asked(&base.manifest) != asked(&manifest)) {
+            if let (Some(was), Some(now)) = (base.manifest.only(), manifest.only())
+                && now.is_called(&was.name)
+            {
+                let (dir, name, was, now) = (base.dir.display(), &was.name, was.id, now.id);
+                return Err(Failure::usage(format!(
+                    "the base {dir} is a backup of a former namespace {name} ({was}), and {now} has the name now; make a full \
+                     backup, without --base"
+                )));
+            }
             let held = base
                 .manifest
                 .only()

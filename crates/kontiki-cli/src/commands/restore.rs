@@ -111,7 +111,9 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
     let replaced = match existing.iter().find(|namespace| namespace.is_called(&name)) {
         Some(old) if asked.replace => Some(Replaced::check(client, old, !pinned.is_empty()).await?),
         Some(_) => {
-            let why = format!("the namespace {name} exists already; give --into a new name, or add --replace");
+            let why = format!(
+                "the namespace {name} exists already, and a restore overwrites nothing by default; give --into a new name, or add --replace"
+            );
             return Err(Failure::usage(why).into());
         }
         None => None,

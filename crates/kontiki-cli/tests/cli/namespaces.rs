@@ -224,7 +224,7 @@ async fn a_namespace_is_replaced_from_a_backup_and_refuses_what_was_held_of_the_
     assert_eq!(resumed.expect_err("refused").kind(), ErrorKind::HistoryChanged);
     fails(&server, &format!("-n orders watch --rows --after {mark}"), 2, "the mark is from the namespace ns2").await;
     fails(&server, &import, 5, "add --restart").await;
-    fails(&server, &format!("-n orders backup --to {dir}/next --base {dir}/base"), 2, "--base").await;
+    fails(&server, &format!("-n orders backup --to {dir}/next --base {dir}/base"), 2, "a former namespace sales (ns2)").await;
 
     ok(&server, "namespace undelete replaced-ns2").await;
     assert_eq!(rows(&server, "-n replaced-ns2").await, "bad=1 good=1 imported=1");
