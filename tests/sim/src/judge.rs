@@ -87,6 +87,7 @@ impl Judgement {
             (ledger.turns.check_queue(), "jobs of the queue".to_owned()),
             (check_tenants(ledger), format!("expired keys, holders and jobs in {} further namespaces", ledger.tenants.len())),
             (ledger.etcd.check(), "events told to watchers of etcd".to_owned()),
+            (Ok(ledger.backups), "backups compared with a scan".to_owned()),
         ];
         for (verdict, what) in verdicts {
             match verdict {

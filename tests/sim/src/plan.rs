@@ -41,11 +41,13 @@ pub enum Extra {
     Namespaces,
     /// Clients of etcd, at the front ends of all nodes.
     Etcd,
+    /// Full and incremental copies, as a backup reads them.
+    Backups,
 }
 
 impl Extra {
     /// All of them.
-    pub const ALL: [Self; 5] = [Self::Watchers, Self::Ends, Self::Recipes, Self::Namespaces, Self::Etcd];
+    pub const ALL: [Self; 6] = [Self::Watchers, Self::Ends, Self::Recipes, Self::Namespaces, Self::Etcd, Self::Backups];
 
     /// Its name, on the command line and in stories.
     pub fn name(self) -> &'static str {
@@ -55,6 +57,7 @@ impl Extra {
             Self::Recipes => "recipes",
             Self::Namespaces => "namespaces",
             Self::Etcd => "etcd",
+            Self::Backups => "backups",
         }
     }
 }
@@ -212,13 +215,14 @@ impl Plan {
         plan
     }
 
-    /// Half of the seeds have extras on keys, a third namespaces, a fifth etcd. Those with leases may get the faults that aim at them.
+    /// Half of the seeds have extras on keys, a third namespaces, a fifth etcd, a quarter backups. Those with leases may get the faults that aim at them.
     fn draw_extras(&mut self, cuts: &Cuts, kinds: &mut BTreeSet<Kind>) {
         let mut dice = Dice::of(self.seed, "extras");
         let on_keys = [Extra::Watchers, Extra::Ends, Extra::Recipes];
         let (has_any, first) = (dice.chance(1, 2), *dice.pick(&on_keys));
         let own = on_keys.into_iter().filter(|extra| has_any && (dice.chance(1, 3) || *extra == first));
         let own = own.chain(Dice::of(self.seed, "namespaces").chance(1, 3).then_some(Extra::Namespaces));
+        let own = own.chain(Dice::of(self.seed, "backups").chance(1, 4).then_some(Extra::Backups));
         let own = own.chain(Dice::of(self.seed, "etcd").chance(1, 5).then_some(Extra::Etcd)).collect();
         self.extras = cuts.extras.clone().unwrap_or(own);
         let mut dice = Dice::of(self.seed, "leases");
@@ -328,7 +332,7 @@ impl Plan {
             Extra::Watchers => vec!["w/", "w/1", "w/2"],
             Extra::Ends => vec!["t/", "t/1", "t/1"],
             Extra::Recipes => vec!["k/", "q/.queue/jobs/", "q/.queue/jobs/32/"],
-            Extra::Namespaces | Extra::Etcd => vec![],
+            Extra::Namespaces | Extra::Etcd | Extra::Backups => vec![],
         };
         numbered
             .chain(others)

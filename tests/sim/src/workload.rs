@@ -6,7 +6,7 @@
 //!           ── a Client   ── caller   session: calls of other callers must not help it
 //!           ── Clients    ── caller   heirs: aimed at each change of bounds, with old maps
 //!                               └── Shared: the history, the phase
-//!           ── callers of the seed's extras: watchers, ends, recipes, etcd ── Ledger; namespaces, tenants
+//!           ── callers of the seed's extras: watchers, ends, recipes, etcd ── Ledger; namespaces, tenants, backups
 //!   node    ── its own Client ── caller   stale, watchers
 //!   operator ── hands leaderships over; at the heal writes to every partition; at the end reads every key
 //!            ── reshape  splits and merges
@@ -18,6 +18,7 @@
 //! (sets: each element is a key).
 
 mod access;
+mod backups;
 mod ends;
 pub(crate) mod etcd;
 mod heirs;
@@ -320,6 +321,7 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
                 drop((running.spawn(watchers::write(caller())), running.spawn(watchers::run(caller()))))
             }
             Extra::Watchers => drop(running.spawn(watchers::run(caller()))),
+            Extra::Backups => drop((number == 0).then(|| running.spawn(backups::run(caller())))),
             Extra::Ends => drop(running.spawn(ends::run(caller()))),
             Extra::Namespaces => drop(running.spawn(namespaces::run(caller()))),
             Extra::Etcd => drop((running.spawn(etcd::write(caller())), running.spawn(etcd::watch(caller())))),

@@ -21,6 +21,8 @@ pub struct Ledger {
     pub deleted: Vec<kontiki_types::NamespaceId>,
     /// The clients of etcd.
     pub etcd: super::etcd::judge::Seen,
+    /// How many backups were compared with a scan.
+    pub backups: usize,
 }
 
 /// A key or a value as the judges take it.

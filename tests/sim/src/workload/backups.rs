@@ -1,0 +1,125 @@
+//! Reads full copies and increments of the default namespace as `kontiki backup` does: it moves the clocks to the present,
+//! chooses one version, scans at it or reads the changes since its base, and resumes after an error. After each backup,
+//! the copy must equal a scan at that version.
+
+use std::collections::BTreeMap;
+
+use futures::TryStreamExt as _;
+use kontiki_client::{ChangesOptions, ScanOptions};
+use kontiki_types::{Bytes, Error, ErrorKind, Level, ReadLevel, Row, Version};
+use kontiki_workload::Caller as _;
+
+use super::Caller;
+use crate::clock;
+use crate::faults::Kind;
+
+/// Bytes of a page: never the limit that ends one.
+const PAGE_BYTES: u32 = 64 * 1024;
+
+/// The version of a backup.
+#[derive(Clone, Copy)]
+struct Point {
+    version: Version,
+    /// When it was asked for, if the clocks were moved to that time: it is kept for the retention from then on.
+    asked_us: Option<u64>,
+}
+
+/// What a chain of backups restores to.
+#[derive(Default)]
+struct Chain {
+    rows: BTreeMap<Bytes, Row>,
+    newest: Option<Point>,
+}
+
+/// Makes backups until the clients stop.
+pub(super) async fn run(mut caller: Caller) {
+    let mut chain = Chain::default();
+    while caller.turn().await {
+        if caller.chance(1, 8) {
+            chain = Chain::default();
+        }
+        let Ok(point) = choose_version(&caller).await else {
+            caller.breathe().await;
+            continue;
+        };
+        // The oldest version that this backup needs.
+        let oldest = chain.newest.unwrap_or(point);
+        match back_up(&mut caller, &mut chain, point).await {
+            Ok(()) => continue,
+            Err(error) if is_transient(&error) => {}
+            Err(error) if error.kind() == ErrorKind::Version && may_be_collected(&caller, oldest) => {}
+            Err(error) => caller.violated(format!("backups: one from {} to {} fails: {error}", oldest.version, point.version)),
+        }
+        chain = Chain::default();
+    }
+}
+
+async fn choose_version(caller: &Caller) -> Result<Point, Error> {
+    let (client, mut asked_us) = (&caller.client, None);
+    if client.map().level >= Level::ACCESS {
+        let before_us = clock::now_us();
+        let now = Version::from_ms(client.users().await?.now_ms);
+        asked_us = client.advance_clock("", now).await.is_ok().then_some(before_us);
+    }
+    Ok(Point { version: client.snapshot_version().await?, asked_us })
+}
+
+fn is_transient(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Ambiguous)
+}
+
+fn may_be_collected(caller: &Caller, point: Point) -> bool {
+    let plan = &caller.shared.plan;
+    // Clocks count whole milliseconds, and advance in steps of the simulation.
+    let is_old = |asked_us: u64| (clock::now_us() - asked_us) / 1000 + 10 >= plan.history.retention_ms;
+    point.asked_us.is_none_or(is_old) || plan.kinds.contains(&Kind::ClockJump) || plan.kinds.contains(&Kind::ClockDrift)
+}
+
+/// Brings the chain to a version, and compares it with a scan.
+async fn back_up(caller: &mut Caller, chain: &mut Chain, point: Point) -> Result<(), Error> {
+    let (mut from, at) = (Bytes::new(), point.version);
+    while let Err(error) = copy(caller, chain, &mut from, at).await {
+        if !is_transient(&error) || !caller.turn().await {
+            return Err(error);
+        }
+    }
+    let base = chain.newest.replace(point).map(|base| base.version);
+    let rows: Vec<Row> = match caller.client.scan(ScanOptions::all().level(ReadLevel::Snapshot(at))).try_collect().await {
+        Err(error) if is_transient(&error) => return Ok(()),
+        rows => rows?,
+    };
+    let held: BTreeMap<Bytes, Row> = rows.into_iter().map(|row| (row.key.clone(), row)).collect();
+    if let Some(key) = held.keys().chain(chain.rows.keys()).find(|key| held.get(*key) != chain.rows.get(*key)) {
+        let (copied, held) = (chain.rows.get(key), held.get(key));
+        caller.violated(format!("backups: the one of {at} after {base:?} has {copied:?}, and a scan at that version {held:?}"));
+        *chain = Chain::default();
+    }
+    caller.shared.ledger().backups += 1;
+    Ok(())
+}
+
+/// Adds the pages from a key on to the chain. `from` follows them, so that the next call resumes there.
+async fn copy(caller: &mut Caller, chain: &mut Chain, from: &mut Bytes, at: Version) -> Result<(), Error> {
+    let rows_max = *caller.dice.pick(&[3, 50, 1000]);
+    let Some(base) = chain.newest else {
+        let options = ScanOptions::range(from.clone(), "").level(ReadLevel::Snapshot(at)).page(rows_max, PAGE_BYTES);
+        let mut pages = caller.client.scan_pages(options);
+        while let Some(page) = pages.try_next().await? {
+            chain.rows.extend(page.rows.into_iter().map(|row| (row.key.clone(), row)));
+            *from = page.resume.unwrap_or_default();
+        }
+        return Ok(());
+    };
+    let options = ChangesOptions::after(base.version).at(at).range(from.clone(), "").page(rows_max, PAGE_BYTES);
+    let mut pages = caller.client.changes(options);
+    while let Some(page) = pages.try_next().await? {
+        for change in page.changes {
+            match change.value {
+                Some(value) => chain.rows.insert(change.key.clone(), Row { key: change.key, value, version: change.version }),
+                None => chain.rows.remove(&change.key),
+            };
+        }
+        *from = page.resume.unwrap_or_default();
+    }
+    Ok(())
+}
