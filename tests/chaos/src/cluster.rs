@@ -10,15 +10,18 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use kontiki_client::{Client, ClientOptions, Dial, Io};
+use hyper_util::rt::TokioIo;
+use kontiki_client::{Client, ClientOptions, Credentials, Dial, Io};
 use kontiki_tests::ports::free_port;
 use kontiki_tests::progress;
 use tokio::net::TcpSocket;
+use tonic::transport::{Channel, Endpoint};
 
+use crate::dice::Dice;
 use crate::disk::Disk;
 use crate::links::Links;
 use crate::machine::{Machine, plug_in};
@@ -29,6 +32,7 @@ use crate::wire::Wire;
 /// The ports of a node that has a machine of its own.
 const PORT: u16 = 7600;
 const HTTP_PORT: u16 = 7680;
+const ETCD_PORT: u16 = 2379;
 
 /// What a cluster is made of.
 #[derive(Clone, Debug)]
@@ -47,6 +51,8 @@ pub struct Shape {
     pub on_wire: bool,
     /// For what the links lose.
     pub seed: u64,
+    /// Whether the nodes serve clients of etcd.
+    pub serves_etcd: bool,
     /// What each node is started with beside that.
     pub args: Vec<String>,
 }
@@ -107,13 +113,25 @@ impl Cluster {
         let host = address.to_string();
         let Some(wire) = &self.wire else {
             let (port, http_port) = (free_port(), free_port());
+            let etcd_port = self.shape.serves_etcd.then(free_port);
             let proxy = Proxy::open(&self.links, address, port).map_err(|error| format!("a proxy at {host}:{port}: {error}"))?;
             let here = Ipv4Addr::LOCALHOST.to_string();
             let machine = Machine::on_loopback()?;
-            return Ok(Place { number, host, serves_at: here, port, http_port, machine, proxy: Some(proxy), disk });
+            return Ok(Place { number, host, serves_at: here, port, http_port, etcd_port, machine, proxy: Some(proxy), disk });
         };
         let machine = Machine::on_wire(wire, address)?;
-        Ok(Place { number, serves_at: host.clone(), host, port: PORT, http_port: HTTP_PORT, machine, proxy: None, disk })
+        let etcd_port = self.shape.serves_etcd.then_some(ETCD_PORT);
+        Ok(Place {
+            number,
+            serves_at: host.clone(),
+            host,
+            port: PORT,
+            http_port: HTTP_PORT,
+            etcd_port,
+            machine,
+            proxy: None,
+            disk,
+        })
     }
 
     /// Starts one more node, which joins by the others; does not wait until it is ready. Returns its number.
@@ -183,6 +201,35 @@ impl Cluster {
         let options = ClientOptions { secret: self.common.secret.clone(), ..options };
         let addrs = self.addrs();
         async move { Client::connect_by(Arc::new(from), addrs, options).await.map_err(|error| format!("no client: {error}")) }
+    }
+
+    /// A connection from a machine of clients to the etcd port of any node. It is made with the first call.
+    ///
+    /// # Errors
+    /// If that node does not serve clients of etcd.
+    pub fn etcd(&self, machine: u64, dice: &mut Dice) -> Result<Channel, String> {
+        let nodes: Vec<&Node> = self.nodes.values().collect();
+        let addr = dice.pick(&nodes).etcd.clone().ok_or("the nodes do not serve clients of etcd")?;
+        let from = DialFrom(self.client_address(machine));
+        let credentials = self.common.secret.clone().map(|secret| Credentials { secret: Some(secret), ..Credentials::default() });
+        let guard = credentials.map(|credentials| from.guard(credentials)).transpose().map_err(|error| error.to_string())?;
+        Ok(Endpoint::from_static("http://node").connect_with_connector_lazy(tower::service_fn(move |_| {
+            let (addr, guard) = (addr.clone(), guard.clone());
+            async move {
+                let io = from.dial(addr.clone()).await?;
+                Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io }))
+            }
+        })))
+    }
+
+    /// What all its nodes have in common.
+    pub fn common(&self) -> &Common {
+        &self.common
+    }
+
+    /// Where its disks lie; removed after the run.
+    pub fn folder(&self) -> &Path {
+        &self.shape.folder
     }
 
     /// The leader of each partition, as numbers of nodes.

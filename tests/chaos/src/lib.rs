@@ -10,7 +10,7 @@
 //!   nemesis      draw: from a seed to faults ── act, operator: begin and end them
 //!   reshaper     splits and merges partitions, beside all faults
 //!   workload     callers with the public client ── record ── history
-//!   witness      watchers, holders of leases and of a lock, which judge as they go
+//!   witness      watchers, holders of leases and of a lock, tenants, clients of etcd and a backup job, which judge as they go
 //!   judge        the checkers of kontiki-checker, and counts of lost, doubled and stale answers
 //!   report       one HTML file; history.jsonl, history.edn, run.json and the nodes' logs beside it
 //! ```

@@ -39,6 +39,8 @@ pub struct Node {
     pub addr: String,
     /// Where it serves HTTP.
     pub http: String,
+    /// Where it serves clients of etcd, if it does.
+    pub etcd: Option<String>,
     args: Vec<String>,
     /// Which cluster it belongs to.
     belongs: Vec<String>,
@@ -77,6 +79,8 @@ pub struct Place {
     pub port: u16,
     /// Port of HTTP.
     pub http_port: u16,
+    /// Port for clients of etcd, if it serves them. No proxy stands before it.
+    pub etcd_port: Option<u16>,
     /// The machine.
     pub machine: Machine,
     /// What stands before it, if it has no network of its own.
@@ -91,18 +95,20 @@ impl Node {
     /// # Errors
     /// If the file with its simulated faults cannot be written.
     pub fn new(place: Place, belongs: Vec<String>, common: &Common) -> Result<Self, String> {
-        let Place { number, host, serves_at, port, http_port, machine, proxy, disk } = place;
+        let Place { number, host, serves_at, port, http_port, etcd_port, machine, proxy, disk } = place;
         let (addr, listen, http) = (format!("{host}:{port}"), format!("{serves_at}:{port}"), format!("{serves_at}:{http_port}"));
         let data = disk.data().to_string_lossy().into_owned();
         let own = ["server", "--data", &data, "--listen", &listen, "--advertise", &addr, "--http", &http].map(str::to_owned);
         let told = Told::create(disk.folder().with_extension("told")).map_err(|error| error.to_string())?;
-        let args = own.to_vec();
+        let etcd = etcd_port.map(|port| format!("{serves_at}:{port}"));
+        let args = own.into_iter().chain(etcd.iter().flat_map(|addr| ["--etcd".to_owned(), addr.clone()])).collect();
         let (common, suffering) = (common.clone(), Suffering::default());
         Ok(Self {
             number,
             host,
             addr,
             http,
+            etcd,
             args,
             belongs,
             common,
@@ -281,7 +287,7 @@ mod tests {
         let machine = Machine::on_loopback().expect("a thread");
         let disk = Disk::plain(folder.path().join("disk")).expect("a folder");
         let (host, serves_at) = ("127.0.0.1".to_owned(), "127.0.0.1".to_owned());
-        let place = Place { number: 7, host, serves_at, port: 1, http_port: 2, machine, proxy: None, disk };
+        let place = Place { number: 7, host, serves_at, port: 1, http_port: 2, etcd_port: None, machine, proxy: None, disk };
         let mut node = Node::new(place, Vec::new(), &common).expect("made");
         let ends = |node: &mut Node| {
             while node.is_running() {

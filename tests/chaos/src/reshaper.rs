@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use kontiki_client::Client;
-use kontiki_types::{Bytes, Error, PartitionMap, key};
+use kontiki_types::{Bytes, Error, NamespaceId, PartitionMap, key};
 use tokio::time::{Instant, sleep};
 
 use crate::dice::Dice;
@@ -91,8 +91,11 @@ impl Reshaper {
     }
 }
 
-/// The user keys at which partitions begin.
+/// The user keys at which the partitions of the default namespace begin.
 fn cuts(map: &PartitionMap) -> Vec<Bytes> {
     let starts = map.partitions.iter().filter_map(|partition| key::split_internal(&partition.range.start));
-    starts.filter(|(_, user)| !user.is_empty()).map(|(_, user)| Bytes::copy_from_slice(user)).collect()
+    starts
+        .filter(|(id, user)| *id == NamespaceId::DEFAULT && !user.is_empty())
+        .map(|(_, user)| Bytes::copy_from_slice(user))
+        .collect()
 }

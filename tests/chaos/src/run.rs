@@ -30,7 +30,7 @@ use crate::record::Record;
 use crate::report;
 use crate::reshaper::Reshaper;
 use crate::witness::{Testimony, Witnesses};
-use crate::workload::{Clients, Load, read_everything};
+use crate::workload::{self, Clients, Load, read_everything};
 
 /// Clients work for this long before the first fault.
 const WARM_UP: Duration = Duration::from_millis(1500);
@@ -168,6 +168,7 @@ pub async fn run(
         folder: folder.to_path_buf(),
         on_wire: means.wire,
         seed: order.seed,
+        serves_etcd: order.load.kinds.contains(&workload::Kind::Etcd),
         args: Vec::new(),
     };
     let cluster = Cluster::start(shape, common)?;
@@ -180,7 +181,7 @@ pub async fn run(
     }
     let record = Record::begin_now();
     let clients = Clients::start(&*operator.cluster().await, &order.load, order.seed, &record).await?;
-    let witnesses = Witnesses::start(&*operator.cluster().await, &order.load, order.seed, &record).await?;
+    let witnesses = Witnesses::start(&operator, &order.load, order.seed, &record).await?;
     tell(format!("{} nodes serve; {} callers begin", order.nodes, order.load.callers));
     sleep(WARM_UP).await;
     let running = Running {

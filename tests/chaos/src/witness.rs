@@ -1,18 +1,24 @@
-//! Witnesses: clients of watches, leases and locks. What they see does not fit a history of calls, so each judges as it
+//! Witnesses: clients of watches, leases, locks, namespaces, etcd and backups. What they see does not fit a history of calls, so each judges as it
 //! goes, and leaves a testimony. They run beside the callers, from the same machines.
 //!
 //! ```text
 //!   watchers ── copy   follow every key; compared with scans, and with the puts that were acknowledged
 //!   ends               keys under leases, and timed keys: never gone early, all gone in the end
 //!   locks              holders that stand still; guarded writes never go back to an earlier holder
+//!   namespaces         tenants whose namespaces come and go, and hold only their own writes
+//!   etcd               a counter that is swapped, read and watched through etcd's API
+//!   backups            the real backup and restore; the result is compared with the cluster at that version
 //! ```
 //!
 //! **Invariant:** while faults last, no witness takes lateness for a wrong. When it is asked to stop, everything is
 //! repaired, and it finishes at least one turn.
 
+mod backups;
 mod copy;
 mod ends;
+mod etcd;
 mod locks;
+mod namespaces;
 mod watchers;
 
 use std::collections::BTreeMap;
@@ -25,8 +31,8 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use crate::cluster::Cluster;
 use crate::dice::Dice;
+use crate::operator::Operator;
 use crate::record::Record;
 use crate::workload::{Kind, Load, options};
 
@@ -96,7 +102,8 @@ impl Witnesses {
     ///
     /// # Errors
     /// If a client cannot connect.
-    pub async fn start(cluster: &Cluster, load: &Load, seed: u64, record: &Record) -> Result<Self, String> {
+    pub async fn start(operator: &Operator, load: &Load, seed: u64, record: &Record) -> Result<Self, String> {
+        let (cluster, swaps) = (operator.cluster().await, etcd::Acknowledged::default());
         let (machines, mut groups) = (cluster.client_addresses().len() as u64, Vec::new());
         for kind in &load.kinds {
             let (promise, counted, awaited) = match kind {
@@ -105,6 +112,9 @@ impl Witnesses {
                     (ends::PROMISE, ends::COUNTED, "a key that is to end is still there, or cannot be written or read")
                 }
                 Kind::Lock => (locks::PROMISE, locks::COUNTED, "a candidate has not got the lock, or cannot write under it"),
+                Kind::Namespace => (namespaces::PROMISE, namespaces::COUNTED, "a namespace cannot be changed or read"),
+                Kind::Etcd => (etcd::PROMISE, etcd::COUNTED, "a client of etcd cannot write, or its watch lacks events"),
+                Kind::Backup => (backups::PROMISE, backups::COUNTED, "a backup has not been made and restored"),
                 _ => continue,
             };
             if groups.iter().any(|group: &Group| group.promise == promise) {
@@ -113,12 +123,16 @@ impl Witnesses {
             let (stopping, counts, wrongs) = Default::default();
             let case = Arc::new(Case { record: record.clone(), letters: load.letters(), stopping, counts, wrongs });
             let mut running = JoinSet::new();
-            for number in 0..EACH {
+            for number in 0..if *kind == Kind::Backup { 1 } else { EACH } {
                 let (case, mut dice) = (Arc::clone(&case), Dice::of(seed, &format!("{} {number}", kind.name())));
-                let client = cluster.client(1 + number % machines, options(dice.below(u64::MAX)));
+                let machine = 1 + number % machines;
+                let client = cluster.client(machine, options(dice.below(u64::MAX)));
                 match kind {
                     Kind::Watch => running.spawn(watchers::follow(case, client.await?, number, dice)),
                     Kind::Lease => running.spawn(ends::hold(case, client.await?, number, dice)),
+                    Kind::Namespace => running.spawn(namespaces::rent(case, client.await?, number, dice)),
+                    Kind::Etcd => running.spawn(etcd::call(case, operator.clone(), (number, machine), swaps.clone(), dice)),
+                    Kind::Backup => running.spawn(backups::make(case, client.await?, operator.clone(), dice)),
                     _ => running.spawn(locks::contend(case, client, number, dice).await?),
                 };
             }

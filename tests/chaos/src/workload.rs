@@ -73,9 +73,20 @@ pub enum Kind {
     Lease,
     /// Three candidates for a lock, beside the callers, that are paused: no guarded write of an earlier holder
     Lock,
+    /// Three tenants, beside the callers, whose namespaces come and go: each holds its own writes and no others
+    Namespace,
+    /// Three clients of etcd, beside the callers: compare-and-swap loses no update, and a watch misses none
+    Etcd,
+    /// Full and incremental backups, beside the callers: each restores to what the cluster held at its version
+    Backup,
 }
 
 impl Kind {
+    /// Whether it is made of witnesses, and not of callers.
+    fn is_witness(self) -> bool {
+        matches!(self, Self::Watch | Self::Lease | Self::Lock | Self::Namespace | Self::Etcd | Self::Backup)
+    }
+
     /// Its name on the command line.
     pub fn name(self) -> String {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
@@ -159,8 +170,7 @@ impl Clients {
         let machines = cluster.client_addresses().len() as u64;
         let mut running = JoinSet::new();
         // Witnesses are no callers. If only they are asked for, registers give them something to see.
-        let mut kinds: Vec<_> =
-            load.kinds.iter().copied().filter(|kind| !matches!(kind, Kind::Watch | Kind::Lease | Kind::Lock)).collect();
+        let mut kinds: Vec<_> = load.kinds.iter().copied().filter(|kind| !kind.is_witness()).collect();
         kinds.extend(kinds.is_empty().then_some(Kind::Register));
         for number in 0..load.callers {
             let kind = kinds[(number as usize) % kinds.len()];
@@ -176,7 +186,7 @@ impl Clients {
                 Kind::Scan => running.spawn(loops::scans(caller)),
                 Kind::Txn => running.spawn(txn::run(caller)),
                 Kind::Session => running.spawn(session::run(caller)),
-                Kind::Watch | Kind::Lease | Kind::Lock => continue,
+                Kind::Watch | Kind::Lease | Kind::Lock | Kind::Namespace | Kind::Etcd | Kind::Backup => continue,
             };
         }
         Ok(Self { scene, running })

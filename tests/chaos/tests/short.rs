@@ -73,7 +73,16 @@ fn a_short_run_finds_nothing_wrong_and_leaves_a_report() {
     assert!(read("history.edn").lines().count() > calls);
     assert!(read("run.json").contains("\"windows\": [\n"), "faults were made");
     assert!(page.contains("the operator made") && !page.contains("made 1 splits"), "bounds were changed under faults: {out}");
-    for counted in ["scans compared with a copy", "acknowledged puts looked for", "keys seen to end", "guarded writes"] {
+    for counted in [
+        "scans compared with a copy",
+        "acknowledged puts looked for",
+        "keys seen to end",
+        "guarded writes",
+        "scans of a namespace",
+        "events of its counter",
+        "incremental backups restored",
+        "restored rows compared",
+    ] {
         let is_none = [' ', '>'].iter().any(|before| page.contains(&format!("{before}0 {counted}")));
         assert!(page.contains(counted) && !is_none, "no {counted}: {out}");
     }

@@ -31,7 +31,16 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kontiki-etcd", &["kontiki-client", "kontiki-types"]),
     (
         "kontiki-chaos",
-        &["kontiki-checker", "kontiki-client", "kontiki-recipes", "kontiki-tests", "kontiki-types", "kontiki-workload"],
+        &[
+            "kontiki",
+            "kontiki-checker",
+            "kontiki-client",
+            "kontiki-etcd",
+            "kontiki-recipes",
+            "kontiki-tests",
+            "kontiki-types",
+            "kontiki-workload",
+        ],
     ),
     ("kontiki-checker", &[]),
     ("kontiki-testing", &["kontiki-tls", "kontiki-server", "kontiki-client", "kontiki-raft", "kontiki-storage", "kontiki-types"]),

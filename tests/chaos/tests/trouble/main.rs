@@ -26,7 +26,17 @@ const ASK_EVERY: Duration = Duration::from_millis(20);
 fn shape(folder: &Path) -> Shape {
     let cuts = ["b", "c"].map(str::to_owned).to_vec();
     let (disk_mib, args) = (None, Vec::new());
-    Shape { nodes: 3, client_machines: 1, cuts, disk_mib, folder: folder.to_owned(), on_wire: false, seed: 1, args }
+    Shape {
+        nodes: 3,
+        client_machines: 1,
+        cuts,
+        disk_mib,
+        folder: folder.to_owned(),
+        on_wire: false,
+        seed: 1,
+        serves_etcd: false,
+        args,
+    }
 }
 
 fn start(shape: Shape) -> Result<Cluster, String> {

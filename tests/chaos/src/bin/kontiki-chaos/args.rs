@@ -59,7 +59,7 @@ pub struct ClusterArgs {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "register,counter,exact,set,scan,session,txn,watch,lease,lock",
+        default_value = "register,counter,exact,set,scan,session,txn,watch,lease,lock,namespace,etcd,backup",
         value_name = "KIND"
     )]
     pub workload: Vec<workload::Kind>,
