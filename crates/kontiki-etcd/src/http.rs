@@ -17,7 +17,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
-use kontiki_client::Io;
+use kontiki_client::{Io, KeepAlive, Monitored};
 use tonic::body::Body;
 
 use self::authority::AnyAuthority;
@@ -63,13 +63,14 @@ pub(crate) async fn serve(io: impl Io, current: Arc<Current>, caller: Arc<dyn Ca
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(PING_EVERY)
-        .keep_alive_timeout(PING_WITHIN)
+        .keep_alive_timeout(KeepAlive::LIBRARY_TIMEOUT)
         .max_concurrent_streams(STREAMS_MAX)
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     let (stopping, connection) = (current.stopping.clone(), Connection { current, caller });
     let service = service_fn(move |request| connection.clone().answer(request));
+    let io = Monitored::server_without_reports(Box::new(io), KeepAlive::new(PING_EVERY, PING_WITHIN));
     let mut serving = pin!(builder.serve_connection(TokioIo::new(AnyAuthority::new(io)), service));
     let ended = match stopping.run_until_cancelled(serving.as_mut()).await {
         Some(ended) => ended,

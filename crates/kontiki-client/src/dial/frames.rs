@@ -3,8 +3,8 @@
 
 /// The length of a frame header.
 pub(super) const HEADER_BYTES: usize = 9;
-/// The length of the preface that a client sends before its first frame.
-pub(super) const PREFACE_BYTES: usize = 24;
+/// What a client sends before its first frame.
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The frame types that carry a header block: HEADERS, PUSH_PROMISE and CONTINUATION.
 const HEADER_BLOCK_TYPES: [u8; 3] = [0x1, 0x5, 0x9];
@@ -63,10 +63,10 @@ mod tests {
         let frame = |kind: u8, flags: u8, length: u16| {
             [&[0][..], &length.to_be_bytes(), &[kind, flags, 0, 0, 0, 1], &vec![6; length.into()]].concat()
         };
-        let parts = [vec![6; PREFACE_BYTES], frame(4, 0, 0), frame(1, 0, 5), frame(9, END_HEADERS, 2), frame(0, 1, 300)];
+        let parts = [PREFACE.to_vec(), frame(4, 0, 0), frame(1, 0, 5), frame(9, END_HEADERS, 2), frame(0, 1, 300)];
         let end_of = |part: usize| parts[..=part].concat().len();
         for piece in [1, 2, 7, 9, 10, 1000] {
-            let (mut frames, mut found, mut position) = (Frames::after(PREFACE_BYTES), Vec::new(), 0);
+            let (mut frames, mut found, mut position) = (Frames::after(PREFACE.len()), Vec::new(), 0);
             for bytes in parts.concat().chunks(piece) {
                 frames.advance(bytes, |kind, flags| found.push((kind, flags)));
                 position += bytes.len();

@@ -26,7 +26,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use super::activity::Activity;
-use super::frames::{Frames, HEADER_BYTES, PREFACE_BYTES};
+use super::frames::{Frames, HEADER_BYTES, PREFACE};
 
 /// The longest time between two ticks.
 const TICK_MAX: Duration = Duration::from_millis(250);
@@ -69,6 +69,9 @@ pub struct Monitored {
     activity: Arc<Activity>,
     keep_alive: KeepAlive,
     ticks: Interval,
+    /// The part of the preface that is still to arrive. Until it has, the peer may speak another protocol.
+    awaited_preface: &'static [u8],
+    is_other_protocol: bool,
     incoming: Frames,
     outgoing: Frames,
     tick: Tick,
@@ -99,16 +102,25 @@ struct Tick {
 impl Monitored {
     /// Monitors the end that has dialled.
     pub fn client(io: Box<dyn Io>, activity: Arc<Activity>, keep_alive: KeepAlive) -> Self {
-        Self { outgoing: Frames::after(PREFACE_BYTES), ..Self::new(io, activity, keep_alive) }
+        Self { outgoing: Frames::after(PREFACE.len()), ..Self::new(io, activity, keep_alive, TICK_MAX) }
     }
 
-    /// Monitors the end that has accepted.
+    /// Monitors the end that has accepted. A connection that turns out not to be HTTP/2 is left alone.
     pub fn server(io: Box<dyn Io>, activity: Arc<Activity>, keep_alive: KeepAlive) -> Self {
-        Self { incoming: Frames::after(PREFACE_BYTES), ..Self::new(io, activity, keep_alive) }
+        Self::new(io, activity, keep_alive, TICK_MAX).accepting()
     }
 
-    fn new(io: Box<dyn Io>, activity: Arc<Activity>, keep_alive: KeepAlive) -> Self {
-        let period = (keep_alive.timeout / 4).clamp(Duration::from_millis(1), TICK_MAX);
+    /// As [`Monitored::server`], for clients that never get reports. It wakes far less often.
+    pub fn server_without_reports(io: Box<dyn Io>, keep_alive: KeepAlive) -> Self {
+        Self::new(io, Arc::default(), keep_alive, Duration::MAX).accepting()
+    }
+
+    fn accepting(self) -> Self {
+        Self { incoming: Frames::after(PREFACE.len()), awaited_preface: PREFACE, ..self }
+    }
+
+    fn new(io: Box<dyn Io>, activity: Arc<Activity>, keep_alive: KeepAlive, tick_max: Duration) -> Self {
+        let period = (keep_alive.timeout / 4).clamp(Duration::from_millis(1), tick_max);
         let mut ticks = interval_at(Instant::now() + period, period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
@@ -116,6 +128,8 @@ impl Monitored {
             activity,
             keep_alive,
             ticks,
+            awaited_preface: &[],
+            is_other_protocol: false,
             incoming: Frames::after(0),
             outgoing: Frames::after(0),
             tick: Tick::default(),
@@ -132,6 +146,11 @@ impl Monitored {
     fn note_read(&mut self, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
+        }
+        if !self.awaited_preface.is_empty() {
+            let (expected, rest) = self.awaited_preface.split_at(self.awaited_preface.len().min(bytes.len()));
+            self.is_other_protocol |= !bytes.starts_with(expected);
+            self.awaited_preface = rest;
         }
         self.activity.note_read();
         self.tick.read_bytes += bytes.len();
@@ -189,7 +208,7 @@ impl Monitored {
 
     /// Runs the ticks while the connection waits for its peer. It is ready only with an error.
     fn poll_waiting<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
-        while self.ticks.poll_tick(cx).is_ready() {
+        while !self.is_other_protocol && self.ticks.poll_tick(cx).is_ready() {
             self.end_tick()?;
         }
         if self.is_report_unflushed {

@@ -35,7 +35,7 @@ async fn connected(upward_bytes_per_second: u32, downward_bytes_per_second: u32)
         new(Box::new(io), activity, keep_alive)
     };
     let (mut client, mut server) = (end(Monitored::client, near, CLIENT), end(Monitored::server, far, SERVER));
-    client.write_all(&[vec![0; PREFACE_BYTES], frame(0x4, 0)].concat()).await.expect("written");
+    client.write_all(&[PREFACE.to_vec(), frame(0x4, 0)].concat()).await.expect("written");
     server.write_all(&frame(0x4, 0)).await.expect("written");
     (client, server)
 }
@@ -93,8 +93,17 @@ async fn the_bytes_of_the_reports_stay_the_same() {
     let sent = [frame(0x4, 0), frame(PING, 8)].concat();
     server.write_all(&sent).await.expect("written");
     tokio::spawn(async move { until_failure(&mut server).await });
-    peer.write_all(&[vec![0; PREFACE_BYTES], frame(0x0, 2000)].concat()).await.expect("written");
+    peer.write_all(&[PREFACE.to_vec(), frame(0x0, 2000)].concat()).await.expect("written");
     let mut received = vec![0; sent.len() + 2 * HEADER_BYTES];
     peer.read_exact(&mut received).await.expect("read");
     assert_eq!(received[sent.len()..], [0, 0, 0, 0xf4, 1, 0, 0, 0, 0, 0, 0, 0, 0xf4, 2, 0, 0, 0, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_of_another_protocol_is_left_alone() {
+    let (mut peer, io) = duplex(1 << 16);
+    let mut server = Monitored::server_without_reports(Box::new(io), SERVER);
+    peer.write_all(b"POST /v3/watch HTTP/1.1\r\n\r\n").await.expect("written");
+    server.write_all(&frame(PING, 8)).await.expect("bytes that happen to look like a ping");
+    assert!(timeout(SERVER.timeout * 4, until_failure(&mut server)).await.is_err());
 }
