@@ -65,6 +65,9 @@ const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 /// Bytes in flight on the connection, all streams together.
 const CONNECTION_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
+/// gRPC's timeout ends this much after the caller's deadline, so that the error is ours, which names the cause.
+const GRPC_TIMEOUT_SLACK: Duration = Duration::from_millis(100);
+
 /// The cluster that a client talks to. The first map names it, and every later call carries it, so that a node of
 /// another cluster at the same address, such as a restored one, refuses the call.
 #[derive(Clone, Debug, Default)]
@@ -268,7 +271,8 @@ impl Remote {
         let mut request = self.addressed(message);
         if let Some(deadline) = self.deadline {
             // gRPC's own timeout includes the time on the network, at both ends.
-            request.set_timeout(timeout.max(deadline.saturating_duration_since(Instant::now())));
+            let left = deadline.saturating_duration_since(Instant::now());
+            request.set_timeout(if left > timeout { left + GRPC_TIMEOUT_SLACK } else { timeout });
             let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1);
             request.metadata_mut().insert(ATTEMPT_METADATA, timeout_ms.into());
         } else {

@@ -263,8 +263,8 @@ impl Router {
                 Ok(Ok(answer))
             }
             Err(error) => {
-                // The node gives up slightly before the client does.
-                if since.elapsed() >= time * 9 / 10 {
+                // The node gives up before the client does: a coordinator after three quarters of the time.
+                if since.elapsed() >= time * 2 / 3 {
                     call.note_timed_out(target.node);
                 }
                 self.after(call, target, error, applies).await.map(Err)

@@ -97,8 +97,8 @@ async fn large_values_cross_a_slow_link_once() {
     tunnels.expect_values(2, "a put and its event");
 
     let since = Instant::now();
-    client.with_timeout(Duration::from_secs(1)).get("large").await.expect_err("the caller's timeout still holds");
-    assert!(since.elapsed() < Duration::from_secs(3), "{:?}", since.elapsed());
+    let error = client.with_timeout(Duration::from_secs(3)).get("large").await.expect_err("the caller's timeout still holds");
+    assert!(since.elapsed() < Duration::from_secs(4) && error.to_string().contains("raise the timeout"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

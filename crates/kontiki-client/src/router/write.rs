@@ -16,6 +16,10 @@ use super::{Aim, Call, Failure, Next, Place, Router, Target, limited};
 use crate::endpoint::Answer;
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
 
+/// The parts of a write over several partitions travel twice, to their leaders and on to the followers, and the
+/// coordinator keeps some of the time for the commit.
+const COORDINATED_ALLOWANCES: u32 = 4;
+
 /// Where the keys of a write may lie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Extent {
@@ -41,7 +45,7 @@ impl Router {
     /// `seen`: the highest version that the client has seen.
     pub(crate) async fn write(&self, mut txn: Txn, seen: Version, extent: Extent, mut call: Call) -> Result<Written, Failure> {
         limits::check_txn(&txn).map_err(CallError::from)?;
-        call.allowance = limits::replication_allowance(txn.size_bytes());
+        let allowance = limits::replication_allowance(txn.size_bytes());
         if txn.ops().any(|op| op.level() == Level::LEASES) {
             Box::pin(self.await_leases(&mut call)).await?;
         }
@@ -59,6 +63,7 @@ impl Router {
             {
                 Box::pin(self.await_transactions(&mut call, crossing(&target.view.map, &txn))).await?;
             }
+            call.allowance = if others.is_empty() { allowance } else { allowance * COORDINATED_ALLOWANCES };
             if request.is_none() && ticket.is_none() {
                 let time = self.attempt_time(&call)?;
                 match self.ticket(&call, &target, namespace, time).await {

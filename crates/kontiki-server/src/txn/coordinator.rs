@@ -19,6 +19,9 @@ use crate::state::this_node::ThisNode;
 
 /// A coordinator counts as a write of at least this size, so that admission bounds the number of their tasks too.
 const ADMITTED_BYTES_MIN: usize = 16 * 1024;
+/// On a slow link, the parts of a transaction of this size may take longer than locks usually wait. They get all the
+/// time of the caller's attempt.
+const LARGE_BYTES_MIN: usize = 16 * 1024;
 /// The longest time of a coordinator: it outlives its caller, whose timeout may be endless.
 const WITHIN_MAX: Duration = Duration::from_secs(3600);
 
@@ -280,9 +283,9 @@ impl Coordinator {
         let mut votes = Votes::default();
         // The last quarter of the time is for the anchor. Locks do not wait for a silent participant beyond their patience.
         let left = || (self.within * 3 / 4).saturating_sub(self.started.elapsed());
-        // A large part travels twice: to the leader of its partition, and from there to the followers.
-        let allowance = 2 * limits::replication_allowance(self.txn.size_bytes());
-        let _preparing = (!allowance.is_zero()).then(|| Preparing::begin(&self.this, self.id));
+        let is_large = self.txn.size_bytes() >= LARGE_BYTES_MIN;
+        let _preparing = is_large.then(|| Preparing::begin(&self.this, self.id));
+        let patience = if is_large { Duration::MAX } else { PATIENCE };
         parts.sort_by_key(|(participant, _)| Some(participant.id) == self.contended);
         if (parts.len() == 1 || self.id.attempt > 0)
             && let Some((participant, step)) = parts.pop()
@@ -290,10 +293,8 @@ impl Coordinator {
             votes.add(participant, self.prepare_part(participant, step, true, left()).await);
         }
         if !votes.is_incomplete() {
-            let (participants, replies): (Vec<_>, Vec<_>) = parts
-                .into_iter()
-                .map(|(to, step)| (to, self.prepare_part(to, step, false, left().min(PATIENCE + allowance))))
-                .unzip();
+            let (participants, replies): (Vec<_>, Vec<_>) =
+                parts.into_iter().map(|(to, step)| (to, self.prepare_part(to, step, false, left().min(patience)))).unzip();
             let replies = join_all(replies).await;
             participants.into_iter().zip(replies).for_each(|(participant, reply)| votes.add(participant, reply));
         }
