@@ -19,6 +19,7 @@ pub struct Activity {
 
 impl Activity {
     /// When data was last seen to move in bulk, in either direction. Pings and occasional small messages do not count.
+    /// On a congested link, which may stall for seconds, the instant is moved into the future by a grace period.
     pub fn last_transfer(&self) -> Option<Instant> {
         *self.last_transfer.lock()
     }
@@ -52,8 +53,8 @@ impl Activity {
         self.reads.fetch_add(1, Relaxed);
     }
 
-    pub(super) fn note_transfer(&self) {
-        *self.last_transfer.lock() = Some(Instant::now());
+    pub(super) fn note_transfer(&self, grace: Duration) {
+        *self.last_transfer.lock() = Some(Instant::now() + grace);
     }
 }
 

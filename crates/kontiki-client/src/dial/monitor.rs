@@ -9,6 +9,10 @@
 //!          <── RECEIVING ──── RECEIVING ── ... ─────  at each tick in which data has arrived
 //! ```
 //!
+//! If a ping stays unanswered while such reports arrive, it is waiting in a long queue: the link is congested. TCP then
+//! needs seconds to recover from a lost packet, and delivers nothing meanwhile. The sender reports `CONGESTED`, and both
+//! ends tolerate longer silences for a while.
+//!
 //! A node waits long for a client that may only be paused. If the client is in fact running, and only its direction of
 //! the connection is broken, it learns that from the reports `NOT_RECEIVING`, and connects again.
 //!
@@ -35,13 +39,21 @@ const TRANSFER_BYTES_MIN: usize = 1024;
 /// A peer that has been silent for this long, with a ping unanswered, is told so.
 const REPORT_SILENCE_AFTER: Duration = Duration::from_secs(1);
 
+/// The link counts as congested once the peer has reported progress in this many ticks without answering a ping.
+const CONGESTED_AFTER_REPORTS: u32 = 3;
+/// How much longer a congested link may be silent.
+const CONGESTION_GRACE: Duration = Duration::from_secs(8);
+/// How long the peer must be heard, without new signs of congestion, for that grace to end.
+const CONGESTED_FOR: Duration = Duration::from_secs(10);
+
 /// The frame type of pings, and the flag of their answers.
 const PING: u8 = 0x6;
 const ACK: u8 = 0x1;
-/// The frame type of reports, and their two flags.
+/// The frame type of reports, and their flags.
 const REPORT: u8 = 0xf4;
 const RECEIVING: u8 = 0x1;
 const NOT_RECEIVING: u8 = 0x2;
+const CONGESTED: u8 = 0x4;
 
 /// The keepalive settings of one end of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -79,10 +91,16 @@ pub struct Monitored {
     silent_for: Duration,
     /// The age of the ping that is not answered yet.
     pinged_for: Option<Duration>,
+    /// The ticks in which the peer has reported progress since that ping was sent.
+    reports_since_ping: u32,
+    /// How much longer the link counts as congested.
+    congested_for: Duration,
     /// How long the peer has been reporting that it receives nothing.
     unheard_for: Duration,
     /// Whether the last write found the buffers full.
     is_blocked: bool,
+    /// The flags of a report that waits for the end of a frame.
+    due_flags: u8,
     /// The last report, how much of it is still to be written, and whether it is still to be flushed.
     report: [u8; HEADER_BYTES],
     report_unwritten: usize,
@@ -135,8 +153,11 @@ impl Monitored {
             tick: Tick::default(),
             silent_for: Duration::ZERO,
             pinged_for: None,
+            reports_since_ping: 0,
+            congested_for: Duration::ZERO,
             unheard_for: Duration::ZERO,
             is_blocked: false,
+            due_flags: 0,
             report: [0; HEADER_BYTES],
             report_unwritten: 0,
             is_report_unflushed: false,
@@ -168,40 +189,55 @@ impl Monitored {
     fn note_written(&mut self, bytes: &[u8]) {
         self.outgoing.advance(bytes, |kind, flags| {
             if kind == PING && flags & ACK == 0 {
-                self.pinged_for.get_or_insert(Duration::ZERO);
+                (self.pinged_for, self.reports_since_ping) = (Some(Duration::ZERO), 0);
             }
         });
     }
 
-    /// Evaluates the tick that has ended, and prepares a report if one is due.
+    /// Evaluates the tick that has ended, and decides what to report.
     fn end_tick(&mut self) -> io::Result<()> {
         let (tick, period) = (std::mem::take(&mut self.tick), self.ticks.period());
-        let is_receiving = tick.read_bytes >= TRANSFER_BYTES_MIN;
-        if is_receiving || tick.reported & RECEIVING != 0 {
-            self.activity.note_transfer();
-        }
-        if tick.reported & RECEIVING != 0 {
+        let (is_receiving, is_received) = (tick.read_bytes >= TRANSFER_BYTES_MIN, tick.reported & RECEIVING != 0);
+        let is_heard = tick.read_bytes > 0 || tick.was_unblocked;
+        self.silent_for = if is_heard { Duration::ZERO } else { self.silent_for + period };
+        self.pinged_for = self.pinged_for.map(|age| age + period);
+        if is_received {
             self.unheard_for = Duration::ZERO;
         } else if tick.reported & NOT_RECEIVING != 0 {
             self.unheard_for += period;
         }
-        self.silent_for = if tick.read_bytes > 0 || tick.was_unblocked { Duration::ZERO } else { self.silent_for + period };
-        self.pinged_for = self.pinged_for.map(|age| age + period);
 
-        let timeout = self.activity.timeout().unwrap_or(self.keep_alive.timeout);
+        let is_ping_queued = is_received && self.pinged_for.is_some();
+        self.reports_since_ping = self.reports_since_ping.saturating_add(is_ping_queued.into());
+        let finds_congestion = is_ping_queued && self.reports_since_ping >= CONGESTED_AFTER_REPORTS;
+        if finds_congestion || tick.reported & CONGESTED != 0 {
+            self.congested_for = CONGESTED_FOR;
+        } else if is_heard {
+            self.congested_for = self.congested_for.saturating_sub(period);
+        }
+        let grace = if self.congested_for.is_zero() { Duration::ZERO } else { CONGESTION_GRACE };
+        if is_receiving || is_received {
+            self.activity.note_transfer(grace);
+        }
+
+        let is_silent = self.pinged_for.is_some_and(|age| age > period) && self.silent_for >= REPORT_SILENCE_AFTER;
+        if self.activity.sends_reports() {
+            let flag = |holds: bool, flag: u8| if holds { flag } else { 0 };
+            self.due_flags = flag(is_receiving, RECEIVING)
+                | flag(is_silent, NOT_RECEIVING)
+                | flag(finds_congestion || self.due_flags & CONGESTED != 0, CONGESTED);
+        }
+        self.check_alive(grace)
+    }
+
+    fn check_alive(&self, grace: Duration) -> io::Result<()> {
+        let timeout = self.activity.timeout().unwrap_or(self.keep_alive.timeout).saturating_add(grace);
         let is_overdue = self.is_blocked || self.pinged_for.is_some_and(|age| age >= timeout);
         if is_overdue && self.silent_for >= self.keep_alive.interval.saturating_add(timeout) {
             return Err(io::Error::new(io::ErrorKind::TimedOut, format!("the peer has sent nothing for {:?}", self.silent_for)));
         }
         if self.unheard_for >= timeout.max(REPORT_SILENCE_AFTER) {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "the peer reports that it receives nothing"));
-        }
-
-        let is_silent = self.pinged_for.is_some_and(|age| age > period) && self.silent_for >= REPORT_SILENCE_AFTER;
-        let may_report = self.activity.sends_reports() && self.report_unwritten == 0 && self.outgoing.allows_insertion();
-        if may_report && (is_receiving || is_silent) {
-            self.report = [0, 0, 0, REPORT, if is_receiving { RECEIVING } else { NOT_RECEIVING }, 0, 0, 0, 0];
-            (self.report_unwritten, self.is_report_unflushed) = (HEADER_BYTES, true);
         }
         Ok(())
     }
@@ -211,15 +247,19 @@ impl Monitored {
         while !self.is_other_protocol && self.ticks.poll_tick(cx).is_ready() {
             self.end_tick()?;
         }
-        if self.is_report_unflushed {
-            // An error is left for the library's next write to find: there may still be answers to read.
-            self.is_report_unflushed =
-                self.poll_write_report(cx).is_pending() || Pin::new(&mut self.io).poll_flush(cx).is_pending();
+        // An error is left for the library's next write to find: there may still be answers to read.
+        if self.poll_write_report(cx).is_ready() && self.is_report_unflushed {
+            self.is_report_unflushed = Pin::new(&mut self.io).poll_flush(cx).is_pending();
         }
         Poll::Pending
     }
 
+    /// Writes the report that is due, if the library is between two frames, or the rest of the last one.
     fn poll_write_report(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.due_flags != 0 && self.report_unwritten == 0 && self.outgoing.allows_insertion() {
+            self.report = [0, 0, 0, REPORT, std::mem::take(&mut self.due_flags), 0, 0, 0, 0];
+            (self.report_unwritten, self.is_report_unflushed) = (HEADER_BYTES, true);
+        }
         while self.report_unwritten > 0 {
             match ready!(Pin::new(&mut self.io).poll_write(cx, &self.report[HEADER_BYTES - self.report_unwritten..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),

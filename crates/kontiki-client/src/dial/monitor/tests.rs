@@ -52,10 +52,21 @@ async fn a_ping_behind_a_slow_upload_does_not_end_the_connection() {
     let (mut client, mut server) = connected(20_000, 20_000).await;
     tokio::spawn(async move { until_failure(&mut server).await });
     client.write_all(&[frame(0x0, 10_000).repeat(20), frame(PING, 8)].concat()).await.expect("written");
-    // The upload takes 10 s. Only then does it count that this server never answers pings.
+    // The upload takes 10 s. This server never answers pings, which counts only after that and the grace for congestion.
     let (why, took) = until_failure(&mut client).await;
-    assert!(why.contains("has sent nothing") && (12..13).contains(&took.as_secs()), "{why}, after {took:?}");
+    assert!(why.contains("has sent nothing") && (20..21).contains(&took.as_secs()), "{why}, after {took:?}");
     assert!(client.activity.last_transfer().is_some_and(|last| last.elapsed() <= Duration::from_secs(2)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_receiver_on_a_congested_link_tolerates_a_longer_stall() {
+    let (mut client, mut server) = connected(20_000, 20_000).await;
+    client.write_all(&frame(PING, 8)).await.expect("written");
+    server.write_all(&[frame(0x0, 10_000).repeat(4), frame(PING, 8)].concat()).await.expect("written");
+    // The download takes 2 s, and then the server falls silent.
+    let serving = timeout(Duration::from_secs(2), until_failure(&mut server));
+    let (_, (why, took)) = tokio::join!(serving, until_failure(&mut client));
+    assert!(why.contains("has sent nothing") && (12..13).contains(&took.as_secs()), "{why}, after {took:?}");
 }
 
 #[tokio::test(start_paused = true)]
