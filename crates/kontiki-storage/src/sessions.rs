@@ -35,6 +35,7 @@ use kontiki_types::txn::Txn;
 use kontiki_types::{
     ClockKind, Condition, Fault, Op, OpResult, PartitionId, Reject, RequestId, SessionId, Version, Write, encoding,
 };
+use serde::de::DeserializeOwned;
 
 use self::adoption::Watermarks;
 use self::reshape::Inheritance;
@@ -42,7 +43,7 @@ use crate::engine::{Batch, Engine};
 use crate::schema;
 
 /// What is on disk of one session: when it was used, the sequence below which all is forgotten, and what is remembered:
-/// sequence, fingerprint, outcome.
+/// sequence, fingerprint, outcome. `true` follows if the session was adopted.
 type Stored<O> = (Version, u64, Vec<(u64, u32, O)>);
 
 /// The sessions of one partition.
@@ -69,6 +70,8 @@ struct Session {
     /// Sequences below are forgotten.
     floor: u64,
     replies: BTreeMap<u64, Remembered>,
+    /// Whether it has come to this partition, or to a predecessor, by adoption.
+    is_adopted: bool,
     size_bytes: usize,
 }
 
@@ -113,7 +116,7 @@ fn result_bytes(result: &OpResult) -> usize {
 
 impl Session {
     fn new(used: Version) -> Self {
-        Self { used, floor: 1, replies: BTreeMap::new(), size_bytes: SESSION_BYTES }
+        Self { used, floor: 1, replies: BTreeMap::new(), is_adopted: false, size_bytes: SESSION_BYTES }
     }
 
     fn insert(&mut self, sequence: u64, remembered: Remembered) {
@@ -168,9 +171,9 @@ impl Sessions {
             let schema::Key::Session { session: id, .. } = schema::Key::decode(cursor.key())? else {
                 return Err(corrupt("it is no session, though it lies among them".to_owned()));
             };
-            let stored: Stored<Outcome> = encoding::decode(cursor.value()).map_err(|error| corrupt(error.to_string()))?;
-            let (used, floor, replies) = stored;
-            let mut session = Session { floor, ..Session::new(used) };
+            let decoded = decode_extended::<Stored<Outcome>, bool>(cursor.value());
+            let ((used, floor, replies), is_adopted) = decoded.map_err(|error| corrupt(error.to_string()))?;
+            let mut session = Session { floor, is_adopted: is_adopted.unwrap_or(false), ..Session::new(used) };
             for (sequence, fingerprint, outcome) in replies {
                 session.insert(sequence, Remembered { fingerprint, outcome });
             }
@@ -179,12 +182,8 @@ impl Sessions {
         }
         let key = schema::Key::<&[u8]>::Inheritance { partition }.encode();
         if let Some(stored) = engine.get(&key)? {
-            let decoded = match encoding::decode(&stored) {
-                Err(encoding::DecodeError::Trailing(_)) => encoding::decode(&stored).map(|(first, rest)| (first, Some(rest))),
-                alone => alone.map(|inheritance| (inheritance, None)),
-            };
             (table.inheritance, table.watermarks) =
-                decoded.map_err(|error| Fault::corrupt(schema::place(&key), error.to_string()))?;
+                decode_extended(&stored).map_err(|error| Fault::corrupt(schema::place(&key), error.to_string()))?;
         }
         Ok(table)
     }
@@ -217,12 +216,13 @@ impl Sessions {
     /// Opens a session with a number that no other one of the partition has had, while the clock is at `now`.
     pub(crate) fn open_at(&mut self, opened: Version, now: Version, kind: ClockKind) -> SessionId {
         let id = SessionId { partition: self.partition, opened };
-        self.add(id, now, kind);
+        self.add(id, Session::new(now), kind);
         id
     }
 
-    fn add(&mut self, id: SessionId, now: Version, kind: ClockKind) {
-        self.insert(id, Session::new(now));
+    fn add(&mut self, id: SessionId, session: Session, kind: ClockKind) {
+        let now = session.used;
+        self.insert(id, session);
         self.dirty.insert(id);
         self.evict(now, kind, Some(id));
     }
@@ -285,9 +285,9 @@ impl Sessions {
             if !aged && self.sessions.len() <= SESSIONS_MAX && self.size_bytes <= SESSION_TABLE_BYTES_MAX {
                 break;
             }
-            self.remove(&id);
+            let was_adopted = self.remove(&id).is_some_and(|session| session.is_adopted);
             self.dirty.insert(id);
-            self.is_inheritance_dirty |= self.inheritance.note_evicted(id);
+            self.is_inheritance_dirty |= self.inheritance.note_evicted(id, was_adopted);
             self.is_inheritance_dirty |= self.watermarks.as_mut().is_some_and(|watermarks| watermarks.cover(id));
         }
     }
@@ -310,10 +310,22 @@ impl Sessions {
                     let replies =
                         session.replies.iter().map(|(sequence, reply)| (*sequence, reply.fingerprint, &reply.outcome)).collect();
                     let stored: Stored<&Outcome> = (session.used, session.floor, replies);
-                    batch.put_with(|out| key.encode_into(out), |out| encoding::encode_into(&stored, out));
+                    let record = |out: &mut Vec<u8>| match session.is_adopted {
+                        false => encoding::encode_into(&stored, out),
+                        true => encoding::encode_into(&(&stored, true), out),
+                    };
+                    batch.put_with(|out| key.encode_into(out), record);
                 }
             }
         }
+    }
+}
+
+/// Decodes a record to which cluster level 10 may have appended a second value.
+fn decode_extended<T: DeserializeOwned, E: DeserializeOwned>(record: &[u8]) -> Result<(T, Option<E>), encoding::DecodeError> {
+    match encoding::decode(record) {
+        Err(encoding::DecodeError::Trailing(_)) => encoding::decode(record).map(|(first, second)| (first, Some(second))),
+        alone => alone.map(|first| (first, None)),
     }
 }
 

@@ -76,6 +76,10 @@ impl Local {
     /// This must come before the first `Prepare` of a transaction. An anchor records no abort in a session that it does
     /// not know, so after an adoption a late `Commit` of the aborted attempt would succeed.
     async fn adopt_session(&self, group: &Group, route: Route, request: RequestId, within: Duration) -> Result<(), CallError> {
+        if group.descriptor().is_pinned() {
+            // It refuses the write itself, and with a better explanation.
+            return Ok(());
+        }
         let RequestId { session, sequence, .. } = request;
         let expired = CallError::from(Reject::SessionExpired { session, sequence });
         // An adoption moves the clock, which a user may move only to a version that the cluster has reached.

@@ -17,7 +17,7 @@ use kontiki_types::limits::SESSION_WATERMARKS_MAX;
 use kontiki_types::{ClockKind, PartitionId, SessionId, Version};
 use serde::{Deserialize, Serialize};
 
-use super::Sessions;
+use super::{Session, Sessions};
 
 /// Upper bounds of the sessions that a partition, or a predecessor, may have evicted. They only rise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,6 +90,6 @@ impl Sessions {
     /// the version at which the session was opened.
     pub(crate) fn adopt(&mut self, id: SessionId, now: Version) {
         debug_assert!(!self.ids.contains(&id) && self.may_adopt(id) && id.opened <= now);
-        self.add(id, now, ClockKind::Hybrid);
+        self.add(id, Session { is_adopted: true, ..Session::new(now) }, ClockKind::Hybrid);
     }
 }

@@ -19,8 +19,9 @@ pub(super) struct Inheritance {
 
 impl Inheritance {
     /// Notes an eviction, and returns whether that has changed anything.
-    pub(super) fn note_evicted(&mut self, id: SessionId) -> bool {
-        let is_news = self.forgotten_upto < id.opened && id.opened <= self.reshaped_at;
+    pub(super) fn note_evicted(&mut self, id: SessionId, was_adopted: bool) -> bool {
+        let is_shared = was_adopted || id.opened <= self.reshaped_at;
+        let is_news = self.forgotten_upto < id.opened && is_shared;
         if is_news {
             self.forgotten_upto = id.opened;
         }
@@ -46,21 +47,22 @@ impl Sessions {
             self.track_evictions(Version::ZERO, now);
             other.track_evictions(Version::ZERO, now);
         }
+        let mut forgotten_upto = self.inheritance.forgotten_upto.max(other.inheritance.forgotten_upto);
         let mut ids: Vec<_> = self.sessions.keys().chain(other.sessions.keys()).copied().collect();
         ids.sort_unstable();
         ids.dedup();
         for id in ids {
             let united = match (self.remove(&id), other.sessions.remove(&id)) {
                 (Some(own), Some(other)) => Some(own.united(other)),
-                (own, None) => own.filter(|_| !other.may_have_evicted(id)),
-                (None, other) => other.filter(|_| !self.may_have_evicted(id)),
+                (own, None) => own.filter(|own| !other.may_have_evicted(id, own)),
+                (None, other) => other.filter(|other| !self.may_have_evicted(id, other)),
             };
-            if let Some(session) = united {
-                self.insert(id, session);
+            match united {
+                Some(session) => self.insert(id, session),
+                None => forgotten_upto = forgotten_upto.max(id.opened),
             }
             self.dirty.insert(id);
         }
-        let forgotten_upto = self.inheritance.forgotten_upto.max(other.inheritance.forgotten_upto);
         self.inheritance = Inheritance { reshaped_at: now, forgotten_upto };
         if let Some((own, other)) = self.watermarks.as_mut().zip(other.watermarks) {
             own.include(other);
@@ -70,11 +72,11 @@ impl Sessions {
     }
 
     /// Whether a session that only the other side of a merge knows may have been evicted here.
-    fn may_have_evicted(&self, id: SessionId) -> bool {
-        match &self.watermarks {
-            Some(watermarks) => watermarks.covers(id),
-            None => id.opened <= self.inheritance.forgotten_upto,
-        }
+    fn may_have_evicted(&self, id: SessionId, session: &Session) -> bool {
+        // Watermarks also cover sessions that were never here. `forgotten_upto` narrows that, but it misses the eviction
+        // of a session that no other partition knew at the time, which the other side can only have adopted.
+        let is_covered = self.watermarks.as_ref().is_none_or(|watermarks| watermarks.covers(id));
+        is_covered && (session.is_adopted || id.opened <= self.inheritance.forgotten_upto)
     }
 }
 
@@ -88,6 +90,7 @@ impl Session {
             }
         }
         self.used = self.used.max(other.used);
+        self.is_adopted |= other.is_adopted;
         self.raise_floor(other.floor);
         self.trim();
         self

@@ -171,7 +171,7 @@ fn a_fingerprint_tells_requests_apart_and_never_changes() {
 }
 
 #[test]
-fn golden_record_with_watermarks() {
+fn golden_records_of_watermarks_and_an_adopted_session() {
     let (engine, mut table) = (MemoryEngine::new(), table());
     table.track_evictions(Version(3), Version(5));
     let mut batch = Batch::new();
@@ -179,6 +179,13 @@ fn golden_record_with_watermarks() {
     let Some(crate::engine::Change::Put { key, value }) = batch.changes().next() else { panic!("one record") };
     assert_eq!(hex::encode(key), "030000000000000002ffffffffffffffff09");
     assert_eq!(hex::encode(value), "01 0000 03 01 0205".replace(' ', ""));
+    check_disk(&engine, &mut table);
+
+    table.adopt(SessionId { partition: PartitionId(3), opened: Version(4) }, Version(6));
+    let mut batch = Batch::new();
+    table.clone().write_changes(&mut batch);
+    let Some(crate::engine::Change::Put { value, .. }) = batch.changes().next() else { panic!("one record") };
+    assert_eq!(hex::encode(value), "01 06 01 00 01".replace(' ', ""));
     check_disk(&engine, &mut table);
 }
 

@@ -194,6 +194,28 @@ fn an_eviction_from_before_the_upgrade_is_respected_by_later_children() {
 }
 
 #[test]
+fn a_merge_after_the_upgrade_keeps_a_session_that_is_older_than_the_neighbours_last_split() {
+    let mut cluster = Cluster::new(false);
+    let session = cluster.open(b'a', 5);
+    assert!(cluster.write(b'a', session));
+    cluster.open(b'c', 50);
+    let mut cluster = cluster.walk([Event::Split { at: b'd', child_is_left: false }, Event::Upgrade, Event::Merge(0)]);
+    assert!(cluster.send(0));
+}
+
+#[test]
+fn a_merge_drops_an_adopted_session_that_its_opener_has_evicted() {
+    let mut cluster = Cluster::new(false);
+    let session = cluster.open(b'a', 5);
+    assert!(cluster.write(b'a', session));
+    cluster.happen(Event::Evict(b'a'));
+    cluster.happen(Event::Upgrade);
+    assert!(cluster.write(b'c', session));
+    cluster.happen(Event::Merge(0));
+    assert!(!cluster.send(0));
+}
+
+#[test]
 fn evictions_do_not_affect_the_sessions_of_other_openers() {
     let mut cluster = Cluster::new(true);
     let session = cluster.open(b'a', 5);
