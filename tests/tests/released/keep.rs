@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use kontiki::Level;
 use kontiki::access::Right;
+use kontiki::{Level, Node, NodeOptions};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::{program, progress};
 
@@ -29,6 +29,18 @@ async fn restart(cluster: &mut Cluster) {
         cluster.node(id).start();
         cluster.node(id).ready().await.unwrap_or_else(|why| panic!("{why}"));
     }
+}
+
+/// Revokes a key in the directory of a lone node, as a restore does. A removal would need certificates and a second node.
+async fn revoke(server: &mut Server, level_max: Level) {
+    server.stop().await;
+    let (data_dir, listen) = (server.data().to_owned(), server.addr().to_owned());
+    let node = Node::start(NodeOptions { data_dir, listen, level_max, ..NodeOptions::default() }).await.expect("it opens");
+    node.ready(DEADLINE).await.expect("ready");
+    node.revoke_node_keys(&left::revoked()).await.expect("revoked");
+    node.stop().await;
+    server.start();
+    server.ready().await.unwrap_or_else(|why| panic!("{why}"));
 }
 
 async fn backup(cluster: &Cluster, to: &Path, base: Option<&Path>) {
@@ -59,6 +71,11 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     if has_ends {
         left::ends(&client, left::HALVES[0]).await;
     }
+    let has_revoked = level >= Level::HARDENING && backups.is_some();
+    if has_revoked {
+        revoke(cluster.node(1), level).await;
+    }
+    let adopted = if level >= Level::HARDENING { Some(left::adopted(&client).await) } else { None };
     restart(&mut cluster).await;
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("full"), None).await;
@@ -69,7 +86,9 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     if has_pinned {
         pinned::end(&client).await;
     }
-    let mut left = Left { has_ends, has_namespaces, has_pinned, ..left::end(&client, cluster.addrs(), now_ms()).await };
+    let mut left =
+        Left { has_ends, has_namespaces, has_pinned, has_revoked, ..left::end(&client, cluster.addrs(), now_ms()).await };
+    left.requests.extend(adopted);
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("incremental"), Some(&folder.join("full"))).await;
     }

@@ -1,17 +1,18 @@
 //! What a program has left in a store: made with one program, looked for with a later one. Nothing here may change once there is data that was made
 //! with it: what is added gets a step of its own.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions, WriteBatch};
-use kontiki_types::access::Right;
+use kontiki_types::access::{Fingerprint, Right};
 use kontiki_types::lease::Lifetime;
 use kontiki_types::namespace::{NamespaceChange, QuotaChange};
 use kontiki_types::partitioning::{SettingsChange, SplitLimit};
-use kontiki_types::{Bytes, ErrorKind, NamespaceId, PartitionId, RequestId, SessionId, Version, key};
+use kontiki_types::{Bytes, ErrorKind, NamespaceId, NodeId, PartitionId, RequestId, SessionId, Version, key};
 use serde::{Deserialize, Serialize};
 
 /// Keys of a store are cut here.
@@ -48,6 +49,9 @@ pub(crate) struct Left {
     /// Whether `pinned` was a part of both halves.
     #[serde(default)]
     pub(crate) has_pinned: bool,
+    /// Whether the key of [`revoked`] was revoked before the backups.
+    #[serde(default)]
+    pub(crate) has_revoked: bool,
 }
 
 /// A request that was answered, and is repeated.
@@ -93,6 +97,18 @@ pub(crate) async fn begin(client: &Client) {
     }
 }
 
+/// From level 10 on: writes to one partition with the session of another. [`end`] overwrites the row.
+pub(crate) async fn adopted(client: &Client) -> Answered {
+    let SessionId { partition, opened } = client.open_session("a").await.expect("a session").value;
+    let request = Answered { place: "c".to_owned(), partition: partition.0, opened: opened.0, sequence: 1, version: None };
+    Answered { version: Some(request.send(client).await.expect("applied")), ..request }
+}
+
+/// From level 10 on: the key of a node that was removed.
+pub(crate) fn revoked() -> BTreeMap<Fingerprint, NodeId> {
+    [(Fingerprint([7; 32]), NodeId(9))].into()
+}
+
 /// Writes the second half, on top of the first, and says what the store holds.
 pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Left {
     let mut requests = Vec::new();
@@ -126,6 +142,7 @@ pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Le
         has_ends: false,
         has_namespaces: false,
         has_pinned: false,
+        has_revoked: false,
     }
 }
 
@@ -232,6 +249,9 @@ impl Left {
         }
         if self.has_pinned {
             crate::pinned::is_in(client, false).await;
+        }
+        if self.has_revoked {
+            assert_eq!(client.revoked_node_keys().await.expect("listed"), revoked());
         }
     }
 

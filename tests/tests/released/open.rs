@@ -178,5 +178,8 @@ async fn holds_the_rows(data: &Path, left: &Left) {
     if left.has_pinned {
         crate::pinned::is_in(&node.client().with_timeout(DEADLINE), true).await;
     }
+    if left.has_revoked {
+        assert_eq!(node.client().with_timeout(DEADLINE).revoked_node_keys().await.expect("listed"), left::revoked());
+    }
     node.stop().await;
 }
