@@ -62,11 +62,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Transfers extend the wait for the rules at most to this. They may be those of other calls on the same connection.
 const RULES_WITHIN_MAX: Duration = Duration::from_secs(60);
 
+/// A channel, with the address that it goes to and the activity on it.
+type OpenChannel = (String, Channel, Arc<Activity>);
+
 /// The channels to the other nodes.
 pub(crate) struct Peers {
     map: Arc<MapCopy>,
     dial: Arc<dyn Dial>,
-    channels: Mutex<HashMap<(NodeId, Lane), (String, Channel, Arc<Activity>)>>,
+    channels: Mutex<HashMap<(NodeId, Lane), OpenChannel>>,
     /// The connection on which each node has last sent a part of a snapshot here.
     snapshots_from: Mutex<HashMap<NodeId, Weak<Activity>>>,
     /// The stream of calls to each node, with the address that it goes to.

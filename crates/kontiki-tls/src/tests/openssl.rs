@@ -180,10 +180,11 @@ fn drafts(rng: &mut SmallRng, keys: &[Arc<Key>]) -> Vec<Draft> {
         all[at] = vary(rng, all[at].clone(), &all[top.min(at + 1)], keys);
     }
     if rng.random_ratio(1, 3) && *IS_OPENSSL_3 {
-        for at in 0..=top {
+        let issuers = all.clone();
+        for (at, draft) in all.iter_mut().enumerate() {
             let is_free = |(id, ..): &(&str, bool, Vec<u8>)| !["2.5.29.14", "2.5.29.35"].contains(id);
-            if !all[at].extensions.is_empty() && all[at].extensions.iter().all(is_free) {
-                all[at] = identified(rng, all[at].clone(), &all[top.min(at + 1)], &all[top.min(at + 2)]);
+            if !draft.extensions.is_empty() && draft.extensions.iter().all(is_free) {
+                *draft = identified(rng, draft.clone(), &issuers[top.min(at + 1)], &issuers[top.min(at + 2)]);
             }
         }
     }
