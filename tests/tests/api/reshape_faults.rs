@@ -6,10 +6,12 @@ use futures::TryStreamExt as _;
 use futures::future::{join_all, try_join_all};
 use kontiki::testing::{Cluster, Outcome};
 use kontiki::{
-    Client, ErrorKind, Level, Node, NodeId, ReadLevel, RequestId, ScanOptions, SettingsChange, SplitLimit, WriteBatch,
+    Client, ErrorKind, Level, NamespaceId, Node, NodeId, ReadLevel, RequestId, ScanOptions, SettingsChange, SplitLimit,
+    WriteBatch,
 };
 use kontiki_tests::ports::free_addr;
-use kontiki_tests::program;
+use kontiki_tests::{program, progress};
+use kontiki_types::KeyRange;
 use tokio::time::{Instant, sleep};
 
 use crate::case::refused;
@@ -178,4 +180,26 @@ fn a_scan_of_an_idle_partition_keeps_its_version_over_a_split_or_a_restart() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn a_namespace_is_pinned_although_another_split_has_cut_off_its_reserved_keys() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?.with_timeout(PATIENCE);
+        progress::level_risen(&client, PATIENCE).await?;
+
+        // The second of the two splits waits until all replicas have applied the first.
+        cluster.crash(3).await?;
+        assert!(client.with_timeout(Duration::from_secs(10)).pin_namespace("first").await.is_err());
+        cluster.restart(3).await?;
+        let second = client.pin_namespace("second").await?;
+        let reserved = NamespaceId(second.namespace_id().0 - 1);
+        let (keys, map) = (KeyRange::namespace(reserved), client.refresh_map().await?);
+        assert!(map.lookup(&keys.start).is_some_and(|own| own.range == keys && !own.is_pinned()), "{map:?}");
+
+        let first = client.pin_namespace("first").await?;
+        assert!(first.is_pinned().await?);
+        assert!(first.namespace_id() > second.namespace_id());
+        Ok(())
+    });
 }

@@ -75,6 +75,24 @@ pub(crate) async fn change_namespace(
     change: &NamespaceChange,
     after: u64,
 ) -> Result<u64, CallError> {
+    change_namespace_if(this, origin, change, after, |_| true).await
+}
+
+/// Deletes a reserved namespace, unless its name has been given to another namespace meanwhile.
+pub(crate) async fn release_reservation(this: &ThisNode, origin: &Origin, reserved: &Namespace) -> Result<u64, CallError> {
+    let delete = NamespaceChange::Delete { name: reserved.name.clone(), now: true };
+    let is_unchanged = |table: &Namespaces| table.named(&reserved.name) == Some(reserved);
+    change_namespace_if(this, origin, &delete, this.access().version(), is_unchanged).await
+}
+
+/// Makes the change only if `is_expected` accepts the table that it would be applied to.
+async fn change_namespace_if(
+    this: &ThisNode,
+    origin: &Origin,
+    change: &NamespaceChange,
+    after: u64,
+    is_expected: impl FnOnce(&Namespaces) -> bool,
+) -> Result<u64, CallError> {
     change.check()?;
     let is_replacement = matches!(change, NamespaceChange::Replace { .. });
     this.level().check(if is_replacement { Level::HARDENING } else { Level::NAMESPACES })?;
@@ -86,6 +104,9 @@ pub(crate) async fn change_namespace(
     let (mut table, hash) = (policy.namespaces().clone(), hash_of(&("namespace", change)));
     if let Some(version) = made(&policy.rules().head, hash, after)? {
         return Ok(version);
+    }
+    if !is_expected(&table) {
+        return Err(CallError::unavailable("the namespace has changed meanwhile; ask again"));
     }
     let id = change.apply(&mut table, this.now_ms())?;
     let mut ops = Vec::new();

@@ -7,6 +7,9 @@
 //!
 //! **Invariant:** no caller writes to a namespace before it is pinned, because its revision counter must not start below
 //! the versions of existing rows. An interrupted step leaves the namespace reserved, and the next call resumes from there.
+//!
+//! Only the child of a split can be pinned. If other splits have cut the reserved keys off already, the reservation is
+//! released, and the next call reserves the name with a new id.
 
 use kontiki_raft::Group;
 use kontiki_types::access::Need;
@@ -14,7 +17,7 @@ use kontiki_types::namespace::NamespaceChange;
 use kontiki_types::pinned::{Body, Change, PinnedStep};
 use kontiki_types::{CallError, Descriptor, KeyRange, Level, Reject};
 
-use crate::cluster::access_change::{change_namespace, former_pinned_names, newest};
+use crate::cluster::access_change::{change_namespace, former_pinned_names, newest, release_reservation};
 use crate::cluster::reshape::Reshaper;
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
@@ -37,8 +40,11 @@ pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once:
     let namespace = known().ok_or_else(|| CallError::unavailable("the namespace has changed meanwhile; ask again"))?;
     let keys = KeyRange::namespace(namespace.id);
     if namespace.is_reserved() {
-        Reshaper::new(this, &system)?.pin(&keys).await?;
-        return change(NamespaceChange::Open { name: name.to_owned() }).await;
+        if Reshaper::new(this, &system)?.pin(&keys).await? {
+            return change(NamespaceChange::Open { name: name.to_owned() }).await;
+        }
+        release_reservation(this, origin, &namespace).await?;
+        return Err(CallError::unavailable("another split has come first; ask again"));
     }
     if namespace.gone_at_ms.is_some() {
         let why =

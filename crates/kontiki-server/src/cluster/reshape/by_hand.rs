@@ -7,7 +7,7 @@ use kontiki_placement::first_leader;
 use kontiki_storage::system::partitioning::{delete_cut, put_cut};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, NodeId, PartitionMap, Reject, key, limits};
+use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, NodeId, PartitionMap, key, limits};
 use tokio::time::{Instant, sleep};
 
 use super::{Reshaper, map_update, reports};
@@ -92,27 +92,27 @@ impl Reshaper<'_> {
         })
     }
 
-    /// Gives the keys of a reserved namespace a pinned partition, unless they have one.
-    pub(crate) async fn pin(&self, keys: &KeyRange) -> Result<(), CallError> {
+    /// Gives the keys of a reserved namespace a pinned partition, unless they have one. Returns `false` if no split can
+    /// produce that partition, because other splits have cut within the keys or at both of their ends.
+    pub(crate) async fn pin(&self, keys: &KeyRange) -> Result<bool, CallError> {
         let (Around { own, .. }, _) = self.settled(&key::successor(&keys.start), Bound::Add).await?;
         if own.is_pinned() {
-            return Ok(());
+            return Ok(true);
         }
         if own.range.start != keys.start && own.range.end != keys.end {
             self.cut(&keys.start, "namespace").await?;
         }
         let (Around { own, .. }, reports) = self.settled(&key::successor(&keys.start), Bound::Add).await?;
         let (at, child_is_left) = match (own.range.start == keys.start, own.range.end == keys.end) {
-            _ if own.is_pinned() => return Ok(()),
+            _ if own.is_pinned() => return Ok(true),
+            _ if !own.range.contains_range(keys) => return Ok(false),
+            (true, true) => return Ok(false),
             (true, false) => (keys.end.clone(), true),
             (false, true) => (keys.start.clone(), false),
-            _ => {
-                let why = "the namespace has got a partition that is not pinned; delete it with --now, and it is made anew";
-                return Err(Reject::invalid(why).into());
-            }
+            (false, false) => return Err(CallError::unavailable("a merge has undone the first split; ask again")),
         };
         let first = self.first_leader(&own, &reports).await?;
-        self.bear(&own, (at, child_is_left, first), "namespace", ReshapeStep::Pin).await.map(drop)
+        self.bear(&own, (at, child_is_left, first), "namespace", ReshapeStep::Pin).await.map(|_| true)
     }
 
     async fn split_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
