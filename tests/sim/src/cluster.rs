@@ -179,7 +179,9 @@ impl Cluster {
             What::OldCopy { node } => {
                 format!("{} is stopped, its disks are copied; after {for_ms} ms the copy is put in their place", name(*node))
             }
-            What::Rot { node } => format!("{} is killed, a bit of its log flips, and it starts after {for_ms} ms", name(*node)),
+            What::Rot { node } => {
+                format!("{} loses its power, a bit of its log flips, and it starts after {for_ms} ms", name(*node))
+            }
             What::Join { node } => format!("{} is switched on, and joins", name(*node)),
             What::Leave { node } => format!("{} is decommissioned", name(*node)),
             What::Dead { node } => format!("{} is dead for {for_ms} ms", name(*node)),

@@ -336,7 +336,9 @@ impl Faults {
             What::Rot { node } => {
                 may_lose(cluster, node, false)?;
                 let ends = ends(cluster);
-                cluster.kill(node, Death::Killed, false);
+                // Unsynced writes must be settled first. A later power cut could otherwise restore the sector, or lose the
+                // frames that prove the damage.
+                cluster.kill(node, Death::PowerCut, false);
                 let Some(place) = rot::flip(&cluster.hosts()[node].log, &mut self.dice) else {
                     cluster.revive(node);
                     return Err("its log holds nothing yet that would be missed".to_owned());
