@@ -28,7 +28,7 @@ FROM ?= 1
 ARGS ?=
 
 # For upgrade.
-RELEASES ?= d5c9ecd 9499897 2b37cc0
+RELEASES ?= d5c9ecd 9499897 2b37cc0 9ff9579
 
 help: ## Print this list
 	@echo "Kontiki. Targets:"
