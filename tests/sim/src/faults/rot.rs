@@ -5,8 +5,12 @@ use kontiki_storage::disk::{Disk, SimulatedDisk};
 
 use crate::dice::Dice;
 
-/// The offsets, in a segment's header, of the header's length and of the previous segment's end.
+/// The offsets, in a segment's header, of the header's length, the segment's id, the id of the oldest segment that is
+/// needed, the previous segment's id, and the previous segment's end.
 const HEADER_LENGTH: usize = 12;
+const ID: usize = 16;
+const OLDEST: usize = 32;
+const PREVIOUS: usize = 40;
 const PREVIOUS_END: usize = 48;
 /// The size of a frame's header, and the offsets in it of the body length, the frame number, and the last frame that was
 /// durable when it was written.
@@ -48,7 +52,8 @@ pub(super) fn flip(log: &SimulatedDisk, dice: &mut Dice) -> Option<String> {
     Some(format!("bit {bit} of frame {} in {name}", frame.number))
 }
 
-/// Name and bytes of each segment, oldest first.
+/// Name and bytes of each segment that recovery reads, oldest first. A power cut can bring back other segments, whose
+/// removal was not durable yet.
 fn segments(log: &SimulatedDisk) -> Option<Vec<(String, Vec<u8>)>> {
     let mut names: Vec<String> = log.list().ok()?.into_iter().filter(|name| name.ends_with(".segment")).collect();
     names.sort();
@@ -59,7 +64,16 @@ fn segments(log: &SimulatedDisk) -> Option<Vec<(String, Vec<u8>)>> {
         bytes.truncate(read);
         Some((name, bytes))
     };
-    names.into_iter().map(read).collect()
+    let mut files: Vec<_> = names.into_iter().map(read).collect::<Option<_>>()?;
+    let mut chain = vec![files.pop()?];
+    let oldest = u64_at(&chain[0].1, OLDEST);
+    for file in files.into_iter().rev() {
+        let id = u64_at(&file.1, ID);
+        if id >= oldest && id == u64_at(&chain[0].1, PREVIOUS) {
+            chain.insert(0, file);
+        }
+    }
+    Some(chain)
 }
 
 /// Parses the frames of a segment by their lengths, without verifying checksums. Parsing stops where the frame numbers are
