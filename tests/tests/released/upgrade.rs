@@ -142,6 +142,21 @@ pub(crate) fn nothing_failed(operations: &[Operation]) {
     load::none(&failed.map(|operation| format!("{operation:?}")).collect::<Vec<_>>());
 }
 
+/// Checks that the released program refuses a data directory of a higher level, and says why.
+async fn rollback_is_refused(cluster: &mut Cluster, (old, old_level): (&Path, Level), new: &Path) {
+    let node = cluster.node(3);
+    node.stop().await;
+    node.run_by(old);
+    let (code, said) = node.refuses().await;
+    assert_eq!(code, Some(STORAGE), "{said}");
+    let refusal =
+        format!("IDENTITY has format {}, this program knows {old_level}; it was written by a newer version", Level::NEWEST);
+    assert!(said.contains(&refusal), "{said}");
+    node.run_by(new);
+    node.start();
+    node.ready().await.unwrap_or_else(|why| panic!("{why}"));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs the released program: make upgrade"]
 async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises() {
@@ -173,18 +188,12 @@ async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises(
     println!("the cluster is at level {}", Level::NEWEST);
     load.writes(WRITES).await;
 
-    // A rollback is no longer possible, and the released program says why.
-    let node = cluster.node(3);
-    node.stop().await;
-    node.run_by(&old);
-    let (code, said) = node.refuses().await;
-    assert_eq!(code, Some(STORAGE), "{said}");
-    let refusal =
-        format!("IDENTITY has format {}, this program knows {old_level}; it was written by a newer version", Level::NEWEST);
-    assert!(said.contains(&refusal), "{said}");
-    node.run_by(&new);
-    node.start();
-    node.ready().await.unwrap_or_else(|why| panic!("{why}"));
+    if old_level < Level::NEWEST {
+        rollback_is_refused(&mut cluster, (&old, old_level), &new).await;
+    } else {
+        change(&mut cluster, &load.client, 3, &old).await;
+        led_by(&load, 3).await;
+    }
 
     let rows = others.end().await;
     println!("{} rows were put by clients of the released program", rows.len());
