@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use futures::future::{join_all, try_join_all};
-use kontiki::testing::{Cluster, Outcome};
+use kontiki::testing::{Cluster, Hang, Outcome};
 use kontiki::{
     Client, ErrorKind, Level, NamespaceId, Node, NodeId, ReadLevel, RequestId, ScanOptions, SettingsChange, SplitLimit,
     WriteBatch,
@@ -189,9 +189,9 @@ fn a_namespace_is_pinned_although_another_split_has_cut_off_its_reserved_keys() 
         progress::level_risen(&client, PATIENCE).await?;
 
         // The second of the two splits waits until all replicas have applied the first.
-        cluster.crash(3).await?;
+        cluster.hang_disk(3, Hang::Sync).await?;
         assert!(client.with_timeout(Duration::from_secs(10)).pin_namespace("first").await.is_err());
-        cluster.restart(3).await?;
+        cluster.repair_disk(3).await?;
         let second = client.pin_namespace("second").await?;
         let reserved = NamespaceId(second.namespace_id().0 - 1);
         let (keys, map) = (KeyRange::namespace(reserved), client.refresh_map().await?);
