@@ -203,3 +203,64 @@ fn a_namespace_is_pinned_although_another_split_has_cut_off_its_reserved_keys() 
         Ok(())
     });
 }
+
+/// An operation that pauses the writes of a partition.
+#[derive(Clone, Copy, Debug)]
+enum Pausing {
+    Merge,
+    Split,
+    LeadershipTransfer,
+}
+
+/// Hangs a node's disk shortly after the operation has begun, and returns how long writes then take to resume.
+async fn outage(cluster: &Cluster, operation: Pausing, (node, hang): (u64, Hang), after: Duration) -> Outcome<Duration> {
+    let client = cluster.client().await?.with_timeout(PATIENCE);
+    progress::level_risen(&client, PATIENCE).await?;
+    client.put("z", "before").await?;
+    let (leader, right) = (cluster.leader_of("z").await?, client.refresh_map().await?.partitions[2].id);
+    let last_index = || {
+        let status = cluster.status(leader).expect("the node exists").expect("it runs");
+        status.partitions.iter().find(|partition| partition.id == right).map(|partition| partition.last_index)
+    };
+    let before = last_index();
+
+    let operate = async {
+        match operation {
+            Pausing::Merge => drop(client.merge_at("m").await.expect("the retry merges")),
+            Pausing::Split => drop(client.split_at("t").await.expect("the retry splits")),
+            // The transfer may be refused.
+            Pausing::LeadershipTransfer => drop(client.transfer_leader(right, cluster.others(leader)[0]).await),
+        }
+    };
+    let write = async {
+        // The next entry in the log is the seal or the split.
+        while !matches!(operation, Pausing::LeadershipTransfer) && last_index() == before {
+            sleep(Duration::from_millis(1)).await;
+        }
+        sleep(after).await;
+        cluster.hang_disk(node, hang).await?;
+        let since = cluster.now();
+        // Later writes meet the pause even if the first one precedes it.
+        for _ in 0..5 {
+            try_join_all(["n", "z"].map(|key| client.put(key, "during"))).await?;
+        }
+        let took = cluster.now() - since;
+        cluster.repair_disk(node).await?;
+        Ok(took)
+    };
+    tokio::join!(operate, write).1
+}
+
+#[test]
+fn writes_resume_within_three_seconds_when_a_disk_hangs_during_a_merge_split_or_leadership_transfer() {
+    for operation in [Pausing::Merge, Pausing::Split, Pausing::LeadershipTransfer] {
+        let hangs = (1..=3).flat_map(|node| [(node, Hang::Sync), (node, Hang::Write)]);
+        for (hang, after) in hangs.flat_map(|hang| [0, 3].map(|ms| (hang, Duration::from_millis(ms)))) {
+            Cluster::builder().boundaries(["m"]).options(|options| options.balance = false).run(move |cluster| async move {
+                let took = outage(&cluster, operation, hang, after).await?;
+                assert!(took < Duration::from_secs(3), "{operation:?}, {hang:?} after {after:?}: {took:?}");
+                Ok(())
+            });
+        }
+    }
+}

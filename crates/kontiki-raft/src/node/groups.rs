@@ -365,6 +365,11 @@ impl Groups {
         self.disk.hang()
     }
 
+    /// Returns whether a disk call of a node has lasted half a second or more. For a peer, this is its last report.
+    pub fn is_disk_stalled(&self, node: NodeId) -> bool {
+        if node == self.config().node { self.disk.stalled_us() > 0 } else { self.disk.is_stalled(node) }
+    }
+
     pub(crate) fn disk_watch(&self) -> &Arc<DiskWatch> {
         &self.disk
     }

@@ -22,6 +22,7 @@ use kontiki_types::limits::PARTITIONS_MAX;
 use kontiki_types::reshape::{Reshape, ReshapeStep, Seal, Split, check_may_reshape, merged};
 use kontiki_types::{Bytes, CallError, Descriptor, Fault, NodeId, PartitionId, PartitionMap, Reject, Reply};
 use tokio::sync::MutexGuard;
+use tokio::time::sleep;
 
 pub(crate) use self::by_hand::{change_settings, reshape};
 use crate::cluster::{access_change, system_write};
@@ -31,6 +32,8 @@ use crate::state::this_node::ThisNode;
 /// The timeout of one step. The right partition of a merge is paused for at most twice this long before the merge is
 /// aborted.
 const STEP_WITHIN: Duration = Duration::from_secs(2);
+/// How often a merge checks for stalled disks while the right partition is paused.
+const CHECK_DISKS_EVERY: Duration = Duration::from_millis(100);
 
 /// Executes splits and merges, one at a time, on the leader of the system partition.
 pub(crate) struct Reshaper<'a> {
@@ -155,10 +158,28 @@ impl<'a> Reshaper<'a> {
     }
 
     async fn absorb(&self, left: &Descriptor, right: &Descriptor, seal: Seal) -> Result<Descriptor, CallError> {
-        self.flush_all(right, Some(seal)).await?;
+        tokio::select! {
+            biased;
+            flushed = self.flush_all(right, Some(seal)) => flushed?,
+            node = self.stalled_disk(right) => {
+                return Err(CallError::unavailable(format!("a merge needs all replicas, and the disk of {node} is stalled")));
+            }
+        }
         match self.step(left, ReshapeStep::Propose(Reshape::Absorb { right: right.id, seal })).await? {
             Reply::Descriptor(joint) => Ok(joint),
             _ => Err(mixed_up()),
+        }
+    }
+
+    /// Waits until the disk of one of a partition's nodes is stalled, and returns that node. A sealed partition takes no
+    /// writes, so its merge must not wait for such a disk until the step times out.
+    async fn stalled_disk(&self, of: &Descriptor) -> NodeId {
+        let is_stalled = |node: &NodeId| self.this.groups().is_some_and(|groups| groups.is_disk_stalled(*node));
+        loop {
+            sleep(CHECK_DISKS_EVERY).await;
+            if let Some(node) = of.replicas.iter().map(|replica| replica.node).find(is_stalled) {
+                return node;
+            }
         }
     }
 
