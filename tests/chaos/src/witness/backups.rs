@@ -169,6 +169,8 @@ impl Job {
                 None if self.path(number).join("MANIFEST").exists() => return Ok(true),
                 None => {}
                 Some(code) if TRANSIENT.contains(&code) => {}
+                // The tenants reuse their names every few seconds, and a backup starts over for that reason only once.
+                Some(_) if said(&ended).contains("was replaced; it was deleted during the backup") => {}
                 Some(_) if said(&ended).contains("older than the oldest one kept") => {
                     self.case.count(EXPIRED, 1);
                     return Ok(false);
