@@ -329,7 +329,7 @@ impl Endpoint for Local {
     }
 
     fn map(&self, _: Duration) -> Answer<PartitionMap> {
-        let map = self.this.map_copy().current().as_ref().clone();
+        let map = self.this.advertised_map().as_ref().clone();
         std::future::ready(Ok(map)).boxed()
     }
 

@@ -264,3 +264,15 @@ fn writes_resume_within_three_seconds_when_a_disk_hangs_during_a_merge_split_or_
         }
     }
 }
+
+#[test]
+fn a_node_reports_the_cluster_level_right_after_a_blackout() {
+    Cluster::builder().partitions(2).run(|cluster| async move {
+        let level = progress::level_risen(&cluster.client().await?, PATIENCE).await?;
+        cluster.blackout().await;
+        // Without a quorum, the node cannot apply the entries that its engine has lost.
+        cluster.restart(1).await?;
+        assert_eq!(cluster.client().await?.refresh_map().await?.level, level);
+        Ok(())
+    });
+}

@@ -20,7 +20,8 @@ use kontiki_storage::system::access::read_policy;
 use kontiki_types::partition::Incarnation;
 use kontiki_types::partitioning::{Figures, PartitionSettings};
 use kontiki_types::{
-    CallError, ClusterId, ClusterLevel, Descriptor, Fault, Level, Lineage, NodeId, NodeInfo, PartitionId, Reject, Version,
+    CallError, ClusterId, ClusterLevel, Descriptor, Fault, Level, Lineage, NodeId, NodeInfo, PartitionId, PartitionMap, Reject,
+    Version,
 };
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -322,6 +323,16 @@ impl ThisNode {
     /// The replicas, until the node has stopped.
     pub(crate) fn groups(&self) -> Option<Arc<Groups>> {
         self.inner.serving.load().as_ref().map(|serving| serving.groups.clone())
+    }
+
+    /// Returns the map for callers, with at least the cluster level that this node has reached. After a power cut, the
+    /// system partition's state can be older than that level, and clients would refuse calls that the cluster supports.
+    pub(crate) fn advertised_map(&self) -> Arc<PartitionMap> {
+        let (mut map, reached) = (self.map_copy().current(), self.level().now());
+        if map.level < reached {
+            Arc::make_mut(&mut map).level = reached;
+        }
+        map
     }
 
     /// This node's replica of a partition.
