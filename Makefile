@@ -12,6 +12,11 @@ SHELL := /bin/bash
 # changes. CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
 export PATH := $(CURDIR)/scripts/cxx:/usr/lib/ccache:$(PATH)
 
+# For a short cycle of editing and testing: compiles the workspace incrementally and without optimisation, beside the usual build.
+ifdef UNOPTIMISED
+export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/scripts/rustc/unoptimised
+endif
+
 # Always the whole workspace: single packages enable other features of the shared dependencies, and cargo builds them again.
 # Only the benchmarks name their packages: they have a profile of their own, and need no tests in it.
 CARGO ?= cargo
@@ -28,7 +33,7 @@ FROM ?= 1
 ARGS ?=
 
 # For upgrade.
-RELEASES ?= d5c9ecd 9499897 2b37cc0 9ff9579
+RELEASES ?= d5c9ecd 9499897 2b37cc0 9ff9579 321a46d
 
 help: ## Print this list
 	@echo "Kontiki. Targets:"
