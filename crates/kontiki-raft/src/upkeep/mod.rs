@@ -14,6 +14,7 @@ mod tombstones;
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use kontiki_types::Fault;
 
 use crate::node::groups::{Groups, GroupsConfig};
@@ -22,6 +23,16 @@ impl Groups {
     /// Recovers the log, and starts the log writer, every replica in the engine, and the background loops. A replica that
     /// cannot be opened stays down without affecting the others ([`Groups::broken`]).
     pub async fn open(config: GroupsConfig) -> Result<Arc<Self>, Fault> {
+        Self::boxed_open(config).await
+    }
+
+    /// An `async fn` is compiled in each crate that awaits it. Boxed, the loops are compiled only here.
+    #[inline(never)]
+    fn boxed_open(config: GroupsConfig) -> BoxFuture<'static, Result<Arc<Self>, Fault>> {
+        Box::pin(Self::recover_and_run(config))
+    }
+
+    async fn recover_and_run(config: GroupsConfig) -> Result<Arc<Self>, Fault> {
         let groups = Self::recover(config).await?;
         let (weak, stopping) = (|| Arc::downgrade(&groups), || groups.stopping().clone());
         tokio::spawn(Self::follow_reshapes(weak(), stopping()));

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use kontiki_storage::log::Record;
 use kontiki_storage::machine::Machine;
 use kontiki_types::{Descriptor, Fault, PartitionId, ReplicaId};
@@ -175,10 +176,16 @@ impl Groups {
             }
             None => GroupLog::open(partition, queue, reader, None)?,
         };
-        let group = self.worker.enter(self.start_on(machine, log)).await?;
+        let group = self.worker.enter(self.boxed_start(machine, log)).await?;
         // Discard the recovered state only after success, because a retry after a fault needs the votes and entries.
         self.recovered.lock().remove(&partition);
         Ok(group)
+    }
+
+    /// Boxed, so that all of openraft is not compiled again in each crate that creates a replica.
+    #[inline(never)]
+    fn boxed_start(&self, machine: Machine, log: GroupLog) -> BoxFuture<'_, Result<Group, Fault>> {
+        Box::pin(self.start_on(machine, log))
     }
 
     async fn start_on(&self, machine: Machine, log: GroupLog) -> Result<Group, Fault> {
