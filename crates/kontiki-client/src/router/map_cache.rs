@@ -49,11 +49,13 @@ impl MapCache {
         self.view.store(Arc::new(View { map: Arc::new(map), generation: before.generation + 1, gone }));
     }
 
-    /// Installs a map fetched from a node. Cached descriptors that are newer, because they came from replies, are kept.
+    /// Installs a map fetched from a node. Cached descriptors that are newer, because they came from replies, are kept. So
+    /// is a higher cluster level: the level never falls, but a node that lags behind may not know it yet.
     pub(crate) fn install(&self, mut fetched: PartitionMap) {
         let mut ids = self.change.lock();
         let ours = self.view.load_full();
         fetched.learn(&ours.map.partitions);
+        fetched.level = fetched.level.max(ours.map.level);
         self.set(fetched, &mut ids);
     }
 
@@ -94,7 +96,7 @@ impl MapCache {
 #[cfg(test)]
 mod tests {
     use kontiki_types::partition::initial_partitions;
-    use kontiki_types::{Bytes, KeyRange, NamespaceId, key};
+    use kontiki_types::{Bytes, KeyRange, Level, NamespaceId, key};
 
     use super::*;
 
@@ -130,6 +132,14 @@ mod tests {
         cache.install(whole());
         assert_eq!(ids(&cache), [1, 2, 3]);
         assert!(cache.view().generation > before, "a refresh counts, even if it brings nothing new");
+    }
+
+    #[test]
+    fn an_old_map_does_not_lower_the_cluster_level() {
+        let cache = MapCache::default();
+        cache.install(PartitionMap { level: Level::NEWEST, ..whole() });
+        cache.install(PartitionMap { level: Level::FIRST, ..whole() });
+        assert_eq!(cache.view().map.level, Level::NEWEST);
     }
 
     #[test]
