@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::future::try_join_all;
 use kontiki::testing::{Builder, Cluster, DiskFault, Failure, Hang, Machine, Outcome};
-use kontiki::{ErrorKind, Node, NodeId, ReadLevel, ScanOptions, WriteBatch};
+use kontiki::{ErrorKind, Node, NodeId, ReadLevel, ScanOptions, Version, WriteBatch};
 use tokio::time::sleep;
 
 kontiki::testing::deterministic!();
@@ -86,6 +87,27 @@ fn calls_resume_within_three_seconds_when_the_disk_of_a_leader_hangs() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn commands_with_entries_of_their_own_do_not_delay_writes_by_a_commit_each() {
+    Cluster::builder().options(|options| options.balance = false).run(|cluster| async move {
+        let client = cluster.client().await?.with_timeout(Duration::from_secs(60));
+        let version = client.put("key", "before").await?;
+        for node in 1..=3 {
+            cluster.slow_disk(node, Duration::from_millis(100)).await?;
+        }
+        let begun = cluster.now();
+        let new_caller = async |number: u64| {
+            client.open_session("key").await?;
+            client.advance_clock("key", Version(version.0 + (1 << 30) + number)).await?;
+            client.put("key", "during").await
+        };
+        try_join_all((0..100).map(new_caller)).await?;
+        let took = cluster.now() - begun;
+        assert!(took < Duration::from_secs(3), "{took:?}");
+        Ok(())
+    });
 }
 
 #[test]

@@ -24,8 +24,8 @@ use tokio::time::{Instant, timeout};
 use crate::base::type_config::TypeConfig;
 use crate::replica::group::Group;
 
-/// How many entries the target may lag behind when writes are paused: twice the number of entries that may be in flight.
-const CLOSE_ENTRIES: u64 = 2 * limits::ENTRIES_IN_FLIGHT_MAX as u64;
+/// How many entries the target may lack when writes are paused, in addition to those that are in flight.
+const CLOSE_ENTRIES: u64 = limits::ENTRIES_IN_FLIGHT_MAX as u64;
 /// The heartbeat interval for which the time limits below are chosen. A longer interval stretches them.
 const HEARTBEAT_MS: u32 = 100;
 /// The target must have replied to a message that was sent at most this long before the selection began. openraft sends no
@@ -74,10 +74,11 @@ impl Group {
         self.call_raft(move |raft| async move { raft.trigger().heartbeat().await })
             .await
             .map_err(|fatal| self.stopped(&fatal))?;
-        let close = self.target((&fit, turn), asked, CLOSE_ENTRIES);
+        let close = self
+            .target((&fit, turn), asked, |now| length(now.cluster_committed.map(|id| id.index)).saturating_sub(CLOSE_ENTRIES));
         self.within(CLOSE_WITHIN, "no other voter that has caught up was heard", close).await??;
         let held = self.within(QUIET_WITHIN, "what is under way was not committed", self.hold_proposals()).await?;
-        let complete = self.target((&fit, turn), asked, 0);
+        let complete = self.target((&fit, turn), asked, |now| length(now.last_log_index));
         let (to, term) = self.within(COMPLETE_WITHIN, "no other voter had the last entry", complete).await??;
         self.begin_hand_over(term);
         self.call_raft(move |raft| async move { raft.trigger().transfer_leader(to).await })
@@ -106,13 +107,13 @@ impl Group {
         timeout(limit, step).await.map_err(|_| self.late(late, limit))
     }
 
-    /// Waits for a voter that can take over: it is eligible, has replied since `asked`, and lags by at most `lacking`
-    /// entries. Returns the voter and the current term.
+    /// Waits for a voter that can take over: it is eligible, has replied since `asked`, and its log has the `needed`
+    /// length. Returns the voter and the current term.
     async fn target(
         &self,
         choice: (&impl Fn(NodeId) -> bool, usize),
         asked: Instant,
-        lacking: u64,
+        needed: fn(&RaftMetrics<TypeConfig>) -> u64,
     ) -> Result<(u64, u64), CallError> {
         let mut metrics = self.raft().metrics();
         loop {
@@ -120,7 +121,7 @@ impl Group {
             if now.current_leader != Some(self.replica().0) {
                 return Err(Retry::NotLeader { partition: self.partition(), leader: self.leader() }.into());
             }
-            let able = able(&now, choice.0, asked.elapsed() + self.stretched(HEARD_BEFORE), lacking);
+            let able = able(&now, choice.0, asked.elapsed() + self.stretched(HEARD_BEFORE), needed(&now));
             if let Some(to) = able.get(choice.1 % able.len().max(1)) {
                 return Ok((*to, now.current_term));
             }
@@ -148,13 +149,16 @@ impl Group {
     }
 }
 
+/// Returns the length of a log that ends at this index.
+fn length(last_index: Option<u64>) -> u64 {
+    last_index.map_or(0, |index| index + 1)
+}
+
 /// Returns the voters that can take over, ordered by id.
-fn able(now: &RaftMetrics<TypeConfig>, fit: impl Fn(NodeId) -> bool, heard_within: Duration, lacking: u64) -> Vec<u64> {
-    let next = |index: Option<u64>| index.map_or(0, |index| index + 1);
-    let last_next = next(now.last_log_index);
+fn able(now: &RaftMetrics<TypeConfig>, fit: impl Fn(NodeId) -> bool, heard_within: Duration, needed: u64) -> Vec<u64> {
     let is_close = |id: &u64| {
         let matched = now.replication.iter().flatten().find(|(known, _)| *known == id).and_then(|(_, matched)| *matched);
-        next(matched.map(|matched| matched.index)) + lacking >= last_next
+        length(matched.map(|matched| matched.index)) >= needed
     };
     let is_heard = |id: &u64| {
         let answered = now.heartbeat.iter().flatten().find(|(known, _)| *known == id).and_then(|(_, sent)| *sent);

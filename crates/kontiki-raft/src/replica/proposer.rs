@@ -1,6 +1,9 @@
 //! The proposer of a group. It collects the writes of concurrent callers, packs them into one log entry, encodes the entry
 //! once and passes it to openraft. Packing raises write throughput by a factor of three to eight. No caller waits for a
-//! timer: the next batch accumulates while the number of entries in flight is at its limit.
+//! timer: the next batch accumulates while the number of rounds in flight is at its limit.
+//!
+//! A round is usually one entry. Some commands, such as opening a session or advancing the clock, need an entry of their
+//! own. These share a round with their neighbours in the queue, so that each does not cost all later writes another commit.
 //!
 //! A write may have a queue timeout (`patience`). If it is still queued after that time, it is refused with `Overloaded`,
 //! which is safe to retry. Otherwise its caller would time out without knowing whether the write was applied.
@@ -32,6 +35,8 @@ use crate::replica::quiescence::Quiescence;
 /// How long the `Resolve` of a committed transaction waits for another step to share an entry with. The delay is harmless,
 /// because its caller already has its reply.
 const RESOLVE_LINGERS: Duration = Duration::from_millis(1);
+/// The maximum number of entries in one round. Two rounds stay well below the lag at which a replica counts as behind.
+const ROUND_ENTRIES_MAX: usize = 64;
 /// How often the queue is scanned for timed-out writes while no entry can be proposed.
 const SWEEP_EVERY: Duration = Duration::from_millis(50);
 /// The retry delay in ms for a write that timed out in the queue. The write may be large, so it should not be resent
@@ -247,33 +252,48 @@ impl Packer {
             }
             // Form the batch only once a permit is free, so that proposals that arrive in the meantime are packed into it.
             let Some(permit) = self.place().await else { return };
-            let Some(first) = self.waiting.take() else { continue };
+            self.propose_round(Arc::new(permit)).await;
+        }
+    }
+
+    /// Proposes what is waiting, in order. The permit is released when the last of these entries has completed.
+    async fn propose_round(&mut self, permit: Arc<OwnedSemaphorePermit>) {
+        let mut round_bytes = 0;
+        for _ in 0..ROUND_ENTRIES_MAX {
+            let Some(next) = self.waiting.take() else { return };
             self.quiescence.ensure_active().await;
-            match first {
+            match next {
                 Proposal::Step(first) => {
-                    let (steps, answers, after, led) = self.waiting.gather(first);
-                    if steps.is_empty() {
-                        continue;
+                    round_bytes += self.propose_steps(first, permit.clone()).await;
+                    let met_command = matches!(self.waiting.held.front(), Some(Proposal::Command { .. }));
+                    if !met_command || round_bytes >= limits::ENTRY_BYTES_MAX {
+                        return;
                     }
-                    let command = match led {
-                        Some(led) => Command::Led { led_ms: led.ms, stamp_ms: (self.wall_ms)(), after, steps },
-                        None => command_of(steps, after, (self.wall_ms)()),
-                    };
-                    let only_as = led.map(|led| led.leader);
-                    self.propose(encoding::encode(&command), only_as, permit, move |result| distribute(command, answers, result))
-                        .await;
                 }
                 Proposal::Command { command, answer } => {
-                    self.propose(encoding::encode(&command), None, permit, move |result| {
-                        let _ = answer.send(result);
-                    })
-                    .await;
+                    self.propose(encoding::encode(&command), None, permit.clone(), move |result| drop(answer.send(result))).await;
                 }
             }
         }
     }
 
-    /// Waits for a permit to put another entry in flight. In the meantime, refuses writes that time out in the queue.
+    /// Proposes one entry with `first` and the steps that follow it. Returns the entry's size in bytes.
+    async fn propose_steps(&mut self, first: Queued, permit: Arc<OwnedSemaphorePermit>) -> usize {
+        let (steps, answers, after, led) = self.waiting.gather(first);
+        if steps.is_empty() {
+            return 0;
+        }
+        let command = match led {
+            Some(led) => Command::Led { led_ms: led.ms, stamp_ms: (self.wall_ms)(), after, steps },
+            None => command_of(steps, after, (self.wall_ms)()),
+        };
+        let (encoded, only_as) = (encoding::encode(&command), led.map(|led| led.leader));
+        let bytes = encoded.len();
+        self.propose(encoded, only_as, permit, move |result| distribute(command, answers, result)).await;
+        bytes
+    }
+
+    /// Waits for a permit to put another round in flight. In the meantime, refuses writes that time out in the queue.
     async fn place(&mut self) -> Option<OwnedSemaphorePermit> {
         let (mut place, mut stalled_since) = (pin!(self.in_flight.clone().acquire_owned()), None);
         loop {
@@ -297,7 +317,7 @@ impl Packer {
         &self,
         command: Vec<u8>,
         only_as: Option<LeaderId>,
-        permit: OwnedSemaphorePermit,
+        permit: Arc<OwnedSemaphorePermit>,
         done: impl FnOnce(Result<Reply, CallError>) + Send + 'static,
     ) {
         if self.bypass.is_on() {
