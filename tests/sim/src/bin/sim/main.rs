@@ -27,6 +27,10 @@ use clap::Parser as _;
 
 kontiki_testing::deterministic!();
 
+/// The server's allocator, with which a seed also runs faster.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 fn main() -> ExitCode {
     let failed = match Args::parse().command {
         Command::Run(run) => single::run(&run),
