@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_types::{Error, ErrorKind, Reject, key, limits};
+use kontiki_types::{Error, Reject, key, limits};
 use tokio::time::sleep;
 
 /// The maximum length of the name of a lock, a queue or a service.
@@ -27,17 +27,11 @@ pub(crate) fn home(name: &[u8], kind: &str) -> Result<Bytes, Error> {
     Ok([name, reserved.as_bytes(), b"/"].concat().into())
 }
 
-/// Returns whether an error is transient, so that the same call may succeed later.
-pub(crate) fn passes(error: &Error) -> bool {
-    use ErrorKind::{Ambiguous, Conflict, Overloaded, Session, Storage, Unavailable};
-    matches!(error.kind(), Unavailable | Overloaded | Ambiguous | Session | Storage | Conflict)
-}
-
 /// Retries a call until it succeeds or fails permanently. The call must be idempotent.
 pub(crate) async fn insist<T, F: Future<Output = Result<T, Error>>>(mut call: impl FnMut() -> F) -> Result<T, Error> {
     loop {
         match call().await {
-            Err(error) if passes(&error) => tracing::debug!(%error, "a recipe repeats a call"),
+            Err(error) if error.is_retryable() => tracing::debug!(%error, "a recipe repeats a call"),
             answer => return answer,
         }
         sleep(AGAIN_AFTER).await;

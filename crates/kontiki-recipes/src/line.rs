@@ -20,7 +20,7 @@ use kontiki_client::{Client, ScanOptions, WatchOptions, WriteBatch};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key};
 use tokio::time::{sleep, timeout};
 
-use crate::calls::{AGAIN_AFTER, home, passes};
+use crate::calls::{AGAIN_AFTER, home};
 use crate::mirror::{Mirror, next_update};
 use crate::tenancy::Tenancy;
 
@@ -112,7 +112,7 @@ impl Place {
             match self.advance().await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
-                Err(error) if passes(&error) || error.kind() == ErrorKind::Version => sleep(AGAIN_AFTER).await,
+                Err(error) if error.is_retryable() || error.kind() == ErrorKind::Version => sleep(AGAIN_AFTER).await,
                 Err(error) => return Err(error),
             }
         }

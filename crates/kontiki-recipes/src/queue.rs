@@ -26,7 +26,7 @@ use tokio::time::sleep;
 pub use self::stored::{Job, JobError};
 use self::stored::{Keys, Stored, lane_of, number_of};
 use self::worker::Worker;
-use crate::calls::{AGAIN_AFTER, passes};
+use crate::calls::AGAIN_AFTER;
 
 /// A durable job queue. Each job completes exactly once, and jobs with the same order key run one at a time, in FIFO order.
 ///
@@ -119,7 +119,7 @@ impl Queue {
         let worker = Worker { client: self.client.clone(), keys, ttl: self.ttl, attempts: self.attempts, concurrency };
         loop {
             let Err(error) = worker.stay(&run).await;
-            if !passes(&error) && !matches!(error.kind(), ErrorKind::LeaseEnded | ErrorKind::Version) {
+            if !error.is_retryable() && !matches!(error.kind(), ErrorKind::LeaseEnded | ErrorKind::Version) {
                 return Err(error);
             }
             tracing::warn!(%error, "a worker of a queue begins anew");

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 pub use self::channel::Channel;
 pub use self::instance::Instance;
 use self::instance::{instances, prefix};
-use crate::calls::{AGAIN_AFTER, passes};
+use crate::calls::AGAIN_AFTER;
 use crate::live::Live;
 use crate::tenancy::Tenancy;
 
@@ -136,7 +136,7 @@ impl Entry {
                 Ok(tenancy) => return tenancy,
                 Err(error) => {
                     tracing::warn!(%error, "an instance whose lease has ended is not registered again yet");
-                    sleep(if passes(&error) { AGAIN_AFTER } else { REFUSED_AGAIN_AFTER }).await;
+                    sleep(if error.is_retryable() { AGAIN_AFTER } else { REFUSED_AGAIN_AFTER }).await;
                 }
             }
         }

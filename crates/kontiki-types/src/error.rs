@@ -451,6 +451,21 @@ impl Error {
         &self.message
     }
 
+    /// Returns whether the failure may be transient, so that the same call may succeed later. That is the case for
+    /// `Unavailable`, `Overloaded`, `Conflict`, `Ambiguous`, `Session` and `Storage`.
+    ///
+    /// A repeated call is a new request. Unless the write is idempotent, check [`Error::may_have_applied`] first.
+    pub fn is_retryable(&self) -> bool {
+        use ErrorKind::{Ambiguous, Conflict, Overloaded, Session, Storage, Unavailable};
+        matches!(self.kind, Unavailable | Overloaded | Conflict | Ambiguous | Session | Storage)
+    }
+
+    /// Returns whether the failed write may have been applied, or may still be. That is the case for `Ambiguous`,
+    /// `Session`, `Storage` and `Internal`. After any other error, an atomic write has changed nothing.
+    pub fn may_have_applied(&self) -> bool {
+        matches!(self.kind, ErrorKind::Ambiguous | ErrorKind::Session | ErrorKind::Storage | ErrorKind::Internal)
+    }
+
     /// Returns the underlying typed rejection, if any. A failed condition carries the key's current version.
     pub fn reject(&self) -> Option<&Reject> {
         let source = self.source.as_deref()?;

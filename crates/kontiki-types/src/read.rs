@@ -1,13 +1,15 @@
 //! Reads: requests that a replica answers without the log, and the consistency level of each.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Reject;
 use crate::id::{ClusterId, PartitionId};
-use crate::key::KeyRange;
+use crate::key::{self, KeyRange};
 use crate::version::Version;
 
 /// The consistency level of a read.
@@ -171,5 +173,42 @@ impl Token {
     /// partition.
     pub fn at(&self, partition: PartitionId) -> Version {
         self.seen.get(&partition).copied().unwrap_or_default()
+    }
+}
+
+/// Formats the token as `CLUSTER/PARTITION@VERSION,...`, which fits in an HTTP header. `CLUSTER/` is omitted if the cluster
+/// is unknown.
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(cluster) = self.cluster {
+            write!(f, "{cluster}/")?;
+        }
+        for (index, (partition, version)) in self.seen.iter().enumerate() {
+            write!(f, "{}{}@{}", if index == 0 { "" } else { "," }, partition.0, version.0)?;
+        }
+        Ok(())
+    }
+}
+
+/// Parses what `Display` prints. The empty text is the default token, which contains no version.
+impl FromStr for Token {
+    type Err = Reject;
+
+    fn from_str(text: &str) -> Result<Self, Reject> {
+        let invalid = |part: &str, expected: &str| {
+            let part = key::display(part.as_bytes());
+            Reject::invalid(format!("`{part}` in the token is not {expected}; give the whole token, as it was printed"))
+        };
+        let (mut token, mut seen) = (Self::default(), text.trim());
+        if let Some((cluster, rest)) = seen.split_once('/') {
+            token.cluster = Some(ClusterId::parse(cluster).ok_or_else(|| invalid(cluster, "a cluster id"))?);
+            seen = rest;
+        }
+        for part in seen.split_terminator(',') {
+            let numbers = part.split_once('@').and_then(|(partition, version)| partition.parse().ok().zip(version.parse().ok()));
+            let (partition, version) = numbers.ok_or_else(|| invalid(part, "of the form PARTITION@VERSION"))?;
+            token.observe(PartitionId(partition), Version(version));
+        }
+        Ok(token)
     }
 }

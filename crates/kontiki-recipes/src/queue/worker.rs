@@ -21,7 +21,7 @@ use super::crew::{Claim, Seat, seats};
 use super::lane::{Lane, WINDOW_BYTES, WINDOW_JOBS};
 use super::run::{Run, dismissed, pause};
 use super::stored::{Job, JobError, Keys, LANES, Stored};
-use crate::calls::{insist, passes};
+use crate::calls::insist;
 use crate::mirror::{Mirror, next_update};
 use crate::tenancy::Tenancy;
 
@@ -96,7 +96,7 @@ impl Worker {
     /// Writes claims. The outcome arrives through the watch on the workers.
     async fn claim(&self, batch: WriteBatch) -> Result<(), Error> {
         match self.client.write(batch).await {
-            Err(error) if !passes(&error) && error.kind() != ErrorKind::ConditionFailed => Err(error),
+            Err(error) if !error.is_retryable() && error.kind() != ErrorKind::ConditionFailed => Err(error),
             _ => after(CLAIMS_SHOW_AFTER, Ok(())).await,
         }
     }
