@@ -7,6 +7,7 @@
 //!   watch lease
 //!   scan changes reads writes
 //!     Client                                connection setup, the token, the partition map
+//!   key tuple                               keys from borrowed data and from tuples
 //! ```
 
 pub(crate) mod access;
@@ -15,6 +16,7 @@ pub(crate) mod batch;
 pub(crate) mod changes;
 pub(crate) mod contention;
 mod informed;
+pub(crate) mod key;
 mod keys;
 pub(crate) mod lease;
 mod namespace;
@@ -23,6 +25,7 @@ mod public_error;
 mod reads;
 pub(crate) mod scan;
 pub(crate) mod transaction;
+pub(crate) mod tuple;
 pub(crate) mod watch;
 pub(crate) mod writes;
 

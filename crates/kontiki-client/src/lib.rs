@@ -2,9 +2,9 @@
 //!
 //! ```no_run
 //! use futures::TryStreamExt;
-//! use kontiki_client::{Client, ScanOptions, WriteBatch};
+//! use kontiki_client::{Client, Error, ScanOptions, WriteBatch};
 //!
-//! # async fn example() -> Result<(), kontiki_types::Error> {
+//! # async fn example() -> Result<(), Error> {
 //! let client = Client::connect(["10.0.0.7:7601", "10.0.0.8:7601"]).await?;
 //! client.put("user/7", "Anna").await?;
 //! if let Some(row) = client.get("user/7").await? {
@@ -24,7 +24,8 @@
 //!   the first attempt. The first write to a partition opens the session, which all clones of the client share.
 //! - **An error says whether the write may have been applied.** `ErrorKind::Ambiguous` means that the outcome is unknown.
 //!   The write may also have been applied after `Session`, `Storage` and `Internal`. After any other kind, it was not.
-//! - **Reads are linearizable** unless the caller requests another [`kontiki_types::ReadLevel`]. Scans read all partitions
+//!   [`Error::may_have_applied`] makes this distinction.
+//! - **Reads are linearizable** unless the caller requests another [`ReadLevel`]. Scans read all partitions
 //!   at one version, except at the bounded-stale level.
 //! - **One reachable address is enough.** If a node cannot be reached at its own address, for example behind a tunnel or a
 //!   port mapping, another node forwards the calls.
@@ -60,9 +61,11 @@ pub use client::batch::{Fence, WriteBatch};
 pub use client::changes::{ChangesOptions, ChangesPage};
 #[doc(hidden)]
 pub use client::contention::Contention;
+pub use client::key::{Key, copied};
 pub use client::lease::Lease;
 pub use client::scan::{Page, PageStream, ScanOptions, ScanStream};
 pub use client::transaction::Transaction;
+pub use client::tuple::{DecodeKey, EncodeKey};
 pub use client::watch::{Update, Watch, WatchOptions};
 pub use client::writes::Deletion;
 pub use client::{Client, Seen};
@@ -78,6 +81,20 @@ pub use endpoint::delivery::Delivery;
 pub use endpoint::status::{NodeStatus, PartitionStatus};
 pub use endpoint::{Answer, Answers, Contact, Endpoint};
 pub use kontiki_tls::{Certificates, Credentials, Io, Issued, Pem, Secret, UserToken};
+pub use kontiki_types::command::Route;
+pub use kontiki_types::counter::{AddRefusal, Increment, RefusedAdd};
+pub use kontiki_types::lease::Ttl;
+pub use kontiki_types::lease::{LeaseId, LeaseStatus, Lifetime};
+pub use kontiki_types::namespace::{NamespaceChange, QuotaChange, Quotas};
+pub use kontiki_types::partitioning::{Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit};
+pub use kontiki_types::reshape::{Reshaped, Seal};
+pub use kontiki_types::txn::{Branch, TxnStatus};
+pub use kontiki_types::watch::{Event, Mark};
+pub use kontiki_types::{
+    Ambiguous, Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error, ErrorKind, Fault, Incarnation,
+    KeyRange, Level, NamespaceId, NodeId, NodeInfo, NodeState, OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica,
+    ReplicaId, RequestId, Retry, Role, Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits, namespace,
+};
 pub use options::ClientOptions;
 pub use remote::Remote;
 

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::{self, StreamExt as _};
 use kontiki_types::read::ReadData;
 use kontiki_types::txn::ReadRange;
 use kontiki_types::{CallError, Error, ErrorKind, KeyRange, PartitionId, ReadLevel, Row, Token, Version, key, limits};
 
+use super::key::copied;
 use super::keys::{internal, user_row};
 use super::{Client, Seen};
 use crate::router::Failure;
@@ -33,6 +34,15 @@ impl Client {
         let (partition, seen, age_ms) = (served.partition, served.seen(&level), served.reply.age_ms);
         let row = values(served.reply.data)?.into_iter().next().flatten().map(user_row);
         Ok(self.seen(partition, seen, age_ms, row))
+    }
+
+    /// Like [`Client::batch_get`] with linearizable consistency, for any collection of owned or borrowed keys.
+    pub fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> BoxFuture<'_, Result<Vec<Option<Row>>, Error>> {
+        // An `async fn` would hold the iterator, and one with a borrowing closure keeps the future from being `Send`.
+        let keys: Vec<_> = keys.into_iter().map(copied).collect();
+        Box::pin(
+            async move { if keys.is_empty() { Ok(Vec::new()) } else { self.batch_get(keys, ReadLevel::Linearizable).await } },
+        )
     }
 
     /// Reads up to `limits::BATCH_GET_KEYS_MAX` keys, and returns their rows in the order of `keys`.

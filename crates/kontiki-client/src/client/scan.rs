@@ -21,6 +21,7 @@ use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::{CallError, Error, KeyRange, ReadLevel, Reject, Row, Token, Version, key, limits};
 
 use super::Client;
+use super::key::Key;
 use super::keys::{user, user_row};
 use crate::router::{Failure, Served};
 
@@ -72,11 +73,17 @@ impl ScanOptions {
         }
     }
 
-    /// Scans the keys that start with `prefix`.
+    /// Scans the keys that start with `prefix`. For a tuple, use [`ScanOptions::under`].
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let prefix = prefix.into();
         let end = key::prefix_end(&prefix);
         Self::range(prefix, end)
+    }
+
+    /// Scans a tuple key and all keys that extend it by further elements. See [`Key::range`].
+    pub fn under(key: &Key) -> Self {
+        let (start, end) = key.range();
+        Self::range(start, end)
     }
 
     /// Scans in descending key order.
