@@ -5,8 +5,9 @@
 //! write at version V returns only after all reads made below V have been validated. Reads made at V or above already
 //! reflect that write and everything that causally precedes it.
 
+mod buffer;
+
 use std::collections::BTreeMap;
-use std::ops::Bound;
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -14,14 +15,16 @@ use kontiki_types::command::Route;
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::txn::{ReadRange, StepReply, TxnStatus, TxnStep};
 use kontiki_types::{
-    CallError, Condition, Epoch, Error, ErrorKind, KeyRange, NodeId, Op, PartitionId, ReadLevel, Reject, Row, Version, Write,
-    key, limits,
+    CallError, Condition, Error, ErrorKind, KeyRange, NodeId, PartitionId, ReadLevel, Reject, Row, Version, counter, key, limits,
 };
 
+use self::buffer::Buffer;
 use super::Client;
 use super::access::members;
+use super::batch::WriteBatch;
 use super::contention::Contention;
-use super::keys::{internal, user, user_row};
+use super::keys::{internal, user};
+use super::lease::Lease;
 use super::reads::newest_write;
 use super::scan::ScanOptions;
 use crate::router::Call;
@@ -45,7 +48,7 @@ impl Client {
     /// or may not have been applied. See [`Client::write`] for the other errors.
     ///
     /// ```
-    /// # async fn rename(client: &kontiki_client::Client) -> Result<(), kontiki_types::Error> {
+    /// # async fn rename(client: &kontiki_client::Client) -> Result<(), kontiki_client::Error> {
     /// let renamed = client
     ///     .transact(async |tx| {
     ///         let Some(row) = tx.get("draft/7").await? else { return Ok(false) };
@@ -95,6 +98,39 @@ impl Client {
         }
     }
 
+    /// Replaces the value of a key with a function of it, atomically, and returns the new value. `None` stands for an absent
+    /// key, so returning it deletes the key. If `change` fails, nothing is written.
+    ///
+    /// An existing key **keeps its remaining TTL or its lease**, which needs cluster level 12. A new key never expires.
+    ///
+    /// This is a transaction, so `change` may run several times. See [`Client::transact`] for the errors.
+    ///
+    /// ```
+    /// # async fn shout(client: &kontiki_client::Client) -> Result<(), kontiki_client::Error> {
+    /// client.update("greeting", |old| Ok(old.map(|text| text.to_ascii_uppercase()))).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn update<V: Into<Bytes>>(
+        &self,
+        key: impl Into<Bytes>,
+        change: impl FnOnce(Option<Bytes>) -> Result<Option<V>, Error> + Clone,
+    ) -> Result<Option<Bytes>, Error> {
+        let key: Bytes = key.into();
+        self.transact(async move |tx| {
+            let old = tx.get(key.clone()).await?.map(|row| row.value);
+            let existed = old.is_some();
+            let new: Option<Bytes> = change(old)?.map(Into::into);
+            match new.clone() {
+                Some(value) if existed => tx.also(WriteBatch::new().put_keeping_ttl(key, value)),
+                Some(value) => tx.put(key, value),
+                None if existed => tx.delete(key),
+                None => {}
+            }
+            Ok(new)
+        })
+        .await
+    }
+
     /// Lists the transactions in progress in the partitions that each member leads, ordered by node id.
     pub async fn transactions(&self) -> Result<Vec<(NodeId, Result<Vec<TxnStatus>, Error>)>, Error> {
         let map = self.refresh_map().await?;
@@ -127,8 +163,9 @@ pub struct Transaction {
     keys: BTreeMap<Bytes, (Option<Row>, ReadRange)>,
     /// The pages that were scanned.
     ranges: Vec<ReadRange>,
-    /// The buffered writes. `None` is a delete.
-    writes: BTreeMap<Bytes, Option<Bytes>>,
+    writes: Buffer,
+    /// The leases that the buffered writes attach keys to.
+    leases: Vec<Lease>,
     /// The ranges that were read since the last validation.
     fresh: Vec<KeyRange>,
     /// No read was made below this version.
@@ -154,6 +191,7 @@ impl Transaction {
             keys,
             ranges,
             writes,
+            leases: Vec::new(),
             fresh: Vec::new(),
             oldest: Version::MAX,
             newest: Version::ZERO,
@@ -171,7 +209,7 @@ impl Transaction {
         limits::at_most("keys of one batch get", keys.len(), limits::BATCH_GET_KEYS_MAX)?;
         let keys: Vec<_> = keys.iter().map(|key| internal(self.client.namespace, key)).collect::<Result<_, _>>()?;
         let unknown: Vec<_> =
-            keys.iter().filter(|key| !self.writes.contains_key(*key) && !self.keys.contains_key(*key)).cloned().collect();
+            keys.iter().filter(|key| !self.writes.hides(key) && !self.keys.contains_key(*key)).cloned().collect();
         let (found, clocks) = self.in_time().get_each(&unknown, &ReadLevel::Linearizable).await?;
 
         self.newest = self.newest.max(newest_write(&found.value, &clocks));
@@ -182,10 +220,8 @@ impl Transaction {
             self.keys.insert(key, (row, ReadRange { range, since }));
         }
         self.fit().await?;
-        let row = |key| {
-            self.writes.get(key).map_or_else(|| self.keys[key].0.clone(), |value| value.clone().map(|value| own_row(key, value)))
-        };
-        Ok(keys.iter().map(row).collect())
+        let row = |key| self.writes.row(key, self.keys.get(key).and_then(|(row, _)| row.clone()), false);
+        keys.iter().map(row).collect::<Result<_, _>>().map_err(refused_add)
     }
 
     /// Reads the rows of a range. The read level must be `Linearizable`, and the page size is ignored.
@@ -202,7 +238,7 @@ impl Transaction {
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
         let mut rows = Vec::new();
         while rows.len() < limit && !left.is_empty() {
-            let deleted = self.writes_in(&left).filter(|(_, value)| value.is_none()).count();
+            let deleted = self.writes.deleted_in(&left);
             let rows_max = (limit - rows.len()).saturating_add(deleted).min(PAGE_ROWS_MAX) as u32;
             let scan = Scan { range: left.clone(), reverse, keys_only, rows_max, bytes_max: limits::SCAN_PAGE_BYTES_MAX };
             let (page, read) = self.page(&scan).await?;
@@ -218,25 +254,54 @@ impl Transaction {
         Ok(rows)
     }
 
-    /// Sets a key when the transaction commits.
+    /// Sets a key when the transaction commits. Like any plain put, this removes the key's TTL or lease.
     pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.writes.insert(key::internal(self.client.namespace, &key.into()), Some(value.into()));
+        self.writes.set(key::internal(self.client.namespace, &key.into()), Some(value.into()));
     }
 
     /// Deletes a key when the transaction commits.
     pub fn delete(&mut self, key: impl Into<Bytes>) {
-        self.writes.insert(key::internal(self.client.namespace, &key.into()), None);
+        self.writes.set(key::internal(self.client.namespace, &key.into()), None);
+    }
+
+    /// Adds the conditions and operations of a batch to the commit, such as a put with a TTL, a fence or a queue's job.
+    ///
+    /// - Operations apply in the order in which they were given, and later reads see them. Only appended keys stay
+    ///   invisible, because they contain the commit version. Their index for [`WriteBatch::appended`] is their position
+    ///   among the transaction's appends.
+    /// - Conditions are evaluated at the commit, against the state **before** the transaction's writes. If one fails, the
+    ///   transaction ends with `ErrorKind::ConditionFailed` and does not run again. The error's index counts only the
+    ///   conditions given here. An expired lease or an impossible add also ends the transaction.
+    /// - An add causes no conflict unless the transaction also reads its key.
+    /// - A range delete is never partial. Beyond `limits::DELETE_RANGE_KEYS_MAX` keys in a partition, the transaction fails
+    ///   with `ErrorKind::Invalid`. That check needs the right to read the range.
+    ///
+    /// ```
+    /// # use kontiki_client::{Client, Error, WriteBatch};
+    /// # async fn log_in(client: &Client, hour: std::time::Duration) -> Result<(), Error> {
+    /// client
+    ///     .transact(async |tx| {
+    ///         if let Some(user) = tx.get("user/7").await? {
+    ///             tx.also(WriteBatch::new().if_absent("banned/7").put_for(hour, "session/7", user.value));
+    ///         }
+    ///         Ok(())
+    ///     })
+    ///     .await
+    /// # }
+    /// ```
+    pub fn also(&mut self, mut batch: WriteBatch) {
+        self.leases.append(&mut batch.leases);
+        self.writes.extend(batch.into_write(self.client.namespace));
+    }
+
+    /// Returns the namespace whose keys this transaction reads and writes.
+    pub fn namespace_id(&self) -> kontiki_types::NamespaceId {
+        self.client.namespace
     }
 
     /// Returns the client, with the transaction's remaining time as its timeout.
     fn in_time(&self) -> Client {
         self.client.with_timeout(self.call.left())
-    }
-
-    fn writes_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &Option<Bytes>)> {
-        self.writes
-            .range::<Bytes, _>((Bound::Included(&range.start), Bound::Unbounded))
-            .take_while(|(key, _)| range.contains(key))
     }
 
     /// Reads one page and overlays the transaction's own writes. Also returns the range that the page covers.
@@ -255,11 +320,15 @@ impl Transaction {
             self.ranges.push(ReadRange { range: range.clone(), since });
         }
         (self.oldest, self.newest) = (self.oldest.min(since), self.newest.max(since));
-        let shown = |value: &Bytes| if scan.keys_only { Bytes::new() } else { value.clone() };
-        let own = self.writes_in(&range).filter_map(|(key, value)| Some(own_row(key, shown(value.as_ref()?))));
-        let mut rows: Vec<_> =
-            rows.into_iter().filter(|row| !self.writes.contains_key(&row.key)).map(user_row).chain(own).collect();
-        rows.sort_by(|a, b| if scan.reverse { b.key.cmp(&a.key) } else { a.key.cmp(&b.key) });
+        let rows = self.writes.rows(&range, rows, scan.keys_only);
+        if rows.is_err() {
+            // An add may be impossible only because an earlier read is outdated.
+            self.fit().await?;
+        }
+        let mut rows = rows.map_err(refused_add)?;
+        if scan.reverse {
+            rows.reverse();
+        }
         Ok((rows, range))
     }
 
@@ -302,7 +371,8 @@ impl Transaction {
     async fn commit(&mut self) -> Result<Option<Version>, Error> {
         // If all reads are still valid, they were all true at the moment when the last one finished. A read of a single key
         // is linearizable without validation.
-        let only_reads = self.writes.is_empty();
+        let has_ops = self.writes.len() > 0;
+        let only_reads = !has_ops && self.writes.conditions.is_empty();
         self.validate_below(if only_reads && (self.keys.len() > 1 || !self.ranges.is_empty()) {
             Version::MAX
         } else {
@@ -325,22 +395,39 @@ impl Transaction {
             end: range.end,
             since,
         });
-        let ops = std::mem::take(&mut self.writes).into_iter().map(|(key, value)| match value {
-            Some(value) => Op::Put { key, value },
-            None => Op::Delete { key },
-        });
-        let write =
-            Write { epoch: Epoch::default(), request: None, conditions: keys.chain(ranges).collect(), ops: ops.collect() };
-        let committed = self.in_time().commit(write.into()).await;
-        self.conflict = match committed.as_ref().err().and_then(Error::reject) {
-            Some(Reject::ConditionFailed { key, .. }) => Some(key.clone()),
-            Some(Reject::VersionTooOld { .. }) => Some(Bytes::new()),
-            _ => None,
+        let reads: Vec<_> = keys.chain(ranges).collect();
+        let (read_count, required) = (reads.len() as u32, self.writes.conditions.clone());
+        let write = std::mem::take(&mut self.writes).into_write(reads);
+        let committed = if self.leases.is_empty() {
+            self.in_time().commit(write.into()).await.map(|seen| seen.value.1)
+        } else {
+            let mut batch = WriteBatch::from(write);
+            batch.leases = std::mem::take(&mut self.leases);
+            Box::pin(self.in_time().write(batch)).await
         };
-        Ok(Some(committed?.value.1.version))
+        committed.map(|reply| has_ops.then_some(reply.version)).map_err(|error| self.rejected(error, read_count, &required))
+    }
+
+    /// Records whether a failed commit is a conflict, and returns the error for the caller. The commit's conditions were
+    /// `read_count` reads, followed by the caller's, `required`. The cluster reports the first that fails, so a condition that
+    /// was derived from an outdated read does not end the transaction.
+    fn rejected(&mut self, error: Error, read_count: u32, required: &[Condition<Bytes>]) -> Error {
+        let is_required = |version| {
+            required.iter().any(|condition| matches!(condition, Condition::Unchanged { since, .. } if *since == version))
+        };
+        match error.reject().cloned() {
+            Some(Reject::ConditionFailed { index, key, .. }) if index < read_count => self.conflict = Some(key),
+            Some(Reject::ConditionFailed { index, key, version }) if index - read_count < required.len() as u32 => {
+                return Reject::ConditionFailed { index: index - read_count, key, version }.into();
+            }
+            Some(Reject::VersionTooOld { version, .. }) if !is_required(version) => self.conflict = Some(Bytes::new()),
+            _ => {}
+        }
+        error
     }
 }
 
-fn own_row(key: &Bytes, value: Bytes) -> Row {
-    Row { key: user(key), value, version: Version::ZERO }
+/// Converts the rejection of a buffered add to the error that the commit would return.
+fn refused_add(reject: Reject) -> Error {
+    counter::refused(&reject).map_or_else(|| reject.into(), Error::from)
 }

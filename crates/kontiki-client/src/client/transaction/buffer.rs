@@ -1,0 +1,166 @@
+//! The buffered writes of a transaction: what its own reads see of them, and the write that commits them. All keys are
+//! internal keys, except in rows.
+//!
+//! **Invariant:** a successful commit leaves each key as a read at the end of the transaction would have seen it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use bytes::Bytes;
+use kontiki_types::{Condition, Epoch, KeyRange, Level, Op, Reject, Row, Version, Write, counter, limits};
+
+use crate::client::keys::user;
+
+#[derive(Default)]
+pub(super) struct Buffer {
+    /// The plain puts and deletes that no later batch affects. They apply after `ops`. `None` is a delete.
+    plain: BTreeMap<Bytes, Option<Bytes>>,
+    /// All other operations, in order, except for appends.
+    ops: Vec<Op<Bytes>>,
+    /// For each key, the positions in `ops` that determine its value: at most one put or delete, followed by any adds.
+    positions: BTreeMap<Bytes, Vec<usize>>,
+    /// The ranges that `ops` deletes.
+    cleared: Vec<KeyRange>,
+    /// The commit starts with these, so that the caller knows their positions, which become part of their keys.
+    appends: Vec<Op<Bytes>>,
+    /// The caller's conditions.
+    pub(super) conditions: Vec<Condition<Bytes>>,
+}
+
+impl Buffer {
+    /// Returns the number of operations.
+    pub(super) fn len(&self) -> usize {
+        self.plain.len() + self.ops.len() + self.appends.len()
+    }
+
+    /// Buffers a put, or a delete if `value` is `None`.
+    pub(super) fn set(&mut self, key: Bytes, value: Option<Bytes>) {
+        self.plain.insert(key, value);
+    }
+
+    /// Buffers the conditions and operations of a batch.
+    pub(super) fn extend(&mut self, batch: Write<Bytes>) {
+        self.conditions.extend(batch.conditions);
+        for op in batch.ops {
+            // Only the plain writes that this operation affects must precede it. The others can still be overwritten in place.
+            let range = op.span();
+            let affected = self.plain.range::<Bytes, _>(&range.start..).take_while(|(key, _)| range.contains(key));
+            for earlier in affected.map(|(key, value)| plain_op((key.clone(), value.clone()))).collect::<Vec<_>>() {
+                self.plain.remove(earlier.key());
+                self.push(earlier);
+            }
+            self.push(op);
+        }
+    }
+
+    fn push(&mut self, op: Op<Bytes>) {
+        match &op {
+            Op::Put { key, .. } | Op::PutFor { key, .. } | Op::PutKeepingTtl { key, .. } | Op::Delete { key } => {
+                self.positions.insert(key.clone(), vec![self.ops.len()]);
+            }
+            Op::Add { key, .. } => self.positions.entry(key.clone()).or_default().push(self.ops.len()),
+            Op::DeleteRange { .. } => {
+                let range = op.span();
+                self.positions.retain(|key, _| !range.contains(key));
+                self.cleared.push(range);
+            }
+            Op::Append { .. } => return self.appends.push(op),
+            Op::Grant { .. } | Op::End { .. } => {}
+        }
+        self.ops.push(op);
+    }
+
+    fn ops_of(&self, key: &[u8]) -> impl Iterator<Item = &Op<Bytes>> {
+        self.positions.get(key).into_iter().flatten().map(|position| &self.ops[*position])
+    }
+
+    /// Returns whether the stored row of a key has no effect on what the transaction sees.
+    pub(super) fn hides(&self, key: &[u8]) -> bool {
+        self.plain.contains_key(key)
+            || self.cleared.iter().any(|range| range.contains(key))
+            || self.ops_of(key).any(|op| !matches!(op, Op::Add { .. }))
+    }
+
+    /// Returns an upper bound on the number of stored rows in a range that are deleted.
+    pub(super) fn deleted_in(&self, range: &KeyRange) -> usize {
+        if self.cleared.iter().any(|cleared| cleared.overlaps(range)) {
+            return usize::MAX;
+        }
+        self.keys_in(range).filter(|key| matches!(self.row(key, None, true), Ok(None))).count()
+    }
+
+    fn keys_in(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
+        let from = (Bound::Included(&range.start), Bound::Unbounded);
+        let plain = self.plain.range::<Bytes, _>(from).map(|(key, _)| key).take_while(|key| range.contains(key));
+        plain.chain(self.positions.range::<Bytes, _>(from).map(|(key, _)| key).take_while(|key| range.contains(key)))
+    }
+
+    /// Returns the row that the transaction sees instead of `stored`. Fails if an add to the key is not possible.
+    pub(super) fn row(&self, key: &Bytes, stored: Option<Row>, keys_only: bool) -> Result<Option<Row>, Reject> {
+        let own =
+            |value: Bytes| Row { key: user(key), value: if keys_only { Bytes::new() } else { value }, version: Version::ZERO };
+        if let Some(value) = self.plain.get(key) {
+            return Ok(value.clone().map(own));
+        }
+        let mut row = stored.filter(|_| !self.hides(key));
+        for op in self.ops_of(key) {
+            let value = match op {
+                Op::Put { value, .. } | Op::PutFor { value, .. } | Op::PutKeepingTtl { value, .. } => Some(value.clone()),
+                Op::Add { .. } if keys_only => Some(Bytes::new()),
+                Op::Add { increment, .. } => {
+                    let sum = counter::add(row.as_ref().map(|row| &row.value[..]), increment);
+                    Some(sum.map_err(|reason| counter::reject(user(key), reason))?.to_string().into())
+                }
+                _ => None,
+            };
+            row = value.map(own);
+        }
+        Ok(row)
+    }
+
+    /// Returns the rows that the transaction sees in a range, in ascending order. `stored` has internal keys.
+    pub(super) fn rows(&self, range: &KeyRange, stored: Vec<Row>, keys_only: bool) -> Result<Vec<Row>, Reject> {
+        let mut created: BTreeSet<_> = self.keys_in(range).collect();
+        let mut rows = Vec::with_capacity(stored.len());
+        for Row { key, value, version } in stored {
+            created.remove(&key);
+            rows.extend(self.row(&key, Some(Row { key: user(&key), value, version }), keys_only)?);
+        }
+        for key in created {
+            rows.extend(self.row(key, None, keys_only)?);
+        }
+        rows.sort_by(|a, b| a.key.cmp(&b.key));
+        Ok(rows)
+    }
+
+    /// Returns the write that commits the transaction. The caller's conditions follow `reads`.
+    pub(super) fn into_write(self, reads: Vec<Condition<Bytes>>) -> Write<Bytes> {
+        let Self { plain, mut ops, positions, cleared, appends, conditions: required } = self;
+        let mut conditions = reads;
+        conditions.extend(required);
+        // With only plain operations, the cluster would delete a part of a range that is too large, instead of rejecting the
+        // write. A range condition that always holds has the same limit, and does reject it. It counts only stored keys, so
+        // the transaction's own puts must not be left for the range delete to remove.
+        if !cleared.is_empty() && ops.iter().chain(&appends).all(|op| op.level() == Level::FIRST) {
+            let last: Vec<_> = positions.values().flatten().map(|position| ops[*position].clone()).collect();
+            ops.retain(|op| matches!(op, Op::DeleteRange { .. }));
+            ops.extend(last);
+            conditions.extend(cleared.into_iter().map(|KeyRange { start, end }| Condition::Unchanged {
+                start,
+                end,
+                since: Version::MAX,
+            }));
+        }
+        let ops = appends.into_iter().chain(ops).chain(plain.into_iter().map(plain_op)).collect();
+        Write { epoch: Epoch::default(), request: None, conditions, ops }
+    }
+}
+
+const _: () = assert!(limits::CONDITION_RANGE_KEYS_MAX <= limits::DELETE_RANGE_KEYS_MAX, "`into_write` relies on this");
+
+fn plain_op((key, value): (Bytes, Option<Bytes>)) -> Op<Bytes> {
+    match value {
+        Some(value) => Op::Put { key, value },
+        None => Op::Delete { key },
+    }
+}
