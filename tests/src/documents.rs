@@ -7,6 +7,9 @@ struct Readme;
 #[doc = include_str!("../../docs/embedding.md")]
 struct Embedding;
 
+#[doc = include_str!("../../docs/keys.md")]
+struct Keys;
+
 #[doc = include_str!("../../docs/testing.md")]
 struct Testing;
 
@@ -22,8 +25,17 @@ struct Watch;
 #[doc = include_str!("../../docs/leases.md")]
 struct Leases;
 
+#[doc = include_str!("../../docs/counters.md")]
+struct Counters;
+
 #[doc = include_str!("../../docs/namespaces.md")]
 struct Namespaces;
 
 #[doc = include_str!("../../docs/recipes.md")]
 struct Recipes;
+
+#[doc = include_str!("../../docs/tables.md")]
+struct Tables;
+
+#[doc = include_str!("../../docs/tutorial.md")]
+struct Tutorial;

@@ -10,7 +10,7 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let scratch = tempfile::tempdir()?;
 //! # let dir = scratch.path();
-//! let node = Node::builder(dir).start().await?;
+//! let node = Node::open(dir).await?;
 //! let client = node.client();
 //!
 //! let first = client.put("user/7", "Anna").await?;
@@ -37,6 +37,16 @@
 //! [`ReadLevel`]. The [`ErrorKind`] of an [`Error`] says how to handle it. A write with an unknown outcome has a separate
 //! kind, `Ambiguous`. No error terminates the host process.
 //!
+//! | to | use |
+//! |---|---|
+//! | pass a borrowed key or value | [`copied`] |
+//! | build ordered keys from tuples | [`Key`] |
+//! | read, decide and write atomically | [`Client::update`], [`Client::transact`], [`Transaction::also`] |
+//! | store typed rows, take a lock or queue a job | the module `recipes`, with the feature of that name |
+//! | decide whether to repeat a call | [`Error::is_retryable`], [`Error::may_have_applied`] |
+//! | serve metrics from your own endpoint | [`Node::metrics`] |
+//!
+//! [`Node::open`] listens on no port.
 //! For a cluster of three, give each node its `node_id`, its `listen` address and the same `members` (see [`NodeBuilder`]).
 //! To join an existing cluster, give a node `listen` and `join`. A program that only connects to a cluster needs just the
 //! crate `kontiki-client`. This crate re-exports the others and has no code of its own.
@@ -47,15 +57,17 @@
 //! with simulated time and fault injection.
 
 pub use kontiki_client::{
-    AccessChanged, Certificates, ChangesOptions, ChangesPage, Client, ClientOptions, Deletion, Delivery, Dial, Endpoint, Fence,
-    Io, Issued, Lease, NodeStatus, Page, PageStream, PartitionStatus, Pem, ScanOptions, ScanStream, Secret, Seen, TcpDial,
-    Transaction, Update, UserToken, Watch, WatchOptions, WriteBatch,
+    AccessChanged, Certificates, ChangesOptions, ChangesPage, Client, ClientOptions, DecodeKey, Deletion, Delivery, Dial,
+    EncodeKey, Endpoint, Fence, Io, Issued, Join, Joined, Key, Lease, NodeStatus, Page, PageStream, PartitionStatus, Pem,
+    ScanOptions, ScanStream, Secret, Seen, TcpDial, Transaction, Update, UserToken, Watch, WatchOptions, WriteBatch, copied,
 };
 pub use kontiki_server::{
     AdmissionOptions, EtcdOptions, HistoryOptions, LISTEN_ANYWHERE, LogOptions, LogRetention, Node, NodeBuilder, NodeOptions,
     RaftOptions, RocksOptions, SecurityOptions, SnapshotOptions, env, offline,
 };
 pub use kontiki_types::command::Route;
+pub use kontiki_types::counter::{AddRefusal, Increment, RefusedAdd};
+pub use kontiki_types::lease::Ttl;
 pub use kontiki_types::lease::{LeaseId, LeaseStatus, Lifetime};
 pub use kontiki_types::namespace::{NamespaceChange, QuotaChange, Quotas};
 pub use kontiki_types::partitioning::{Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit};
@@ -63,10 +75,15 @@ pub use kontiki_types::reshape::{Reshaped, Seal};
 pub use kontiki_types::txn::{Branch, TxnStatus};
 pub use kontiki_types::watch::{Event, Mark};
 pub use kontiki_types::{
-    Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error, ErrorKind, KeyRange, Level, NamespaceId,
-    NodeId, NodeInfo, NodeState, OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica, ReplicaId, RequestId, Role,
-    Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits, namespace, pinned,
+    Ambiguous, Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error, ErrorKind, Fault, Incarnation,
+    KeyRange, Level, NamespaceId, NodeId, NodeInfo, NodeState, OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica,
+    ReplicaId, RequestId, Retry, Role, Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits, namespace,
+    pinned,
 };
+
+/// Tables, locks, elections, a service registry, watched configuration and a queue, built on [`Client`].
+#[cfg(feature = "recipes")]
+pub use kontiki_recipes as recipes;
 
 /// A simulated cluster that runs inside one test, for testing applications.
 #[cfg(feature = "testing")]

@@ -25,7 +25,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "kontiki-etcd",
         ],
     ),
-    ("kontiki", &["kontiki-server", "kontiki-client", "kontiki-testing", "kontiki-types"]),
+    ("kontiki", &["kontiki-server", "kontiki-client", "kontiki-recipes", "kontiki-testing", "kontiki-types"]),
     ("kontiki-recipes", &["kontiki-client", "kontiki-types"]),
     ("kontiki-cli", &["kontiki", "kontiki-client", "kontiki-etcd", "kontiki-recipes"]),
     ("kontiki-etcd", &["kontiki-client", "kontiki-types"]),
@@ -124,7 +124,10 @@ const NEVER: &[(&[&str], &[&str], &str)] = &[
 const ETCD: [(&str, &str, &str); 2] =
     [("kontiki", "etcd", "kontiki-server/etcd"), ("kontiki-server", "etcd", "dep:kontiki-etcd")];
 
-/// The other feature: it re-exports the test kit to applications, and its only content is that dependency.
+/// The feature that re-exports the recipes.
+const RECIPES: (&str, &str, &str) = ("kontiki", "recipes", "dep:kontiki-recipes");
+
+/// The feature that re-exports the test kit to applications. Its only content is that dependency.
 const TESTING: (&str, &str, &str, &str) = ("kontiki", "testing", "kontiki-testing", "dep:kontiki-testing");
 
 /// The crates with their own lint settings. Each needs `unsafe` in one file (`tests/chaos/src/kernel.rs`), and `forbid`
@@ -266,9 +269,9 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
     for (feature, contents) in &manifest.features {
         let is_this =
             |(name, known, content): &(&str, &str, &str)| *name == manifest.name && known == feature && *contents == [*content];
-        if !ETCD.iter().chain([&(home, testing, content)]).any(is_this) {
+        if !ETCD.iter().chain([&RECIPES, &(home, testing, content)]).any(is_this) {
             violations.push(format!(
-                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}` and `etcd` exist, which each add one crate",
+                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `recipes` and `etcd` exist, which each add one crate",
                 manifest.name
             ));
         }

@@ -13,6 +13,16 @@ use crate::base::options::NodeOptions;
 use crate::start::node::Node;
 
 impl Node {
+    /// Opens a single-node store in `data_dir`, and creates the directory if it is missing. The node listens on no port, so
+    /// only this process can reach it, through [`Node::client`].
+    ///
+    /// This is short for `Node::builder(data_dir).no_network().start()`, and fails like [`Node::start`]. To grow the store
+    /// into a cluster, start the same directory with [`NodeBuilder::listen`], and let other nodes [`NodeBuilder::join`] it.
+    /// From then on, `open` fails with `ErrorKind::Config`.
+    pub async fn open(data_dir: impl Into<PathBuf>) -> Result<Self, Error> {
+        Self::builder(data_dir).no_network().start().await
+    }
+
     /// Returns a builder for a node that keeps its data in `data_dir`. By default the node forms a single-node cluster,
     /// serves this process, and listens on a free loopback port.
     pub fn builder(data_dir: impl Into<PathBuf>) -> NodeBuilder {

@@ -44,7 +44,7 @@ use crate::state::admission::Admission;
 use crate::state::buffers::Buffers;
 use crate::state::feeds::Feeds;
 use crate::state::map::MapCopy;
-use crate::state::metrics::Metrics;
+use crate::state::metrics::{Form, Metrics};
 use crate::state::this_node::{Parts, ThisNode};
 use crate::transport::Peers;
 use crate::transport::handshake::{Acceptor, secured};
@@ -106,10 +106,10 @@ impl Node {
     /// compiled only once.
     #[inline(never)]
     fn boxed_start(env: Env, options: NodeOptions, memory: MemorySettings) -> BoxFuture<'static, Result<Self, Error>> {
-        Box::pin(Self::open(env, options, memory))
+        Box::pin(Self::assemble(env, options, memory))
     }
 
-    async fn open(env: Env, mut options: NodeOptions, memory: MemorySettings) -> Result<Self, Error> {
+    async fn assemble(env: Env, mut options: NodeOptions, memory: MemorySettings) -> Result<Self, Error> {
         let tls_only = options.take_tls_only()?;
         let mut options = options.without_urls();
         let shares = memory.apply(&mut options)?;
@@ -276,7 +276,8 @@ impl Node {
         self.client.clone()
     }
 
-    /// Returns the address on which the node listens for gRPC, with the port that was actually bound.
+    /// Returns the address on which the node listens for gRPC, with the port that was actually bound. The port is 0 if the
+    /// node has no network.
     pub fn addr(&self) -> &str {
         &self.addr
     }
@@ -299,6 +300,13 @@ impl Node {
     /// The current status of the node.
     pub fn status(&self) -> NodeStatus {
         self.this.now()
+    }
+
+    /// Returns the node's metrics in the Prometheus text format 0.0.4, as `/metrics` serves them. Use it to serve them from
+    /// your own HTTP endpoint. It needs no port and checks no permission.
+    pub fn metrics(&self) -> String {
+        let this = &self.this;
+        this.metrics().text(&this.now(), this.groups().as_deref(), this.wall_ms(), Form::Text)
     }
 
     /// Why the node as a whole has failed, if it has. Single replicas that have stopped are reported by
@@ -406,7 +414,10 @@ impl Starting<'_> {
         let Self { this, client, metrics, peers, options, members, dir, .. } = self;
         this.identity().check_members(options, &this.map_copy().current())?;
         if !options.network && !this.map_copy().others(this.node()).is_empty() {
-            return Err(Error::new(ErrorKind::Config, "the node has no network, but its cluster has other members; give it one"));
+            return Err(Error::new(
+                ErrorKind::Config,
+                "the node has no network, but its cluster has other members; give it one with `Node::builder` and `listen`",
+            ));
         }
         if let Some(system) = this.replica(PartitionId::SYSTEM) {
             // The replica may have newer rules than the file. One that cannot be read is reported below.

@@ -1,0 +1,16 @@
+//! Tests what a service that embeds Kontiki uses every day: keys, tokens as text, batches in transactions, and a node
+//! without a port.
+
+mod keys;
+mod node;
+mod text;
+mod transactions;
+
+use proptest::test_runner::{Config, RngSeed};
+
+kontiki::testing::deterministic!();
+
+/// The settings of the property tests, which try the same cases in every run.
+fn seeded() -> Config {
+    Config { cases: 1000, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() }
+}

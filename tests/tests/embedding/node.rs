@@ -1,0 +1,54 @@
+//! The life of a store that begins with `Node::open`, on a real disk. It is a single test, because it counts the listening
+//! sockets of the whole process.
+#![cfg(target_os = "linux")]
+#![allow(clippy::disallowed_methods, reason = "the test reads its own sockets from /proc")]
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+use std::{fs, io};
+
+use kontiki::{ErrorKind, Node, copied};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Counts the TCP sockets on which this process listens.
+fn listening() -> io::Result<usize> {
+    const LISTEN: &str = "0A";
+    let own: BTreeSet<_> = fs::read_dir("/proc/self/fd")?.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok()).collect();
+    let table = fs::read_to_string("/proc/self/net/tcp")? + &fs::read_to_string("/proc/self/net/tcp6").unwrap_or_default();
+    let sockets = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let listeners = sockets.filter(|socket| socket[3] == LISTEN).map(|socket| PathBuf::from(format!("socket:[{}]", socket[9])));
+    Ok(own.intersection(&listeners.collect()).count())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_a_port_serves_and_grows_into_a_cluster() -> Result<(), Box<dyn std::error::Error>> {
+    let scratch = tempfile::tempdir()?;
+    let (dir, name) = (scratch.path().join("first"), String::from("anna"));
+    let node = Node::open(&dir).await?;
+    node.client().with_timeout(PATIENCE).put(copied(&name), copied(7_u64.to_be_bytes())).await?;
+    assert_eq!(listening()?, 0);
+    assert_eq!(Node::open(&dir).await.unwrap_err().kind(), ErrorKind::Storage, "the directory is locked");
+    assert!(node.metrics().contains("# TYPE kontiki_txn_commits_total counter"));
+    node.stop().await;
+    assert!(node.metrics().contains("kontiki_"), "a late scrape is harmless");
+
+    let first = Node::builder(&dir).listen("127.0.0.1:0").start().await?;
+    assert_eq!(listening()?, 1);
+    let join = |name| Node::builder(scratch.path().join(name)).listen("127.0.0.1:0").join([first.addr()]).start();
+    let others = [join("second").await?, join("third").await?];
+    for other in &others {
+        other.ready(PATIENCE).await?;
+        let rows = other.client().with_timeout(PATIENCE).get_many([name.as_str(), "bo"]).await?;
+        let values: Vec<_> = rows.into_iter().map(|row| row.map(|row| row.value)).collect();
+        assert_eq!(values, [Some(copied(7_u64.to_be_bytes())), None]);
+    }
+    first.stop().await;
+    let error = Node::open(&dir).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Config, "{error}");
+    for other in others {
+        other.stop().await;
+    }
+    Ok(())
+}
