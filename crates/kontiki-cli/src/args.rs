@@ -4,6 +4,7 @@
 pub mod access;
 pub mod coordination;
 mod copies;
+mod counter;
 pub mod etcd;
 pub mod high;
 pub mod low;
@@ -13,6 +14,6 @@ pub mod server;
 pub mod typed;
 
 pub use copies::{BackupTo, Recover, Restore, RestoreInto};
-pub use high::{Condition, Export, HighArgs, Import, KeySpan, Scan, Source, Target, Task};
+pub use high::{Condition, Expiry, Export, HighArgs, Import, KeySpan, Scan, Source, Target, Task};
 pub use low::{LogFormat, LowArgs, OutputFormat};
 pub use server::ServerArgs;

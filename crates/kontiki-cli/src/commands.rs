@@ -63,7 +63,11 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::Completions(shell) => completions(shell),
         Task::ManPages(dir) => man_pages::write(&dir),
         Task::Get { key, raw, level } => keys::get(&with_keys().await?, output, key, raw, level).await,
-        Task::Put { key, value, ttl, conditions } => keys::put(&with_keys().await?, output, key, value, ttl, conditions).await,
+        Task::Put { key, value, expiry, conditions } => {
+            keys::put(&with_keys().await?, output, key, value, expiry, conditions).await
+        }
+        Task::Add { key, increment, conditions } => keys::add(&with_keys().await?, output, key, increment, conditions).await,
+        Task::Ttl(key) => keys::ttl(&with_keys().await?, output, key).await,
         Task::Delete { key, conditions } => keys::delete(&with_keys().await?, output, key, conditions).await,
         Task::DeleteRange(span) => keys::delete_range(&with_keys().await?, output, span).await,
         Task::Scan(scan) => keys::scan(&with_keys().await?, output, scan).await,

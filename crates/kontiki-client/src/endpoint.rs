@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
-use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
+use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
@@ -211,6 +211,11 @@ pub trait Endpoint: Send + Sync + 'static {
     /// leader.
     fn pinned(&self, _route: Route, _call: pinned::Call, _timeout: Duration) -> Answer<pinned::Answer> {
         Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no pinned namespaces"))))
+    }
+
+    /// Returns when an internal key expires, or `None` if it does not exist. Only the leader serves this.
+    fn key_ttl(&self, _route: Route, _key: Bytes, _timeout: Duration) -> Answer<Option<Ttl>> {
+        without_leases()
     }
 
     /// Returns one page of the keys that have a TTL or a lease at a version, as user keys.

@@ -15,6 +15,7 @@ mod detail;
 use std::error::Error as StdError;
 use std::time::Duration;
 
+use kontiki_types::counter::{self, AddRefusal};
 use kontiki_types::{CallError, Denial, Denied, Error, ErrorKind, Fault, Reject, Retry, key};
 use prost::Message;
 use prost_types::Any;
@@ -37,6 +38,8 @@ const DETAIL_BYTES_MAX: usize = 3 * 1024;
 /// The maximum size of a status message in bytes. Like the details, it is sent in a header of limited size, where
 /// percent-encoding may treble its length.
 const MESSAGE_BYTES_MAX: usize = 1024;
+/// How much of a large key the details of a refused add keep. Unlike the key of a condition, no index identifies it.
+const ADD_KEY_BYTES_MAX: usize = 2 * 1024;
 /// The retry delay in ms for an overload that specifies none, such as from a proxy or HTTP/2's ENHANCE_YOUR_CALM.
 const RETRY_AFTER_MS: u64 = 100;
 
@@ -57,6 +60,9 @@ pub fn to_status(error: &CallError) -> Status {
 /// Converts an error from the public client, which holds user keys, to a status. A node uses this when it has forwarded a
 /// call through its own client.
 pub fn error_to_status(error: &Error) -> Status {
+    if let Some(refused) = error.refused_add() {
+        return status(&counter::reject(refused.key.clone(), refused.reason).into(), Keys::User);
+    }
     let call = error.source().and_then(|source| source.downcast_ref::<CallError>());
     match call {
         // The error's kind takes precedence, because the client may have turned the cause into something weaker, such as an
@@ -88,13 +94,26 @@ fn of_kind(error: &Error) -> CallError {
 }
 
 fn status(error: &CallError, keys: Keys) -> Status {
-    let message = clip(&in_user_keys(error, keys).to_string(), MESSAGE_BYTES_MAX);
+    let shown = in_user_keys(error, keys);
+    let refused_add = if let CallError::Reject(reject) = &shown { counter::refused(reject) } else { None };
+    let message = clip(&refused_add.as_ref().map_or_else(|| shown.to_string(), ToString::to_string), MESSAGE_BYTES_MAX);
     let (code, reason) = code_and_reason(error);
     let mut detail = detail::encode(error, keys);
     if detail.encoded_len() > DETAIL_BYTES_MAX {
-        detail::shorten(&mut detail);
+        match &mut detail.detail {
+            Some(v1::error_detail::Detail::ConditionFailed(v1::ConditionFailed { key: Some(named), .. }))
+                if refused_add.is_some() =>
+            {
+                named.key.truncate(ADD_KEY_BYTES_MAX)
+            }
+            _ => detail::shorten(&mut detail),
+        }
     }
-    let info = pb::ErrorInfo { reason: reason.to_owned(), domain: DOMAIN.to_owned(), metadata: Default::default() };
+    let mut info = pb::ErrorInfo { reason: reason.to_owned(), domain: DOMAIN.to_owned(), metadata: Default::default() };
+    if let CallError::Reject(Reject::ConditionFailed { index: Reject::LEASE_INDEX, .. }) = error {
+        // Released clients expect the reason of a failed condition.
+        info.metadata.insert("cause".to_owned(), "LEASE_ENDED".to_owned());
+    }
     let mut details = vec![packed(STATUS_INFO_URL, &info), packed(DETAIL_URL, &detail)];
     if let CallError::Retry(Retry::Overloaded { retry_after_ms, .. }) = error {
         let retry_delay = prost_types::Duration::try_from(Duration::from_millis(*retry_after_ms)).ok();
@@ -144,7 +163,12 @@ fn in_user_keys(error: &CallError, keys: Keys) -> CallError {
 fn code_and_reason(error: &CallError) -> (Code, &'static str) {
     match error {
         CallError::Reject(reject) => match reject {
-            Reject::ConditionFailed { .. } => (Code::FailedPrecondition, "CONDITION_FAILED"),
+            Reject::ConditionFailed { .. } => match counter::refused(reject).map(|refused| refused.reason) {
+                Some(AddRefusal::NotANumber) => (Code::FailedPrecondition, "NOT_A_NUMBER"),
+                Some(AddRefusal::Overflow) => (Code::FailedPrecondition, "OVERFLOW"),
+                Some(AddRefusal::OutOfBounds) => (Code::FailedPrecondition, "OUT_OF_BOUNDS"),
+                _ => (Code::FailedPrecondition, "CONDITION_FAILED"),
+            },
             Reject::TooLarge { .. } => (Code::InvalidArgument, "TOO_LARGE"),
             Reject::Invalid { .. } => (Code::InvalidArgument, "INVALID"),
             Reject::CrossPartition { .. } => (Code::InvalidArgument, "CROSS_PARTITION"),

@@ -28,7 +28,7 @@ use futures::{FutureExt, TryFutureExt as _};
 use kontiki_client::{Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Joined, NodeStatus};
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, Need, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
-use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
+use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::pinned::{Answer as PinnedAnswer, Call as PinnedCall, Query};
@@ -318,6 +318,13 @@ impl Endpoint for Local {
         };
         let answer = async move { local.bounded(operation, timeout, pin!(local.pinned_now(route, call, timeout)), late).await };
         self.admitted(share, answer, late)
+    }
+
+    fn key_ttl(&self, route: Route, key: Bytes, timeout: Duration) -> Answer<Option<Ttl>> {
+        let local = self.clone();
+        let call =
+            async move { local.bounded("read", timeout, local.ttl_now(route, key, timeout), CallError::unavailable).await };
+        self.admitted(None, call, CallError::unavailable)
     }
 
     fn lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {

@@ -80,7 +80,12 @@ impl Judge {
                 Op::Put { .. } => OpResult::Put,
                 Op::Delete { .. } => OpResult::Deleted { existed: !written.is_empty() },
                 Op::DeleteRange { .. } => OpResult::DeletedRange { count: written.len() as u64, resume: None },
-                Op::PutFor { .. } | Op::Append { .. } | Op::Grant { .. } | Op::End { .. } => unreachable!("never drawn"),
+                Op::PutFor { .. }
+                | Op::Append { .. }
+                | Op::Grant { .. }
+                | Op::End { .. }
+                | Op::Add { .. }
+                | Op::PutKeepingTtl { .. } => unreachable!("never drawn"),
             });
         }
         assert_eq!(reply.results, results, "{txn:?}");

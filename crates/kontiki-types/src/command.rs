@@ -9,6 +9,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::counter::{self, Increment};
 use crate::id::PartitionId;
 use crate::key::{self, KeyRange};
 use crate::lease::{LeaseId, Life, append_prefix};
@@ -163,6 +164,20 @@ pub enum Op<B> {
         /// The lease's home key.
         at: B,
     },
+    /// Adds to a counter. An existing key keeps its deadline or its lease. The result is a [`counter::result`].
+    Add {
+        /// The key.
+        key: B,
+        /// The amount, the bounds, and the TTL of a new key.
+        increment: Box<Increment>,
+    },
+    /// Sets a key. An existing key keeps its deadline or its lease. The result is the same as a put's.
+    PutKeepingTtl {
+        /// The key.
+        key: B,
+        /// The value.
+        value: B,
+    },
 }
 
 /// A precondition of a write.
@@ -258,6 +273,7 @@ impl<B> Op<B> {
         match self {
             Self::Put { .. } | Self::Delete { .. } | Self::DeleteRange { .. } => Level::FIRST,
             Self::PutFor { .. } | Self::Append { .. } | Self::Grant { .. } | Self::End { .. } => Level::LEASES,
+            Self::Add { .. } | Self::PutKeepingTtl { .. } => Level::COUNTERS,
         }
     }
 
@@ -274,10 +290,12 @@ impl<B> Op<B> {
             }
             Self::Grant { lease, at, ttl_ms } => Op::Grant { lease: *lease, at: convert(at), ttl_ms: *ttl_ms },
             Self::End { lease, at } => Op::End { lease: *lease, at: convert(at) },
+            Self::Add { key, increment } => Op::Add { key: convert(key), increment: increment.clone() },
+            Self::PutKeepingTtl { key, value } => Op::PutKeepingTtl { key: convert(key), value: convert(value) },
         }
     }
 
-    /// Returns the TTL or lease of the key that the operation sets, if it has either.
+    /// Returns the TTL or lease of the key that the operation sets, if it has either whatever the key held before.
     pub fn life(&self) -> Option<&Life<B>> {
         match self {
             Self::PutFor { life, .. } | Self::Append { life: Some(life), .. } => Some(life),
@@ -287,7 +305,11 @@ impl<B> Op<B> {
 
     /// Returns whether the operation sets a deadline, and so needs a lease clock timestamp.
     pub fn needs_time(&self) -> bool {
-        matches!(self, Self::Grant { .. }) || matches!(self.life(), Some(Life::Ms(_)))
+        match self {
+            Self::Grant { .. } => true,
+            Self::Add { increment, .. } => increment.ttl_ms.is_some(),
+            _ => matches!(self.life(), Some(Life::Ms(_))),
+        }
     }
 }
 
@@ -334,6 +356,8 @@ impl<B: AsRef<[u8]>> Op<B> {
             | Self::Delete { key }
             | Self::DeleteRange { start: key, .. }
             | Self::PutFor { key, .. }
+            | Self::Add { key, .. }
+            | Self::PutKeepingTtl { key, .. }
             | Self::Append { slot: key, .. }
             | Self::Grant { at: key, .. }
             | Self::End { at: key, .. } => key.as_ref(),
@@ -357,7 +381,8 @@ impl<B: AsRef<[u8]>> Op<B> {
     /// Returns the payload size in bytes: the key and value, or both bounds of a range.
     pub fn size_bytes(&self) -> usize {
         match self {
-            Self::Put { key, value } => key.as_ref().len() + value.as_ref().len(),
+            Self::Add { key, .. } => key.as_ref().len() + counter::TEXT_BYTES_MAX,
+            Self::Put { key, value } | Self::PutKeepingTtl { key, value } => key.as_ref().len() + value.as_ref().len(),
             Self::Delete { key } | Self::Grant { at: key, .. } | Self::End { at: key, .. } => key.as_ref().len(),
             Self::PutFor { key, value, .. } | Self::Append { slot: key, value, .. } => {
                 key.as_ref().len() + value.as_ref().len() + self.life().and_then(Life::at).map_or(0, |at| at.as_ref().len())

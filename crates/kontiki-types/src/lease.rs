@@ -4,6 +4,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -82,6 +83,18 @@ pub enum Lifetime {
         /// The TTL that was set when the key was written.
         ttl_ms: u64,
     },
+    /// The key expires with this lease.
+    Leased(LeaseId),
+}
+
+/// When an existing key will expire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Ttl {
+    /// The key has neither a TTL nor a lease.
+    Unlimited,
+    /// The key has this much of its TTL left. Zero means that it is about to be deleted.
+    Remaining(Duration),
     /// The key expires with this lease.
     Leased(LeaseId),
 }

@@ -69,8 +69,10 @@ impl Level {
     /// The versions at which leases were granted and at which namespaces took over a name, and paginated range deletes
     /// across partitions.
     pub const CATCH_UP: Self = Self(11);
+    /// Atomic adds, puts that keep a key's TTL or lease, and the call that reads a key's remaining TTL.
+    pub const COUNTERS: Self = Self(12);
     /// The newest level that this program supports.
-    pub const NEWEST: Self = Self::CATCH_UP;
+    pub const NEWEST: Self = Self::COUNTERS;
 }
 
 /// A node that announces no level supports only the first level.

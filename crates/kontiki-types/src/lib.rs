@@ -10,6 +10,7 @@
 //!   txn                                               writes over several partitions, and their steps
 //!   reshape ── partitioning                           splits and merges, and their settings and measurements
 //!   lease                                             leases, and keys with a TTL
+//!   counter                                           atomic adds
 //!   watch                                             events and resume tokens
 //!   read                                              reads, which bypass the log
 //!   error ── limits ── encoding                       errors, size limits and serialisation
@@ -24,6 +25,7 @@
 pub mod access;
 pub mod address;
 pub mod command;
+pub mod counter;
 pub mod encoding;
 pub mod error;
 pub mod grpc_timeout;

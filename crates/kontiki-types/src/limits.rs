@@ -144,8 +144,9 @@ pub const GAPS_MAX: usize = 64;
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum number of writes batched into one log entry. It bounds the size of the entry's reply.
 pub const ENTRY_WRITES_MAX: usize = 1024;
-/// The maximum number of a group's entries that are proposed but not yet applied. One is replicated while the next collects
-/// writes. With more, each entry would hold fewer writes at the same cost.
+/// The maximum number of a group's batches of writes that are proposed but not yet applied. One is replicated while the next
+/// collects writes. With more, each would hold fewer writes at the same cost. A batch is one entry, unless commands that need
+/// entries of their own arrive between its writes.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 2;
 /// The maximum number of writes queued for one group's proposer. Further writes fail immediately with `Overloaded`.
 pub const PROPOSALS_QUEUED_MAX: usize = 8192;
@@ -336,7 +337,10 @@ fn check_op(op: &Op<Bytes>) -> Result<(), Reject> {
         _ => check_key(op.key())?,
     }
     match op {
-        Op::Put { value, .. } | Op::PutFor { value, .. } | Op::Append { value, .. } => check_value(value)?,
+        Op::Put { value, .. } | Op::PutFor { value, .. } | Op::Append { value, .. } | Op::PutKeepingTtl { value, .. } => {
+            check_value(value)?
+        }
+        Op::Add { increment, .. } => increment.check()?,
         Op::Grant { ttl_ms, .. } => check_ttl(*ttl_ms)?,
         Op::Delete { .. } | Op::DeleteRange { .. } | Op::End { .. } => {}
     }

@@ -57,7 +57,7 @@ pub enum OpResult {
         /// Whether the key had a value.
         existed: bool,
     },
-    /// A range delete.
+    /// A range delete. An add returns this variant too: read its new value with [`OpResult::number`].
     DeletedRange {
         /// How many keys were removed.
         count: u64,

@@ -181,10 +181,10 @@ impl<B> Step<B> {
             Self::Write(write) => write.level(),
             Self::Txn(_, step) if matches!(**step, TxnStep::PreparePage { .. } | TxnStep::CommitPage(_)) => Level::CATCH_UP,
             Self::Ends(_, step) if matches!(**step, EndStep::TrackGrants | EndStep::Superseded { .. }) => Level::CATCH_UP,
-            Self::Txn(_, step) if step.leases().is_some() => Level::HARDENING,
             Self::Ends(_, step) if matches!(**step, EndStep::Purge { .. }) => Level::HARDENING,
             Self::Txn(_, step) => {
-                step.part().into_iter().flat_map(Part::ops).map(Op::level).fold(Level::TRANSACTIONS, Level::max)
+                let own = if step.leases().is_some() { Level::HARDENING } else { Level::TRANSACTIONS };
+                step.part().into_iter().flat_map(Part::ops).map(Op::level).fold(own, Level::max)
             }
             Self::Ends(..) => Level::LEASES,
             Self::Pinned(_) => Level::PINNED,
@@ -338,7 +338,7 @@ impl TxnStep {
 
     /// Payload bytes.
     pub fn size_bytes(&self) -> usize {
-        /// The maximum size of an encoded result with its index.
+        /// The size of an encoded result with its index. That of an add may be up to twice as large.
         const RESULT_BYTES: usize = 8;
         let leases: usize = self.lease_homes().map(|at| at.len() + size_of::<LeaseId>()).sum();
         match self {

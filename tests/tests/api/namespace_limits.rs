@@ -46,6 +46,8 @@ fn a_full_namespace_refuses_puts_and_a_delete_makes_room_at_once() {
         let full = "the namespace orders holds about 120* bytes, its quota is 100000; delete something, or ask for more *";
         refused(orders.put("b", "").await, ErrorKind::QuotaExceeded, full);
         refused(orders.write(WriteBatch::new().put("b", "").put("y", "")).await, ErrorKind::QuotaExceeded, full);
+        refused(orders.add("b", 1).await, ErrorKind::QuotaExceeded, full);
+        refused(orders.write(WriteBatch::new().put_keeping_ttl("b", "")).await, ErrorKind::QuotaExceeded, full);
         assert!(orders.get("a").await?.is_some() && orders.get("b").await?.is_none());
         client.put("b", "of another namespace").await?;
         assert!((120_000..121_000).contains(&client.namespaces().await?.usages[&orders.namespace_id()].bytes));

@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 use crate::unrouted::{connect, kv};
 
 /// Starts a lone node with three partitions, and waits until its cluster has reached a level.
-async fn start(folder: &std::path::Path, level: Level) -> Outcome<(Node, KvClient<Channel>)> {
+pub async fn start(folder: &std::path::Path, level: Level) -> Outcome<(Node, KvClient<Channel>)> {
     let mut builder = Node::builder(folder).boundaries(["h", "p"]);
     builder.options().level_max = level;
     let node = builder.start().await?;

@@ -47,6 +47,7 @@ enum Call {
     Watch(&'static str, &'static str),
     Lifetimes(&'static str, &'static str),
     Renew(&'static str),
+    Ttl(&'static str),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +58,8 @@ enum Part {
     Version,
     Value,
     Timed,
+    Add,
+    KeepingTtl,
     Append,
     Grant,
     End,
@@ -89,6 +92,12 @@ const MATRIX: &[(Call, &str)] = &[
     (Call::Write(Part::Version, "a"), "UUUPPPPP."),
     (Call::Write(Part::Value, "b/2"), "UUUPPPP.."),
     (Call::Write(Part::Value, "a"), "UUUPPPPP."),
+    (Call::Write(Part::Add, "b/4"), "UUUPPPP.."),
+    (Call::Write(Part::Add, "a4"), "UUUPPPPP."),
+    (Call::Write(Part::KeepingTtl, "b/5"), "UUUPPP..."),
+    (Call::Write(Part::KeepingTtl, "a"), "UUUPPPPP."),
+    (Call::Ttl("b/1"), "UUUPP.P.."),
+    (Call::Ttl("b"), "UUUPPPPP."),
     (Call::Clock, "UUUP....."),
     (Call::Session, "UUUP....."),
     (Call::Watch("b/m", "b0"), "UUUPP.P.."),
@@ -121,6 +130,8 @@ fn write(part: Part, other: &str) -> Write<Bytes> {
         Part::Version => conditions.push(Condition::VersionIs { key, version: Version(1) }),
         Part::Value => conditions.push(Condition::ValueIs { key, value }),
         Part::Timed => ops.push(Op::PutFor { key, value, life: Box::new(Life::Ms(600_000)) }),
+        Part::Add => ops.push(Op::Add { key, increment: Box::new(1.into()) }),
+        Part::KeepingTtl => ops.push(Op::PutKeepingTtl { key, value }),
         Part::Append => ops.push(Op::Append { slot: append_slot(&key), value, life: None }),
         Part::Grant => ops.push(Op::Grant { lease: LeaseId(other.as_bytes()[0].into()), at: key, ttl_ms: 600_000 }),
         Part::End => ops.push(Op::End { lease: LeaseId(2), at: key }),
@@ -148,6 +159,7 @@ async fn by_client(client: &Client, call: Call, at: Version) -> char {
             watch.try_any(async |update| update.age.is_some()).await.map(drop)
         }
         Call::Lifetimes(start, end) => client.lifetimes(start, end, at).await.map(drop),
+        Call::Ttl(key) => client.ttl(key).await.map(drop),
         Call::Renew(at) => client.renew_leases(&[LeaseRef { id: LeaseId(4), at: internal(at) }], false).await.map(drop),
     };
     let Some(error) = done.err().filter(|error| !matches!(error.kind(), ErrorKind::ConditionFailed | ErrorKind::LeaseEnded))
@@ -253,6 +265,10 @@ impl Wire {
                 let asked =
                     v1::LifetimesRequest { start: start.into(), end: end.into(), version: at.0, route, ..Default::default() };
                 return LeasesClient::new(self.channel.clone()).lifetimes(self.request(asked)).await.map(drop);
+            }
+            Call::Ttl(key) => {
+                let asked = v1::TtlRequest { key: key.into(), route, ..Default::default() };
+                return LeasesClient::new(self.channel.clone()).ttl(self.request(asked)).await.map(drop);
             }
             Call::Renew(at) => {
                 let asked = v1::RenewRequest {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki::namespace::DEFAULT_NAME;
-use kontiki::{NamespaceChange, NodeId, PartitionId, ReadLevel, Version, WatchOptions, key};
+use kontiki::{Increment, NamespaceChange, NodeId, PartitionId, ReadLevel, Version, WatchOptions, key};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
@@ -81,11 +81,22 @@ pub enum Task {
         key: Bytes,
         /// The value or its source.
         value: Source,
-        /// The key's TTL.
-        ttl: Option<Duration>,
+        /// When the key expires.
+        expiry: Expiry,
         /// Conditions on that key.
         conditions: Vec<Condition>,
     },
+    /// Add to a counter.
+    Add {
+        /// The key.
+        key: Bytes,
+        /// The amount, the bounds and the TTL.
+        increment: Increment,
+        /// Conditions on that key.
+        conditions: Vec<Condition>,
+    },
+    /// Print the remaining TTL of a key.
+    Ttl(Bytes),
     /// Remove one key.
     Delete {
         /// The key.
@@ -212,6 +223,17 @@ pub struct Export {
     pub level: ReadLevel,
 }
 
+/// When the key of a put expires.
+#[derive(Clone, Copy, Debug)]
+pub enum Expiry {
+    /// It does not.
+    Never,
+    /// After this TTL.
+    After(Duration),
+    /// When it would have without the put.
+    Kept,
+}
+
 /// Where a value comes from.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Source {
@@ -310,6 +332,12 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
             Task::Get { key: key_of(&args.key, encoding)?, raw: args.raw, level: args.level.level }
         }
         Command::Put(args) => put(args, encoding)?,
+        Command::Add(args) => Task::Add {
+            key: key_of(&args.key, encoding)?,
+            increment: args.increment()?,
+            conditions: conditions(args.conditions, encoding)?,
+        },
+        Command::Ttl { key } => Task::Ttl(key_of(&key, encoding)?),
         Command::Delete(args) => delete(args, encoding)?,
         Command::Scan(args) => Task::Scan(Scan {
             span: span(&args.range, encoding)?,
@@ -393,7 +421,8 @@ fn put(args: PutArgs, encoding: Encoding) -> Result<Task, Failure> {
         (None, Some(path)) => Source::File(path),
         (None, None) => return Err(Failure::usage("no value; give one, or --value-file")),
     };
-    Ok(Task::Put { key: key_of(&args.key, encoding)?, value, ttl: args.ttl, conditions: conditions(args.conditions, encoding)? })
+    let expiry = if args.keep_ttl { Expiry::Kept } else { args.ttl.map_or(Expiry::Never, Expiry::After) };
+    Ok(Task::Put { key: key_of(&args.key, encoding)?, value, expiry, conditions: conditions(args.conditions, encoding)? })
 }
 
 fn delete(args: DeleteArgs, encoding: Encoding) -> Result<Task, Failure> {

@@ -8,6 +8,7 @@ use kontiki::{Level, NodeId, PartitionId, ReadLevel, limits};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
+use super::counter::AddArgs;
 use super::etcd::EtcdCommand;
 use super::namespace::{self, NamespaceCommand};
 use super::partition::PartitionCommand;
@@ -23,7 +24,7 @@ const CLIENT_OPTIONS: &str = "Global options, of every command but server";
 const AFTER_HELP: &str = "\
 Exit codes:
   0    done
-  1    the key is not there, or a condition (--if-...) did not hold; nothing was written
+  1    the key is not there, or a condition (--if-..., --min, --max) did not hold; nothing was written
   2    the request, an option or a setting is invalid or exceeds a limit; nothing was written
   3    unavailable or overloaded, and certainly not applied: safe to retry
   4    ambiguous: the write may have been applied; read before you retry
@@ -152,6 +153,13 @@ pub enum Command {
     Get(GetArgs),
     /// Set a key to a value, or to the content of --value-file
     Put(PutArgs),
+    /// Add to a counter atomically, and print its new value
+    Add(AddArgs),
+    /// Print the remaining TTL of a key
+    Ttl {
+        /// The key
+        key: String,
+    },
     /// Delete a key, or many: --prefix, --range or --all
     Delete(DeleteArgs),
     /// List keys and values in key order, from one snapshot of all partitions
@@ -352,6 +360,9 @@ pub struct PutArgs {
     /// Let the key end after this time, unless it is written again before: 500ms to 366d
     #[arg(long, value_name = "TIME", value_parser = super::coordination::ttl)]
     pub ttl: Option<Duration>,
+    /// Keep the key's remaining TTL or its lease; a new key gets neither
+    #[arg(long, conflicts_with = "ttl")]
+    pub keep_ttl: bool,
     #[command(flatten)]
     pub conditions: ConditionArgs,
 }

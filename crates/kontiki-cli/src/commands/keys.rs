@@ -1,16 +1,15 @@
-//! `get`, `put`, `delete`, `scan`: one call each.
+//! `get`, `put`, `add`, `ttl`, `delete`, `scan`: one call each.
 
 use std::error::Error as _;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki::{CallError, Error, ReadLevel, Reject, Row};
+use kontiki::{AddRefusal, CallError, Error, Increment, OpResult, ReadLevel, Reject, Row, Ttl};
 use kontiki_client::{Client, ScanOptions, WriteBatch};
 use serde_json::{Map, Value, json};
 
-use crate::args::{Condition, KeySpan, OutputFormat, Scan, Source};
-use crate::failure::Failure;
+use crate::args::{Condition, Expiry, KeySpan, OutputFormat, Scan, Source};
+use crate::failure::{Exit, Failure};
 use crate::output::{self, Output, Stop};
 use crate::values;
 
@@ -20,9 +19,7 @@ const TABLE_ROWS: usize = 1000;
 /// Prints a value, or fails with exit code 1.
 pub async fn get(client: &Client, output: Output, key: Bytes, raw: bool, level: ReadLevel) -> Result<(), Stop> {
     let seen = client.get_with(key.clone(), level).await?;
-    let Some(row) = seen.value else {
-        return Err(Failure::not_found(format!("the key `{}` is not there", output.encoding.show(&key))).into());
-    };
+    let row = seen.value.ok_or_else(|| missing(output, &key))?;
     match output.format {
         _ if raw => output::bytes(&row.value),
         OutputFormat::Table => {
@@ -44,17 +41,17 @@ pub async fn put(
     output: Output,
     key: Bytes,
     value: Source,
-    ttl: Option<Duration>,
+    expiry: Expiry,
     conditions: Vec<Condition>,
 ) -> Result<(), Stop> {
     let value = read_value(value).await?;
     let options: Vec<_> = conditions.iter().map(Condition::option).collect();
-    let batch = add(WriteBatch::new(), &key, conditions);
-    let batch = match ttl {
-        Some(ttl) => batch.put_for(ttl, key.clone(), value),
-        None => batch.put(key.clone(), value),
+    let batch = conditional(&key, conditions);
+    let (batch, ends) = match expiry {
+        Expiry::Never => (batch.put(key.clone(), value), String::new()),
+        Expiry::After(ttl) => (batch.put_for(ttl, key.clone(), value), format!(", for {}", humantime::format_duration(ttl))),
+        Expiry::Kept => (batch.put_keeping_ttl(key.clone(), value), String::new()),
     };
-    let ends = ttl.map(|ttl| format!(", for {}", humantime::format_duration(ttl))).unwrap_or_default();
     let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
     let version = seen.value.version;
     output.confirm(
@@ -67,6 +64,48 @@ pub async fn put(
             Value::Object(object)
         },
     )
+}
+
+/// Adds to a counter, and prints its new value.
+pub async fn add(
+    client: &Client,
+    output: Output,
+    key: Bytes,
+    increment: Increment,
+    conditions: Vec<Condition>,
+) -> Result<(), Stop> {
+    let options: Vec<_> = conditions.iter().map(Condition::option).collect();
+    let batch = conditional(&key, conditions).add(key.clone(), increment);
+    let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
+    let value = seen.value.results.first().and_then(OpResult::number);
+    let value = value.ok_or_else(|| Failure::internal("the node answered an add with another kind of result"))?;
+    let row = Row { key, value: value.to_string().into(), version: seen.value.version };
+    output.confirm(
+        || value.to_string(),
+        || {
+            let mut object = output.row(&row, true);
+            object["token"] = values::show_token(&seen.token).into();
+            object
+        },
+    )
+}
+
+/// Prints when a key expires, or fails with exit code 1.
+pub async fn ttl(client: &Client, output: Output, key: Bytes) -> Result<(), Stop> {
+    let (human, left_ms, lease) = match client.ttl(key.clone()).await?.ok_or_else(|| missing(output, &key))? {
+        Ttl::Remaining(left) => (format!("{:.1} s", left.as_secs_f64()), Some(left.as_millis() as u64), None),
+        Ttl::Leased(lease) => (format!("lease {lease}"), None, Some(lease.to_string())),
+        _ => ("none".to_owned(), None, None),
+    };
+    let mut object = Map::new();
+    output.encoding.add_field(&mut object, "key", &key);
+    object.insert("left_ms".to_owned(), left_ms.into());
+    object.insert("lease".to_owned(), lease.into());
+    output.print(|| human, || Value::Object(object))
+}
+
+fn missing(output: Output, key: &[u8]) -> Failure {
+    Failure::not_found(format!("the key `{}` is not there", output.encoding.show(key)))
 }
 
 async fn read_value(source: Source) -> Result<Bytes, Failure> {
@@ -86,8 +125,8 @@ async fn read_value(source: Source) -> Result<Bytes, Failure> {
     }
 }
 
-fn add(batch: WriteBatch, key: &Bytes, conditions: Vec<Condition>) -> WriteBatch {
-    conditions.into_iter().fold(batch, |batch, condition| match condition {
+fn conditional(key: &Bytes, conditions: Vec<Condition>) -> WriteBatch {
+    conditions.into_iter().fold(WriteBatch::new(), |batch, condition| match condition {
         Condition::Absent => batch.if_absent(key.clone()),
         Condition::Exists => batch.if_exists(key.clone()),
         Condition::Version(version) => batch.if_version(key.clone(), version),
@@ -97,6 +136,10 @@ fn add(batch: WriteBatch, key: &Bytes, conditions: Vec<Condition>) -> WriteBatch
 
 /// Converts a write error into a failure, naming a failed condition by its command-line option.
 fn refused(error: Error, options: &[&str]) -> Failure {
+    if let Some(add) = error.refused_add() {
+        let exit = if add.reason == AddRefusal::OutOfBounds { Exit::NotFound } else { Exit::Usage };
+        return Failure { exit, kind: add.reason.name(), message: add.to_string() };
+    }
     let told = match error.source().and_then(|source| source.downcast_ref()) {
         Some(CallError::Reject(Reject::ConditionFailed { index, version, .. })) => {
             let found = version.map_or_else(|| "is not there".to_owned(), |version| format!("has version {version}"));
@@ -111,9 +154,9 @@ fn refused(error: Error, options: &[&str]) -> Failure {
 /// Deletes a key. A missing key is not a failure.
 pub async fn delete(client: &Client, output: Output, key: Bytes, conditions: Vec<Condition>) -> Result<(), Stop> {
     let options: Vec<_> = conditions.iter().map(Condition::option).collect();
-    let batch = add(WriteBatch::new(), &key, conditions).delete(key.clone());
+    let batch = conditional(&key, conditions).delete(key.clone());
     let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
-    let existed = matches!(seen.value.results.as_slice(), [kontiki::OpResult::Deleted { existed: true }]);
+    let existed = matches!(seen.value.results.as_slice(), [OpResult::Deleted { existed: true }]);
     let version = seen.value.version;
     output.confirm(
         || {

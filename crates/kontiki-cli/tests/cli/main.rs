@@ -4,6 +4,7 @@
 
 mod addresses;
 mod coordination;
+mod counters;
 mod imports;
 mod locks;
 mod names;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use kontiki_types::counter::Increment;
 use kontiki_types::lease::{LeaseId, Life, append_slot, appended_key};
 use kontiki_types::{Condition, Epoch, KeyRange, NamespaceId, Op, Version, Write, key};
 
@@ -34,10 +35,10 @@ pub(super) fn ms(ttl: Duration) -> u64 {
 #[must_use = "a batch does nothing until it is given to Client::write"]
 pub struct WriteBatch {
     /// These contain user keys. The client adds its namespace prefix.
-    conditions: Vec<Condition<Bytes>>,
-    ops: Vec<Op<Bytes>>,
+    pub(crate) conditions: Vec<Condition<Bytes>>,
+    pub(crate) ops: Vec<Op<Bytes>>,
     /// The leases that the batch attaches keys to.
-    pub(super) leases: Vec<Lease>,
+    pub(crate) leases: Vec<Lease>,
 }
 
 impl WriteBatch {
@@ -159,6 +160,19 @@ impl WriteBatch {
         self.op(Op::Put { key: key.into(), value: value.into() })
     }
 
+    /// Sets a key, and keeps its remaining TTL or its lease. A key that does not exist is created without either; add
+    /// [`WriteBatch::if_exists`] to prevent that. Needs cluster level 12.
+    pub fn put_keeping_ttl(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        self.op(Op::PutKeepingTtl { key: key.into(), value: value.into() })
+    }
+
+    /// Adds to a counter, as [`Client::add`](crate::Client::add) does. [`OpResult::number`](kontiki_types::OpResult::number)
+    /// returns the new value from this operation's result. If the add is refused, the whole write fails, even if it has an
+    /// else branch.
+    pub fn add(self, key: impl Into<Bytes>, increment: impl Into<Increment>) -> Self {
+        self.op(Op::Add { key: key.into(), increment: Box::new(increment.into()) })
+    }
+
     /// Deletes a key.
     pub fn delete(self, key: impl Into<Bytes>) -> Self {
         self.op(Op::Delete { key: key.into() })
@@ -167,8 +181,8 @@ impl WriteBatch {
     /// Deletes the keys in `[start, end)`. An empty `end` means no upper bound.
     ///
     /// At most `limits::DELETE_RANGE_KEYS_MAX` keys are deleted in each partition. If there are more, the operation stops
-    /// at the limit and its result says where to resume. A batch with an else branch, a TTL, a lease or an append is
-    /// rejected instead. `Client::delete_range` handles ranges of any size.
+    /// at the limit and its result says where to resume. A batch with an else branch, a TTL, a lease, an append or an add
+    /// is rejected instead. `Client::delete_range` handles ranges of any size.
     pub fn delete_range(self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         self.op(Op::DeleteRange { start: start.into(), end: end.into() })
     }
@@ -218,6 +232,8 @@ impl WriteBatch {
                 Op::Put { key: old, .. }
                 | Op::Delete { key: old }
                 | Op::PutFor { key: old, .. }
+                | Op::Add { key: old, .. }
+                | Op::PutKeepingTtl { key: old, .. }
                 | Op::Append { slot: old, .. }
                 | Op::Grant { at: old, .. }
                 | Op::End { at: old, .. } => *old = key(old),

@@ -7,14 +7,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_types::lease::{LeaseId, LeaseRef, LeaseStatus, Lifetime, Listing};
+use kontiki_types::lease::{LeaseId, LeaseRef, LeaseStatus, Lifetime, Listing, Ttl};
 use kontiki_types::{Error, KeyRange, Level, NamespaceId, OpResult, Version, key, limits};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::Client;
 use super::batch::{WriteBatch, ms};
-use super::keys::user;
+use super::keys::{internal, user};
 
 /// The state of a lease, as far as its holder knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -202,6 +202,13 @@ impl Client {
     /// Returns the status and the keys of one lease, or `None` if it has expired or been revoked.
     pub async fn lease_status(&self, id: LeaseId) -> Result<Option<LeaseStatus>, Error> {
         Ok(self.list_leases(Listing::Only(id)).await?.into_iter().find(|lease| lease.ttl_ms > 0))
+    }
+
+    /// Returns when a key expires, or `None` if it does not exist. It reflects every write acknowledged before the call. For
+    /// a leased key, [`Client::lease_status`] gives the time that the lease has left. Needs cluster level 12.
+    pub async fn ttl(&self, key: impl Into<Bytes>) -> Result<Option<Ttl>, Error> {
+        let key = internal(self.namespace, &key.into())?;
+        self.router().ttl(&key, self.call()).await.map_err(|error| self.failed(error))
     }
 
     /// Returns one page of leases, as the gRPC services return it.

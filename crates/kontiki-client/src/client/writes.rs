@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use kontiki_types::access::Rules;
+use kontiki_types::counter::{self, Increment};
 use kontiki_types::namespace::Held;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{
@@ -57,6 +58,20 @@ impl Client {
         let reply = self.write(WriteBatch::new().delete(key)).await?;
         let existed = matches!(reply.results.first(), Some(OpResult::Deleted { existed: true }));
         Ok(Deletion { existed, version: reply.version })
+    }
+
+    /// Adds to a counter exactly once, and returns its new value. `increment` is an `i64`, or an [`Increment`] with bounds or
+    /// a TTL.
+    ///
+    /// A counter is an `i64` stored as decimal text, and an absent key counts as zero. An existing key keeps its remaining
+    /// TTL or its lease. The call needs the rights to read and to write the key, and cluster level 12.
+    ///
+    /// Fails with `ErrorKind::Invalid` if the key holds anything else, or if the result would overflow or be out of bounds.
+    /// [`Error::refused_add`] then gives the reason.
+    pub async fn add(&self, key: impl Into<Bytes>, increment: impl Into<Increment>) -> Result<i64, Error> {
+        let reply = self.write(WriteBatch::new().add(key, increment)).await?;
+        let value = reply.results.first().and_then(OpResult::number);
+        value.ok_or_else(|| Error::new(ErrorKind::Internal, "the node answered an add with another kind of result"))
     }
 
     /// Applies a batch atomically and exactly once.
@@ -139,7 +154,10 @@ impl Client {
         txn.write.request.map_or(Ok(()), |request| Held::Request(request).check(self.named_at))?;
         let highest = self.highest_seen();
         let written = self.router().write(txn, highest, Extent::Any, self.call()).await;
-        let mut written = written.map_err(|failure| self.failed(failure.into_call()))?;
+        let mut written = written.map_err(|failure| {
+            let error = self.failed(failure.into_call());
+            error.reject().and_then(counter::refused).map_or(error, Error::from)
+        })?;
         for result in &mut written.reply.results {
             if let OpResult::DeletedRange { resume: Some(resume), .. } = result {
                 *resume = user(resume);

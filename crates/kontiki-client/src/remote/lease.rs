@@ -6,8 +6,8 @@ use kontiki_proto::convert::Space;
 use kontiki_proto::v1::leases_client::LeasesClient;
 use kontiki_proto::{convert, v1};
 use kontiki_types::command::Route;
-use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing};
-use kontiki_types::{CallError, KeyRange, NamespaceId, Version};
+use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
+use kontiki_types::{Bytes, CallError, KeyRange, NamespaceId, Version};
 
 use super::Remote;
 use crate::endpoint::Answer;
@@ -58,6 +58,20 @@ impl Remote {
             };
             let listed = this.call(timeout, false, node.list(this.request(message, timeout))).await?.into_inner();
             Ok(listed.leases.into_iter().map(Into::into).collect())
+        })
+    }
+
+    pub(super) fn send_ttl(&self, route: Route, key: Bytes, timeout: Duration) -> Answer<Option<Ttl>> {
+        let (this, mut node) = (self.clone(), LeasesClient::new(self.node.channel.clone()));
+        Box::pin(async move {
+            let space = Space::of(&key);
+            let message = v1::TtlRequest {
+                key: space.user_key(&key)?,
+                route: Some(convert::route_to(route)),
+                namespace: String::new(),
+                namespace_id: space.field(),
+            };
+            Ok(this.call(timeout, false, node.ttl(this.request(message, timeout))).await?.into_inner().into())
         })
     }
 

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use futures::future::try_join_all;
 use futures::{FutureExt as _, TryFutureExt as _};
-use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, page_of};
-use kontiki_types::{CallError, KeyRange, Level, PartitionId, PartitionMap, ReadLevel, Reject, Version, key, limits};
+use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl, page_of};
+use kontiki_types::{Bytes, CallError, KeyRange, Level, PartitionId, PartitionMap, ReadLevel, Reject, Version, key, limits};
 use tokio::time::Instant;
 
 use super::read::shape;
-use super::write::place_of_partition;
+use super::write::{place_of_key, place_of_partition};
 use super::{Aim, Call, Failure, Place, Router, Target};
 
 const WHAT: &str = "leases and keys that end";
@@ -106,6 +106,13 @@ impl Router {
                 _ => self.refresh_and_pause(&mut call, view.generation, "the partitions have changed meanwhile").await?,
             }
         }
+    }
+
+    /// Returns when a key expires, or `None` if it does not exist.
+    pub(crate) async fn ttl(&self, key: &Bytes, mut call: Call) -> Result<Option<Ttl>, CallError> {
+        self.await_level(Level::COUNTERS, "reads of a remaining TTL", &mut call).await?;
+        let send = |target: &Target, (), time| target.endpoint.key_ttl(target.route, key.clone(), time);
+        Ok(self.perform(&mut call, Aim::Leader, |map| place_of_key(map, key), send).await.map_err(Failure::into_call)?.1)
     }
 
     /// Returns the first page of the expiring keys in a range, and the part of the range that is in the responding

@@ -46,8 +46,10 @@ impl Router {
     pub(crate) async fn write(&self, mut txn: Txn, seen: Version, extent: Extent, mut call: Call) -> Result<Written, Failure> {
         limits::check_txn(&txn).map_err(CallError::from)?;
         let allowance = limits::replication_allowance(txn.size_bytes());
-        if txn.ops().any(|op| op.level() == Level::LEASES) {
-            Box::pin(self.await_leases(&mut call)).await?;
+        match txn.ops().map(Op::level).max().unwrap_or_default() {
+            Level::LEASES => Box::pin(self.await_leases(&mut call)).await?,
+            Level::COUNTERS => Box::pin(self.await_level(Level::COUNTERS, "adds and puts that keep a TTL", &mut call)).await?,
+            _ => {}
         }
         let (request, demanded) = (txn.write.request, txn.after);
         txn.after = demanded.max(seen);

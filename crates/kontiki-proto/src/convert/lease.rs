@@ -1,8 +1,10 @@
 //! Converts leases and key expiry settings to and from protobuf.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use kontiki_types::Reject;
-use kontiki_types::lease::{LeaseId, LeaseRef, LeaseStatus, Life, Lifetime, Lifetimes, Listing};
+use kontiki_types::lease::{LeaseId, LeaseRef, LeaseStatus, Life, Lifetime, Lifetimes, Listing, Ttl};
 
 use super::Space;
 use crate::v1;
@@ -98,5 +100,26 @@ impl From<v1::LifetimesResponse> for Lifetimes {
             v1::lifetime::End::LeaseId(lease) => Some((row.key, Lifetime::Leased(LeaseId(lease)))),
         };
         (page.rows.into_iter().filter_map(row).collect(), page.resume)
+    }
+}
+
+impl From<Option<Ttl>> for v1::TtlResponse {
+    fn from(ttl: Option<Ttl>) -> Self {
+        let end = match ttl {
+            Some(Ttl::Remaining(left)) => Some(v1::ttl_response::End::LeftMs(left.as_millis() as u64)),
+            Some(Ttl::Leased(lease)) => Some(v1::ttl_response::End::LeaseId(lease.0)),
+            _ => None,
+        };
+        Self { exists: ttl.is_some(), end }
+    }
+}
+
+impl From<v1::TtlResponse> for Option<Ttl> {
+    fn from(response: v1::TtlResponse) -> Self {
+        match response.end {
+            Some(v1::ttl_response::End::LeftMs(ms)) => Some(Ttl::Remaining(Duration::from_millis(ms))),
+            Some(v1::ttl_response::End::LeaseId(lease)) => Some(Ttl::Leased(LeaseId(lease))),
+            None => response.exists.then_some(Ttl::Unlimited),
+        }
     }
 }

@@ -145,6 +145,6 @@ macro_rules! namespaced {
 
 namespaced! {
     GetRequest BatchGetRequest PutRequest DeleteRequest DeleteRangeRequest ScanRequest ChangesRequest WriteRequest
-    ValidateRequest OpenSessionRequest ClockRequest RenewRequest ListLeasesRequest LifetimesRequest CreateWatch
+    ValidateRequest OpenSessionRequest ClockRequest RenewRequest ListLeasesRequest LifetimesRequest TtlRequest CreateWatch
     CheckWriteRequest ReshapeRequest DeletePrefixRequest
 }

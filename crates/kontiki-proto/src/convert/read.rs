@@ -215,7 +215,7 @@ pub fn get_response(from: Answerer, reply: ReadReply) -> Result<v1::GetResponse,
 pub fn batch_get_response(from: Answerer, reply: ReadReply) -> Result<v1::BatchGetResponse, Reject> {
     let header = header_of(from, &reply);
     let ReadData::Values(values) = reply.data else { return Err(wrong_kind()) };
-    let lookup = |value: Option<Row>| Ok(v1::Lookup { row: value.map(row_to).transpose()? });
+    let lookup = |value: Option<Row>| Ok(v1::Lookup { row: value.map(row_to).transpose()?, clock: 0 });
     let lookups = values.into_iter().map(lookup).collect::<Result<_, Reject>>()?;
     Ok(v1::BatchGetResponse { header, lookups })
 }

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use kontiki_types::command::Route;
+use kontiki_types::counter::{self, Increment};
 use kontiki_types::lease::{LeaseId, LeaseRef, append_prefix, append_slot};
 use kontiki_types::txn::Txn;
 use kontiki_types::{
@@ -131,8 +132,14 @@ fn op(space: Space, at: usize, op: v1::Op) -> Result<Op<Bytes>, Reject> {
             Ok(Op::Grant { lease: id, at, ttl_ms: grant.ttl_ms })
         }
         Some(Change::EndLease(lease)) => Ok(Op::End { lease: LeaseId(lease.id), at: space.key(&lease.at) }),
+        Some(Change::Add(add)) => {
+            let mut increment = Box::new(Increment::by(add.delta));
+            (increment.min, increment.max, increment.ttl_ms) = (add.min, add.max, add.ttl_ms);
+            Ok(Op::Add { key: space.key(&add.key), increment })
+        }
+        Some(Change::PutKeepingTtl(put)) => Ok(Op::PutKeepingTtl { key: space.key(&put.key), value: put.value }),
         None => Err(Reject::invalid(format!(
-            "operation {at} is empty; give it one of put, delete, delete_range, delete_prefix, put_for, append, grant, end_lease"
+            "operation {at} is empty; give it one of put, delete, delete_range, delete_prefix, put_for, append, grant, end_lease, add, put_keeping_ttl"
         ))),
     }
 }
@@ -204,6 +211,11 @@ fn op_to(space: Space, op: &Op<Bytes>) -> Result<v1::Op, Reject> {
             Change::Grant(v1::GrantOp { lease: Some(lease_ref_from(space, *lease, at)?), ttl_ms: *ttl_ms })
         }
         Op::End { lease, at } => Change::EndLease(lease_ref_from(space, *lease, at)?),
+        Op::Add { key, increment } => {
+            let Increment { delta, min, max, ttl_ms, .. } = **increment;
+            Change::Add(v1::AddOp { key: space.user_key(key)?, delta, min, max, ttl_ms })
+        }
+        Op::PutKeepingTtl { key, value } => Change::PutKeepingTtl(v1::PutOp { key: space.user_key(key)?, value: value.clone() }),
     };
     Ok(v1::Op { op: Some(change) })
 }
@@ -262,6 +274,7 @@ pub fn write_reply(response: v1::WriteResponse) -> Result<WriteReply, CallError>
         Some(Outcome::DeleteRange(range)) => {
             Ok(OpResult::DeletedRange { count: range.deleted, resume: range.resume.map(|key| space.key(&key)) })
         }
+        Some(Outcome::Add(add)) => Ok(counter::result(add.value)),
         None => Err(missing("result of an operation")),
     };
     let results = response.results.into_iter().map(one).collect::<Result<_, _>>()?;

@@ -114,6 +114,9 @@ fn codes_and_reasons_are_what_the_proto_file_says() {
     let (partition, key) = (PartitionId(2), key::internal(NamespaceId::DEFAULT, b"k"));
     let errors: Vec<CallError> = vec![
         Reject::ConditionFailed { index: 0, key: key.clone(), version: None }.into(),
+        counter::reject(key.clone(), AddRefusal::NotANumber).into(),
+        counter::reject(key.clone(), AddRefusal::Overflow).into(),
+        counter::reject(key.clone(), AddRefusal::OutOfBounds).into(),
         Reject::TooLarge { what: "x".into(), actual: 2, limit: 1 }.into(),
         Reject::invalid("x").into(),
         Reject::CrossPartition { key_a: key.clone(), first: partition, key_b: key, second: partition }.into(),

@@ -189,6 +189,10 @@ pub struct Lookup {
     /// The row; absent if the key has no value.
     #[prost(message, optional, tag = "1")]
     pub row: ::core::option::Option<Row>,
+    /// The version at which this key was read, for `ReadRange.since_version`. It is 0 if the request had a `route`, where
+    /// `header.clock` says the same, and in the answer of a node whose program knows no cluster level above 11.
+    #[prost(uint64, tag = "2")]
+    pub clock: u64,
 }
 /// Sets one key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -541,7 +545,7 @@ pub struct ReadRange {
     /// The first key left out. Empty: to the last key. Absent: the range is the one key `start`.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub end: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The `header.clock` of the Get, or the `snapshot_version` of the Scan.
+    /// The `header.clock` of the Get, the `Lookup.clock` of the BatchGet, or the `snapshot_version` of the Scan.
     #[prost(uint64, tag = "3")]
     pub since_version: u64,
 }
@@ -631,7 +635,7 @@ pub struct StepResponse {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Op {
     /// What to do.
-    #[prost(oneof = "op::Op", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "op::Op", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub op: ::core::option::Option<op::Op>,
 }
 /// Nested message and enum types in `Op`.
@@ -663,7 +667,34 @@ pub mod op {
         /// As `delete_range`, for the keys that start with a prefix. An older node refuses the whole write.
         #[prost(message, tag = "8")]
         DeletePrefix(super::DeletePrefixOp),
+        /// Adds to a counter. This and the following need cluster level 12. An older node refuses the whole write.
+        #[prost(message, tag = "9")]
+        Add(super::AddOp),
+        /// Sets a key, and keeps its remaining TTL or its lease. A new key gets neither. Its result is that of a put.
+        #[prost(message, tag = "10")]
+        PutKeepingTtl(super::PutOp),
     }
+}
+/// Adds to a counter, which is a signed 64-bit integer stored as decimal text. An absent key counts as 0. Needs the rights to read
+/// and to write the key. The whole write is refused with NOT_A_NUMBER, OVERFLOW or OUT_OF_BOUNDS (see error.proto) if the add is
+/// not possible, even if it has an else branch. Give the write a `request_id` if you may repeat it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddOp {
+    /// The key. 1 B to 16 KiB.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The amount to add. May be negative or 0.
+    #[prost(sint64, tag = "2")]
+    pub delta: i64,
+    /// The lowest result allowed. Left out: no bound.
+    #[prost(sint64, optional, tag = "3")]
+    pub min: ::core::option::Option<i64>,
+    /// The highest result allowed. Left out: no bound.
+    #[prost(sint64, optional, tag = "4")]
+    pub max: ::core::option::Option<i64>,
+    /// The TTL of the key if this add creates it: 500 ms to 366 days. An existing key keeps its remaining TTL or its lease.
+    #[prost(uint64, optional, tag = "5")]
+    pub ttl_ms: ::core::option::Option<u64>,
 }
 /// Sets a key that ends, unless it is written again before.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -707,7 +738,7 @@ pub mod life {
         /// After this time: 500 ms to 366 days.
         #[prost(uint64, tag = "1")]
         TtlMs(u64),
-        /// With this lease. If that has ended, the write fails as by a condition with the index 4294967295.
+        /// With this lease. If that has ended, the write fails as by a condition with the index 4294967295 (see error.proto).
         #[prost(message, tag = "2")]
         Lease(super::LeaseRef),
     }
@@ -750,7 +781,7 @@ pub struct DeleteOp {
     pub key: ::prost::bytes::Bytes,
 }
 /// Removes the keys of `[start, end)`, at most 4096 in each partition. With more, it stops there (see `OpResult.resume`).
-/// A write with an else branch, a TTL, a lease or an append is refused instead.
+/// A write with an else branch, a TTL, a lease, an append or an add is refused instead.
 /// WARNING: with both fields left out, it covers ALL keys of the namespace. Use `DeletePrefixOp` for a prefix.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRangeOp {
@@ -788,7 +819,7 @@ pub struct WriteResponse {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpResult {
     /// By kind of operation.
-    #[prost(oneof = "op_result::Result", tags = "1, 2, 3")]
+    #[prost(oneof = "op_result::Result", tags = "1, 2, 3, 4")]
     pub result: ::core::option::Option<op_result::Result>,
 }
 /// Nested message and enum types in `OpResult`.
@@ -805,7 +836,17 @@ pub mod op_result {
         /// A range delete.
         #[prost(message, tag = "3")]
         DeleteRange(super::DeleteRangeResult),
+        /// An add.
+        #[prost(message, tag = "4")]
+        Add(super::AddResult),
     }
+}
+/// The outcome of an add.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddResult {
+    /// The counter's new value.
+    #[prost(sint64, tag = "1")]
+    pub value: i64,
 }
 /// The outcome of a put; empty.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5723,7 +5764,7 @@ pub mod error_detail {
     /// By reason.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Detail {
-        /// CONDITION_FAILED
+        /// CONDITION_FAILED, NOT_A_NUMBER, OVERFLOW, OUT_OF_BOUNDS
         #[prost(message, tag = "1")]
         ConditionFailed(super::ConditionFailed),
         /// TOO_LARGE
@@ -5807,10 +5848,11 @@ pub struct ErrorKey {
 /// A condition of a write did not hold.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConditionFailed {
-    /// Which condition, from 0.
+    /// Which condition, from 0. The highest numbers stand for implicit conditions, and come without a version: 4294967295 for an
+    /// expired lease, 4294967294 for NOT_A_NUMBER, 4294967293 for OVERFLOW, and 4294967292 for OUT_OF_BOUNDS.
     #[prost(uint32, tag = "1")]
     pub index: u32,
-    /// Its key.
+    /// Its key. A key of about 3 KiB or more is left out; for an add, its first 2 KiB are given.
     #[prost(message, optional, tag = "2")]
     pub key: ::core::option::Option<ErrorKey>,
     /// The key's present version; absent: the key has no value.
@@ -7449,6 +7491,45 @@ pub mod lifetime {
         LeaseId(u64),
     }
 }
+/// Asks when a key expires.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TtlRequest {
+    /// The key. 1 B to 16 KiB.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// For clients that route by themselves: the key lies in this partition.
+    #[prost(message, optional, tag = "15")]
+    pub route: ::core::option::Option<Route>,
+    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    #[prost(string, tag = "12")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The same by id, which a rename does not change. Give one of the two at most.
+    #[prost(uint32, tag = "13")]
+    pub namespace_id: u32,
+}
+/// The answer to `Ttl`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TtlResponse {
+    /// Whether the key has a value.
+    #[prost(bool, tag = "1")]
+    pub exists: bool,
+    /// Left out if the key is absent or never expires.
+    #[prost(oneof = "ttl_response::End", tags = "2, 3")]
+    pub end: ::core::option::Option<ttl_response::End>,
+}
+/// Nested message and enum types in `TtlResponse`.
+pub mod ttl_response {
+    /// Left out if the key is absent or never expires.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum End {
+        /// The remaining TTL. 0: the key is about to be deleted.
+        #[prost(uint64, tag = "2")]
+        LeftMs(u64),
+        /// The lease with which the key expires. `List` gives the lease's remaining time.
+        #[prost(fixed64, tag = "3")]
+        LeaseId(u64),
+    }
+}
 /// Generated client implementations.
 pub mod leases_client {
     #![allow(
@@ -7596,6 +7677,25 @@ pub mod leases_client {
                 .insert(GrpcMethod::new("kontiki.v1.Leases", "Lifetimes"));
             self.inner.unary(req, path, codec).await
         }
+        /// Reads a key's remaining TTL from its leader. Needs read on the key, and cluster level 12. An older node answers UNIMPLEMENTED.
+        pub async fn ttl(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TtlRequest>,
+        ) -> std::result::Result<tonic::Response<super::TtlResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kontiki.v1.Leases/Ttl");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Leases", "Ttl"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -7632,6 +7732,11 @@ pub mod leases_server {
             tonic::Response<super::LifetimesResponse>,
             tonic::Status,
         >;
+        /// Reads a key's remaining TTL from its leader. Needs read on the key, and cluster level 12. An older node answers UNIMPLEMENTED.
+        async fn ttl(
+            &self,
+            request: tonic::Request<super::TtlRequest>,
+        ) -> std::result::Result<tonic::Response<super::TtlResponse>, tonic::Status>;
     }
     /// Keeps leases alive, and shows them. Needs cluster level 7.
     #[derive(Debug)]
@@ -7824,6 +7929,49 @@ pub mod leases_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LifetimesSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Leases/Ttl" => {
+                    #[allow(non_camel_case_types)]
+                    struct TtlSvc<T: Leases>(pub Arc<T>);
+                    impl<T: Leases> tonic::server::UnaryService<super::TtlRequest>
+                    for TtlSvc<T> {
+                        type Response = super::TtlResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TtlRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Leases>::ttl(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TtlSvc(inner);
                         let codec = crate::codec::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

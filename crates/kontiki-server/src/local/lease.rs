@@ -6,7 +6,7 @@ use kontiki_raft::Group;
 use kontiki_storage::machine::MachineReader;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
-use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, page_of};
+use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl, page_of};
 use kontiki_types::txn::ReadRange;
 use kontiki_types::{Bytes, CallError, KeyRange, Level, NamespaceId, Read, ReadLevel, Version, key, limits};
 
@@ -103,6 +103,14 @@ impl Local {
             lease.keys = table.keys_of(id).filter(|key| may_read(key)).map(user).take_while(has_room).collect();
         }
         page
+    }
+
+    pub(super) async fn ttl_now(&self, route: Route, key: Bytes, wait: Duration) -> Result<Option<Ttl>, CallError> {
+        // An ordinary read checks permissions and quotas, and waits for a transaction that has locked the key.
+        let at = self.read_now(route, &ReadLevel::Linearizable, &Read::Get { keys: vec![key.clone()] }, wait).await?.clock;
+        let group = self.group(route).await?;
+        let (reader, led_ms) = (group.reader().clone(), group.turn_led_time().unwrap_or_default());
+        self.with_heirs(&group, route, self.this.read_blocking(move || reader.ttl(&key, at, led_ms)).await?)
     }
 
     pub(super) async fn lifetimes_now(

@@ -6,7 +6,7 @@ use kontiki_raft::Group;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStep};
-use kontiki_types::{CallError, Level, PartitionId, Read, Reject, RequestId, Version, Write, WriteReply, key, limits};
+use kontiki_types::{CallError, Level, PartitionId, Read, Reject, RequestId, Version, Write, WriteReply, counter, key, limits};
 
 use super::Local;
 use crate::txn::coordinator;
@@ -64,7 +64,9 @@ impl Local {
         } else {
             Box::pin(self.coordinate(&group, route, txn, others, within)).await
         };
-        if let Err(CallError::Reject(Reject::ConditionFailed { .. })) = &committed {
+        if let Err(CallError::Reject(failed @ Reject::ConditionFailed { .. })) = &committed
+            && counter::refused(failed).is_none()
+        {
             self.this.metrics().txn().conflicts.inc();
         }
         committed
@@ -114,6 +116,10 @@ impl Local {
             return Err(self.stale(group, route));
         }
         self.this.level().check(Level::TRANSACTIONS)?;
+        // Refuse before any participant takes locks, or is sent an operation that it cannot decode.
+        if txn.ops().any(|op| op.level() == Level::COUNTERS) {
+            self.this.level().check(Level::COUNTERS)?;
+        }
         group.leads().await?;
         let request = txn.write.request.ok_or_else(|| {
             Reject::invalid("a write with a route needs a request_id if it has keys of other partitions or an else branch; give one, or leave the route out")

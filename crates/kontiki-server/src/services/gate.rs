@@ -48,6 +48,7 @@ const METHODS: &[(&str, Need<'static>)] = &[
     ("Leases/Renew", Need::Known),
     ("Leases/List", Need::Known),
     ("Leases/Lifetimes", Need::Known),
+    ("Leases/Ttl", Need::Known),
     ("Peer/Ping", Need::Node),
     ("Peer/Append", Need::Node),
     ("Peer/Converse", Need::Node),

@@ -85,5 +85,6 @@ impl Holding for v1::DeletePrefixRequest {}
 impl Holding for v1::OpenSessionRequest {}
 impl Holding for v1::RenewRequest {}
 impl Holding for v1::ListLeasesRequest {}
+impl Holding for v1::TtlRequest {}
 impl Holding for v1::CheckWriteRequest {}
 impl Holding for v1::ReshapeRequest {}

@@ -87,6 +87,16 @@ impl Leases for LeasesService {
         )
     }
 
+    async fn ttl(&self, request: Request<v1::TtlRequest>) -> Result<Response<v1::TtlResponse>, Status> {
+        let ((local, time), mut asked) = (self.caller(&request), request.into_inner());
+        let ttl = match (space_of(&local, &mut asked), asked.route.map(convert::route_from)) {
+            (Err(error), _) => Err(failed(error)),
+            (Ok(space), Some(route)) => local.key_ttl(route, space.key(&asked.key), time).await.map_err(failed),
+            (Ok(space), None) => self.forward(&local, space, time, async move |client| client.ttl(asked.key).await).await,
+        };
+        self.counted("Leases/Ttl", ttl.map(Into::into))
+    }
+
     async fn lifetimes(&self, request: Request<v1::LifetimesRequest>) -> Result<Response<v1::LifetimesResponse>, Status> {
         let ((local, time), mut asked) = (self.caller(&request), request.into_inner());
         let (space, v1::LifetimesRequest { start, end, version, route, .. }) = (space_of(&local, &mut asked), asked);

@@ -30,7 +30,7 @@ pub struct Appended {
 pub struct Deeds {
     /// Leases to grant, with their home keys and TTLs.
     pub grants: BTreeMap<LeaseId, (Bytes, u64)>,
-    /// The TTL or lease of each written row that has one.
+    /// The TTL or lease of each written row that has one. A TTL of zero means that the key keeps its expiry.
     pub lives: BTreeMap<Bytes, Life<Bytes>>,
     /// Rows to append.
     pub appends: Vec<Appended>,

@@ -103,6 +103,14 @@ impl Table {
         (version, deadline)
     }
 
+    /// Passes the deadline of a key's `old` record on to a new version, and returns the new record. Shifts do not apply to
+    /// new versions, so they are added in.
+    pub(crate) fn keep_deadline(&self, key: &[u8], old: (Version, u64), version: Version, batch: &mut Batch) -> (Version, u64) {
+        let record = (version, self.deadline_of(key, old));
+        batch.put(&Key::Timed { key }.encode(), &encoding::encode(&record));
+        record
+    }
+
     /// Updates the set of keys that expire soon with a key's deadline, or removes the key if it has none.
     pub(crate) fn note_soon(&mut self, key: &[u8], deadline: Option<u64>) {
         match (&mut self.soon, deadline) {

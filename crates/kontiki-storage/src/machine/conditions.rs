@@ -70,7 +70,7 @@ impl ApplyContext<'_, '_> {
 
     /// Returns a key's newest value, including this apply's own writes.
     pub(super) fn newest(&self, key: &[u8]) -> Result<Option<Newest<'_>>, Fault> {
-        if let Some(Pending { version, value }) = self.overlay.get(key) {
+        if let Some(Pending { version, value, .. }) = self.overlay.get(key) {
             return Ok(value.as_deref().map(|value| (*version, Cow::Borrowed(value))));
         }
         let found = mvcc::value_of(self.point_reads.newest(&Key::Data { key, version: Version::MAX }.encode())?)?;

@@ -7,8 +7,8 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use kontiki_types::lease::{EndStep, LeaseId};
-use kontiki_types::txn::StepReply;
-use kontiki_types::{Epoch, Fault, KeyRange, Version};
+use kontiki_types::txn::{Part, StepReply};
+use kontiki_types::{Epoch, Fault, KeyRange, Op, Version};
 
 use super::apply::{ApplyContext, Stop};
 use crate::ends::Ends;
@@ -94,6 +94,21 @@ impl ApplyContext<'_, '_> {
         drop(table);
         let version = self.next_version(stamp_ms)?;
         self.end_lease(lease, version)?;
+        Ok(())
+    }
+
+    /// Expires the overdue keys whose expiry a transaction would keep, before it locks them. Otherwise a series of
+    /// transactions would keep a counter alive, because a locked key does not expire.
+    pub(super) fn expire_before_update(&mut self, stamp_ms: u64, part: &Part) -> Result<(), Stop> {
+        for op in part.ops() {
+            let (Op::Add { key, .. } | Op::PutKeepingTtl { key, .. }) = op else { continue };
+            let lease = self.state.ends.lock().lease_of(key);
+            if let Some((lease, _)) = lease {
+                self.expire_if_over(stamp_ms, lease)?;
+            } else if self.state.has_ends {
+                self.expire_key(key, self.next_version(stamp_ms)?)?;
+            }
+        }
         Ok(())
     }
 

@@ -39,6 +39,7 @@ mod row_cache;
 mod sessions;
 mod tail;
 mod txn;
+mod update;
 mod write;
 
 use std::sync::Arc;

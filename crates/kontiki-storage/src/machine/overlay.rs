@@ -9,7 +9,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use kontiki_types::{KeyRange, Version};
 
-use crate::mvcc::Kind;
+use crate::mvcc::{Flags, Kind};
 
 /// The newest state of a key that this apply wrote.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +17,7 @@ pub(super) struct Pending<'e> {
     pub(super) version: Version,
     /// `None` for a delete.
     pub(super) value: Option<Cow<'e, [u8]>>,
+    pub(super) flags: Flags,
 }
 
 /// The writes of the current apply that are not in the engine yet.

@@ -1,6 +1,6 @@
 //! Plans operations without executing them, and executes the plan later. These are the two halves of a transaction step. A
-//! plain write is also planned if it involves a TTL, a lease or an append, because its last operation can still cause it to
-//! be rejected.
+//! plain write is also planned if it involves a TTL, a lease, an append or an add, because its last operation can still
+//! cause it to be rejected.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -9,9 +9,10 @@ use bytes::Bytes;
 use kontiki_types::lease::{LeaseId, LeaseRef, Life, append_prefix, appended_key};
 use kontiki_types::limits::{self, DELETE_RANGE_KEYS_MAX};
 use kontiki_types::txn::Indexed;
-use kontiki_types::{KeyRange, Op, OpResult, Reject, Version, key};
+use kontiki_types::{Fault, KeyRange, Op, OpResult, Reject, Version, key};
 
 use super::apply::{ApplyContext, Stop};
+use super::update::KEPT;
 use crate::ends::{Appended, Deeds};
 use crate::locks::Rows;
 use crate::mvcc::Flags;
@@ -78,6 +79,11 @@ impl ApplyContext<'_, '_> {
                         life: op.life().cloned(),
                     });
                 }
+                Op::Add { key, increment } => result = self.plan_add(key, increment, &mut plan)?,
+                Op::PutKeepingTtl { key, value } => {
+                    self.plan_update(key, &mut plan)?;
+                    plan.rows.insert(key.clone(), Some(value.clone()));
+                }
                 Op::Grant { .. } => {}
                 Op::End { lease, at } => result = self.plan_end(LeaseRef { id: *lease, at: at.clone() }, &mut plan)?,
             }
@@ -118,7 +124,9 @@ impl ApplyContext<'_, '_> {
         if existed {
             self.check_lease_free(lease.id, table.keys_of(lease.id))?;
             for key in table.keys_of(lease.id) {
-                plan.rows.entry(key.clone()).or_insert(None);
+                if !plan.rows.contains_key(key) || plan.deeds.lives.get(key) == Some(&KEPT) {
+                    plan.set(key, None, None);
+                }
             }
             plan.deeds.ends.insert(lease.id, lease.at);
         }
@@ -178,7 +186,7 @@ impl ApplyContext<'_, '_> {
     }
 
     /// Executes a plan at `version`.
-    pub(super) fn carry_out(&mut self, rows: &Rows, deeds: &Deeds, version: Version) {
+    pub(super) fn carry_out(&mut self, rows: &Rows, deeds: &Deeds, version: Version) -> Result<(), Fault> {
         for (id, (at, ttl_ms)) in &deeds.grants {
             self.state.ends.lock().grant(*id, at, *ttl_ms, version, &mut self.batch);
         }
@@ -186,6 +194,7 @@ impl ApplyContext<'_, '_> {
         for (key, value) in rows {
             let is_of_ended = || self.state.ends.lock().lease_of(key).is_some_and(|(id, _)| deeds.ends.contains_key(&id));
             match value {
+                Some(value) if deeds.lives.get(key) == Some(&KEPT) => self.put_keeping(key, version, value)?,
                 Some(value) => self.put_ending(key, version, value, deeds.lives.get(key)),
                 None if !deeds.ends.is_empty() && is_of_ended() => {
                     self.record(Cow::Owned(key.to_vec()), version, None, Flags::Expired)
@@ -197,6 +206,7 @@ impl ApplyContext<'_, '_> {
             self.put_ending(&appended_key(append_prefix(slot), version, *index), version, value, life.as_ref());
         }
         deeds.ends.keys().for_each(|id| self.state.ends.lock().end(*id, &mut self.batch));
+        Ok(())
     }
 
     fn put_ending(&mut self, key: &Bytes, version: Version, value: &Bytes, life: Option<&Life<Bytes>>) {

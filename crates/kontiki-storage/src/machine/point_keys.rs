@@ -62,7 +62,8 @@ impl Keys<'_> {
         ops: impl Iterator<Item = &'a Op<B>>,
     ) {
         conditions.for_each(|condition| self.add(condition.key()));
-        ops.filter(|op| matches!(op, Op::Delete { .. })).for_each(|op| self.add(op.key()));
+        ops.filter(|op| matches!(op, Op::Delete { .. } | Op::Add { .. } | Op::PutKeepingTtl { .. }))
+            .for_each(|op| self.add(op.key()));
     }
 
     /// In a pinned namespace a put reads its key, too.

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use kontiki_types::txn::{
     Branch, BranchRefusals, Commit, Decision, Indexed, LeaseUses, Outcome, Part, StepReply, TxnId, TxnStep, Unmet, Vote,
 };
-use kontiki_types::{ClockKind, Condition, Epoch, Op, OpResult, PartitionId, Reject, RequestId, Version, WriteReply};
+use kontiki_types::{
+    ClockKind, Condition, Epoch, Fault, Op, OpResult, PartitionId, Reject, RequestId, Version, WriteReply, counter,
+};
 
 use super::apply::{ApplyContext, Stop};
 use super::plan::{LargeRange, Plan};
@@ -50,7 +52,7 @@ impl ApplyContext<'_, '_> {
                 Ok(self.decided(txn, outcome))
             }
             TxnStep::Resolve { txn, decision } => {
-                self.resolve(*txn, *decision);
+                self.resolve(*txn, *decision)?;
                 Ok(StepReply::Done)
             }
             TxnStep::Forget { txns } => {
@@ -93,6 +95,7 @@ impl ApplyContext<'_, '_> {
             self.expire_if_over(stamp_ms, *lease)?;
         }
         self.check_free(part.conditions(), part.ops())?;
+        self.expire_before_update(stamp_ms, part)?;
         let mut vote = Vote { unmet: self.unmet_in(part)?, ..Vote::default() };
         if vote.unmet.is_some() && !part.has_else {
             return Ok(StepReply::Voted(vote));
@@ -146,6 +149,8 @@ impl ApplyContext<'_, '_> {
         }
         let outcome = match self.decide(stamp_ms, commit, checks, large) {
             Err(Stop::Locked(_)) => Outcome::Aborted(txn.attempt),
+            // The refusal must be final. Otherwise a delayed copy of the request could apply once the counter has changed.
+            Err(Stop::Rejected(reject)) if counter::refused(&reject).is_some() => Outcome::Rejected(reject),
             decided => decided?,
         };
         self.remember(&request, txn.fingerprint, outcome.clone());
@@ -167,7 +172,7 @@ impl ApplyContext<'_, '_> {
         }
         let Plan { rows, deeds, mut results } = self.plan(&part.ops[branch as usize], version, large)?;
         self.state.clock = version;
-        self.carry_out(&rows, &deeds, version);
+        self.carry_out(&rows, &deeds, version)?;
         if !others.is_empty() {
             let decided = Decided { anchor: anchor.clone(), decision: Decision { version, branch }, others: others.clone() };
             self.state.decisions.insert(self.state.descriptor.id, *txn, decided, &mut self.batch);
@@ -185,15 +190,16 @@ impl ApplyContext<'_, '_> {
         })
     }
 
-    fn resolve(&mut self, txn: TxnId, decision: Option<Decision>) {
+    fn resolve(&mut self, txn: TxnId, decision: Option<Decision>) -> Result<(), Fault> {
         let prepared = self.state.locks.remove(self.state.descriptor.id, txn, &mut self.batch);
-        let Some(Decision { version, branch }) = decision else { return };
+        let Some(Decision { version, branch }) = decision else { return Ok(()) };
         // Locks at or above the commit version come from a delayed `Prepare`. Their keys were already resolved, and may
         // have been written since.
         if let Some(prepared) = prepared.filter(|prepared| prepared.vote.version < version) {
-            self.carry_out(&prepared.rows[branch as usize], &prepared.deeds[branch as usize], version);
+            self.carry_out(&prepared.rows[branch as usize], &prepared.deeds[branch as usize], version)?;
         }
         self.state.clock = self.state.clock.max(version);
+        Ok(())
     }
 }
 

@@ -14,7 +14,7 @@
 //! nothing, in which case the version marks a point at which its conditions held. A rejected or repeated write gets no
 //! version and does not advance the clock.
 //!
-//! **Invariant:** a put reads nothing. Only conditions, deletes and range deletes read from the engine.
+//! **Invariant:** a plain put reads nothing. Only conditions, deletes and the operations of `update` read from the engine.
 //!
 //! Size limits are checked where a request enters the cluster, not here. They may be raised one day, and replicas running
 //! different versions must accept the same writes. This file checks only what the format itself requires.
@@ -131,7 +131,7 @@ impl<'e> ApplyContext<'_, 'e> {
         let owned = (0..).zip(ops.iter().map(|op| op.map(|bytes| Bytes::copy_from_slice(bytes)))).collect();
         let Plan { rows, deeds, results } = self.plan(&owned, version, LargeRange::Refuse)?;
         self.state.clock = version;
-        self.carry_out(&rows, &deeds, version);
+        self.carry_out(&rows, &deeds, version)?;
         Ok(WriteReply { version, results: results.into_iter().map(|(_, result)| result).collect() })
     }
 
@@ -160,22 +160,30 @@ impl<'e> ApplyContext<'_, 'e> {
                 }
                 Ok(OpResult::DeletedRange { count, resume })
             }
-            Op::PutFor { .. } | Op::Append { .. } | Op::Grant { .. } | Op::End { .. } => {
-                Err(Fault::Invariant("an operation that has to be planned was run at once".to_owned()))
-            }
+            Op::PutFor { .. }
+            | Op::Append { .. }
+            | Op::Grant { .. }
+            | Op::End { .. }
+            | Op::Add { .. }
+            | Op::PutKeepingTtl { .. } => Err(Fault::Invariant("an operation that has to be planned was run at once".to_owned())),
         }
     }
 
     /// Writes one record, and detaches its key from any lease. A second record with the same key and version replaces the
     /// first, in the overlay and in the batch.
     pub(super) fn record(&mut self, key: Cow<'e, [u8]>, version: Version, value: Option<Cow<'e, [u8]>>, flags: Flags) {
-        let on_disk = Key::Data { key: &key, version };
-        self.batch.put_with(|out| on_disk.encode_into(out), |out| mvcc::record_into(value.as_deref(), flags, out));
         if self.state.has_ends {
             self.state.ends.lock().detach(&key, &mut self.batch);
         }
+        self.record_attached(key, version, value, flags);
+    }
+
+    /// Like [`Self::record`], but the key stays attached to its lease.
+    pub(super) fn record_attached(&mut self, key: Cow<'e, [u8]>, version: Version, value: Option<Cow<'e, [u8]>>, flags: Flags) {
+        let on_disk = Key::Data { key: &key, version };
+        self.batch.put_with(|out| on_disk.encode_into(out), |out| mvcc::record_into(value.as_deref(), flags, out));
         self.changed.system |= key::split_internal(&key).is_some_and(|(namespace, _)| namespace == NamespaceId::SYSTEM);
-        self.overlay.insert(key, Pending { version, value });
+        self.overlay.insert(key, Pending { version, value, flags });
     }
 }
 

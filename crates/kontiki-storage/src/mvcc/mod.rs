@@ -45,6 +45,12 @@ pub(crate) fn value_of(newest: Option<(Bytes, Bytes)>) -> Result<Option<(Version
     })
 }
 
+/// Decodes the value and the flags from a result of [`Engine::newest`].
+pub(crate) fn value_and_flags(newest: Option<(Bytes, Bytes)>) -> Result<(Option<Bytes>, Flags), Fault> {
+    let found = newest.as_ref().map_or(Flags::None, |(_, record)| flags(record));
+    Ok((value_of(newest)?.map(|(_, value)| value), found))
+}
+
 fn version_of(key: &[u8]) -> Result<Version, Fault> {
     split(key).map(|(_, version)| version)
 }

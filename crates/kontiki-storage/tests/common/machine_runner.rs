@@ -7,6 +7,7 @@
 //!   write [by=alice seq=1 ack=1] [bounds=1] ARGS         one write; ARGS in order, any of
 //!         put=k/v delete=k range=a/z exists=k absent=k version=k/V value=k/v system=name/value raw=KEY/v
 //!         above=k/V below=k/V unchanged=a/z/V
+//!         add=k/DELTA[/MIN/MAX]                          its result is shown as that of a range delete
 //!   prepare, commit, abort, resolve, forget, locks       transactions: see `txn`
 //!   split, seal, unseal, absorb, in, snapshot            splits and merges: see `reshape`
 //!   begin ... apply                                      what lies between is applied in one call
@@ -30,6 +31,7 @@ use bytes::Bytes;
 use goldenscript::{Argument, Block, Command as Line, Context, Runner};
 use kontiki_storage::machine::{Applied, Entry, Machine};
 use kontiki_storage::{mvcc, schema, system};
+use kontiki_types::counter::{self, Increment};
 use kontiki_types::read::{Change, Changes, ReadData, Scan};
 use kontiki_types::reshape::Seal;
 use kontiki_types::{
@@ -179,6 +181,12 @@ impl MachineRunner {
                 "system" => write.ops.push(Op::Put { key: key::internal(NamespaceId::SYSTEM, first.as_bytes()), value: rest }),
                 "raw" => write.ops.push(Op::Put { key: Bytes::from(bytes(first)), value: rest }),
                 "delete" => write.ops.push(Op::Delete { key }),
+                "add" => {
+                    let numbers = second.split('/').map(str::parse).collect::<Result<Vec<i64>, _>>()?;
+                    let mut increment = Box::new(Increment::by(numbers[0]));
+                    (increment.min, increment.max) = (numbers.get(1).copied(), numbers.get(2).copied());
+                    write.ops.push(Op::Add { key, increment });
+                }
                 "range" => {
                     let end = if second == "end" { self.machine()?.descriptor().range.end.clone() } else { internal(second) };
                     write.ops.push(Op::DeleteRange { start: key, end });
@@ -427,6 +435,9 @@ fn show_outcome(outcome: &Result<WriteReply, Reject>) -> String {
 }
 
 fn show_reject(reject: &Reject) -> String {
+    if let Some(refused) = counter::refused(reject) {
+        return format!("rejected: add to {}: {}", text(&refused.key[4..]), refused.reason.name());
+    }
     match reject {
         Reject::ConditionFailed { index, key, version } => {
             let now = version.map_or("absent".to_owned(), show);

@@ -210,7 +210,12 @@ impl Model {
                 }
                 OpResult::DeletedRange { count: gone.len() as u64, resume: None }
             }
-            Op::PutFor { .. } | Op::Append { .. } | Op::Grant { .. } | Op::End { .. } => unreachable!("never planned"),
+            Op::PutFor { .. }
+            | Op::Append { .. }
+            | Op::Grant { .. }
+            | Op::End { .. }
+            | Op::Add { .. }
+            | Op::PutKeepingTtl { .. } => unreachable!("never planned"),
         }
     }
 }

@@ -3,6 +3,7 @@
 //! restarts, snapshots, and event buffers of any size. After each event, every replica must agree with `model`. At the end,
 //! a follower that applies in different batches must have the same content.
 
+mod kept;
 mod model;
 mod uses;
 mod watcher;

@@ -13,25 +13,25 @@ use kontiki_types::{
 use crate::common::model::descriptor;
 use crate::common::node::Node;
 
-const LEASE: LeaseId = LeaseId(7);
+pub(super) const LEASE: LeaseId = LeaseId(7);
 
-fn internal(user: &str) -> Bytes {
+pub(super) fn internal(user: &str) -> Bytes {
     key::internal(NamespaceId::DEFAULT, user.as_bytes())
 }
 
-fn txn(sequence: u64) -> TxnId {
+pub(super) fn txn(sequence: u64) -> TxnId {
     TxnId { session: SessionId { partition: PartitionId(2), opened: Version(3) }, sequence, fingerprint: 0, attempt: 0 }
 }
 
 /// Applies a step at a lease clock timestamp, in the lease's home partition.
-fn apply(node: &mut Node, led_ms: u64, step: impl FnOnce(Epoch) -> Step<Bytes>) -> StepReply {
+pub(super) fn apply(node: &mut Node, led_ms: u64, step: impl FnOnce(Epoch) -> Step<Bytes>) -> StepReply {
     let home = node.holder(&internal("x")).descriptor();
     let command = Command::Led { led_ms, stamp_ms: 0, after: Version::ZERO, steps: vec![step(home.epoch)] };
     let Reply::Steps(mut replies) = node.apply(home.id, command) else { panic!("replies") };
     replies.remove(0)
 }
 
-fn write(ops: Vec<Op<Bytes>>) -> impl FnOnce(Epoch) -> Step<Bytes> {
+pub(super) fn write(ops: Vec<Op<Bytes>>) -> impl FnOnce(Epoch) -> Step<Bytes> {
     |epoch| Step::Write(Write { epoch, request: None, conditions: vec![], ops })
 }
 
@@ -45,11 +45,11 @@ fn release(sequence: u64) -> impl FnOnce(Epoch) -> Step<Bytes> {
     move |epoch| Step::Txn(epoch, Box::new(TxnStep::Resolve { txn: txn(sequence), decision: None }))
 }
 
-fn ends(step: EndStep) -> impl FnOnce(Epoch) -> Step<Bytes> {
+pub(super) fn ends(step: EndStep) -> impl FnOnce(Epoch) -> Step<Bytes> {
     |epoch| Step::Ends(epoch, Box::new(step))
 }
 
-fn with_a_lease() -> Node {
+pub(super) fn with_a_lease() -> Node {
     let mut node = Node::new(&[descriptor()]);
     apply(&mut node, 0, write(vec![Op::Grant { lease: LEASE, at: internal("x"), ttl_ms: 1000 }]));
     node

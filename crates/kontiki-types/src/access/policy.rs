@@ -309,6 +309,8 @@ impl Rights {
     fn check_write(&self, write: &Write<Bytes>) -> Result<(), String> {
         write.ops.iter().try_for_each(|op| match op {
             Op::DeleteRange { .. } | Op::Append { .. } => on_range(&self.write, Right::Write, &op.span()),
+            // This needs read access because the result reveals the value.
+            Op::Add { key, .. } => on_key(&self.write, Right::Write, key).and_then(|()| on_key(&self.read, Right::Read, key)),
             _ => on_key(&self.write, Right::Write, op.key()),
         })?;
         // Without this check, a caller could fill another caller's lease with keys.

@@ -68,7 +68,7 @@ impl Txn {
     }
 
     /// Returns whether the transaction has a range delete that stops early if it covers too many keys. A write with an else
-    /// branch, or with a lease, TTL or append operation, is rejected in that case instead.
+    /// branch, or with a lease, TTL, append or add operation, is rejected in that case instead.
     pub fn deletes_a_page(&self) -> bool {
         self.otherwise.is_none()
             && self.ops().any(|op| matches!(op, Op::DeleteRange { .. }))
@@ -114,7 +114,7 @@ fn leases_needed(ops: &[Op<Bytes>]) -> BTreeSet<(LeaseId, Bytes)> {
                 later_ranges.push(op.span());
                 false
             }
-            Op::Append { .. } | Op::Grant { .. } | Op::End { .. } => true,
+            Op::Append { .. } | Op::Grant { .. } | Op::End { .. } | Op::Add { .. } | Op::PutKeepingTtl { .. } => true,
         };
         if let Some(Life::Lease { lease, at }) = op.life().filter(|_| stays) {
             needed.insert((*lease, at.clone()));

@@ -93,7 +93,9 @@ async fn makes_room(client: &Client, ops: &[Op<Bytes>]) -> Result<bool, Error> {
         }
         freed > added
     };
-    let replaced = ops.iter().filter(|op| matches!(op, Op::Put { .. } | Op::PutFor { .. } | Op::Delete { .. }));
+    let replaced = ops.iter().filter(|op| {
+        matches!(op, Op::Put { .. } | Op::PutFor { .. } | Op::PutKeepingTtl { .. } | Op::Add { .. } | Op::Delete { .. })
+    });
     let reads: Vec<_> = replaced.map(|op| client.get(user_key(op.key()))).collect();
     let mut rows = stream::iter(reads).buffered(READS_AT_ONCE);
     while let Some(row) = rows.try_next().await? {
@@ -117,6 +119,9 @@ async fn makes_room(client: &Client, ops: &[Op<Bytes>]) -> Result<bool, Error> {
 /// Returns the number of bytes that the operations put, excluding the leased keys of locks and queue workers.
 fn added_bytes(ops: &[Op<Bytes>]) -> usize {
     let added = |op: &Op<Bytes>| {
+        if let Op::Add { .. } | Op::PutKeepingTtl { .. } = op {
+            return op.size_bytes().saturating_sub(key::NAMESPACE_PREFIX_BYTES) + FRAMING_BYTES;
+        }
         let (Op::Put { key, value } | Op::PutFor { key, value, .. } | Op::Append { slot: key, value, .. }) = op else { return 0 };
         let is_small_and_leased = op.life().is_some_and(|life| life.at().is_some()) && value.len() <= FULL_LEASED_VALUE_BYTES_MAX;
         if is_small_and_leased && (contains(key, LOCK) || contains(key, CREW)) {

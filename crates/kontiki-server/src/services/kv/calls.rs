@@ -2,16 +2,17 @@
 //! the same response either way. Calls without a route go through the node's own client. Their futures are boxed, which
 //! keeps the futures of the many routed calls small.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::Endpoint as _;
+use kontiki_client::{Client, Endpoint as _, Seen};
 use kontiki_proto::convert::{self, Answerer, header_with_token};
 use kontiki_proto::v1;
 use kontiki_proto::v1::stream_answer::Response as Answer;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_types::access::Need;
-use kontiki_types::txn::Branch;
-use kontiki_types::{OpResult, Reject, Token, Version, encoding};
+use kontiki_types::txn::{Branch, Txn};
+use kontiki_types::{Bytes, Error, NamespaceId, Op, OpResult, PartitionMap, ReadLevel, Reject, Token, Version, encoding, key};
 use tonic::Status;
 
 use super::{KvService, client_failed, failed, refused, route_of};
@@ -25,6 +26,49 @@ fn op_result(result: OpResult) -> v1::OpResult {
         OpResult::DeletedRange { count, resume } => Outcome::DeleteRange(v1::DeleteRangeResult { deleted: count, resume }),
     };
     v1::OpResult { result: Some(outcome) }
+}
+
+/// The positions of the adds in each branch of a write. A reply does not say which of its results belong to adds.
+struct Adds([Vec<usize>; 2]);
+
+impl Adds {
+    fn of(txn: &Txn) -> Self {
+        let branches = [&txn.write.ops[..], txn.otherwise.as_deref().unwrap_or_default()];
+        Self(branches.map(|ops| (0..ops.len()).filter(|at| matches!(ops[*at], Op::Add { .. })).collect()))
+    }
+
+    /// Replaces the converted results of the adds with `AddResult`s.
+    fn fill(&self, branch: Branch, results: &[OpResult], converted: &mut [v1::OpResult]) {
+        for at in &self.0[branch as usize] {
+            if let Some((value, slot)) = results.get(*at).and_then(OpResult::number).zip(converted.get_mut(*at)) {
+                slot.result = Some(v1::op_result::Result::Add(v1::AddResult { value }));
+            }
+        }
+    }
+}
+
+/// Reads keys, each with the clock of its partition. The token has these clocks, but it can be matched to the keys only if
+/// their partitions have kept their ranges during the read. After a split or merge, the keys are read again.
+async fn lookups(
+    client: &Client,
+    namespace: NamespaceId,
+    keys: Vec<Bytes>,
+    level: ReadLevel,
+) -> Result<Seen<Vec<v1::Lookup>>, Error> {
+    let homes = |map: &PartitionMap| -> Vec<_> {
+        keys.iter().map(|user| map.lookup(&key::internal(namespace, user)).map(|home| (home.id, home.epoch.bounds))).collect()
+    };
+    loop {
+        let before = client.map();
+        let Seen { value: rows, token, age_ms } = client.batch_get_with(keys.clone(), level.clone()).await?;
+        let (after, found) = (client.map(), homes(&before));
+        if Arc::ptr_eq(&before, &after) || found == homes(&after) {
+            let clocks = found.into_iter().map(|home| home.map_or(0, |(partition, _)| token.at(partition).0));
+            let value =
+                rows.into_iter().zip(clocks).map(|(row, clock)| v1::Lookup { row: row.map(convert::user_row), clock }).collect();
+            return Ok(Seen { value, token, age_ms });
+        }
+    }
 }
 
 impl KvService {
@@ -79,10 +123,9 @@ impl KvService {
             }
             let level = convert::read_level(request.level).map_err(refused)?;
             let (client, _place) = self.forward(space, time)?;
-            let seen = Box::pin(client.batch_get_with(request.keys, level)).await.map_err(client_failed)?;
-            let lookups = seen.value.into_iter().map(|row| v1::Lookup { row: row.map(convert::user_row) }).collect();
+            let seen = Box::pin(lookups(&client, space.id(), request.keys, level)).await.map_err(client_failed)?;
             let header = Some(header_with_token(self.local.this().node(), &seen.token, seen.age_ms));
-            Ok(v1::BatchGetResponse { header, lookups })
+            Ok(v1::BatchGetResponse { header, lookups: seen.value })
         })
         .await
     }
@@ -125,13 +168,16 @@ impl KvService {
             self.space(&mut request)?;
             let others = std::mem::take(&mut request.participant_ids).into_iter().map(Into::into).collect();
             let asked = convert::txn_of(request).map_err(refused)?;
+            let adds = Adds::of(&asked.body);
             if let Some(route) = asked.route {
                 let (branch, reply) = self.local.commit_among(route, asked.body, others, time).await.map_err(failed)?;
-                let response = convert::write_response(self.answerer(route), &reply).map_err(refused)?;
+                let mut response = convert::write_response(self.answerer(route), &reply).map_err(refused)?;
+                adds.fill(branch, &reply.results, &mut response.results);
                 return Ok(v1::WriteResponse { took_else: branch == Branch::Else, ..response });
             }
             let ((branch, reply), header) = Box::pin(self.write_anywhere(asked.body, time)).await?;
-            let results = reply.results.into_iter().map(op_result).collect();
+            let mut results: Vec<_> = reply.results.iter().cloned().map(op_result).collect();
+            adds.fill(branch, &reply.results, &mut results);
             Ok(v1::WriteResponse { header: Some(header), version: reply.version.0, results, took_else: branch == Branch::Else })
         })
         .await

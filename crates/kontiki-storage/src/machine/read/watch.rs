@@ -1,8 +1,10 @@
 //! The reads that watches and the expiry loop make on a replica. The event buffer (`Tail`) and the engine's history answer
 //! the same question: which rows were written after a given version, up to a closed version?
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use kontiki_types::lease::Lifetimes;
+use kontiki_types::lease::{Lifetime, Lifetimes, Ttl};
 use kontiki_types::limits::{SCAN_KEYS_LOOKED_AT_MAX, UPDATE_BYTES_MAX};
 use kontiki_types::read::Changes;
 use kontiki_types::watch::Event;
@@ -12,7 +14,8 @@ use super::{MachineReader, View, check_horizon};
 use crate::ends::Ends;
 use crate::engine::Engine;
 use crate::machine::tail::Tail;
-use crate::mvcc::{self, Between, Events};
+use crate::mvcc::{self, Between, Events, Flags};
+use crate::schema::Key;
 
 impl MachineReader {
     /// Sets the capacity of the event buffer, which keeps the newest rows in memory from now on. 0 disables the buffer.
@@ -102,6 +105,25 @@ impl MachineReader {
         }
         self.read_kept(range, at, |engine| {
             if has_ends && !range.is_empty() { mvcc::lifetimes(engine, range, at) } else { Ok((Vec::new(), None)) }
+        })
+    }
+
+    /// Returns when a key expires, or `None` if it is absent at `at`, the clock of a read that has just finished. `led_ms` is
+    /// the leader's lease clock. Blocks.
+    pub fn ttl(&self, key: &[u8], at: Version, led_ms: u64) -> Result<Option<Ttl>, CallError> {
+        self.read_kept(&KeyRange::of_key(key), at, |engine| {
+            Ok(match mvcc::value_and_flags(engine.newest(&Key::Data { key, version: at }.encode())?)? {
+                (None, _) => None,
+                (_, Flags::Ends(Lifetime::Leased(lease))) => Some(Ttl::Leased(lease)),
+                (_, Flags::Ends(Lifetime::Timed { .. })) => {
+                    let (record, ends) = (Ends::timed(engine, key)?, self.ends());
+                    let table = ends.lock();
+                    // The record is missing if the key has expired since the read.
+                    let deadline = record.map_or(0, |record| table.deadline_of(key, record));
+                    Some(Ttl::Remaining(Duration::from_millis(deadline.saturating_sub(led_ms.max(table.led_ms())))))
+                }
+                _ => Some(Ttl::Unlimited),
+            })
         })
     }
 

@@ -1,0 +1,69 @@
+//! The operations that change a key's value but not its expiry: an add, and a put that keeps the TTL.
+//!
+//! A plan records only that the expiry is kept. The expiry itself is read when the plan is executed. It cannot change in
+//! between, because a prepared transaction has locked the key, and a locked key does not expire.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use kontiki_types::counter::{self, Increment};
+use kontiki_types::lease::{Life, Lifetime};
+use kontiki_types::{Fault, OpResult, Version};
+
+use super::apply::{ApplyContext, Stop};
+use super::plan::Plan;
+use crate::ends::Ends;
+use crate::mvcc::{self, Flags};
+use crate::schema::Key;
+
+/// Marks a row in `Deeds::lives` that keeps the expiry of the row before it. No caller can give a TTL of zero. Part of the
+/// format.
+pub(super) const KEPT: Life<Bytes> = Life::Ms(0);
+
+impl ApplyContext<'_, '_> {
+    pub(super) fn plan_add(&self, key: &Bytes, increment: &Increment, plan: &mut Plan) -> Result<OpResult, Stop> {
+        let old = self.plan_update(key, plan)?;
+        let sum = counter::add(old.as_deref(), increment).map_err(|reason| counter::reject(key.clone(), reason))?;
+        if let (None, Some(ttl_ms)) = (old, increment.ttl_ms) {
+            plan.deeds.lives.insert(key.clone(), Life::Ms(ttl_ms));
+        }
+        plan.rows.insert(key.clone(), Some(sum.to_string().into()));
+        Ok(counter::result(sum))
+    }
+
+    /// Returns a key's value after the operations planned so far, and plans to keep its expiry. The caller must plan the
+    /// key's new row.
+    pub(super) fn plan_update(&self, key: &Bytes, plan: &mut Plan) -> Result<Option<Bytes>, Fault> {
+        if let Some(planned) = plan.rows.get(key) {
+            return Ok(planned.clone());
+        }
+        let (value, flags) = self.newest_with_flags(key)?;
+        if let Flags::Ends(_) = flags {
+            plan.deeds.lives.insert(key.clone(), KEPT);
+        }
+        Ok(value)
+    }
+
+    /// Writes a row with the expiry of the row before it.
+    ///
+    /// A leased key stays attached at its old version. With a new one, frequent updates would keep the key of an expired
+    /// remote lease alive, or pass it on to a later lease with the same id.
+    pub(super) fn put_keeping(&mut self, key: &Bytes, version: Version, value: &Bytes) -> Result<(), Fault> {
+        let (_, flags) = self.newest_with_flags(key)?;
+        if let Flags::Ends(Lifetime::Timed { .. }) = flags
+            && let Some(old) = self.timed.get(key).copied().map_or_else(|| Ends::timed(self.engine, key), Ok)?
+        {
+            let record = self.state.ends.lock().keep_deadline(key, old, version, &mut self.batch);
+            self.timed.insert(key.clone(), Some(record));
+        }
+        self.record_attached(Cow::Owned(key.to_vec()), version, Some(Cow::Owned(value.to_vec())), flags);
+        Ok(())
+    }
+
+    fn newest_with_flags(&self, key: &[u8]) -> Result<(Option<Bytes>, Flags), Fault> {
+        if let Some(pending) = self.overlay.get(key) {
+            return Ok((pending.value.as_deref().map(Bytes::copy_from_slice), pending.flags));
+        }
+        mvcc::value_and_flags(self.point_reads.newest(&Key::Data { key, version: Version::MAX }.encode())?)
+    }
+}

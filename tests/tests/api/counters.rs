@@ -1,0 +1,232 @@
+//! Atomic adds, and reading and keeping a key's TTL: in simulated clusters, and over plain gRPC.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use futures::future::try_join_all;
+use kontiki::testing::{Cluster, Machine, Outcome};
+use kontiki::{
+    AddRefusal, Branch, Bytes, ErrorKind, Increment, Level, OpResult, QuotaChange, Ttl, WatchOptions, WriteBatch, WriteReply,
+};
+use kontiki_proto::v1::leases_client::LeasesClient;
+use kontiki_proto::v1::{self, op::Op};
+use kontiki_proto::{convert, error};
+use prost::Message as _;
+use tokio::time::sleep;
+use tonic::{Code, Status};
+
+use crate::case::refused;
+use crate::other_languages::start;
+use crate::unrouted::connect;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn numbers(reply: &WriteReply) -> Vec<i64> {
+    reply.results.iter().filter_map(OpResult::number).collect()
+}
+
+/// Runs callers that add 1 to one or both of two counters, during lost replies, leader kills and a split between the two.
+async fn count_under_faults(cluster: Cluster) -> Outcome {
+    let client = cluster.client().await?.with_timeout(120 * SECOND);
+    client.add("ready", 1).await?;
+    let (is_over, returned) = (Cell::new(false), RefCell::new(Vec::new()));
+    let caller = async |keys: &[&'static str]| {
+        while !is_over.get() {
+            let reply = client.write(keys.iter().fold(WriteBatch::new(), |batch, key| batch.add(*key, 1))).await?;
+            returned.borrow_mut().extend(keys.iter().copied().zip(numbers(&reply)));
+            sleep(SECOND / 50).await;
+        }
+        Outcome::Ok(())
+    };
+    let count = |key| returned.borrow().iter().filter(|(own, _)| *own == key).count();
+    let faults = async {
+        let mut unanswered = 0;
+        for (round, key) in ["a", "z", "a", "z"].into_iter().enumerate() {
+            if round == 1 {
+                assert!(client.split_at("m").await?.changed);
+            }
+            let before = count(key);
+            while count(key) < before + 20 {
+                sleep(SECOND / 10).await;
+            }
+            // Requests still arrive and are applied, but their replies are dropped.
+            let leader = cluster.leader_of(key).await?;
+            cluster.partition_one_way(cluster.nodes(), [Machine::Test]).await?;
+            sleep(SECOND / 2).await;
+            let row = cluster.on(leader, move |node| async move { node.client().get(key).await }).await??.ok_or("no row")?;
+            unanswered += str::from_utf8(&row.value)?.parse::<usize>()? - count(key);
+            cluster.crash(leader).await?;
+            cluster.heal().await;
+            cluster.next_leader_of(key, leader).await?;
+            cluster.restart(leader).await?;
+            cluster.ready().await?;
+        }
+        is_over.set(true);
+        assert!(unanswered > 0, "no reply was lost");
+        Outcome::Ok(())
+    };
+    let callers: [&[&str]; 4] = [&["a"], &["z"], &["a", "z"], &["z", "a"]];
+    tokio::try_join!(try_join_all(callers.into_iter().map(&caller)), faults)?;
+    for key in ["a", "z"] {
+        let mut values: Vec<_> = returned.borrow().iter().filter(|(own, _)| *own == key).map(|(_, value)| *value).collect();
+        values.sort_unstable();
+        assert_eq!(values, (1..=client.add(key, 0).await?).collect::<Vec<_>>(), "{key}");
+    }
+    Ok(cluster.converged().await?)
+}
+
+#[test]
+fn n_adds_return_exactly_1_to_n_under_faults() {
+    for seed in 0..2 {
+        Cluster::builder().seed(seed).within(600 * SECOND).run(count_under_faults);
+    }
+}
+
+#[test]
+fn a_refused_add_refuses_its_whole_write_and_names_the_key() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?.create_namespace("shop", QuotaChange::default()).await?;
+        client.split_at("m").await?;
+        let cases = [
+            ("text", Increment::by(1), AddRefusal::NotANumber),
+            ("1", Increment::by(i64::MAX).at_least(0), AddRefusal::Overflow),
+            ("1", Increment::by(i64::MAX).at_most(5), AddRefusal::OutOfBounds),
+            ("1", Increment::by(-2).at_least(0), AddRefusal::OutOfBounds),
+        ];
+        for (value, increment, reason) in cases {
+            // The counter is in the only partition, in the anchor's, and in a participant.
+            for (key, other) in [("a", "b"), ("a", "y"), ("z", "b")] {
+                client.put(key, value).await?;
+                let error = client.write(WriteBatch::new().put(other, "").add(key, increment)).await.expect_err("refused");
+                assert_eq!(error.kind(), ErrorKind::Invalid);
+                assert_eq!(error.refused_add().map(|add| (add.key.clone(), add.reason)), Some((key.into(), reason)), "{error}");
+                assert_eq!(client.get(other).await?, None);
+            }
+        }
+        // An add in the branch that is not taken does not matter.
+        let then = WriteBatch::new().if_absent("a").add("z", i64::MAX);
+        let (branch, reply) = client.write_or_else(then, WriteBatch::new().put("b", "").add("z", -3)).await?;
+        assert_eq!((branch, numbers(&reply)), (Branch::Else, vec![-2]));
+
+        let error = client.add("k".repeat(9000), Increment::by(1).at_most(0)).await.expect_err("refused");
+        assert_eq!(error.refused_add().map(|add| add.key.len()), Some(2048));
+        refused(client.add("a", Increment::by(1).at_least(2).at_most(1)).await, ErrorKind::Invalid, "*minimum 2 *maximum 1*");
+        refused(client.add("a", Increment::by(1).ttl(Duration::ZERO)).await, ErrorKind::Invalid, "*the TTL is 0 ms*");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_ttl_starts_at_creation_and_a_lease_is_kept() {
+    Cluster::builder().boundaries(["m"]).run(|cluster| async move {
+        let (client, hit) = (cluster.client().await?, Increment::by(1).ttl(6 * SECOND));
+        let lease = client.lease("a", 60 * SECOND).await?;
+        let before = client.write(WriteBatch::new().put_with(&lease, "a", "1").put("b", "1")).await?.version;
+        assert_eq!(client.add("z", hit).await?, 1);
+        sleep(3 * SECOND).await;
+        client.write(WriteBatch::new().put_keeping_ttl("z", "10")).await?;
+        assert_eq!(numbers(&client.write(WriteBatch::new().add("z", hit).add("a", hit).add("b", hit)).await?), [11, 2, 2]);
+        let left = client.ttl("z").await?;
+        assert!(matches!(left, Some(Ttl::Remaining(left)) if left > 2 * SECOND && left < 4 * SECOND), "{left:?}");
+        assert_eq!([client.ttl("a").await?, client.ttl("b").await?], [Some(Ttl::Leased(lease.id())), Some(Ttl::Unlimited)]);
+        lease.end().await?;
+        sleep(5 * SECOND).await;
+        assert_eq!([client.ttl("a").await?, client.ttl("z").await?], [None, None]);
+        assert_eq!(client.add("z", hit).await?, 1);
+
+        let (mut watch, mut values) = (client.watch(WatchOptions::key("z").after_version(before)), Vec::new());
+        while values.len() < 5 {
+            values.extend(watch.try_next().await?.ok_or("it has ended")?.events.into_iter().map(|event| event.value));
+        }
+        assert_eq!(values, [Some("1"), Some("10"), Some("11"), None, Some("1")].map(|value| value.map(Bytes::from)));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_cluster_below_level_12_refuses_the_client() {
+    Cluster::builder().options(|options| options.level_max = Level::CATCH_UP).run(|cluster| async move {
+        let (client, why) = (cluster.client().await?, "*need cluster level 12*");
+        refused(client.add("a", 1).await, ErrorKind::Unavailable, why);
+        refused(client.write(WriteBatch::new().put_keeping_ttl("a", "")).await, ErrorKind::Unavailable, why);
+        refused(client.ttl("a").await, ErrorKind::Unavailable, why);
+        assert_eq!(client.get("a").await?, None);
+        Ok(())
+    });
+}
+
+fn write(ops: impl IntoIterator<Item = Op>) -> v1::WriteRequest {
+    v1::WriteRequest { ops: ops.into_iter().map(|op| v1::Op { op: Some(op) }).collect(), ..Default::default() }
+}
+
+fn add(key: &'static str, delta: i64) -> Op {
+    Op::Add(v1::AddOp { key: key.into(), delta, min: None, max: Some(9), ttl_ms: Some(3_600_000) })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_below_level_12_refuses_a_routed_add() -> Outcome {
+    let folder = tempfile::tempdir()?;
+    let (node, mut kv) = start(folder.path(), Level::CATCH_UP).await?;
+    let session = kv.open_session(v1::OpenSessionRequest::default()).await?.into_inner().session;
+    let route = Some(convert::route_to(node.client().refresh_map().await?.partitions[1].route()));
+    let request_id = Some(v1::RequestId { session, sequence: 1, acknowledged_below: 0 });
+    for other in ["b", "z"] {
+        let request = v1::WriteRequest { route, request_id, ..write([add("a", 1), add(other, 1)]) };
+        let status = kv.write(request).await.expect_err("refused");
+        assert!(status.message().contains("needs cluster level 12"), "{status}");
+    }
+    node.stop().await;
+    Ok(())
+}
+
+/// The fields of `google.rpc.ErrorInfo` that a thin client reads.
+#[derive(prost::Message)]
+struct ErrorInfo {
+    #[prost(string, tag = "1")]
+    reason: String,
+    #[prost(btree_map = "string, string", tag = "3")]
+    metadata: std::collections::BTreeMap<String, String>,
+}
+
+fn info(status: &Status) -> ErrorInfo {
+    assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
+    ErrorInfo::decode(&error::to_failure(status).details[0].value[..]).expect("an ErrorInfo")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_grpc_has_results_reasons_ttls_and_clocks() -> Outcome {
+    use v1::op_result::Result::{Add, DeleteRange, Put};
+    let folder = tempfile::tempdir()?;
+    let (node, mut kv) = start(folder.path(), Level::NEWEST).await?;
+    let text = Op::PutKeepingTtl(v1::PutOp { key: "b".into(), value: "text".into() });
+    let written = kv.write(write([text, add("z", -4), Op::DeletePrefix(v1::DeletePrefixOp { prefix: "c".into() })])).await?;
+    let results: Vec<_> = written.into_inner().results.into_iter().filter_map(|result| result.result).collect();
+    assert_eq!(results, [Put(v1::PutResult {}), Add(v1::AddResult { value: -4 }), DeleteRange(Default::default())]);
+
+    for (key, delta, reason) in [("b", 1, "NOT_A_NUMBER"), ("z", i64::MIN, "OVERFLOW"), ("z", 14, "OUT_OF_BOUNDS")] {
+        let status = kv.write(write([add(key, delta)])).await.expect_err("refused");
+        assert!(info(&status).reason == reason && status.message().contains(&format!("add to `{key}`")), "{status}");
+    }
+    let life = Some(v1::Life { end: Some(v1::life::End::Lease(v1::LeaseRef { id: 1, at: "a".into() })) });
+    let leased = Op::PutFor(v1::PutForOp { key: "a".into(), value: Bytes::new(), life });
+    let ended = info(&kv.write(write([leased])).await.expect_err("there is no such lease"));
+    assert_eq!([&ended.reason, &ended.metadata["cause"]], ["CONDITION_FAILED", "LEASE_ENDED"]);
+
+    let ttl = LeasesClient::new(connect(node.addr()).await).ttl(v1::TtlRequest { key: "z".into(), ..Default::default() }).await?;
+    assert!(matches!(ttl.get_ref().end, Some(v1::ttl_response::End::LeftMs(3_000_000..=3_600_000))), "{ttl:?}");
+
+    // Each clock validates the read of its key until that key is written, whether or not it had a value.
+    let keys = ["b", "i", "z"].map(Bytes::from).to_vec();
+    node.client().write(WriteBatch::new().put("i", "").delete("i")).await?;
+    let lookups = kv.batch_get(v1::BatchGetRequest { keys: keys.clone(), ..Default::default() }).await?.into_inner().lookups;
+    for (key, lookup) in keys.into_iter().zip(lookups) {
+        for expected in [true, false] {
+            let reads = vec![v1::ReadRange { start: key.clone(), end: None, since_version: lookup.clock }];
+            assert_eq!(kv.validate(v1::ValidateRequest { reads, ..Default::default() }).await?.into_inner().unchanged, expected);
+            node.client().put(key.clone(), "").await?;
+        }
+    }
+    node.stop().await;
+    Ok(())
+}
