@@ -1,0 +1,63 @@
+"""The client for Kontiki, a replicated key-value store. `Client` blocks, and `aio.Client` is for asyncio.
+
+Each layer uses only those below it:
+
+    _blocking, aio                                       the two APIs
+    _transaction, _batch, _lock, _lease, _watch, _scan   one feature each
+    _scope, _session                                     namespace and timeout; request ids
+    _connection                                          channels, retries and the cluster id
+    _runtime, _values, _errors                           threads or tasks; plain data
+"""
+
+from . import aio
+from ._batch import Batch
+from ._blocking import Client, Lease, Lock, Scan, Transaction, Watch
+from ._errors import (
+    AmbiguousError,
+    ConditionFailedError,
+    ConflictError,
+    CounterError,
+    DeniedError,
+    HistoryChangedError,
+    InvalidError,
+    KontikiError,
+    LeaseEndedError,
+    LockBusyError,
+    NoNamespaceError,
+    OverloadedError,
+    QuotaExceededError,
+    UnavailableError,
+    VersionError,
+)
+from ._values import Event, Row, Tls, Update, Written
+
+__all__ = [
+    "AmbiguousError",
+    "Batch",
+    "Client",
+    "ConditionFailedError",
+    "ConflictError",
+    "CounterError",
+    "DeniedError",
+    "Event",
+    "HistoryChangedError",
+    "InvalidError",
+    "KontikiError",
+    "Lease",
+    "LeaseEndedError",
+    "Lock",
+    "LockBusyError",
+    "NoNamespaceError",
+    "OverloadedError",
+    "QuotaExceededError",
+    "Row",
+    "Scan",
+    "Tls",
+    "Transaction",
+    "UnavailableError",
+    "Update",
+    "VersionError",
+    "Watch",
+    "Written",
+    "aio",
+]

@@ -1,0 +1,74 @@
+"""Builds atomic writes."""
+
+from ._errors import InvalidError
+from ._lease import LeaseState
+from ._lock import LockState
+from ._proto import kv_pb2
+from ._values import Data, encode, milliseconds
+
+
+def set_put(op: kv_pb2.Op, key: Data, value: Data, ttl: float | None, lease: LeaseState | None, keep_ttl: bool) -> kv_pb2.Op:
+    put: kv_pb2.PutOp | kv_pb2.PutForOp
+    if (ttl is not None) + (lease is not None) + keep_ttl > 1:
+        raise InvalidError("more than one of ttl, lease and keep_ttl is given; give only one")
+    if ttl is not None:
+        put = op.put_for
+        put.life.ttl_ms = milliseconds("ttl", ttl)
+    elif lease is not None:
+        put = op.put_for
+        put.life.lease.CopyFrom(lease._ref)
+    else:
+        put = op.put_keeping_ttl if keep_ttl else op.put
+    put.key, put.value = encode(key), encode(value)
+    return op
+
+
+class Batch:
+    """Operations that are applied atomically and in order, if all conditions hold. Each method returns the batch itself."""
+
+    def __init__(self) -> None:
+        self._request = kv_pb2.WriteRequest()
+
+    def if_absent(self, key: Data) -> "Batch":
+        """Requires that the key does not exist."""
+        self._request.conditions.add(key=encode(key), absent=True)
+        return self
+
+    def if_exists(self, key: Data) -> "Batch":
+        """Requires that the key exists."""
+        self._request.conditions.add(key=encode(key), exists=True)
+        return self
+
+    def if_value(self, key: Data, value: Data) -> "Batch":
+        """Requires that the key has exactly this value."""
+        self._request.conditions.add(key=encode(key), value_is=encode(value))
+        return self
+
+    def if_version(self, key: Data, version: int) -> "Batch":
+        """Requires that the key was last written at this version. An absent key has version 0."""
+        self._request.conditions.add(key=encode(key), version_is=version)
+        return self
+
+    def guard(self, lock: LockState) -> "Batch":
+        """Requires that the lock is still held."""
+        return self.if_version(lock._key, lock.number)
+
+    def put(
+        self, key: Data, value: Data, *, ttl: float | None = None, lease: LeaseState | None = None, keep_ttl: bool = False
+    ) -> "Batch":
+        """Sets a key, as `Client.put` does."""
+        self._request.ops.append(set_put(kv_pb2.Op(), key, value, ttl, lease, keep_ttl))
+        return self
+
+    def delete(self, key: Data) -> "Batch":
+        """Deletes a key."""
+        self._request.ops.add(delete=kv_pb2.DeleteOp(key=encode(key)))
+        return self
+
+    def add(
+        self, key: Data, delta: int = 1, *, min: int | None = None, max: int | None = None, ttl: float | None = None
+    ) -> "Batch":
+        """Adds to a counter, as `Client.add` does."""
+        ttl_ms = None if ttl is None else milliseconds("ttl", ttl)
+        self._request.ops.add(add=kv_pb2.AddOp(key=encode(key), delta=delta, min=min, max=max, ttl_ms=ttl_ms))
+        return self

@@ -1,0 +1,191 @@
+"""The blocking client, which runs the coroutines of `aio` on a runtime that never suspends them."""
+
+import inspect
+from collections.abc import Callable, Coroutine, Iterable
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from . import aio
+from ._lease import LeaseState
+from ._lock import LockState
+from ._runtime import Threads, finish
+from ._values import Data, Row, Tls, Update, encode
+
+P = ParamSpec("P")
+T = TypeVar("T")
+U = TypeVar("U")
+
+
+def _delegate(method: Callable[Concatenate[Any, P], T], convert: Callable[[T], U]) -> Callable[Concatenate[Any, P], U]:
+    """Makes a method that calls `method` of `self._core`, and has its parameters and documentation."""
+
+    @wraps(method)
+    def delegated(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> U:
+        return convert(method(self._core, *args, **kwargs))
+
+    return delegated
+
+
+def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
+    return _delegate(method, finish)
+
+
+def _plain(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+    return _delegate(method, lambda result: result)
+
+
+class Scan:
+    """An iterator over rows. After an error, iterating again continues where it stopped."""
+
+    def __init__(self, core: aio.Scan) -> None:
+        self._core, self._rows = core, core._rows
+
+    @property
+    def version(self) -> int | None:
+        """The version at which the scan reads. `None` before the first page, and with `max_staleness`."""
+        return self._core.version
+
+    def __iter__(self) -> "Scan":
+        return self
+
+    def __next__(self) -> Row:
+        if not self._rows and not finish(self._core._fill()):
+            raise StopIteration
+        return self._rows.popleft()
+
+
+class Watch:
+    """An iterator that yields an update about once a second or more often. It starts when it is first read."""
+
+    def __init__(self, core: aio.Watch) -> None:
+        self._core = core
+
+    close = _plain(aio.Watch.close)
+
+    def __iter__(self) -> "Watch":
+        return self
+
+    def __next__(self) -> Update:
+        try:
+            return finish(self._core.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def __enter__(self) -> "Watch":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Lease(LeaseState):
+    """A lease that is renewed until it is revoked or its client is closed. Leaving `with` revokes it."""
+
+    def revoke(self) -> None:
+        """Deletes the lease and its keys. If this fails, they expire after the TTL."""
+        finish(self._revoke())
+
+    def __enter__(self) -> "Lease":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        finish(self._leave())
+
+
+class Lock(LockState):
+    """A held lock. Pass it to `guard` to make a write depend on it. Leaving `with` releases it."""
+
+    def wait_lost(self, timeout: float | None = None) -> bool:
+        """Waits until the lock may be lost, and returns false if the timeout passes first."""
+        return finish(self._wait_lost(timeout))
+
+    def release(self) -> None:
+        """Lets the next waiter acquire the lock. If this fails, the lock expires after its TTL."""
+        finish(self._lease._revoke())
+
+    def __enter__(self) -> "Lock":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        finish(self._lease._leave())
+
+
+class Transaction:
+    """One run of the function passed to `transact`. Reads see the transaction's own writes, as rows with version 0."""
+
+    def __init__(self, core: aio.Transaction) -> None:
+        self._core = core
+
+    get = _blocking(aio.Transaction.get)
+    batch_get = _blocking(aio.Transaction.batch_get)
+    scan = _blocking(aio.Transaction.scan)
+    put = _plain(aio.Transaction.put)
+    delete = _plain(aio.Transaction.delete)
+    guard = _plain(aio.Transaction.guard)
+
+
+class _Core(aio.Client):
+    _runtime = Threads
+
+
+def _around(core: aio.Client) -> "Client":
+    client = Client.__new__(Client)
+    client._core = core
+    return client
+
+
+class Client:
+    """A client that threads can share. It connects on its first call.
+
+    All times are in seconds. `timeout` covers one call with all its retries.
+    """
+
+    def __init__(self, endpoints: str | Iterable[str], *, timeout: float = 10.0, tls: Tls | None = None) -> None:
+        self._core: aio.Client = _Core(endpoints, timeout=timeout, tls=tls)
+
+    def __enter__(self) -> "Client":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    close = _blocking(aio.Client.close)
+    with_timeout = _delegate(aio.Client.with_timeout, _around)
+    namespace = _delegate(aio.Client.namespace, lambda lookup: _around(finish(lookup)))
+    get = _blocking(aio.Client.get)
+    batch_get = _blocking(aio.Client.batch_get)
+    scan = _delegate(aio.Client.scan, Scan)
+    put = _blocking(aio.Client.put)
+    delete = _blocking(aio.Client.delete)
+    add = _blocking(aio.Client.add)
+    write = _blocking(aio.Client.write)
+    delete_prefix = _blocking(aio.Client.delete_prefix)
+    delete_range = _blocking(aio.Client.delete_range)
+    watch = _delegate(aio.Client.watch, Watch)
+
+    def transact(self, body: Callable[[Transaction], T]) -> T:
+        """Runs `body` as a strictly serializable transaction, and returns its result. If it raises, nothing is written.
+
+        After a conflict `body` runs again, so it should have no other side effects. The timeout covers all runs.
+        """
+
+        async def run(tx: aio.Transaction) -> T:
+            result = body(Transaction(tx))
+            if inspect.iscoroutine(result):
+                result.close()
+                raise TypeError("the transaction's body is async; use kontiki_kv.aio.Client, or a plain function")
+            return result
+
+        return finish(self._core.transact(run))
+
+    def lease(self, at: Data, *, ttl: float = 10.0) -> Lease:
+        """Grants a lease. Its home key `at` selects its partition and permissions, and is not read or written."""
+        lease = Lease(self._core._scope, encode(at), ttl)
+        finish(lease._grant())
+        return lease
+
+    def lock(self, name: Data, *, ttl: float = 10.0, wait: float | None = None) -> Lock:
+        """Acquires a lock in FIFO order, or raises `LockBusyError` after `wait` seconds. It is not reentrant."""
+        lock = Lock(self._core._scope, encode(name), ttl)
+        finish(lock._acquire(wait))
+        return lock

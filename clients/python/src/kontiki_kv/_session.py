@@ -1,0 +1,90 @@
+"""Applies each write exactly once, by giving it a request id that all of its attempts share."""
+
+import threading
+from time import monotonic
+
+from ._connection import OPEN_SESSION, WRITE, Connection, backoff
+from ._errors import FutureVersionError, SessionExpiredError
+from ._proto import kv_pb2
+
+
+class _Session:
+    def __init__(self, opened: kv_pb2.OpenSessionResponse) -> None:
+        self._id, self._window = opened.session, opened.limits.replies_max
+        # A write whose retry meets an expired session is ambiguous, so a session is replaced long before it can be idle.
+        self.usable_until = monotonic() + opened.limits.idle_ms_max / 2000
+        self._mutex = threading.Lock()
+        self._next = self._oldest = 1
+        self.in_flight: set[int] = set()
+
+    def begin(self, request_id: kv_pb2.RequestId) -> int:
+        """Fills in a request id. Returns its sequence number, or 0 if the session is too old or has no room."""
+        with self._mutex:
+            sequence, oldest = self._next, self._oldest
+            while oldest < sequence and oldest not in self.in_flight:
+                oldest += 1
+            if sequence - oldest >= self._window or monotonic() > self.usable_until:
+                return 0
+            self._next, self._oldest = sequence + 1, oldest
+            self.in_flight.add(sequence)
+        request_id.session.CopyFrom(self._id)
+        request_id.sequence, request_id.acknowledged_below = sequence, oldest
+        return sequence
+
+
+def _anchor(request: kv_pb2.WriteRequest) -> bytes:
+    """Returns the key whose partition remembers the reply."""
+    keys = (
+        op.put.key
+        or op.put_for.key
+        or op.put_keeping_ttl.key
+        or op.add.key
+        or op.delete.key
+        or op.delete_range.start
+        or op.append.prefix
+        or op.grant.lease.at
+        or op.end_lease.at
+        for op in request.ops
+    )
+    return min(keys if request.ops else (condition.key for condition in request.conditions), default=b"")
+
+
+class Writer:
+    """Sends the writes of one connection. When a session is full it opens another, so one slow write delays no other."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._session: _Session | None = None
+
+    async def write(self, request: kv_pb2.WriteRequest, deadline: float) -> kv_pb2.WriteResponse:
+        connection, expiries = self._connection, 0
+        request.after_version = connection.highest_seen
+        while True:
+            session = self._session
+            if session is None or not (sequence := session.begin(request.request_id)):
+                await self._replace(session, request, deadline)
+                continue
+            # If an attempt may have been applied, `call` raises `AmbiguousError` instead of the two errors below.
+            try:
+                response = await connection.call(WRITE, request, deadline)
+                connection.observe(response.version)
+                return response
+            except SessionExpiredError:
+                session.usable_until = 0
+                await connection.runtime.sleep(backoff(expiries))
+                expiries += 1
+            except FutureVersionError:
+                if not request.after_version:
+                    raise
+                # A clock that is far ahead in one partition must not block the writes to all others.
+                request.after_version = 0
+            finally:
+                session.in_flight.discard(sequence)
+
+    async def _replace(self, old: _Session | None, write: kv_pb2.WriteRequest, deadline: float) -> None:
+        async def open_session() -> None:
+            if self._session is old:
+                request = kv_pb2.OpenSessionRequest(key=_anchor(write), namespace_id=write.namespace_id)
+                self._session = _Session(await self._connection.call(OPEN_SESSION, request, deadline))
+
+        await self._connection.share("open a session", open_session, deadline)

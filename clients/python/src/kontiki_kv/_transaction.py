@@ -1,0 +1,155 @@
+"""Optimistic transactions. The body reads the latest state and buffers its writes, and the commit has all reads as conditions.
+
+Invariant: neither a result nor an exception of the body reaches the caller unless its reads were all true at one moment.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable
+from time import monotonic
+from typing import TypeVar
+
+from ._batch import Batch, set_put
+from ._connection import VALIDATE, backoff
+from ._errors import AmbiguousError, ConditionFailedError, ConflictError, InvalidError, UnavailableError, VersionError
+from ._lease import LeaseState
+from ._lock import LockState
+from ._proto import kv_pb2
+from ._scan import rows_wanted
+from ._scope import Scope
+from ._values import Data, Row, bounds, encode, encode_all, row_of
+
+T = TypeVar("T")
+
+# A page must fit in one range condition, and the reads of one validation in one request.
+_PAGE_ROWS_MAX = 1024
+_VALIDATED_READS_MAX = 128
+
+
+class Transaction:
+    """One run of the function passed to `transact`. Reads see the transaction's own writes, as rows with version 0."""
+
+    def __init__(self, scope: Scope, deadline: float) -> None:
+        self._scope, self._deadline, self._is_over = scope, deadline, False
+        self._keys: dict[bytes, kv_pb2.Lookup] = {}
+        self._ranges: dict[tuple[bytes, bytes], int] = {}
+        self._writes: dict[bytes, tuple[Row | None, list[kv_pb2.Op]]] = {}
+        self._guards = Batch()
+
+    async def get(self, key: Data) -> Row | None:
+        """Reads a key. Returns `None` if it does not exist."""
+        return (await self.batch_get([key]))[0]
+
+    async def batch_get(self, keys: Iterable[Data]) -> list[Row | None]:
+        """Reads several keys in one call."""
+        self._check_running()
+        asked = encode_all(keys)
+        unknown = [key for key in asked if key not in self._writes and key not in self._keys]
+        for key, lookup in zip(unknown, await self._scope.look_up(unknown, None, self._deadline), strict=True):
+            self._keys.setdefault(key, lookup)
+        return [self._writes[key][0] if key in self._writes else row_of(self._keys[key].row) for key in asked]
+
+    async def scan(
+        self, prefix: Data | None = None, *, start: Data = b"", end: Data = b"", limit: int | None = None, reverse: bool = False
+    ) -> list[Row]:
+        """Reads a prefix or a range. Any write to the part that was read, including an insert, is a conflict."""
+        self._check_running()
+        (low, high), wanted, has_more = bounds(prefix, start, end), rows_wanted(limit), True
+        request = kv_pb2.ScanRequest(start=low, end=high, reverse=reverse)
+        rows: list[Row] = []
+        while has_more and len(rows) < wanted and not (request.end and request.start == request.end):
+            low, high = request.start, request.end
+            deleted = sum(row is None for row in self._own_rows(low, high).values())
+            request.limit = min(wanted - len(rows) + deleted, _PAGE_ROWS_MAX)
+            page = await self._scope.page(request, self._deadline)
+            if has_more := page.HasField("resume"):
+                low, high = (page.resume, high) if reverse else (low, page.resume)
+            self._ranges[low, high] = min(page.snapshot_version, self._ranges.get((low, high), page.snapshot_version))
+            merged = {row.key: row_of(row) for row in page.rows} | self._own_rows(low, high)
+            rows += sorted(filter(None, merged.values()), reverse=reverse)
+        return rows[:wanted]
+
+    def put(
+        self, key: Data, value: Data, *, ttl: float | None = None, lease: LeaseState | None = None, keep_ttl: bool = False
+    ) -> None:
+        """Sets a key when the transaction commits."""
+        self._check_running()
+        key, value = encode(key), encode(value)
+        # The expiry to keep may come from an earlier write of this transaction.
+        earlier = self._writes[key][1][:1] if keep_ttl and key in self._writes else []
+        self._writes[key] = Row(key, value, 0), [*earlier, set_put(kv_pb2.Op(), key, value, ttl, lease, keep_ttl)]
+
+    def delete(self, key: Data) -> None:
+        """Deletes a key when the transaction commits."""
+        self._check_running()
+        self._writes[encode(key)] = None, [kv_pb2.Op(delete=kv_pb2.DeleteOp(key=encode(key)))]
+
+    def guard(self, lock: LockState) -> None:
+        """Makes the transaction fail with `ConditionFailedError`, instead of running again, unless the lock is still held."""
+        self._check_running()
+        self._guards.guard(lock)
+
+    def _check_running(self) -> None:
+        if self._is_over:
+            raise InvalidError("the transaction has ended; use it only inside the function passed to `transact`")
+
+    def _own_rows(self, low: bytes, high: bytes) -> dict[bytes, Row | None]:
+        return {key: row for key, (row, _) in self._writes.items() if low <= key and (not high or key < high)}
+
+    async def _validate(self) -> bool:
+        reads = [kv_pb2.ReadRange(start=key, since_version=lookup.clock) for key, lookup in self._keys.items()]
+        reads += [kv_pb2.ReadRange(start=low, end=high, since_version=since) for (low, high), since in self._ranges.items()]
+        if len(reads) == 1 and not self._ranges:
+            return True
+        for at in range(0, len(reads), _VALIDATED_READS_MAX):
+            request = kv_pb2.ValidateRequest(reads=reads[at : at + _VALIDATED_READS_MAX], namespace_id=self._scope.namespace_id)
+            if not (await self._scope.connection.call(VALIDATE, request, self._deadline)).unchanged:
+                return False
+        return True
+
+    async def _commit(self) -> bool:
+        """Returns false after a conflict."""
+        request = self._guards._request
+        guards = len(request.conditions)
+        if not self._writes and not guards:
+            return await self._validate()
+        request.namespace_id = self._scope.namespace_id
+        for key, lookup in self._keys.items():
+            request.conditions.add(key=key, version_is=lookup.row.version)
+        for (low, high), since in self._ranges.items():
+            request.conditions.add(key=low, unchanged=kv_pb2.Unchanged(end=high, since_version=since))
+        request.ops.extend(op for _, ops in self._writes.values() for op in ops)
+        try:
+            await self._scope.writer.write(request, self._deadline)
+        except ConditionFailedError as error:
+            if error.index < guards:
+                raise
+            return False
+        except VersionError:
+            return False
+        return True
+
+
+async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) -> T:
+    deadline, runs = scope.deadline(), 0
+    while True:
+        tx, started = Transaction(scope, deadline), monotonic()
+        try:
+            try:
+                result = await body(tx)
+            finally:
+                tx._is_over = True
+        except Exception as error:
+            # Reads that do not fit together may have caused the exception, unless it reports an outage.
+            if isinstance(error, (AmbiguousError, UnavailableError)) or await tx._validate():
+                raise
+        else:
+            if await tx._commit():
+                return result
+        runs += 1
+        # Start another run only if it is likely to finish, because a timeout during the commit is ambiguous.
+        delay, now = backoff(runs - 1), monotonic()
+        if now + delay + (now - started) + scope.timeout / 10 >= deadline:
+            raise ConflictError(
+                f"other writes changed what the transaction read, in each of {runs} runs within {scope.timeout} s; "
+                "read fewer keys, or allow more time"
+            )
+        await scope.connection.runtime.sleep(delay)

@@ -1,0 +1,210 @@
+"""The asyncio client. The blocking `kontiki_kv.Client` runs the same code."""
+
+from collections.abc import Awaitable, Callable, Iterable
+from copy import copy
+from dataclasses import replace
+from typing import ClassVar, TypeVar
+
+from ._batch import Batch, set_put
+from ._connection import GET, NAMESPACES, PARTITIONS, Connection
+from ._errors import InvalidError
+from ._lease import Lease, LeaseState
+from ._lock import Lock
+from ._proto import cluster_pb2, kv_pb2, namespace_pb2, watch_pb2
+from ._runtime import Runtime, Tasks
+from ._scan import Scan
+from ._scope import Scope
+from ._session import Writer
+from ._transaction import Transaction, transact
+from ._values import Data, Row, Tls, Written, bounds, encode, encode_all, milliseconds, row_of
+from ._watch import Watch
+
+__all__ = ["Client", "Lease", "Lock", "Scan", "Transaction", "Watch"]
+
+_T = TypeVar("_T")
+
+
+def _level(at_version: int | None, max_staleness: float | None) -> kv_pb2.ReadLevel | None:
+    if max_staleness is None:
+        return None if at_version is None else kv_pb2.ReadLevel(snapshot_version=at_version)
+    if at_version is not None:
+        raise InvalidError("both at_version and max_staleness are given; give only one")
+    return kv_pb2.ReadLevel(bounded_stale_ms=milliseconds("max_staleness", max_staleness))
+
+
+def _result(result: kv_pb2.OpResult) -> int | None:
+    kind = result.WhichOneof("result")
+    return result.add.value if kind == "add" else result.delete.existed if kind == "delete" else None
+
+
+class Client:
+    """A client that the tasks of one event loop can share. It connects on its first call.
+
+    All times are in seconds. `timeout` covers one call with all its retries. A cancelled write may still be applied.
+    """
+
+    _runtime: ClassVar[Callable[[], Runtime]] = Tasks
+
+    def __init__(self, endpoints: str | Iterable[str], *, timeout: float = 10.0, tls: Tls | None = None) -> None:
+        connection = Connection(type(self)._runtime(), endpoints, tls)
+        self._scope = Scope(connection, Writer(connection), timeout)
+
+    async def __aenter__(self) -> "Client":
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes the connections, also for the clients that share them. Leases and locks then expire after their TTL."""
+        await self._scope.connection.close()
+
+    def with_timeout(self, timeout: float) -> "Client":
+        """Returns a client with another timeout, which shares this client's connections."""
+        client = copy(self)
+        client._scope = replace(self._scope, timeout=timeout)
+        return client
+
+    async def namespace(self, name: str) -> "Client":
+        """Returns a client for the namespace that has this name now. It shares this client's connections."""
+        scope, client = self._scope, copy(self)
+        listed = await scope.connection.call(NAMESPACES, namespace_pb2.ListNamespacesRequest(name=name), scope.deadline())
+        client._scope = replace(scope, namespace_id=listed.namespaces[0].id)
+        return client
+
+    async def get(self, key: Data, *, at_version: int | None = None, max_staleness: float | None = None) -> Row | None:
+        """Reads a key, or returns `None`. The read is linearizable unless `at_version` or `max_staleness` is given."""
+        scope = self._scope
+        request = kv_pb2.GetRequest(key=encode(key), level=_level(at_version, max_staleness), namespace_id=scope.namespace_id)
+        response = await scope.connection.call(GET, request, scope.deadline())
+        row = row_of(response.row)
+        scope.connection.observe(row.version if row else response.header.clock)
+        return row
+
+    async def batch_get(
+        self, keys: Iterable[Data], *, at_version: int | None = None, max_staleness: float | None = None
+    ) -> list[Row | None]:
+        """Reads up to 4096 keys, and returns their rows in the same order."""
+        lookups = await self._scope.look_up(encode_all(keys), _level(at_version, max_staleness), self._scope.deadline())
+        return [row_of(lookup.row) for lookup in lookups]
+
+    def scan(
+        self,
+        prefix: Data | None = None,
+        *,
+        start: Data = b"",
+        end: Data = b"",
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        at_version: int | None = None,
+        max_staleness: float | None = None,
+    ) -> Scan:
+        """Iterates over a prefix, or over `[start, end)`, at one version. The timeout applies to each page."""
+        (start, end), level = bounds(prefix, start, end), _level(at_version, max_staleness)
+        request = kv_pb2.ScanRequest(start=start, end=end, reverse=reverse, keys_only=keys_only, level=level)
+        return Scan(self._scope, request, limit)
+
+    async def put(
+        self, key: Data, value: Data, *, ttl: float | None = None, lease: LeaseState | None = None, keep_ttl: bool = False
+    ) -> int:
+        """Sets a key, and returns the version. The key is permanent unless `ttl`, `lease` or `keep_ttl` is given."""
+        scope = self._scope
+        request = kv_pb2.WriteRequest(namespace_id=scope.namespace_id)
+        set_put(request.ops.add(), key, value, ttl, lease, keep_ttl)
+        return (await scope.writer.write(request, scope.deadline())).version
+
+    async def delete(self, key: Data) -> bool:
+        """Deletes a key, and returns whether it existed."""
+        return (await self._scope.apply(kv_pb2.Op(delete=kv_pb2.DeleteOp(key=encode(key))))).results[0].delete.existed
+
+    async def add(
+        self, key: Data, delta: int = 1, *, min: int | None = None, max: int | None = None, ttl: float | None = None
+    ) -> int:
+        """Adds to a counter, and returns its new value. An absent key counts as 0, and gets `ttl` when it is created.
+
+        Raises `CounterError` if the result would be below `min` or above `max`.
+        """
+        ops = Batch().add(key, delta, min=min, max=max, ttl=ttl)._request.ops
+        return (await self._scope.apply(*ops)).results[0].add.value
+
+    async def write(self, batch: Batch) -> Written:
+        """Applies a batch atomically, or raises `ConditionFailedError`."""
+        request = kv_pb2.WriteRequest(namespace_id=self._scope.namespace_id)
+        request.MergeFrom(batch._request)
+        response = await self._scope.writer.write(request, self._scope.deadline())
+        return Written(response.version, [_result(result) for result in response.results])
+
+    async def delete_prefix(self, prefix: Data) -> int:
+        """Deletes the keys with a prefix, which must not be empty, as `delete_range` does."""
+        if not encode(prefix):
+            raise InvalidError("the prefix is empty; to delete all keys, call delete_range with two empty bounds")
+        return await self.delete_range(*bounds(prefix))
+
+    async def delete_range(self, start: Data, end: Data) -> int:
+        """Deletes the keys in `[start, end)`, and returns their number. An empty `end` means no upper bound.
+
+        This is a series of writes, so some keys may be deleted after any error. Repeat the call to delete the rest.
+        """
+        # `Kv.DeleteRange` takes no request id, so a delayed attempt of it could delete keys that are written later. A write
+        # does take one, but spans a limited number of partitions.
+        scope, start, end, deleted = self._scope, encode(start), encode(end), 0
+        partitions = (await scope.connection.call(PARTITIONS, cluster_pb2.PartitionsRequest(), scope.deadline())).partitions
+        namespace = (scope.namespace_id or 1).to_bytes(4, "big")
+        split_keys = [partition.start[4:] for partition in partitions if partition.start.startswith(namespace)]
+        for stop in [*(key for key in split_keys if start < key and (not end or key < end)), end]:
+            while True:
+                written = await scope.apply(kv_pb2.Op(delete_range=kv_pb2.DeleteRangeOp(start=start, end=stop)))
+                result = written.results[0].delete_range
+                deleted, start = deleted + result.deleted, result.resume or stop
+                if not result.resume:
+                    break
+        return deleted
+
+    async def transact(self, body: Callable[[Transaction], Awaitable[_T]]) -> _T:
+        """Runs `body` as a strictly serializable transaction, and returns its result. If it raises, nothing is written.
+
+        After a conflict `body` runs again, so it should have no other side effects. The timeout covers all runs.
+        """
+        return await transact(self._scope, body)
+
+    def watch(
+        self,
+        prefix: Data | None = None,
+        *,
+        key: Data | None = None,
+        start: Data = b"",
+        end: Data = b"",
+        after: bytes | int | None = None,
+        rows_first: bool = False,
+        in_order: bool = False,
+        keys_only: bool = False,
+    ) -> Watch:
+        """Watches a prefix, a key or `[start, end)`. Every write sent after the first update is delivered exactly once.
+
+        `after` is the `mark` of an update or the `version` of a scan. `rows_first` starts with a snapshot of all rows.
+        `in_order` delivers events in version order, and each transaction in a single update.
+        """
+        if key is not None:
+            if prefix is not None or start or end:
+                raise InvalidError("both a key and a prefix or range are given; give only one")
+            start, end = key, encode(key) + b"\0"
+        start, end = bounds(prefix, start, end)
+        create = watch_pb2.CreateWatch(start=start, end=end, rows_first=rows_first, in_order=in_order, keys_only=keys_only)
+        if isinstance(after, int):
+            create.after_version = after
+        elif after is not None:
+            create.mark = after
+        return Watch(self._scope, create)
+
+    async def lease(self, at: Data, *, ttl: float = 10.0) -> Lease:
+        """Grants a lease. Its home key `at` selects its partition and permissions, and is not read or written."""
+        lease = Lease(self._scope, encode(at), ttl)
+        await lease._grant()
+        return lease
+
+    async def lock(self, name: Data, *, ttl: float = 10.0, wait: float | None = None) -> Lock:
+        """Acquires a lock in FIFO order, or raises `LockBusyError` after `wait` seconds. It is not reentrant."""
+        lock = Lock(self._scope, encode(name), ttl)
+        await lock._acquire(wait)
+        return lock

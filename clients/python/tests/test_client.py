@@ -1,0 +1,297 @@
+"""The blocking API against one real node. Faults are the subject of tests/conformance."""
+
+import os
+import random
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+
+import pytest
+
+import kontiki_kv as kv
+from kontiki_kv import Batch, Client, _scan, _transaction
+from kontiki_kv._connection import Connection
+from kontiki_kv.testing import _reserve_address, start_node
+
+HOUR = 3600
+
+
+@pytest.fixture
+def db(kontiki_client, monkeypatch):
+    # On a busy machine an attempt may time out, and then a rejection of the write would be reported as ambiguous.
+    monkeypatch.setattr(Connection.call, "__defaults__", (60.0,))
+    return kontiki_client
+
+
+@pytest.fixture
+def split(kontiki_node, kontiki_namespace):
+    return lambda key: kontiki_node.run("-n", kontiki_namespace, "partition", "split", "--at", key)
+
+
+def until(check):
+    deadline = time.monotonic() + 120
+    while not (result := check()):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+    return result
+
+
+def test_reads_at_each_level(db):
+    old, new = db.put(b"\0\xff", "ä"), db.put(b"\0\xff", b"")
+    assert db.get(b"\0\xff") == db.get(b"\0\xff", max_staleness=HOUR) == (b"\0\xff", b"", new)
+    assert db.batch_get(["absent", b"\0\xff"], at_version=old) == [None, (b"\0\xff", "ä".encode(), old)]
+    assert db.batch_get([]) == []
+    with pytest.raises(kv.VersionError):
+        db.get("k", at_version=2**63)
+
+
+def test_batch_reports_its_results_or_its_failed_condition(db):
+    version = db.put("a", "1")
+    batch = Batch().if_exists("a").if_value("a", "1").if_version("a", version).add("a", 0).delete("b").put("b", "").delete("b")
+    written = db.write(batch)
+    assert written.results == [1, False, None, True]
+    with pytest.raises(kv.ConditionFailedError) as failed:
+        db.write(batch)
+    assert (failed.value.index, failed.value.key, failed.value.version) == (2, b"a", written.version)
+    assert [db.delete("a"), db.delete("a")] == [True, False]
+
+
+def test_rejected_add_names_its_reason(db):
+    db.write(Batch().put("text", "x").add("large", 2**63 - 1))
+    for key, limits, reason in [("text", {}, "not_a_number"), ("large", {}, "overflow"), ("new", {"max": 0}, "out_of_bounds")]:
+        with pytest.raises(kv.CounterError) as failed:
+            db.add(key, **limits)
+        assert (failed.value.reason, failed.value.key) == (reason, key.encode())
+
+
+def test_threads_share_a_client(db):
+    with ThreadPoolExecutor(8) as pool:
+        assert sorted(pool.map(db.add, ["n"] * 200)) == list(range(1, 201))
+
+
+def test_scans_agree_with_a_model(db, split, monkeypatch):
+    monkeypatch.setattr(_scan, "_PAGE_ROWS_MAX", 3)
+    monkeypatch.setattr(_transaction, "_PAGE_ROWS_MAX", 3)
+    split("b")
+    rng, model = random.Random(1), {}
+
+    def key():
+        return bytes(rng.choices(b"\0ab\xff", k=rng.randint(1, 3)))
+
+    def check(scan):
+        (start, end), prefix = sorted([key(), key()]), key()[: rng.randrange(3)]
+        limit, reverse = rng.choice([None, 0, 1, 4]), rng.random() < 0.5
+        ordered = sorted(model.items(), reverse=reverse)
+        found = scan(start=start, end=end, limit=limit, reverse=reverse)
+        assert [row[:2] for row in found] == [row for row in ordered if start <= row[0] < end][:limit]
+        found = scan(prefix, limit=limit, reverse=reverse)
+        assert [row[:2] for row in found] == [row for row in ordered if row[0].startswith(prefix)][:limit]
+
+    def change(tx):
+        for _ in range(3):
+            put, deleted = key(), key()
+            model[put] = key()
+            tx.put(put, model[put])
+            model.pop(deleted, None)
+            tx.delete(deleted)
+        check(tx.scan)
+
+    for _ in range(40):
+        db.transact(change)
+        check(db.scan)
+
+
+def test_scan_and_prefix_delete_span_pages_and_partitions(db, split):
+    split("k/4500")
+    for first in (0, 2500):
+        batch = Batch().put("k", "").put("k0", "")
+        for number in range(first, first + 2500):
+            batch.put(f"k/{number:04}", "v")
+        db.write(batch)
+    assert db.transact(lambda tx: tx.put("k", "") or len(tx.scan("k/"))) == 5000
+    scan = db.scan("k/", keys_only=True)
+    assert next(scan)[:2] == (b"k/0000", b"")
+    assert db.delete_prefix("k/") == 5000
+    assert sum(1 for _ in scan) == 4999
+    assert [row.key for row in db.scan(max_staleness=HOUR)] == [b"k", b"k0"]
+
+
+@pytest.mark.parametrize("ending", ["returns", "raises", "writes"])
+def test_transaction_with_inconsistent_reads_runs_again(db, split, ending):
+    split("m")
+    db.write(Batch().add("a").add("z"))
+    seen = []
+
+    def body(tx):
+        a, _ = tx.batch_get(["a", "y"])
+        if not seen:
+            db.write(Batch().add("a").add("z"))
+        seen.append(a.value + tx.get("z").value)
+        if ending == "raises" and seen[-1] == b"12":
+            raise ArithmeticError
+        if ending == "writes":
+            tx.put("both", seen[-1])
+        return seen[-1]
+
+    assert db.transact(body) == b"22"
+    assert seen == [b"12", b"22"]
+
+
+def test_transaction_passes_on_an_exception_and_writes_nothing(db):
+    def body(tx):
+        tx.batch_get(["a", "b"])
+        tx.put("a", "own")
+        raise KeyError(tx.get("a").value)
+
+    with pytest.raises(KeyError, match="own"):
+        db.transact(body)
+    assert db.get("a") is None
+
+
+def test_transaction_that_always_meets_an_insert_gives_up(db):
+    def body(tx):
+        tx.put("count", str(rows := len(tx.scan("k/"))))
+        db.put(f"k/{rows}", "")
+
+    def kind(timeout):
+        with pytest.raises(kv.KontikiError) as failed:
+            db.with_timeout(timeout).transact(body)
+        return failed.value.kind
+
+    assert "conflict" in map(kind, [0.5, 2, 8, 30])
+    assert db.get("count") is None
+
+
+def test_put_keeps_or_replaces_the_expiry(db):
+    with db.lease("k", ttl=HOUR) as lease:
+        db.write(Batch().put("kept", "", lease=lease).put("replaced", "", lease=lease))
+        db.put("kept", "new", keep_ttl=True)
+        db.put("replaced", "new")
+        db.transact(lambda tx: [tx.put("own", "", lease=lease), tx.put("own", "new", keep_ttl=True)])
+        assert [row.value for row in db.scan()] == [b"new"] * 3 and not lease.in_doubt
+    assert [row.key for row in db.scan()] == [b"replaced"] and lease.in_doubt
+
+
+def test_watch_delivers_rows_and_then_an_expiry(db):
+    version = db.write(Batch().put("k", "old").put("k2", "unwatched")).version
+    with db.watch(key="k", rows_first=True) as watch:
+        first = next(watch)
+        assert first.restarts and first.events == [kv.Event(b"k", b"old", version, False)]
+        db.put("k", "new", ttl=0.5)
+        events = []
+        until(lambda: events.extend(next(watch).events) or len(events) > 1)
+    assert [(event.value, event.expired) for event in events] == [(b"new", False), (None, True)]
+    assert list(watch) == []
+
+
+def test_age_of_an_update_includes_its_time_in_the_buffer(db):
+    with db.watch() as watch:
+        until(lambda: next(watch).age is not None)
+        time.sleep(1)  # The node sends an update meanwhile, which is fresh when it leaves.
+        db.put("k", "")
+        time.sleep(1)
+        while not (update := next(watch)).events:
+            assert update.age > 0.99
+
+
+def test_lock_gives_up_waiting_and_notices_its_removal(db):
+    with db.lock("job", ttl=HOUR, wait=0) as lock:
+        for wait in (0, 0.2):
+            with pytest.raises(kv.LockBusyError):
+                db.lock("job", ttl=HOUR, wait=wait)
+        assert not lock.wait_lost(0.2)
+        db.transact(lambda tx: tx.guard(lock))
+        assert db.delete_prefix("job/.lock/") == 1
+        assert lock.wait_lost(120)
+        with pytest.raises(kv.ConditionFailedError):
+            db.transact(lambda tx: tx.guard(lock))
+    with db.lock("job", ttl=HOUR, wait=0) as later:
+        assert later.number > lock.number
+
+
+def test_closing_ends_waiting_calls_and_threads(kontiki_node, kontiki_namespace):
+    with ThreadPoolExecutor() as pool, Client(kontiki_node.address, timeout=120).namespace(kontiki_namespace) as db:
+        lock = db.lock("job", ttl=HOUR)
+        next(db.watch())
+        waiting = pool.submit(db.lock, "job", ttl=HOUR)
+        until(lambda: len(list(db.scan())) == 2)
+    assert "closed" in str(waiting.exception()) and lock.in_doubt
+    until(lambda: not [thread for thread in threading.enumerate() if thread.name.startswith("kontiki")])
+
+
+def test_client_refuses_to_work_in_another_process(db, monkeypatch):
+    db.put("k", "")
+    with monkeypatch.context() as patch, pytest.raises(kv.InvalidError, match="forked"):
+        patch.setattr(os, "getpid", lambda: -1)
+        db.put("k", "")
+
+
+def test_version_from_the_far_future_blocks_no_write(db):
+    db._core._scope.connection.observe(2**62)
+    assert db.add("n") == 1
+
+
+def test_dead_endpoint_and_proxy_settings_are_passed_over(kontiki_node, monkeypatch):
+    with _reserve_address() as dead:
+        monkeypatch.setenv("grpc_proxy", f"http://{dead}")
+        monkeypatch.setenv("no_grpc_proxy", "unrelated")
+        with Client([dead, kontiki_node.address], timeout=120) as db:
+            db._core._scope.connection.node = 0
+            assert db.get("absent") is None
+
+
+def test_write_that_found_no_connection_is_not_ambiguous(monkeypatch):
+    with _reserve_address() as address, Client(address, timeout=120) as db:
+        monkeypatch.setattr("kontiki_kv.testing._reserve_address", lambda: nullcontext(address))
+        with start_node():
+            db.put("k", "")
+            watch = db.watch()
+            next(watch)
+
+        def is_definite():
+            with pytest.raises((kv.UnavailableError, kv.AmbiguousError)) as failed:
+                db.with_timeout(0.3).put("k", "")
+            return failed.type is kv.UnavailableError
+
+        until(is_definite)  # The first write may still use the broken connection.
+        assert next(watch).events == []
+        watch.close()
+
+
+def test_node_that_cannot_start_shows_its_log():
+    with pytest.raises(RuntimeError, match="--no-such-flag"), start_node("--no-such-flag"):
+        pass
+
+
+def test_bad_input_is_named(db, kontiki_node):
+    async def coroutine(tx):
+        pass
+
+    address = kontiki_node.address
+    for call, message in [
+        (lambda: Client(""), "no endpoint"),
+        (lambda: Client(f"https://{address}"), "requires TLS"),
+        (lambda: Client(address, tls=kv.Tls(__file__)), "contains no certificate"),
+        (lambda: Client(address, tls=kv.Tls("ca", cert="cert")), "both or neither"),
+        (lambda: db.with_timeout(float("nan")), "timeout is nan"),
+        (lambda: db.get(""), "empty"),
+        (lambda: db.get("k" * 20_000), "20000"),
+        (lambda: db.get("k", at_version=1, max_staleness=1), "only one"),
+        (lambda: db.batch_get("key"), "in a list"),
+        (lambda: db.put("k", 7), "not int"),
+        (lambda: db.put("k", bytes(6 << 20)), "send less"),
+        (lambda: db.put("k", "", ttl=0), "500"),
+        (lambda: db.put("k", "", ttl=-1), "ttl is -1"),
+        (lambda: db.put("k", "", ttl=1, keep_ttl=True), "only one"),
+        (lambda: db.delete_prefix(""), "prefix is empty"),
+        (lambda: db.delete_range("z", "a"), "start"),
+        (lambda: db.scan("p", start="a"), "only one"),
+        (lambda: db.scan(limit=-1), "limit is -1"),
+        (lambda: next(db.watch(after=b"nonsense")), "mark"),
+        (lambda: db.lock("a/.lock"), "cannot name a lock"),
+        (lambda: db.transact(coroutine), "is async"),
+        (lambda: db.transact(lambda tx: tx).put("k", ""), "has ended"),
+    ]:
+        with pytest.raises((kv.InvalidError, TypeError), match=message):
+            call()

@@ -1,0 +1,85 @@
+"""The parts that need no node: parsers, request ids, and which error a series of failed attempts amounts to."""
+
+import pickle
+import random
+
+import pytest
+
+import kontiki_kv as kv
+from kontiki_kv._connection import Retries, parse_endpoints
+from kontiki_kv._errors import Failure, from_status
+from kontiki_kv._proto import error_pb2, kv_pb2
+from kontiki_kv._session import _Session
+
+
+def failure(detail):
+    return from_status(kv_pb2.Failure(details=[{"type_url": "type.googleapis.com/kontiki.v1.ErrorDetail", "value": detail}]))
+
+
+def named(reason):
+    if reason == "unsent":
+        return Failure(kv.UnavailableError(), is_unsent=True)
+    return failure(error_pb2.ErrorDetail(**{reason: {}}).SerializeToString())
+
+
+def test_every_reason_of_the_protocol_is_classified():
+    for reason in error_pb2.ErrorDetail.DESCRIPTOR.fields_by_name:
+        assert named(reason).may_have_applied == (reason == "ambiguous" or reason.startswith("fault_")), reason
+
+
+def test_damaged_details_leave_the_outcome_open():
+    rng = random.Random(1)
+    for _ in range(2000):
+        whole = error_pb2.ErrorDetail(condition_failed={"key": {"key": rng.randbytes(20)}}).SerializeToString()
+        assert failure(whole[: rng.randrange(len(whole))]).may_have_applied
+        assert isinstance(failure(rng.randbytes(rng.randrange(8))).error, kv.KontikiError)
+
+
+@pytest.mark.parametrize(
+    ("attempts", "kind"),
+    [
+        ("unsent not_leader", "unavailable"),
+        ("unavailable overloaded", "overloaded"),
+        ("unavailable permission_denied", "denied"),
+        ("ambiguous unavailable", "ambiguous"),
+        ("ambiguous permission_denied", "ambiguous"),
+        ("fault_io session_expired", "ambiguous"),
+        ("ambiguous condition_failed", "condition_failed"),
+        ("other_cluster unsent unsent", "history_changed"),
+        ("other_cluster unsent not_leader other_cluster", "unavailable"),
+    ],
+)
+def test_error_of_a_write(attempts, kind):
+    retries = Retries(nodes=3, is_write=True)
+    with pytest.raises(kv.KontikiError) as failed:
+        for reason in attempts.split():
+            retries.note(named(reason))
+        raise retries.timed_out()
+    assert failed.value.kind == kind
+
+
+def test_session_acknowledges_only_finished_writes_and_keeps_to_its_window():
+    session = _Session(kv_pb2.OpenSessionResponse(limits={"replies_max": 3, "idle_ms_max": 3_600_000}))
+    request_id = kv_pb2.RequestId()
+    assert [session.begin(request_id) for _ in range(4)] == [1, 2, 3, 0]
+    session.in_flight.remove(2)
+    assert session.begin(request_id) == 0
+    session.in_flight.remove(1)
+    assert (session.begin(request_id), request_id.acknowledged_below) == (4, 3)
+
+
+def test_endpoints_are_normalized_or_rejected():
+    assert parse_endpoints("a, http://b:1/ [::1]:2", False) == ["a:7601", "b:1", "[::1]:2"]
+    rng, pieces = random.Random(1), ["a", "1", ":", "0", "99999", "[::1]", "http://", "/", ",", " ", "\0", "²"]
+    for _ in range(5000):
+        try:
+            parsed = parse_endpoints("".join(rng.choices(pieces, k=rng.randrange(6))), False)
+        except kv.InvalidError:
+            continue
+        assert parse_endpoints(parsed, False) == parsed
+        assert all(0 < int(address.rpartition(":")[2]) < 65536 for address in parsed)
+
+
+def test_errors_pass_between_processes():
+    error = pickle.loads(pickle.dumps(kv.ConditionFailedError("text", 2, b"k", 7)))
+    assert (str(error), error.index, error.key, error.version) == ("text", 2, b"k", 7)
