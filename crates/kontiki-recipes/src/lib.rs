@@ -1,8 +1,9 @@
-//! Locks, leader election, a service registry, configuration and a job queue, built on the public API of the Kontiki
-//! client. `docs/recipes.md` lists their keys, and `examples/shop` uses four of them together.
+//! Typed tables, locks, leader election, a service registry, configuration and a job queue, built on the public API of the
+//! Kontiki client. `docs/recipes.md` lists their keys, and `examples/shop` uses four of them together.
 //!
 //! | Recipe | Provides |
 //! |---|---|
+//! | [`Table`] | typed rows, with secondary and unique indexes that transactions maintain |
 //! | [`Lock`] | a fair lock, with fencing that the store can check on any write |
 //! | [`Election`] | leader election, with a value that other processes can observe |
 //! | [`Registry`] | the live instances of a service, and a tonic [`Channel`] that balances over them |
@@ -12,7 +13,7 @@
 //! Each file depends only on those below it:
 //!
 //! ```text
-//!   queue  registry  watched  election  lock
+//!   table  queue  registry  watched  election  lock
 //!   line      a wait queue of candidates, in append order
 //!   live      a value that a task keeps up to date
 //!   mirror    an in-memory copy of a few rows
@@ -31,6 +32,7 @@ mod lock;
 mod mirror;
 mod queue;
 mod registry;
+mod table;
 mod tenancy;
 mod watched;
 
@@ -39,4 +41,8 @@ pub use live::Live;
 pub use lock::{Held, Lock};
 pub use queue::{DeadLetter, Job, JobError, Queue};
 pub use registry::{Channel, Instance, Registration, Registry};
+pub use table::{
+    Codec, CodecError, Index, Mismatch, MismatchKind, Query, Table, TableEvent, TableMirror, TableStream, TableUpdate,
+    UniqueIndex, UniqueViolation,
+};
 pub use watched::Watched;

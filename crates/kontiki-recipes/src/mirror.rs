@@ -28,21 +28,26 @@ impl Mirror {
     pub(crate) async fn next(&mut self) -> Result<(Duration, bool), Error> {
         loop {
             let update = next_update(&mut self.watch).await?;
-            if update.restarts {
-                self.rows.clear();
-            }
+            apply(&mut self.rows, &update);
             self.has_changed |= update.restarts || !update.events.is_empty();
-            for event in update.events {
-                // Copy the bytes, because an event would keep the buffer of its whole message alive.
-                match event.value {
-                    Some(value) => self.rows.insert(event.key.to_vec().into(), (value.to_vec().into(), event.version)),
-                    None => self.rows.remove(&event.key),
-                };
-            }
             if let Some(age) = update.age {
                 return Ok((age, std::mem::take(&mut self.has_changed)));
             }
         }
+    }
+}
+
+/// Applies an update to a copy of the watched rows.
+pub(crate) fn apply(rows: &mut Rows, update: &Update) {
+    if update.restarts {
+        rows.clear();
+    }
+    for event in &update.events {
+        // Copy the bytes, because an event would keep the buffer of its whole message alive.
+        match &event.value {
+            Some(value) => rows.insert(event.key.to_vec().into(), (value.to_vec().into(), event.version)),
+            None => rows.remove(&event.key),
+        };
     }
 }
 

@@ -17,7 +17,10 @@ const FOLDERS: &[(&str, &[&str])] = &[
     ("kontiki-client", &["client", "remote", "router", "endpoint", "dial", "options"]),
     ("kontiki-etcd", &["import", "front", "http", "services", "store", "convert", "error", "host", "pb", "generated"]),
     ("kontiki-raft", &["upkeep", "node", "replica", "adapter", "snapshot", "log", "base"]),
-    ("kontiki-recipes", &["queue", "registry", "watched", "election", "lock", "line", "live", "mirror", "tenancy", "calls"]),
+    (
+        "kontiki-recipes",
+        &["table", "queue", "registry", "watched", "election", "lock", "line", "live", "mirror", "tenancy", "calls"],
+    ),
     (
         "kontiki-server",
         &["start", "services", "local", "watch", "leases", "txn", "cluster", "transport", "state", "directory", "base"],

@@ -1,9 +1,13 @@
 //! The recipes on a simulated cluster, as an application uses them.
 
 mod election;
+mod examples;
+mod index;
+mod index_faults;
 mod lock;
 mod queue;
 mod registry;
+mod table;
 mod watched;
 
 use std::time::Duration;

@@ -1,0 +1,284 @@
+//! Typed tables with secondary indexes. `docs/formats/tables.md` describes their keys.
+//!
+//! The generic types only encode and decode. All other code works on bytes, so it is compiled once, in this crate.
+//!
+//! ```text
+//!   index    the typed handles of indexes
+//!   mirror   an in-memory copy of a table
+//!   query    typed ranges, and their streams
+//!   watch    typed watch updates
+//!   codec    converts typed rows to bytes and back
+//!   repair   compares an index with the rows, and corrects it
+//!   write    changes a row together with its index entries
+//!   read     reads ranges of rows, directly or through an index
+//!   layout   the keys of rows and index entries
+//! ```
+//!
+//! **Invariant:** an index entry counts only if its row exists and has the indexed value. A stale entry therefore never
+//! returns a wrong row, and never blocks a unique value.
+
+mod codec;
+mod index;
+mod layout;
+mod mirror;
+mod query;
+mod read;
+mod repair;
+mod watch;
+mod write;
+
+use std::borrow::Borrow;
+use std::fmt;
+use std::ops::RangeBounds;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use kontiki_client::{Client, DecodeKey, EncodeKey, Key, Transaction, WatchOptions};
+use kontiki_types::Error;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+pub use self::codec::{Codec, CodecError};
+use self::codec::{Json, Typed};
+pub use self::index::{Index, Mismatch, UniqueIndex};
+use self::layout::{RawTable, Span};
+pub use self::mirror::TableMirror;
+pub use self::query::{Query, TableStream};
+pub use self::repair::MismatchKind;
+pub use self::watch::{TableEvent, TableUpdate};
+use self::write::Expiry;
+pub use self::write::UniqueViolation;
+
+/// An ordered map from `K` to `V` in the store, with optional indexes. It is cheap to clone, and all clones share the
+/// same indexes.
+///
+/// A stored row that does not decode is reported as `ErrorKind::Invalid`, with its key. It can still be overwritten or
+/// deleted. The methods that end in `_in` take a transaction, which must be in the namespace of the table's client.
+///
+/// ```no_run
+/// # async fn example(client: kontiki_client::Client) -> Result<(), kontiki_types::Error> {
+/// use kontiki_recipes::Table;
+///
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct User {
+///     mail: String,
+/// }
+///
+/// let users = Table::<u64, User>::new(&client, "users")?;
+/// let by_mail = users.unique_index("mail", |user| user.mail.clone())?;
+/// users.put(&7, &User { mail: "anna@example.com".into() }).await?;
+/// assert!(matches!(by_mail.get("anna@example.com").await?, Some((7, _))));
+/// # Ok(())
+/// # }
+/// ```
+pub struct Table<K, V>(Arc<Typed<K, V>>);
+
+impl<K, V> Clone for Table<K, V> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<K, V> fmt::Debug for Table<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Table").field(&self.0.raw.rows).finish()
+    }
+}
+
+impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
+    /// Creates a handle for the named table, with values stored as JSON. The name must be 1 to 1024 bytes long and must
+    /// not contain `/.`.
+    ///
+    /// The store does not know a table's indexes. Every handle that this function returns needs its own declarations, so
+    /// create the table and its indexes in one function that all writers call.
+    pub fn new(client: &Client, name: &str) -> Result<Self, Error>
+    where
+        V: Serialize + DeserializeOwned,
+    {
+        Self::with_codec(client, name, Json)
+    }
+
+    /// Like [`Table::new`], but with another encoding of values.
+    pub fn with_codec(client: &Client, name: &str, codec: impl Codec<V>) -> Result<Self, Error> {
+        let raw = RawTable::new(client, name, |rows, key| rows.decode_suffix::<K>(key).map(|key| format!("{key:?}")))?;
+        Ok(Self(Arc::new(Typed { raw, codec: Arc::new(codec), decode_key: |rows, key| rows.decode_suffix(key) })))
+    }
+
+    /// Declares an index on the result of `value`, which must depend only on its argument. Rows that already exist enter
+    /// the index with [`Index::rebuild`].
+    ///
+    /// The name must be 1 to 1024 bytes long, must not contain `/`, and must differ from the table's other index names.
+    /// Fails with `ErrorKind::Invalid` if this handle or one of its clones has already been used for a write.
+    pub fn index<I: EncodeKey>(
+        &self,
+        name: &str,
+        value: impl Fn(&V) -> I + Send + Sync + 'static,
+    ) -> Result<Index<I, K, V>, Error> {
+        self.multi_index(name, move |row| [value(row)])
+    }
+
+    /// Like [`Table::index`], but no two rows may have the same value. `None` is a value like any other, so use
+    /// [`Table::unique_multi_index`] for an optional field.
+    pub fn unique_index<I: EncodeKey>(
+        &self,
+        name: &str,
+        value: impl Fn(&V) -> I + Send + Sync + 'static,
+    ) -> Result<UniqueIndex<I, K, V>, Error> {
+        self.unique_multi_index(name, move |row| [value(row)])
+    }
+
+    /// Like [`Table::index`], but with any number of values for each row, such as a list of tags or an `Option`.
+    pub fn multi_index<I: EncodeKey, Values: IntoIterator<Item = I>>(
+        &self,
+        name: &str,
+        values: impl Fn(&V) -> Values + Send + Sync + 'static,
+    ) -> Result<Index<I, K, V>, Error> {
+        Index::declare(&self.0, name, false, values)
+    }
+
+    /// Like [`Table::multi_index`], but no two rows may have a value in common.
+    pub fn unique_multi_index<I: EncodeKey, Values: IntoIterator<Item = I>>(
+        &self,
+        name: &str,
+        values: impl Fn(&V) -> Values + Send + Sync + 'static,
+    ) -> Result<UniqueIndex<I, K, V>, Error> {
+        Index::declare(&self.0, name, true, values).map(UniqueIndex)
+    }
+
+    /// Returns the key under which a row is stored, for conditions and for `Client::split_at`. A direct write to this
+    /// key bypasses the indexes.
+    pub fn stored_key<Q: EncodeKey + ?Sized>(&self, key: &Q) -> Key
+    where
+        K: Borrow<Q>,
+    {
+        self.0.raw.rows.with(key)
+    }
+
+    /// Reads a row with linearizable consistency.
+    pub async fn get<Q: EncodeKey + ?Sized>(&self, key: &Q) -> Result<Option<V>, Error>
+    where
+        K: Borrow<Q>,
+    {
+        let row = self.0.raw.get(None, self.stored_key(key).into()).await?;
+        row.map(|row| self.0.value(&row.key, &row.value)).transpose()
+    }
+
+    /// Reads a row inside a transaction.
+    pub async fn get_in<Q: EncodeKey + ?Sized>(&self, tx: &mut Transaction, key: &Q) -> Result<Option<V>, Error>
+    where
+        K: Borrow<Q>,
+    {
+        let row = self.0.raw.get(Some(tx), self.stored_key(key).into()).await?;
+        row.map(|row| self.0.value(&row.key, &row.value)).transpose()
+    }
+
+    /// Inserts or replaces a row, which then has no TTL. Without indexes this is a single write. With indexes it is a
+    /// transaction that first reads the old row.
+    ///
+    /// Fails with `ErrorKind::ConditionFailed` if another row has the same value in a unique index (see
+    /// [`UniqueViolation`]), and with `Invalid` if the value could not be decoded again. JSON stores a float that is not
+    /// finite as `null`, so a plain float is rejected, but an optional one is read back as `None`.
+    pub async fn put<Q: EncodeKey + ?Sized>(&self, key: &Q, value: &V) -> Result<(), Error>
+    where
+        K: Borrow<Q>,
+    {
+        self.0.raw.put(None, Expiry::Never, self.0.encode(self.stored_key(key), value)?).await
+    }
+
+    /// Like [`Table::put`], but inside a transaction. After an error, the transaction's writes are unchanged.
+    ///
+    /// Each call checks uniqueness. To swap the unique values of two rows, first delete one of them with
+    /// [`Table::delete_in`], then put the other, and then put the deleted one.
+    pub async fn put_in<Q: EncodeKey + ?Sized>(&self, tx: &mut Transaction, key: &Q, value: &V) -> Result<(), Error>
+    where
+        K: Borrow<Q>,
+    {
+        self.0.raw.put(Some(tx), Expiry::Never, self.0.encode(self.stored_key(key), value)?).await
+    }
+
+    /// Inserts or replaces a row that expires after `ttl`. Fails with `ErrorKind::Invalid` if the table has an index,
+    /// because a row and its index entries would not expire atomically.
+    pub async fn put_for<Q: EncodeKey + ?Sized>(&self, ttl: Duration, key: &Q, value: &V) -> Result<(), Error>
+    where
+        K: Borrow<Q>,
+    {
+        self.0.raw.put(None, Expiry::After(ttl), self.0.encode(self.stored_key(key), value)?).await
+    }
+
+    /// Like [`Table::put_for`], but inside a transaction.
+    pub async fn put_for_in<Q: EncodeKey + ?Sized>(
+        &self,
+        tx: &mut Transaction,
+        ttl: Duration,
+        key: &Q,
+        value: &V,
+    ) -> Result<(), Error>
+    where
+        K: Borrow<Q>,
+    {
+        self.0.raw.put(Some(tx), Expiry::After(ttl), self.0.encode(self.stored_key(key), value)?).await
+    }
+
+    /// Inserts or replaces a row without changing when it expires. A row that is absent or has expired is created without
+    /// a TTL. Like [`Table::put_for`], this fails if the table has an index.
+    pub async fn put_keeping_ttl<Q: EncodeKey + ?Sized>(&self, key: &Q, value: &V) -> Result<(), Error>
+    where
+        K: Borrow<Q>,
+    {
+        self.0.raw.put(None, Expiry::Unchanged, self.0.encode(self.stored_key(key), value)?).await
+    }
+
+    /// Like [`Table::put_keeping_ttl`], but inside a transaction. Read the row first to avoid recreating an expired one.
+    pub async fn put_keeping_ttl_in<Q: EncodeKey + ?Sized>(&self, tx: &mut Transaction, key: &Q, value: &V) -> Result<(), Error>
+    where
+        K: Borrow<Q>,
+    {
+        self.0.raw.put(Some(tx), Expiry::Unchanged, self.0.encode(self.stored_key(key), value)?).await
+    }
+
+    /// Deletes a row and its index entries. Returns whether the row existed.
+    pub async fn delete<Q: EncodeKey + ?Sized>(&self, key: &Q) -> Result<bool, Error>
+    where
+        K: Borrow<Q>,
+    {
+        self.0.raw.delete(None, self.stored_key(key).into()).await
+    }
+
+    /// Like [`Table::delete`], but inside a transaction.
+    pub async fn delete_in<Q: EncodeKey + ?Sized>(&self, tx: &mut Transaction, key: &Q) -> Result<bool, Error>
+    where
+        K: Borrow<Q>,
+    {
+        self.0.raw.delete(Some(tx), self.stored_key(key).into()).await
+    }
+
+    /// Selects the rows whose keys are in a range, in key order. `..` selects all rows.
+    pub fn range(&self, keys: impl RangeBounds<K>) -> Query<K, V> {
+        Query::new(&self.0, None, Span::range(&self.0.raw.rows, keys))
+    }
+
+    /// Selects the rows whose tuple keys start with the given elements. Only whole elements match: `"ann"` selects
+    /// `("ann", 1)`, but not `("anna", 1)`.
+    pub fn prefix(&self, elements: impl EncodeKey) -> Query<K, V> {
+        Query::new(&self.0, None, Span::prefix(&self.0.raw.rows.with(elements)))
+    }
+
+    /// Watches the table: first all its rows, and then every change. See `Client::watch` for the guarantees and errors.
+    pub fn watch(&self) -> TableStream<TableUpdate<K, V>> {
+        self.watch_with(WatchOptions::rows_first)
+    }
+
+    /// Watches the table with other options. `options` receives those of a watch that delivers every change from now on.
+    /// For example, `|options| options.after(mark)` resumes a watch. With `keys_only`, the events of puts do not decode.
+    pub fn watch_with(&self, options: impl FnOnce(WatchOptions) -> WatchOptions) -> TableStream<TableUpdate<K, V>> {
+        let table = Arc::clone(&self.0);
+        let updates = table.raw.client.watch(options(table.raw.watch_options()));
+        TableStream(updates.map_ok(move |update| TableUpdate::decode(&table, update)).boxed())
+    }
+
+    /// Loads the whole table into memory, and keeps that copy up to date.
+    pub async fn mirror(&self) -> Result<TableMirror<K, V>, Error> {
+        TableMirror::load(&self.0).await
+    }
+}

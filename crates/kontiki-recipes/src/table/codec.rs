@@ -1,0 +1,67 @@
+//! Converts typed rows to bytes and back.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kontiki_client::Key;
+use kontiki_types::Error;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::layout::RawTable;
+
+/// The reason why a value could not be encoded or decoded.
+pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The encoding of a table's values. Rows outlive programs, so choose a format that tolerates added fields.
+pub trait Codec<V>: Send + Sync + 'static {
+    /// Returns the bytes to store.
+    fn encode(&self, value: &V) -> Result<Vec<u8>, CodecError>;
+
+    /// Parses stored bytes. The result must depend only on these bytes.
+    fn decode(&self, bytes: &[u8]) -> Result<V, CodecError>;
+}
+
+/// The default codec.
+pub(super) struct Json;
+
+impl<V: Serialize + DeserializeOwned> Codec<V> for Json {
+    fn encode(&self, value: &V) -> Result<Vec<u8>, CodecError> {
+        Ok(serde_json::to_vec(value)?)
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<V, CodecError> {
+        Ok(serde_json::from_slice(bytes)?)
+    }
+}
+
+/// A table, with the conversions for its keys and values.
+pub(super) struct Typed<K, V> {
+    pub(super) raw: Arc<RawTable>,
+    pub(super) codec: Arc<dyn Codec<V>>,
+    pub(super) decode_key: fn(&Key, &[u8]) -> Result<K, Error>,
+}
+
+impl<K, V: 'static> Typed<K, V> {
+    /// Returns the key and the value to store. Rejects a value that no reader could decode.
+    pub(super) fn encode(&self, key: Key, value: &V) -> Result<(Bytes, Bytes), Error> {
+        match self.codec.encode(value).and_then(|bytes| self.codec.decode(&bytes).map(|_| bytes)) {
+            Ok(bytes) => Ok((key.into(), bytes.into())),
+            Err(why) => {
+                Err(self.raw.invalid(key.as_ref(), &format!("has no encoding that can be read again: {why}; correct the value")))
+            }
+        }
+    }
+
+    pub(super) fn key(&self, key: &[u8]) -> Result<K, Error> {
+        (self.decode_key)(&self.raw.rows, key)
+    }
+
+    pub(super) fn value(&self, key: &[u8], value: &[u8]) -> Result<V, Error> {
+        self.codec.decode(value).map_err(|why| self.raw.undecodable(key, &why))
+    }
+
+    pub(super) fn row(&self, key: &[u8], value: &[u8]) -> Result<(K, V), Error> {
+        Ok((self.key(key)?, self.value(key, value)?))
+    }
+}

@@ -1,0 +1,146 @@
+//! The typed handles of indexes.
+
+use std::borrow::Borrow;
+use std::fmt;
+use std::marker::PhantomData;
+use std::ops::{Deref, RangeBounds};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kontiki_client::{EncodeKey, Key, Transaction};
+use kontiki_types::Error;
+
+use super::codec::Typed;
+use super::layout::{RawIndex, Span};
+use super::query::Query;
+use super::repair::{MismatchKind, RawMismatch};
+
+/// Finds the rows of a [`Table<K, V>`](crate::Table) by a value of type `I`. Results are ordered by that value, and then by
+/// key. A row appears once for each of its values that matches.
+///
+/// The table maintains the index even if this handle is dropped.
+pub struct Index<I, K, V> {
+    table: Arc<Typed<K, V>>,
+    raw: Arc<RawIndex>,
+    value: PhantomData<fn(I)>,
+}
+
+/// An index in which each value belongs to at most one row. It also has all methods of [`Index`].
+pub struct UniqueIndex<I, K, V>(pub(super) Index<I, K, V>);
+
+/// A difference between an index and the rows of its table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Mismatch<K> {
+    /// What is wrong.
+    pub kind: MismatchKind,
+    /// The key of the row, or `None` if it does not decode.
+    pub key: Option<K>,
+    /// The key of the row in the store.
+    pub stored_key: Bytes,
+}
+
+impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
+    pub(super) fn declare<Values: IntoIterator<Item = I>>(
+        table: &Arc<Typed<K, V>>,
+        name: &str,
+        is_unique: bool,
+        values: impl Fn(&V) -> Values + Send + Sync + 'static,
+    ) -> Result<Self, Error> {
+        let codec = Arc::clone(&table.codec);
+        let extract = move |stored: &[u8]| {
+            let value = codec.decode(stored).map_err(|why| why.to_string())?;
+            Ok(values(&value).into_iter().map(Key::tuple).collect())
+        };
+        Ok(Self { raw: table.raw.declare(name, is_unique, Box::new(extract))?, table: Arc::clone(table), value: PhantomData })
+    }
+
+    /// Selects the rows that have this value.
+    pub fn find<Q: EncodeKey + ?Sized>(&self, value: &Q) -> Query<K, V>
+    where
+        I: Borrow<Q>,
+    {
+        self.prefix(value)
+    }
+
+    /// Selects the rows whose values are in a range.
+    pub fn range(&self, values: impl RangeBounds<I>) -> Query<K, V> {
+        Query::new(&self.table, Some(&self.raw), Span::range(&self.raw.entries, values))
+    }
+
+    /// Selects the rows whose tuple values start with the given whole elements.
+    pub fn prefix(&self, elements: impl EncodeKey) -> Query<K, V> {
+        Query::new(&self.table, Some(&self.raw), Span::prefix(&self.raw.entries.with(elements)))
+    }
+
+    /// Adds missing entries and deletes stale ones, and returns how many it corrected. Call it once every writer declares
+    /// the index. It works page by page while writers continue, and can be cancelled or repeated at any time.
+    ///
+    /// If some rows cannot be indexed, it completes all others and then returns the error for the first such row:
+    /// `ErrorKind::ConditionFailed` for a duplicate in a unique index, `Conflict` for a row that changed during every
+    /// attempt, and otherwise `Invalid`. [`Index::check`] lists them.
+    pub async fn rebuild(&self) -> Result<u64, Error> {
+        self.table.raw.rebuild(&self.raw).await
+    }
+
+    /// Compares the index with the rows, page by page, and returns the first 1000 mismatches. It changes no key, and
+    /// concurrent writes cause no false reports.
+    pub async fn check(&self) -> Result<Vec<Mismatch<K>>, Error> {
+        let found = self.table.raw.check(&self.raw).await?;
+        let decode =
+            |RawMismatch { kind, row_key, .. }| Mismatch { kind, key: self.table.key(&row_key).ok(), stored_key: row_key };
+        Ok(found.into_iter().map(decode).collect())
+    }
+}
+
+impl<I: EncodeKey, K: 'static, V: 'static> UniqueIndex<I, K, V> {
+    /// Reads the row that has this value, with linearizable consistency.
+    pub async fn get<Q: EncodeKey + ?Sized>(&self, value: &Q) -> Result<Option<(K, V)>, Error>
+    where
+        I: Borrow<Q>,
+    {
+        let row = self.table.raw.owner(&self.raw, &self.raw.entries.with(value).into()).await?;
+        row.map(|row| self.table.row(&row.key, &row.value)).transpose()
+    }
+
+    /// Like [`UniqueIndex::get`], but inside a transaction.
+    pub async fn get_in<Q: EncodeKey + ?Sized>(&self, tx: &mut Transaction, value: &Q) -> Result<Option<(K, V)>, Error>
+    where
+        I: Borrow<Q>,
+    {
+        let row = self.table.raw.owner_in(tx, &self.raw, &self.raw.entries.with(value).into()).await?;
+        row.map(|row| self.table.row(&row.key, &row.value)).transpose()
+    }
+}
+
+impl<I, K, V> Deref for UniqueIndex<I, K, V> {
+    type Target = Index<I, K, V>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl<I, K, V> Clone for Index<I, K, V> {
+    fn clone(&self) -> Self {
+        Self { table: Arc::clone(&self.table), raw: Arc::clone(&self.raw), value: PhantomData }
+    }
+}
+
+impl<I, K, V> Clone for UniqueIndex<I, K, V> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<I, K, V> fmt::Debug for Index<I, K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Index").field(&self.raw.entries).finish()
+    }
+}
+
+impl<I, K, V> fmt::Debug for UniqueIndex<I, K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("UniqueIndex").field(&self.raw.entries).finish()
+    }
+}

@@ -1,0 +1,217 @@
+//! The keys of rows and index entries, and the list of a table's indexes.
+//!
+//! ```text
+//!   NAME/.rows/KEY                 the encoded value
+//!   NAME/.index/INDEX/VALUE KEY    KEY
+//!   NAME/.index/INDEX/VALUE        KEY, in a unique index
+//! ```
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::ops::{Bound, RangeBounds};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use kontiki_client::{Client, EncodeKey, Key, ScanOptions, Transaction, WatchOptions};
+use kontiki_types::{Error, Reject, Row, key, limits};
+use parking_lot::Mutex;
+
+use crate::calls::NAME_BYTES_MAX;
+
+/// Formats the typed key of a row, given the prefix of all rows and the stored key.
+type FormatKey = fn(&Key, &[u8]) -> Result<String, Error>;
+/// Returns the encoded index values of a stored value, or the reason why it does not decode.
+type Extract = Box<dyn Fn(&[u8]) -> Result<Vec<Key>, String> + Send + Sync>;
+
+/// A table without its types.
+pub(super) struct RawTable {
+    pub(super) client: Client,
+    name: String,
+    /// The prefix of all rows.
+    pub(super) rows: Key,
+    format_key: FormatKey,
+    /// The indexes declared so far. The first write moves them to `sealed`, so that no write can miss an index.
+    declared: Mutex<Option<Vec<Arc<RawIndex>>>>,
+    sealed: OnceLock<Vec<Arc<RawIndex>>>,
+}
+
+/// An index without its types.
+pub(super) struct RawIndex {
+    pub(super) name: String,
+    /// The prefix of all entries.
+    pub(super) entries: Key,
+    pub(super) is_unique: bool,
+    extract: Extract,
+}
+
+impl RawTable {
+    pub(super) fn new(client: &Client, name: &str, format_key: FormatKey) -> Result<Arc<Self>, Error> {
+        check_name("table", name, "/.")?;
+        Ok(Arc::new(Self {
+            client: client.clone(),
+            name: name.to_owned(),
+            rows: Key::new(format!("{name}/.rows/")),
+            format_key,
+            declared: Mutex::new(Some(Vec::new())),
+            sealed: OnceLock::new(),
+        }))
+    }
+
+    pub(super) fn declare(&self, name: &str, is_unique: bool, extract: Extract) -> Result<Arc<RawIndex>, Error> {
+        check_name("index", name, "/")?;
+        let invalid = |why: &str| Reject::invalid(format!("the index `{name}` of the table `{}` {why}", self.name));
+        let mut declared = self.declared.lock();
+        let indexes = declared.as_mut().ok_or_else(|| invalid("is declared after a write; declare all indexes first"))?;
+        if indexes.iter().any(|index| index.name == name) {
+            return Err(invalid("is declared twice; clone the first one, or choose another name").into());
+        }
+        let entries = Key::new(format!("{}/.index/{name}/", self.name));
+        let index = Arc::new(RawIndex { name: name.to_owned(), entries, is_unique, extract });
+        indexes.push(Arc::clone(&index));
+        Ok(index)
+    }
+
+    /// Returns the indexes that writes maintain. No index can be declared afterwards.
+    pub(super) fn seal(&self) -> &[Arc<RawIndex>] {
+        self.sealed.get_or_init(|| self.declared.lock().take().unwrap_or_default())
+    }
+
+    /// Rejects a transaction in which the table's keys would refer to another namespace.
+    pub(super) fn check_namespace(&self, tx: &Transaction) -> Result<(), Error> {
+        let (name, own, other) = (&self.name, self.client.namespace_id(), tx.namespace_id());
+        if own == other {
+            return Ok(());
+        }
+        let why = format!("the table `{name}` is in {own}, but the transaction is in {other}; use the same client for both");
+        Err(Reject::invalid(why).into())
+    }
+
+    pub(super) fn watch_options(&self) -> WatchOptions {
+        let (start, end) = self.rows.range();
+        WatchOptions::range(start, end)
+    }
+
+    /// Returns the value of the entries that point to a row.
+    pub(super) fn pointer(&self, row_key: &Bytes) -> Bytes {
+        row_key.slice(self.rows.as_ref().len()..)
+    }
+
+    /// Returns the key of the row that an entry points to. It can be read even if the entry is damaged.
+    pub(super) fn target(&self, entry: &Row) -> Bytes {
+        self.rows.as_ref().iter().chain(&entry.value).take(limits::KEY_BYTES_MAX).copied().collect()
+    }
+
+    /// Returns the keys of the entries that a row should have. They are derived from the stored value, so that a field
+    /// which the codec drops cannot make writers and readers disagree.
+    fn entries(&self, index: &RawIndex, key: &Bytes, value: &[u8]) -> Result<BTreeSet<Bytes>, Error> {
+        let suffix = if index.is_unique { Bytes::new() } else { self.pointer(key) };
+        let values = (index.extract)(value).map_err(|why| self.undecodable(key, &why))?;
+        Ok(values.iter().map(|value| [index.entries.as_ref(), value.as_ref(), &suffix[..]].concat().into()).collect())
+    }
+
+    /// Like [`RawTable::entries`], but fails if an entry is too long to be stored.
+    pub(super) fn storable_entries(&self, index: &RawIndex, key: &Bytes, value: &[u8]) -> Result<BTreeSet<Bytes>, Error> {
+        let (entries, limit) = (self.entries(index, key, value)?, limits::KEY_BYTES_MAX);
+        let Some(size) = entries.iter().map(Bytes::len).find(|size| *size > limit) else { return Ok(entries) };
+        let why =
+            format!("needs a key of {size} bytes in the index `{}`, and the limit is {limit}; index a shorter value", index.name);
+        Err(self.invalid(key, &why))
+    }
+
+    /// Returns whether a row has the value of an entry that points to it. A row that does not decode may have it.
+    pub(super) fn confirms(&self, index: &RawIndex, row: &Row, entry_key: &Bytes) -> bool {
+        self.entries(index, &row.key, &row.value).ok().is_none_or(|entries| entries.contains(entry_key))
+    }
+
+    /// Names a row in a message.
+    pub(super) fn describe(&self, row_key: &[u8]) -> String {
+        let typed = (self.format_key)(&self.rows, row_key).unwrap_or_else(|_| format!("`{}`", row_key.escape_ascii()));
+        format!("the row {typed} of the table `{}`", self.name)
+    }
+
+    pub(super) fn invalid(&self, row_key: &[u8], why: &str) -> Error {
+        Reject::invalid(format!("{} {why}", self.describe(row_key))).into()
+    }
+
+    pub(super) fn undecodable(&self, row_key: &[u8], why: &dyn fmt::Display) -> Error {
+        self.invalid(row_key, &format!("cannot be decoded: {why}; correct the type, or overwrite or delete the row"))
+    }
+}
+
+/// Rejects a name whose keys could overlap with those of another name.
+fn check_name(kind: &str, name: &str, reserved: &str) -> Result<(), Reject> {
+    limits::at_most(&format!("size in bytes of the {kind} name"), name.len(), NAME_BYTES_MAX)?;
+    if name.is_empty() {
+        return Err(Reject::invalid(format!("the {kind} name is empty; a name has 1 byte or more")));
+    }
+    if name.contains(reserved) {
+        return Err(Reject::invalid(format!(
+            "the {kind} name `{name}` contains `{reserved}`, which is reserved; choose another"
+        )));
+    }
+    Ok(())
+}
+
+/// The stored keys in `[start, end)`, with a direction and a maximum number of results. `start` is never after `end`.
+#[derive(Clone, Debug)]
+pub(super) struct Span {
+    pub(super) start: Bytes,
+    pub(super) end: Bytes,
+    pub(super) reverse: bool,
+    pub(super) limit: u64,
+}
+
+impl Span {
+    /// Covers `prefix`, and all keys that continue it with further tuple elements.
+    pub(super) fn prefix(prefix: &Key) -> Self {
+        Self::between(prefix, Bound::Unbounded, Bound::Unbounded)
+    }
+
+    /// Covers the keys that continue `prefix` with a value in `range`.
+    pub(super) fn range<T: EncodeKey>(prefix: &Key, range: impl RangeBounds<T>) -> Self {
+        let encode = |value: &T| prefix.with(value);
+        Self::between(prefix, range.start_bound().map(encode), range.end_bound().map(encode))
+    }
+
+    fn between(prefix: &Key, start: Bound<Key>, end: Bound<Key>) -> Self {
+        let start = match start {
+            Bound::Included(key) => key.range().0,
+            Bound::Excluded(key) => key.range().1,
+            Bound::Unbounded => prefix.range().0,
+        };
+        let end = match end {
+            Bound::Included(key) => key.range().1,
+            Bound::Excluded(key) => key.range().0,
+            Bound::Unbounded => prefix.range().1,
+        };
+        Self { end: end.max(start.clone()), start, reverse: false, limit: u64::MAX }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.start >= self.end || self.limit == 0
+    }
+
+    /// Removes the keys up to and including `last`, in the span's direction.
+    pub(super) fn skip_through(&mut self, last: &Bytes) {
+        if self.reverse {
+            self.end = last.clone();
+        } else {
+            self.start = key::successor(last);
+        }
+    }
+
+    /// Removes the keys up to and including those that start with `position`, in the span's direction.
+    pub(super) fn after(self, position: &Key) -> Self {
+        let (before, after) = position.range();
+        if self.reverse {
+            Self { end: before.clamp(self.start.clone(), self.end.clone()), ..self }
+        } else {
+            Self { start: after.clamp(self.start.clone(), self.end.clone()), ..self }
+        }
+    }
+
+    pub(super) fn options(&self) -> ScanOptions {
+        let options = ScanOptions::range(self.start.clone(), self.end.clone()).limit(self.limit);
+        if self.reverse { options.reverse() } else { options }
+    }
+}

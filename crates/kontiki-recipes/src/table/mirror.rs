@@ -1,0 +1,153 @@
+//! An in-memory copy of a table. `Live` derives its whole value again after each change, whereas this copy is changed in
+//! place, so an update costs little even in a large table.
+
+use std::borrow::Borrow;
+use std::fmt;
+use std::ops::RangeBounds;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kontiki_client::{EncodeKey, Update, Watch};
+use kontiki_types::{Error, ErrorKind};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::codec::Typed;
+use super::layout::{RawTable, Span};
+use crate::mirror::{Rows, apply, next_update};
+
+/// An in-memory copy of a whole table, which a watch keeps up to date. It is always a snapshot, so it never shows part of
+/// a transaction. It may lag behind the store, even behind the writes of this process.
+///
+/// During an outage it keeps its rows. If the watch ends permanently, for example with `ErrorKind::Denied`, reads return
+/// that error. It is cheap to clone, and the watch is cancelled when the last clone is dropped.
+pub struct TableMirror<K, V> {
+    table: Arc<Typed<K, V>>,
+    state: watch::Receiver<State>,
+}
+
+impl<K, V> Clone for TableMirror<K, V> {
+    fn clone(&self) -> Self {
+        Self { table: Arc::clone(&self.table), state: self.state.clone() }
+    }
+}
+
+impl<K, V> fmt::Debug for TableMirror<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("TableMirror").field(&self.table.raw.rows).finish()
+    }
+}
+
+impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
+    pub(super) async fn load(table: &Arc<Typed<K, V>>) -> Result<Self, Error> {
+        Ok(Self { state: start(&table.raw).await?, table: Arc::clone(table) })
+    }
+
+    /// Decodes a row from memory.
+    pub fn get<Q: EncodeKey + ?Sized>(&self, key: &Q) -> Result<Option<V>, Error>
+    where
+        K: Borrow<Q>,
+    {
+        let key = self.table.raw.rows.with(key);
+        let row = self.state.borrow().rows()?.get(key.as_ref()).cloned();
+        row.map(|(value, _)| self.table.value(key.as_ref(), &value)).transpose()
+    }
+
+    /// Decodes the rows whose keys are in a range, in key order.
+    pub fn range(&self, keys: impl RangeBounds<K>) -> Result<Vec<(K, V)>, Error> {
+        self.decode(Span::range(&self.table.raw.rows, keys))
+    }
+
+    /// Decodes the rows whose tuple keys start with the given whole elements, in key order.
+    pub fn prefix(&self, elements: impl EncodeKey) -> Result<Vec<(K, V)>, Error> {
+        self.decode(Span::prefix(&self.table.raw.rows.with(elements)))
+    }
+
+    /// Waits until the copy has changed since this method last returned. This is cancel safe.
+    pub async fn changed(&mut self) -> Result<(), Error> {
+        let changed = self.state.changed().await;
+        self.state.borrow().rows()?;
+        changed.map_err(|_| Error::new(ErrorKind::Stopped, "the runtime of the mirror has stopped; create a new mirror"))
+    }
+
+    /// Returns an upper bound on the staleness of the copy: it reflects every write acknowledged longer ago than this.
+    pub fn age(&self) -> Duration {
+        let (at, age) = self.state.borrow().updated;
+        age + at.elapsed()
+    }
+
+    fn decode(&self, span: Span) -> Result<Vec<(K, V)>, Error> {
+        let rows = self.state.borrow().select(span)?;
+        rows.iter().map(|(key, value)| self.table.row(key, value)).collect()
+    }
+}
+
+struct State {
+    /// The rows, or the error that ended the watch.
+    rows: Result<Rows, Error>,
+    /// When the last update arrived, and its age at that time.
+    updated: (Instant, Duration),
+}
+
+impl State {
+    /// Reads the snapshot that begins with `update`.
+    async fn load(watch: &mut Watch, mut update: Update) -> Result<Self, Error> {
+        let mut rows = Rows::new();
+        loop {
+            apply(&mut rows, &update);
+            if let Some(age) = update.age {
+                return Ok(Self { rows: Ok(rows), updated: (Instant::now(), age) });
+            }
+            update = next_update(watch).await?;
+        }
+    }
+
+    fn rows(&self) -> Result<&Rows, Error> {
+        self.rows.as_ref().map_err(Error::clone)
+    }
+
+    fn select(&self, span: Span) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        Ok(self.rows()?.range(span.start..span.end).map(|(key, (value, _))| (key.clone(), value.clone())).collect())
+    }
+}
+
+/// Loads the rows, and starts the task that updates them.
+fn start(table: &RawTable) -> BoxFuture<'static, Result<watch::Receiver<State>, Error>> {
+    let mut changes = table.client.watch(table.watch_options().rows_first().in_order());
+    Box::pin(async move {
+        let first = next_update(&mut changes).await?;
+        let (sender, receiver) = watch::channel(State::load(&mut changes, first).await?);
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = sender.closed() => {}
+                Err(error) = follow(changes, &sender) => {
+                    tracing::error!(%error, "the mirror of a table is no longer updated");
+                    sender.send_modify(|state| state.rows = Err(error));
+                }
+            }
+        });
+        Ok(receiver)
+    })
+}
+
+/// Applies updates until the watch fails.
+async fn follow(mut changes: Watch, sender: &watch::Sender<State>) -> Result<(), Error> {
+    loop {
+        let update = next_update(&mut changes).await?;
+        if update.restarts {
+            // Readers keep the old rows until the new snapshot is complete.
+            sender.send_replace(State::load(&mut changes, update).await?);
+            continue;
+        }
+        sender.send_if_modified(|state| {
+            if let Ok(rows) = &mut state.rows {
+                apply(rows, &update);
+            }
+            state.updated = update.age.map_or(state.updated, |age| (Instant::now(), age));
+            !update.events.is_empty()
+        });
+    }
+}

@@ -1,0 +1,105 @@
+//! Typed ranges of a table or an index, and the stream of their rows.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _};
+use kontiki_client::{EncodeKey, Key, Transaction};
+use kontiki_types::Error;
+
+use super::codec::Typed;
+use super::layout::{RawIndex, Span};
+
+/// A selection of rows from a table or an index. The result is a linearizable snapshot. A range whose start is after its
+/// end is empty.
+#[must_use = "a query does nothing until `fetch`, `fetch_in` or `stream` is called"]
+pub struct Query<K, V> {
+    table: Arc<Typed<K, V>>,
+    index: Option<Arc<RawIndex>>,
+    span: Span,
+    /// This is applied last, because its effect depends on the direction.
+    after: Option<Key>,
+}
+
+impl<K, V> fmt::Debug for Query<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Query").field(&self.span).finish()
+    }
+}
+
+impl<K: 'static, V: 'static> Query<K, V> {
+    pub(super) fn new(table: &Arc<Typed<K, V>>, index: Option<&Arc<RawIndex>>, span: Span) -> Self {
+        Self { table: Arc::clone(table), index: index.cloned(), span, after: None }
+    }
+
+    /// Returns the rows in descending order.
+    pub fn reverse(mut self) -> Self {
+        self.span.reverse = true;
+        self
+    }
+
+    /// Returns at most this many rows.
+    pub fn limit(mut self, rows: u64) -> Self {
+        self.span.limit = rows;
+        self
+    }
+
+    /// Continues after the last row of an earlier page, in either direction. The position is the row's key in a query of
+    /// a table, its value in a unique index, and the pair `(value, key)` in any other index.
+    pub fn after(mut self, position: impl EncodeKey) -> Self {
+        self.after = Some(self.index.as_ref().map_or(&self.table.raw.rows, |index| &index.entries).with(position));
+        self
+    }
+
+    /// Reads all selected rows into memory. Use [`Query::limit`] or [`Query::stream`] if there may be many.
+    pub async fn fetch(self) -> Result<Vec<(K, V)>, Error> {
+        self.collect(None).await
+    }
+
+    /// Like [`Query::fetch`], but inside a transaction, whose own writes it sees. A concurrent insert into the range is a
+    /// conflict. Each row that is read through an index counts towards `limits::WRITE_CONDITIONS_MAX`.
+    pub async fn fetch_in(self, tx: &mut Transaction) -> Result<Vec<(K, V)>, Error> {
+        self.collect(Some(tx)).await
+    }
+
+    /// Streams the selected rows, reading one page at a time. A row that does not decode yields an error, and the stream
+    /// continues. After any other error, it ends.
+    pub fn stream(self) -> TableStream<(K, V)> {
+        let Self { table, index, span, after } = self;
+        let rows = Arc::clone(&table.raw).stream(index, after.iter().fold(span, Span::after));
+        TableStream(rows.map(move |row| row.and_then(|row| table.row(&row.key, &row.value))).boxed())
+    }
+
+    async fn collect(self, tx: Option<&mut Transaction>) -> Result<Vec<(K, V)>, Error> {
+        let rows = Arc::clone(&self.table.raw).fetch(tx, self.index, self.after.iter().fold(self.span, Span::after)).await?;
+        rows.into_iter().map(|row| self.table.row(&row.key, &row.value)).collect()
+    }
+}
+
+/// A stream of the rows of a query, or of the updates of a watch.
+#[must_use = "a stream does nothing until it is polled"]
+pub struct TableStream<T>(pub(super) BoxStream<'static, Result<T, Error>>);
+
+impl<T> fmt::Debug for TableStream<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TableStream").finish_non_exhaustive()
+    }
+}
+
+impl<T> TableStream<T> {
+    /// Waits for the next item. This is cancel safe.
+    pub async fn next(&mut self) -> Option<Result<T, Error>> {
+        self.0.next().await
+    }
+}
+
+impl<T> Stream for TableStream<T> {
+    type Item = Result<T, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(context)
+    }
+}

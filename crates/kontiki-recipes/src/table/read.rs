@@ -1,0 +1,188 @@
+//! Reads rows as bytes, directly or through an index, from a snapshot or inside a transaction.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
+use kontiki_client::{Client, ScanOptions, Transaction};
+use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version};
+
+use super::layout::{RawIndex, RawTable, Span};
+
+/// The maximum number of keys that one step of a lookup or a check reads.
+pub(super) const PAGE_KEYS_MAX: usize = 1024;
+
+/// One consistent state of the store.
+pub(super) enum Source<'a> {
+    Snapshot(&'a Client, Version),
+    Transaction(&'a mut Transaction),
+}
+
+impl Source<'_> {
+    async fn scan(&mut self, options: ScanOptions) -> Result<Vec<Row>, Error> {
+        match self {
+            Self::Snapshot(client, version) => client.scan(options.level(ReadLevel::Snapshot(*version))).try_collect().await,
+            Self::Transaction(tx) => tx.scan(options).await,
+        }
+    }
+
+    async fn get(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Row>>, Error> {
+        match self {
+            Self::Snapshot(client, version) => client.batch_get(keys, ReadLevel::Snapshot(*version)).await,
+            Self::Transaction(tx) => tx.batch_get(keys).await,
+        }
+    }
+}
+
+/// Reads a list of keys in batches, and holds only one batch of rows in memory. Each key has an item of the caller's.
+pub(super) struct Fetcher<T> {
+    unread: VecDeque<(Bytes, T)>,
+    read: VecDeque<(T, Option<Row>)>,
+    /// Shrinks until the rows of a batch fit in one response.
+    batch_keys_max: usize,
+}
+
+impl<T> Fetcher<T> {
+    pub(super) fn new(keys: VecDeque<(Bytes, T)>) -> Self {
+        Self { unread: keys, read: VecDeque::new(), batch_keys_max: PAGE_KEYS_MAX }
+    }
+
+    pub(super) async fn next(&mut self, source: &mut Source<'_>) -> Result<Option<(T, Option<Row>)>, Error> {
+        while self.read.is_empty() && !self.unread.is_empty() {
+            let count = self.unread.len().min(self.batch_keys_max);
+            let keys = self.unread.iter().take(count).map(|(key, _)| key.clone()).collect();
+            match source.get(keys).await {
+                Err(error) if count > 1 && matches!(error.reject(), Some(Reject::TooLarge { .. })) => {
+                    self.batch_keys_max = count.div_ceil(4);
+                }
+                rows => self.read = self.unread.drain(..count).map(|(_, item)| item).zip(rows?).collect(),
+            }
+        }
+        Ok(self.read.pop_front())
+    }
+}
+
+/// Follows a range of index entries to their rows.
+struct Lookup {
+    table: Arc<RawTable>,
+    index: Arc<RawIndex>,
+    /// The entries that have not been scanned, and the number of rows still wanted.
+    span: Span,
+    /// The rows of the scanned entries, each with the key of its entry.
+    rows: Fetcher<Bytes>,
+    /// Pages grow by this number, so that a small limit does not step over stale entries one at a time.
+    stale: u64,
+}
+
+impl Lookup {
+    fn new(table: Arc<RawTable>, index: Arc<RawIndex>, span: Span) -> Self {
+        Self { table, index, span, rows: Fetcher::new(VecDeque::new()), stale: 0 }
+    }
+
+    async fn next(&mut self, source: &mut Source<'_>) -> Result<Option<Row>, Error> {
+        while self.span.limit > 0 {
+            match self.rows.next(source).await? {
+                Some((entry_key, Some(row))) if self.table.confirms(&self.index, &row, &entry_key) => {
+                    self.span.limit -= 1;
+                    return Ok(Some(row));
+                }
+                Some(_) => self.stale += 1,
+                None if self.span.is_empty() => break,
+                None => self.scan(source).await?,
+            }
+        }
+        Ok(None)
+    }
+
+    async fn scan(&mut self, source: &mut Source<'_>) -> Result<(), Error> {
+        let wanted = self.span.limit.saturating_add(self.stale).min(PAGE_KEYS_MAX as u64);
+        let entries = source.scan(self.span.options().limit(wanted)).await?;
+        match entries.last() {
+            Some(last) if entries.len() as u64 == wanted => self.span.skip_through(&last.key),
+            _ => self.span.start = self.span.end.clone(),
+        }
+        self.rows = Fetcher::new(entries.into_iter().map(|entry| (self.table.target(&entry), entry.key)).collect());
+        Ok(())
+    }
+}
+
+/// The futures that generic code awaits are boxed, which keeps their code out of the caller's crate.
+impl RawTable {
+    pub(super) fn get<'a>(&'a self, tx: Option<&'a mut Transaction>, key: Bytes) -> BoxFuture<'a, Result<Option<Row>, Error>> {
+        Box::pin(async move {
+            let Some(tx) = tx else { return self.client.get(key).await };
+            self.check_namespace(tx)?;
+            tx.get(key).await
+        })
+    }
+
+    /// Returns the row that an entry points to, unless the entry is absent or stale.
+    pub(super) fn owner_in<'a>(
+        &'a self,
+        tx: &'a mut Transaction,
+        index: &'a RawIndex,
+        entry_key: &'a Bytes,
+    ) -> BoxFuture<'a, Result<Option<Row>, Error>> {
+        Box::pin(async move {
+            self.check_namespace(tx)?;
+            let Some(entry) = tx.get(entry_key.clone()).await? else { return Ok(None) };
+            Ok(tx.get(self.target(&entry)).await?.filter(|row| self.confirms(index, row, entry_key)))
+        })
+    }
+
+    /// Like [`RawTable::owner_in`], for a unique index and without a transaction. A row that has the value is its only
+    /// owner at the moment of that read, so only a value that moves between the two reads needs a transaction.
+    pub(super) fn owner<'a>(&'a self, index: &'a RawIndex, entry_key: &'a Bytes) -> BoxFuture<'a, Result<Option<Row>, Error>> {
+        Box::pin(async move {
+            let Some(entry) = self.client.get(entry_key.clone()).await? else { return Ok(None) };
+            match self.client.get(self.target(&entry)).await? {
+                Some(row) if self.confirms(index, &row, entry_key) => Ok(Some(row)),
+                _ => self.client.transact(async |tx| self.owner_in(tx, index, entry_key).await).await,
+            }
+        })
+    }
+
+    /// Returns a version that includes all acknowledged writes to the rows, and to the index entries from `first_entry`
+    /// on. The version of the index alone would not do, because a row can change without its entries.
+    pub(super) async fn snapshot_version(&self, first_entry: Bytes) -> Result<Version, Error> {
+        let both = ScanOptions::range(first_entry, self.rows.range().1).keys_only().limit(1);
+        let page = self.client.scan_pages(both).try_next().await?;
+        Ok(page.ok_or_else(|| Error::new(ErrorKind::Internal, "a scan has returned no page"))?.version)
+    }
+
+    /// Streams the rows in `span`, or those of the entries in `span`, at one version.
+    pub(super) fn stream(self: Arc<Self>, index: Option<Arc<RawIndex>>, span: Span) -> BoxStream<'static, Result<Row, Error>> {
+        let Some(index) = index else { return self.client.scan(span.options()).boxed() };
+        let start = async move {
+            let version = self.snapshot_version(span.start.clone()).await?;
+            let state = (self.client.clone(), Lookup::new(self, index, span));
+            Ok::<_, Error>(stream::try_unfold(state, move |(client, mut lookup)| async move {
+                let row = lookup.next(&mut Source::Snapshot(&client, version)).await?;
+                Ok::<_, Error>(row.map(|row| (row, (client, lookup))))
+            }))
+        };
+        start.try_flatten_stream().boxed()
+    }
+
+    /// Like [`RawTable::stream`], but collects the rows, and can read inside a transaction.
+    pub(super) fn fetch(
+        self: Arc<Self>,
+        tx: Option<&mut Transaction>,
+        index: Option<Arc<RawIndex>>,
+        span: Span,
+    ) -> BoxFuture<'_, Result<Vec<Row>, Error>> {
+        Box::pin(async move {
+            let Some(tx) = tx else { return self.stream(index, span).try_collect().await };
+            self.check_namespace(tx)?;
+            let Some(index) = index else { return tx.scan(span.options()).await };
+            let (mut lookup, mut source, mut rows) = (Lookup::new(self, index, span), Source::Transaction(tx), Vec::new());
+            while let Some(row) = lookup.next(&mut source).await? {
+                rows.push(row);
+            }
+            Ok(rows)
+        })
+    }
+}

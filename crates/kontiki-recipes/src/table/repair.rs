@@ -1,0 +1,199 @@
+//! Compares an index with the rows, and corrects it, while writers continue.
+//!
+//! The comparison moves to a new snapshot every few seconds, so it may take longer than history is retained. Each
+//! correction is a transaction that reads the row and the entry again.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use futures::future::{BoxFuture, join_all};
+use kontiki_client::Transaction;
+use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version};
+use tokio::time::Instant;
+
+use super::layout::{RawIndex, RawTable, Span};
+use super::read::{Fetcher, PAGE_KEYS_MAX, Source};
+
+/// The maximum number of mismatches that a check returns.
+const MISMATCHES_MAX: usize = 1000;
+/// The maximum number of concurrent corrections.
+const REPAIRS_MAX: usize = 64;
+/// How long pages share a snapshot. A new one can cost a log entry in each partition of the table.
+const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// The way in which an index differs from the rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MismatchKind {
+    /// A row lacks an entry, so lookups do not find it.
+    Missing,
+    /// The row of an entry is absent or has another value. Lookups ignore the entry.
+    Stale,
+    /// Another row holds this row's value in a unique index.
+    Duplicate,
+    /// A row does not decode, or its index value is too long for a key.
+    Invalid,
+}
+
+/// A mismatch, with stored keys.
+pub(super) struct RawMismatch {
+    pub(super) kind: MismatchKind,
+    pub(super) row_key: Bytes,
+    /// This is empty for an invalid row.
+    entry_key: Bytes,
+}
+
+/// The progress of a comparison, which covers first the entries and then the rows.
+struct Comparison<'a> {
+    table: &'a RawTable,
+    index: &'a RawIndex,
+    entries: Span,
+    rows: Span,
+    snapshot: Option<(Version, Instant)>,
+}
+
+impl<'a> Comparison<'a> {
+    fn new(table: &'a RawTable, index: &'a RawIndex) -> Self {
+        Self { table, index, entries: Span::prefix(&index.entries), rows: Span::prefix(&table.rows), snapshot: None }
+    }
+
+    /// Returns the mismatches of the next page, or `None` after the last page.
+    async fn next(&mut self) -> Result<Option<Vec<RawMismatch>>, Error> {
+        if let Some((version, _)) = self.snapshot.filter(|(_, taken)| taken.elapsed() < SNAPSHOT_AGE_MAX) {
+            match self.next_at(version).await {
+                // The cluster retains less history than that.
+                Err(error) if error.kind() == ErrorKind::Version => {}
+                page => return page,
+            }
+        }
+        let version = self.table.snapshot_version(Bytes::from(&self.index.entries)).await?;
+        self.snapshot = Some((version, Instant::now()));
+        self.next_at(version).await
+    }
+
+    /// Compares the next page at `version`, and advances only if that succeeds.
+    async fn next_at(&mut self, version: Version) -> Result<Option<Vec<RawMismatch>>, Error> {
+        let in_entries = !self.entries.is_empty();
+        let span = if in_entries { &self.entries } else { &self.rows };
+        let options = span.options().level(ReadLevel::Snapshot(version)).limit(PAGE_KEYS_MAX as u64);
+        let Some(page) = self.table.client.scan_pages(options).try_next().await? else { return Ok(None) };
+        let source = Source::Snapshot(&self.table.client, version);
+        let found = if in_entries { self.of_entries(source, page.rows).await? } else { self.of_rows(source, page.rows).await? };
+        let span = if in_entries { &mut self.entries } else { &mut self.rows };
+        span.start = page.resume.unwrap_or_else(|| span.end.clone());
+        Ok(Some(found))
+    }
+
+    async fn of_entries(&self, mut source: Source<'_>, entries: Vec<Row>) -> Result<Vec<RawMismatch>, Error> {
+        let mut rows = Fetcher::new(entries.into_iter().map(|entry| (self.table.target(&entry), entry)).collect());
+        let mut found = Vec::new();
+        while let Some((entry, row)) = rows.next(&mut source).await? {
+            if !row.is_some_and(|row| self.table.confirms(self.index, &row, &entry.key)) {
+                found.push(RawMismatch { kind: MismatchKind::Stale, row_key: self.table.target(&entry), entry_key: entry.key });
+            }
+        }
+        Ok(found)
+    }
+
+    async fn of_rows(&self, mut source: Source<'_>, rows: Vec<Row>) -> Result<Vec<RawMismatch>, Error> {
+        let (mut found, mut expected, mut taken) = (Vec::new(), VecDeque::new(), VecDeque::new());
+        for row in rows {
+            let mismatch = |kind, entry_key| RawMismatch { kind, row_key: row.key.clone(), entry_key };
+            match self.table.storable_entries(self.index, &row.key, &row.value) {
+                Ok(keys) => expected.extend(keys.into_iter().map(|key| (key.clone(), mismatch(MismatchKind::Missing, key)))),
+                Err(_) => found.push(mismatch(MismatchKind::Invalid, Bytes::new())),
+            }
+        }
+        let mut entries = Fetcher::new(expected);
+        while let Some((mismatch, entry)) = entries.next(&mut source).await? {
+            match entry.map(|entry| self.table.target(&entry)) {
+                Some(target) if target == mismatch.row_key => {}
+                Some(target) => taken.push_back((target, mismatch)),
+                None => found.push(mismatch),
+            }
+        }
+        let mut owners = Fetcher::new(taken);
+        while let Some((mut mismatch, owner)) = owners.next(&mut source).await? {
+            if owner.is_some_and(|owner| self.table.confirms(self.index, &owner, &mismatch.entry_key)) {
+                mismatch.kind = MismatchKind::Duplicate;
+            }
+            found.push(mismatch);
+        }
+        Ok(found)
+    }
+}
+
+impl RawTable {
+    pub(super) fn check<'a>(&'a self, index: &'a RawIndex) -> BoxFuture<'a, Result<Vec<RawMismatch>, Error>> {
+        Box::pin(async move {
+            let (mut comparison, mut found) = (Comparison::new(self, index), Vec::new());
+            while found.len() < MISMATCHES_MAX
+                && let Some(page) = comparison.next().await?
+            {
+                // Copy the keys, because each would keep the buffer of its whole page alive.
+                found.extend(page.into_iter().map(|RawMismatch { kind, row_key, entry_key }| RawMismatch {
+                    kind,
+                    row_key: row_key.to_vec().into(),
+                    entry_key: entry_key.to_vec().into(),
+                }));
+            }
+            found.truncate(MISMATCHES_MAX);
+            Ok(found)
+        })
+    }
+
+    pub(super) fn rebuild<'a>(&'a self, index: &'a RawIndex) -> BoxFuture<'a, Result<u64, Error>> {
+        Box::pin(async move {
+            let (mut comparison, mut corrected, mut first_error) = (Comparison::new(self, index), 0, None);
+            while let Some(page) = comparison.next().await? {
+                for mismatches in page.chunks(REPAIRS_MAX) {
+                    let repairs: Vec<_> = mismatches.iter().map(|mismatch| self.repair(index, mismatch)).collect();
+                    for result in join_all(repairs).await {
+                        match result {
+                            Err(error)
+                                if matches!(
+                                    error.kind(),
+                                    ErrorKind::Invalid | ErrorKind::ConditionFailed | ErrorKind::Conflict
+                                ) =>
+                            {
+                                first_error.get_or_insert(error);
+                            }
+                            result => corrected += u64::from(result?),
+                        }
+                    }
+                }
+            }
+            first_error.map_or(Ok(corrected), Err)
+        })
+    }
+
+    /// Corrects a mismatch, and returns whether it still existed.
+    async fn repair(&self, index: &RawIndex, mismatch: &RawMismatch) -> Result<bool, Error> {
+        self.client.transact(async |tx| self.repair_in(tx, index, mismatch).await).await
+    }
+
+    async fn repair_in(&self, tx: &mut Transaction, index: &RawIndex, mismatch: &RawMismatch) -> Result<bool, Error> {
+        let RawMismatch { kind, row_key, entry_key } = mismatch;
+        if *kind == MismatchKind::Stale {
+            let is_stale = tx.get(entry_key.clone()).await?.is_some() && self.owner_in(tx, index, entry_key).await?.is_none();
+            if is_stale {
+                tx.delete(entry_key.clone());
+            }
+            return Ok(is_stale);
+        }
+        let Some(row) = tx.get(row_key.clone()).await? else { return Ok(false) };
+        if !self.storable_entries(index, row_key, &row.value)?.contains(entry_key) {
+            return Ok(false);
+        }
+        match self.owner_in(tx, index, entry_key).await? {
+            Some(owner) if owner.key == row_key => Ok(false),
+            Some(owner) => Err(self.duplicate(index, row_key, &owner.key)),
+            None => {
+                tx.put(entry_key.clone(), self.pointer(row_key));
+                Ok(true)
+            }
+        }
+    }
+}

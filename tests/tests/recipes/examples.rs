@@ -1,0 +1,37 @@
+//! Runs the examples of the crate `kontiki`. Each checks its own result.
+#![allow(clippy::disallowed_types, reason = "a test that starts programs")]
+
+use std::process::Command;
+
+fn run(name: &str, says: &str) {
+    let own = std::env::current_exe().expect("a running program has a path");
+    let path = own.ancestors().nth(2).expect("tests run from target/PROFILE/deps").join("examples").join(name);
+    let output =
+        Command::new(&path).output().unwrap_or_else(|error| panic!("{}: {error}; run `make build` first", path.display()));
+    assert!(output.status.success() && crate::text(&output.stdout).contains(says), "{output:?}");
+}
+
+#[test]
+fn accounts() {
+    run("accounts", "anna@example.com has 30");
+}
+
+#[test]
+fn failover() {
+    run("failover", "20 deposits");
+}
+
+#[test]
+fn outbox() {
+    run("outbox", "3 confirmations");
+}
+
+#[test]
+fn saga() {
+    run("saga", "order 2: Cancelled");
+}
+
+#[test]
+fn sessions() {
+    run("sessions", "the session has expired");
+}
