@@ -8,6 +8,7 @@
 //!   reshapes, reshape_faults                                      splits and merges, in their own clusters
 //!   watches, leases, watch_faults, lease_faults, watch_wire       watches and expiring keys, in their own clusters
 //!   lease_seams                                                   leases with splits, merges, restarts and deletions
+//!   counters                                                      atomic adds, and reading and keeping a TTL
 //!   namespaces, namespace_limits                                  lifecycle, quotas and fair shares, simulated
 //!   successors                                                    a name that is reassigned to another namespace
 //!   unrouted                                                      a client that lets the nodes do the routing
@@ -24,6 +25,7 @@
 mod case;
 mod changes;
 mod conditions;
+mod counters;
 mod keys;
 mod lease_faults;
 mod lease_seams;
