@@ -222,13 +222,13 @@ def test_watch_update_that_continues(cluster, client, p):
     for key in keys:
         batch.put(key, "x" * 300_000)
     start_watch(client, p)
-    # The connection breaks after the update's first message, which the client must neither deliver nor keep.
+    # The connection goes silent after the update's first message, which the client must neither deliver nor keep.
     cluster.proxy.stall_after(1_800_000)
     cluster.direct.write(batch)
     with ThreadPoolExecutor() as pool:
         update = pool.submit(read_events, client, 1)
         until(lambda: cluster.proxy.struck or update.done(), "the watch stalls")
-        cluster.proxy.heal()
+        cluster.proxy.heal(spare=cluster.proxy.struck)  # A reset could overtake the first message.
         assert sorted((key, len(value)) for key, value in update.result()) == [(key, 300_000) for key in keys]
 
 
