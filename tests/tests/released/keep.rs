@@ -77,6 +77,10 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     if has_ends {
         left::ends(&client, left::HALVES[0]).await;
     }
+    let mut counted = Vec::new();
+    if level >= Level::COUNTERS {
+        counted.push(left::counters(&client, left::HALVES[0]).await);
+    }
     let has_revoked = level >= Level::HARDENING && backups.is_some();
     if has_revoked {
         revoke(cluster.node(1), level).await;
@@ -89,6 +93,9 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     if has_ends {
         left::ends(&client, left::HALVES[1]).await;
     }
+    if level >= Level::COUNTERS {
+        counted.push(left::counters(&client, left::HALVES[1]).await);
+    }
     if has_pinned {
         pinned::end(&client).await;
     }
@@ -98,6 +105,7 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
         has_pinned,
         has_revoked,
         has_successor,
+        counted,
         ..left::end(&client, cluster.addrs(), now_ms()).await
     };
     left.requests.extend(adopted);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions, WriteBatch};
 use kontiki_types::access::{Fingerprint, Right};
+use kontiki_types::counter::{AddRefusal, Increment};
 use kontiki_types::lease::Lifetime;
 use kontiki_types::namespace::{NamespaceChange, QuotaChange};
 use kontiki_types::partitioning::{SettingsChange, SplitLimit};
@@ -56,6 +57,9 @@ pub(crate) struct Left {
     /// Whether [`successor`] was a part of the first half.
     #[serde(default)]
     pub(crate) has_successor: bool,
+    /// The session of [`counters`] in each half.
+    #[serde(default)]
+    pub(crate) counted: Vec<SessionId>,
 }
 
 /// A request that has received a response, and is repeated later.
@@ -149,6 +153,7 @@ pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Le
         has_pinned: false,
         has_revoked: false,
         has_successor: false,
+        counted: Vec::new(),
     }
 }
 
@@ -246,6 +251,25 @@ pub(crate) async fn takes_the_freed_name(client: &Client) {
     assert_eq!(successors(client).await, ["kept", "gone"]);
 }
 
+/// From level 12 on, in each half, after [`ends`]: updates two of its keys, which keep their TTL and lease. The returned
+/// session remembers the results of adds, and a refusal.
+pub(crate) async fn counters(client: &Client, half: &str) -> SessionId {
+    let session = client.open_session("b").await.expect("a session").value;
+    count(client, half, session).await;
+    session
+}
+
+/// Sends or repeats the requests of [`counters`]. After the second one, the first would no longer be refused.
+async fn count(client: &Client, half: &str, session: SessionId) {
+    let (timed, request) = (format!("b/timed/{half}"), |sequence| Some(RequestId { session, sequence, acknowledged_below: 0 }));
+    let error = client.write_with(WriteBatch::new().add(timed.clone(), 1), request(1)).await.expect_err("it held text");
+    assert_eq!(error.refused_add().map(|add| add.reason), Some(AddRefusal::NotANumber), "{error}");
+    let puts = WriteBatch::new().put_keeping_ttl(timed.clone(), "5").put_keeping_ttl(format!("c/leased/{half}"), "leased");
+    let batch = puts.add(timed, -7).add(format!("c/counter/{half}"), Increment::by(3).at_least(0).at_most(3));
+    let results = client.write_with(batch, request(2)).await.expect("written").value.results;
+    assert_eq!([results[2].number(), results[3].number()], [Some(-2), Some(3)]);
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -263,6 +287,9 @@ impl Left {
         assert_eq!(rows(client).await, self.rows);
         for request in &self.requests {
             assert_eq!(request.send(client).await, request.version, "{request:?}");
+        }
+        for (half, session) in HALVES.into_iter().zip(&self.counted) {
+            count(client, half, *session).await;
         }
         assert_eq!(rows(client).await, self.rows, "a request was applied again");
         if self.is_reshaped {
