@@ -43,29 +43,33 @@ help: ## Print this list
 setup: ## Look for what the build needs beside Rust; install it with apt where it is missing
 	@scripts/setup
 
-check: setup ## Format, clippy, docs, layering, the released API: everything that needs no run. Changes no file
+check: setup ## Format, clippy, ruff, mypy, docs, layering, the released API: everything that needs no run. Changes no file
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy $(LOCKED) --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(LOCKED) --workspace --no-deps --document-private-items
 	$(CARGO) test $(LOCKED) --workspace --test layering
+	scripts/python check
 
 fix: setup ## Format, and apply what clippy can repair by itself
 	$(CARGO) fmt --all
 	$(CARGO) clippy $(LOCKED) --workspace --all-targets --fix --allow-dirty --allow-staged
+	scripts/python fix
 
 api: setup ## Record new public items in tests/released/api.txt; from then on `make check` holds them
 	KONTIKI_WRITE=1 $(CARGO) test $(LOCKED) --workspace --test layering the_released_api
 
 proto: setup ## Generate the gRPC code from proto/ again
 	KONTIKI_WRITE=1 $(CARGO) test $(LOCKED) --workspace --test generated
+	scripts/python proto
 
 build: setup ## Build everything (the dev profile: the one that tests, demo and cluster use)
 	$(CARGO) build $(LOCKED) --workspace --all-targets
 
-test: setup ## Every test: units, golden scripts, crash tests, the API suite, three real processes (SEED=7 gives property tests other cases)
+test: setup ## Every test: units, golden scripts, crash tests, the API suite, three real processes, Python (SEED=7 gives property tests other cases)
 	$(CARGO) build $(LOCKED) --workspace --all-targets # the end-to-end tests run the real program, which cargo test does not build
 	$(CALM_DISK)
 	PROPTEST_RNG_SEED=$(SEED) $(CARGO) test $(LOCKED) --workspace
+	scripts/python test
 
 upgrade: setup ## From each released program to this one, node by node, under load, and back (builds each once; RELEASES=COMMIT for one)
 	$(CARGO) build $(LOCKED) --workspace --all-targets
