@@ -6,7 +6,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup check fix api proto build test upgrade sim sweep meta planted chaos chaos-all demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-size bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
+.PHONY: help setup check fix api proto build test test-quick upgrade sim sweep meta planted chaos chaos-all demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-size bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
 
 # ccache stands in for the C++ compiler by coming first in PATH; where it is not installed the folder is not there and nothing
 # changes. CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
@@ -65,18 +65,22 @@ proto: setup ## Generate the gRPC code from proto/ again
 build: setup ## Build everything (the dev profile: the one that tests, demo and cluster use)
 	$(CARGO) build $(LOCKED) --workspace --all-targets
 
-test: setup ## Every test: units, golden scripts, crash tests, the API suite, three real processes, Python (SEED=7 gives property tests other cases)
+test: setup ## Every test: units, golden scripts, crash tests, the API suite, three real processes, Python (ARGS=backup:: for some; SEED=7 gives property tests other cases)
 	$(CARGO) build $(LOCKED) --workspace --all-targets # the end-to-end tests run the real program, which cargo test does not build
 	$(CALM_DISK)
-	PROPTEST_RNG_SEED=$(SEED) $(CARGO) test $(LOCKED) --workspace
-	scripts/python test
+	PROPTEST_RNG_SEED=$(SEED) scripts/run_tests.py $(ARGS)
+
+test-quick: setup ## The tests that take a minute together: units, golden scripts, the API suite in simulation, the documents' links
+	$(CARGO) build $(LOCKED) --workspace --all-targets # as for the tests
+	$(CALM_DISK)
+	PROPTEST_RNG_SEED=$(SEED) scripts/run_tests.py --quick $(ARGS)
 
 upgrade: setup ## From each released program to this one, node by node, under load, and back (builds each once; RELEASES=COMMIT for one)
 	$(CARGO) build $(LOCKED) --workspace --all-targets
 	for commit in $(RELEASES); do \
 	    released=$$(scripts/released "$$commit"); \
 	    $(CALM_DISK); \
-	    KONTIKI_RELEASED=$$released $(CARGO) test $(LOCKED) --workspace --test released -- --ignored --nocapture upgrade; \
+	    KONTIKI_RELEASED=$$released $(CARGO) test $(LOCKED) --workspace --test integration -- --ignored --nocapture released::upgrade released::closing; \
 	done
 
 sim: setup ## One simulated cluster from a seed, its story and its verdict: make sim SEED=7 (ARGS="--log kontiki=debug" and more: sim run --help)
@@ -112,51 +116,51 @@ demo: setup ## Three nodes, a real import, a killed leader, and proof that nothi
 cluster: setup ## Start three nodes on loopback (scripts/local-cluster says how to stop them)
 	scripts/local-cluster up
 
-bench: setup ## Kontiki beside etcd, in turns, held against the targets: tables, JSON and a page (release profile; 20 minutes, or 4 with ARGS="--rounds 1"; without ARGS also bench-watch; more: bench compare --help)
-	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
-	"$${CARGO_TARGET_DIR:-target}/release/bench" compare $(ARGS)
-	$(if $(ARGS),,"$${CARGO_TARGET_DIR:-target}/release/bench" watch)
+bench: setup ## Kontiki beside etcd, in turns, held against the targets: tables, JSON and a page (dist profile; 20 minutes, or 4 with ARGS="--rounds 1"; without ARGS also bench-watch; more: bench compare --help)
+	$(CARGO) build $(LOCKED) --profile dist -p kontiki-cli -p kontiki-bench --bins
+	"$${CARGO_TARGET_DIR:-target}/dist/bench" compare $(ARGS)
+	$(if $(ARGS),,"$${CARGO_TARGET_DIR:-target}/dist/bench" watch)
 
-bench-quick: setup ## Puts and gets per second, latency and CPU per operation, in a few minutes (release profile)
-	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
-	"$${CARGO_TARGET_DIR:-target}/release/bench" quick
+bench-quick: setup ## Puts and gets per second, latency and CPU per operation, in a few minutes (dist profile)
+	$(CARGO) build $(LOCKED) --profile dist -p kontiki-cli -p kontiki-bench --bins
+	"$${CARGO_TARGET_DIR:-target}/dist/bench" quick
 
-bench-nodes: setup ## What it costs that nodes come and go: catch-up, join, decommission, hand-overs, restarts, overwritten keys (release profile; a quarter of an hour, 30 GB)
-	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
-	"$${CARGO_TARGET_DIR:-target}/release/bench" nodes $(ARGS)
+bench-nodes: setup ## What it costs that nodes come and go: catch-up, join, decommission, hand-overs, restarts, overwritten keys (dist profile; a quarter of an hour, 30 GB)
+	$(CARGO) build $(LOCKED) --profile dist -p kontiki-cli -p kontiki-bench --bins
+	"$${CARGO_TARGET_DIR:-target}/dist/bench" nodes $(ARGS)
 
-bench-tls: setup ## What TLS and rights cost, as ratios to an open cluster (release profile; two minutes)
-	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
-	"$${CARGO_TARGET_DIR:-target}/release/bench" tls $(ARGS)
+bench-tls: setup ## What TLS and rights cost, as ratios to an open cluster (dist profile; two minutes)
+	$(CARGO) build $(LOCKED) --profile dist -p kontiki-cli -p kontiki-bench --bins
+	"$${CARGO_TARGET_DIR:-target}/dist/bench" tls $(ARGS)
 
-bench-txn: setup ## Transactions: latency beside a put's, transfers beside etcd's (release profile; two minutes)
-	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
-	"$${CARGO_TARGET_DIR:-target}/release/bench" txn $(ARGS)
+bench-txn: setup ## Transactions: latency beside a put's, transfers beside etcd's (dist profile; two minutes)
+	$(CARGO) build $(LOCKED) --profile dist -p kontiki-cli -p kontiki-bench --bins
+	"$${CARGO_TARGET_DIR:-target}/dist/bench" txn $(ARGS)
 
-bench-watch: setup ## Watchers, leases and locks beside etcd, held against the targets (release profile; time, disk and more: bench watch --help)
-	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
-	"$${CARGO_TARGET_DIR:-target}/release/bench" watch $(ARGS)
+bench-watch: setup ## Watchers, leases and locks beside etcd, held against the targets (dist profile; time, disk and more: bench watch --help)
+	$(CARGO) build $(LOCKED) --profile dist -p kontiki-cli -p kontiki-bench --bins
+	"$${CARGO_TARGET_DIR:-target}/dist/bench" watch $(ARGS)
 
-bench-size: setup ## Millions of keys beside etcd, 10 GB under a memory budget, catch-up of a large partition (release profile; time, disk and more: bench size --help)
-	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
-	"$${CARGO_TARGET_DIR:-target}/release/bench" size $(ARGS)
+bench-size: setup ## Millions of keys beside etcd, 10 GB under a memory budget, catch-up of a large partition (dist profile; time, disk and more: bench size --help)
+	$(CARGO) build $(LOCKED) --profile dist -p kontiki-cli -p kontiki-bench --bins
+	"$${CARGO_TARGET_DIR:-target}/dist/bench" size $(ARGS)
 
-bench-splits: setup ## Splits: standstill of the keys, an import of 10 GB without cuts, a Zipfian load (release profile; time, disk and more: bench splits --help)
-	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
-	"$${CARGO_TARGET_DIR:-target}/release/bench" splits $(ARGS)
+bench-splits: setup ## Splits: standstill of the keys, an import of 10 GB without cuts, a Zipfian load (dist profile; time, disk and more: bench splits --help)
+	$(CARGO) build $(LOCKED) --profile dist -p kontiki-cli -p kontiki-bench --bins
+	"$${CARGO_TARGET_DIR:-target}/dist/bench" splits $(ARGS)
 
-bench-neighbour: setup ## A quiet namespace beside a noisy one (release profile; time, disk and more: bench neighbour --help)
-	$(CARGO) build $(LOCKED) --release -p kontiki-cli -p kontiki-bench --bins
-	"$${CARGO_TARGET_DIR:-target}/release/bench" neighbour $(ARGS)
+bench-neighbour: setup ## A quiet namespace beside a noisy one (dist profile; time, disk and more: bench neighbour --help)
+	$(CARGO) build $(LOCKED) --profile dist -p kontiki-cli -p kontiki-bench --bins
+	"$${CARGO_TARGET_DIR:-target}/dist/bench" neighbour $(ARGS)
 
-bench-micro: setup ## One operation of each hot path, timed with criterion (release profile; ARGS="storage/get" for some)
-	$(CARGO) build $(LOCKED) --release -p kontiki-micro
-	"$${CARGO_TARGET_DIR:-target}/release/micro" time $(ARGS)
+bench-micro: setup ## One operation of each hot path, timed with criterion (dist profile; ARGS="storage/get" for some)
+	$(CARGO) build $(LOCKED) --profile dist -p kontiki-micro
+	"$${CARGO_TARGET_DIR:-target}/dist/micro" time $(ARGS)
 
 bench-guard: setup ## The same paths, counted: fails if one costs over 15 % more instructions or allocations than recorded (needs valgrind; ARGS=--record)
 	@command -v valgrind >/dev/null || { echo "valgrind is not installed, and it counts the instructions: run 'apt install valgrind' as root, then 'make bench-guard' again."; exit 1; }
-	$(CARGO) build $(LOCKED) --release -p kontiki-micro
-	"$${CARGO_TARGET_DIR:-target}/release/micro" guard $(ARGS)
+	$(CARGO) build $(LOCKED) --profile dist -p kontiki-micro
+	"$${CARGO_TARGET_DIR:-target}/dist/micro" guard $(ARGS)
 
 doc: setup ## Build the API documentation and say where it is
 	$(CARGO) doc $(LOCKED) --workspace --no-deps
@@ -166,7 +170,7 @@ deny: ## Licences, sources and banned packages (needs cargo-deny; the layering t
 	@if command -v cargo-deny >/dev/null; then $(CARGO) deny --offline check bans licenses sources; \
 	else echo "cargo-deny is not installed: run 'cargo install --locked cargo-deny', then 'make deny' again."; exit 1; fi
 
-package: setup ## The crates and a Debian package, into target/package (release profile; ARGS="crates" for these alone; needs debhelper)
+package: setup ## The crates and a Debian package, into target/package (dist profile; ARGS="crates" for these alone; needs debhelper)
 	scripts/package $(ARGS)
 
 install-test: setup ## Install in each way that users do, and use it: cargo install, cargo add, and what `make package` has made (ARGS="program library crates debian")

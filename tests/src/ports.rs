@@ -2,31 +2,44 @@
 //!
 //! They are chosen below the kernel's ephemeral port range (32768 and up on Linux). Otherwise a restarted node would
 //! occasionally find its port taken by one of the clients' many outgoing connections.
+//!
+//! A port looks free while its node is down, so tests in other processes could take it too. A process therefore reserves a
+//! block of TCP ports by binding the UDP port with the block's first number.
 
-use std::net::TcpListener;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::net::{TcpListener, UdpSocket};
+use std::ops::Range;
+use std::sync::Mutex;
 
 const FIRST: u16 = 10_000;
-const COUNT: u16 = 20_000;
+const BLOCKS: u16 = 400;
+const BLOCK_PORTS: u16 = 50;
 
-static HANDED_OUT: AtomicU16 = AtomicU16::new(0);
+/// The reservations of this process, and the ports of the last one that it has not used yet.
+static RESERVED: Mutex<(Vec<UdpSocket>, Range<u16>)> = Mutex::new((Vec::new(), 0..0));
 
-/// Returns a free port of 127.0.0.1 that this process has not returned before.
+/// Reserves a block of ports until the socket is closed.
+fn reserve() -> (UdpSocket, Range<u16>) {
+    let begin = (std::process::id() % u32::from(BLOCKS)) as u16;
+    let mut starts = (0..BLOCKS).map(|step| FIRST + (begin + step) % BLOCKS * BLOCK_PORTS);
+    let found = starts.find_map(|start| Some((UdpSocket::bind(("127.0.0.1", start)).ok()?, start..start + BLOCK_PORTS)));
+    found.unwrap_or_else(|| panic!("none of the ports {FIRST} to {} on 127.0.0.1 is free", FIRST + BLOCKS * BLOCK_PORTS - 1))
+}
+
+/// Returns a free port of 127.0.0.1 that no running test has been given before.
 ///
 /// # Panics
 ///
 /// If no port is free.
 pub fn free_port() -> u16 {
-    // Concurrent test programs start at different offsets.
-    let begin = (std::process::id() % 400) as u16 * 50;
-    for _ in 0..COUNT {
-        let offset = HANDED_OUT.fetch_add(1, Ordering::Relaxed);
-        let port = FIRST + begin.wrapping_add(offset) % COUNT;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+    let (held, unused) = &mut *RESERVED.lock().expect("an earlier test has found no free port");
+    loop {
+        if let Some(port) = unused.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()) {
             return port;
         }
+        let (socket, block) = reserve();
+        held.push(socket);
+        *unused = block;
     }
-    panic!("none of the ports {FIRST} to {} on 127.0.0.1 is free", FIRST + COUNT - 1);
 }
 
 /// `127.0.0.1:port` for a free port.
@@ -40,11 +53,16 @@ mod tests {
 
     #[test]
     fn a_port_in_use_is_not_handed_out_and_none_twice() {
-        let ports: Vec<u16> = (0..20).map(|_| free_port()).collect();
-        let distinct: std::collections::BTreeSet<u16> = ports.iter().copied().collect();
-        assert_eq!(distinct.len(), ports.len());
-        let _taken = TcpListener::bind(("127.0.0.1", ports[0])).expect("it was free");
-        HANDED_OUT.fetch_sub(1, Ordering::Relaxed);
-        assert!(TcpListener::bind(("127.0.0.1", ports[0])).is_err(), "a taken port cannot be bound, so it is not handed out");
+        let first = free_port();
+        let _taken = TcpListener::bind(("127.0.0.1", first + 1));
+        let ports: std::collections::BTreeSet<u16> = (0..2 * BLOCK_PORTS).map(|_| free_port()).collect();
+        assert_eq!(ports.len(), usize::from(2 * BLOCK_PORTS));
+        assert!(!ports.contains(&first) && !ports.contains(&(first + 1)), "{first} and its neighbour are among {ports:?}");
+    }
+
+    #[test]
+    fn a_reserved_block_is_given_to_nobody_else() {
+        let ((_held, one), (_, other)) = (reserve(), reserve());
+        assert!(one.end <= other.start || other.end <= one.start, "{one:?} overlaps {other:?}");
     }
 }

@@ -7,8 +7,6 @@ use kontiki::testing::{Cluster, Outcome};
 use kontiki::{Client, ClusterId, ErrorKind, Level, NodeId, WatchOptions};
 use tokio::time::sleep;
 
-kontiki::testing::deterministic!();
-
 /// Longer than a new member waits for others that are silent.
 const PATIENCE: Duration = Duration::from_secs(25);
 

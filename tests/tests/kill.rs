@@ -1,6 +1,6 @@
 //! Kills three real processes with SIGKILL, each in turn and then all at once, while clients write. Acknowledged writes
 //! survive, no retry is applied twice, and the cluster serves again. The stalls are printed
-//! (`cargo test --test kill -- --nocapture`).
+//! (`make test ARGS="--show kill::"`).
 #![allow(clippy::disallowed_methods, reason = "a test: it keeps what the clients saw in a file if a check fails")]
 
 use std::time::Duration;

@@ -11,8 +11,6 @@ use kontiki::testing::{Builder, Cluster, DiskFault, Failure, Hang, Machine, Outc
 use kontiki::{ErrorKind, Node, NodeId, ReadLevel, ScanOptions, Version, WriteBatch};
 use tokio::time::sleep;
 
-kontiki::testing::deterministic!();
-
 /// Reads a value that must exist.
 async fn value(client: &kontiki::Client, key: &str) -> Outcome<String> {
     let row = client.get(key.to_owned()).await?.ok_or_else(|| format!("{key} is not there"))?;
@@ -517,7 +515,7 @@ fn traced() {
 fn the_same_seed_gives_the_same_run_in_two_processes() {
     let trace = |seed: &str| {
         let mut command = Command::new(std::env::current_exe().expect("this program is somewhere"));
-        command.args(["--ignored", "--exact", "traced", "--nocapture"]).env("KONTIKI_TESTING_SEED", seed);
+        command.args(["--ignored", "--exact", "testing::traced", "--nocapture"]).env("KONTIKI_TESTING_SEED", seed);
         let output = command.output().expect("it starts");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let text = String::from_utf8_lossy(&output.stdout).into_owned();

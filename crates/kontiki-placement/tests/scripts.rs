@@ -26,7 +26,6 @@
 
 #[path = "world/figures.rs"]
 mod figures;
-mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -37,7 +36,8 @@ use goldenscript::{Command, Context, Runner};
 use kontiki_placement::{Classifier, Step, View, can_decommission, can_remove, plan};
 use kontiki_types::{Descriptor, KeyRange, NodeId, NodeInfo, NodeState, PartitionId, Role};
 
-use crate::figures::Reports;
+use self::figures::Reports;
+use crate::world;
 
 /// The number of rounds after which the smoothed values have caught up with the measurements.
 const LOOKS: u32 = 11;

@@ -2,16 +2,15 @@
 //! partition must have the desired number of replicas, on eligible nodes and in different zones where possible, and leaders
 //! must be spread as evenly as the replicas allow.
 
-#[path = "settles/reshapes.rs"]
 mod reshapes;
-mod world;
 
 use std::collections::BTreeMap;
 
 use kontiki_placement::{View, plan};
 use kontiki_types::{Descriptor, KeyRange, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap, Role};
 use proptest::prelude::*;
-use world::{SimulatedGroup, carry_out, conflicts, nodes};
+
+use crate::world::{SimulatedGroup, carry_out, conflicts, nodes};
 
 /// More steps than any generated cluster needs. Because every step lowers the cost, the actual number is far smaller.
 const STEPS_MAX: usize = 400;

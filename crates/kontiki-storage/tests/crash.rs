@@ -2,18 +2,18 @@
 //! remaining entries gives the same replies and the same final state. So data, sessions and the applied position can never
 //! disagree.
 
-mod common;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
-use common::model::{Model, Plan, any_plans, descriptor};
 use kontiki_storage::engine::{Batch, Engine, MemoryEngine, RocksEngine, RocksOptions};
 use kontiki_storage::machine::{Entry, Machine};
 use kontiki_storage::sessions::Sessions;
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::{Command, Read, ReplicaId, Reply, Row, Version, encoding};
 use proptest::prelude::*;
+
+use crate::common;
+use crate::common::model::{Model, Plan, any_plans, descriptor};
 
 /// A log, with the expected reply and state after each entry.
 struct History {

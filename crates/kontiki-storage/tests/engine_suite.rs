@@ -1,18 +1,17 @@
 //! One test suite for both engines, which must behave identically. It covers random walks compared with an ordered map,
 //! views, and disk faults. Power failures are tested in `crash`, and the simple cases are scripts (`scripts/engine`).
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
-use common::{BOTH, Place};
 use kontiki_storage::engine::{Batch, Engine, RocksEngine};
 use kontiki_storage::schema;
 use kontiki_types::{Fault, NamespaceId, PartitionId, Version, key};
 use proptest::prelude::*;
+
+use crate::common::{self, BOTH, Place};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 

@@ -1,16 +1,15 @@
 //! Tests horizons, compaction and views together, on both engines. The space of overwritten versions is reclaimed, and no
 //! permitted read misses a record.
 
-mod common;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
-use common::model::descriptor;
-use common::{BOTH, Place};
 use kontiki_storage::engine::Engine;
 use kontiki_storage::machine::{Entry, Machine};
 use kontiki_types::{Command, Epoch, NamespaceId, Op, ReplicaId, Version, Write, encoding, key};
+
+use crate::common::model::descriptor;
+use crate::common::{self, BOTH, Place};
 
 fn user(number: u64) -> Bytes {
     key::internal(NamespaceId::DEFAULT, format!("c{number:04}").as_bytes())

@@ -2,8 +2,6 @@
 //! result of a prefix of the writes, and that prefix must include everything that was synced. So a recovered vote implies
 //! the appends before it, no record is invented, and no write is recovered partially.
 
-#[path = "log/model.rs"]
-mod model;
 #[path = "log/restarts.rs"]
 mod restarts;
 
@@ -11,7 +9,8 @@ use bytes::Bytes;
 use kontiki_storage::disk::{Disk, FileDisk, SimulatedDisk};
 use kontiki_storage::log::{Log, LogOptions, Record, Recovered};
 use kontiki_types::{Fault, PartitionId};
-use model::{Model, Random, open};
+
+use crate::log_reference::{Model, Random, open};
 
 /// A workload that runs until it completes or the disk fails.
 struct Run {

@@ -1,13 +1,11 @@
 //! Checks random records against a model, with restarts and crashes, using proptest's shrinking. Also tests segment files
 //! that contain random bytes.
 
-#[path = "log/model.rs"]
-mod model;
-
 use kontiki_storage::disk::{Disk, SimulatedDisk};
 use kontiki_storage::log::LogOptions;
-use model::{Model, Random, open};
 use proptest::prelude::*;
+
+use crate::log_reference::{Model, Random, open};
 
 #[derive(Clone, Debug)]
 enum Step {

@@ -1,15 +1,14 @@
 //! Checks the state machine against a simple model, on both engines. Both must give the same replies to the same commands,
 //! however these are grouped into applies, and the same rows at every version, page by page in both directions.
 
-mod common;
-
 use bytes::Bytes;
-use common::model::{Model, Plan, any_plans, descriptor};
-use common::{BOTH, Place};
 use kontiki_storage::machine::{Entry, Machine, MachineReader};
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::{CallError, Command, KeyRange, NamespaceId, Read, Reject, Reply, Row, Version, encoding, key};
 use proptest::prelude::*;
+
+use crate::common::model::{Model, Plan, any_plans, descriptor};
+use crate::common::{BOTH, Place};
 
 /// Applies commands that start at `index` as one call.
 fn apply(machine: &mut Machine, index: u64, commands: &[Option<Command<Bytes>>]) -> Vec<Reply> {

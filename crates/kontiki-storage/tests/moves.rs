@@ -1,13 +1,9 @@
 //! Tests moving and removing replicas, on both engines. A replica that is exported from one engine and installed in another
 //! is identical, whatever happens during the transfer. A destroyed replica is gone permanently.
 
-mod common;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
-use common::model::{Model, Plan, any_plans, descriptor};
-use common::{BOTH, On, Place};
 use kontiki_storage::engine::{Batch, Engine};
 use kontiki_storage::machine::{Chunk, Entry, Export, Header, Import, Machine, Rows};
 use kontiki_storage::schema::Key;
@@ -17,6 +13,9 @@ use kontiki_types::{
     Write, encoding, key,
 };
 use proptest::prelude::*;
+
+use crate::common::model::{Model, Plan, any_plans, descriptor};
+use crate::common::{self, BOTH, On, Place};
 
 fn user(key: &str) -> Bytes {
     key::internal(NamespaceId::DEFAULT, key.as_bytes())

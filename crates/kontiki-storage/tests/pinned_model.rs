@@ -1,12 +1,9 @@
 //! Checks a pinned partition against a list of its events, across restarts and snapshots.
 #![allow(clippy::unwrap_used, reason = "a test: proptest reports the panic with its case")]
 
-mod common;
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use common::node::Node;
 use kontiki_types::pinned::{
     Answer, Body, Change, Delete, Event, History, Import, Op, Pair, PinnedStep, Put, Query, Range, Refusal, Revision,
 };
@@ -16,6 +13,8 @@ use kontiki_types::{
     Version, encoding, key,
 };
 use proptest::prelude::*;
+
+use crate::common::node::Node;
 
 const PARTITION: PartitionId = PartitionId(2);
 const LEASE: i64 = 7;

@@ -2,15 +2,9 @@
 //! at every version exactly like a single partition that never is. `ends` runs similar random walks with expiring keys and
 //! watchers, and `adoption` with sessions that write to many partitions.
 
-mod adoption;
-mod common;
-mod ends;
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use common::model::descriptor;
-use common::node::Node;
 use kontiki_storage::machine::Machine;
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::reshape::Reshape;
@@ -19,6 +13,9 @@ use kontiki_types::{
     Command, Condition, Epoch, NamespaceId, Op, PartitionId, Read, Reply, RequestId, Row, SessionId, Version, Write, key,
 };
 use proptest::prelude::*;
+
+use crate::common::model::descriptor;
+use crate::common::node::Node;
 
 const SESSIONS: usize = 3;
 /// Some keys differ only by a trailing zero byte, or are prefixes of others.

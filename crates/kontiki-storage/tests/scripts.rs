@@ -3,13 +3,11 @@
 //!
 //! To update a script's expected output, run it with `UPDATE_GOLDENFILES=1` and review the difference.
 
-mod common;
-
 use std::path::Path;
 
-use common::engine_runner::EngineRunner;
-use common::machine_runner::MachineRunner;
-use common::{BOTH, On};
+use crate::common::engine_runner::EngineRunner;
+use crate::common::machine_runner::MachineRunner;
+use crate::common::{BOTH, On};
 
 /// Runs every script of a folder on both engines.
 #[allow(clippy::disallowed_methods, reason = "a test lists its own scripts")]

@@ -7,12 +7,9 @@
 //! After each event, every read that is not blocked must agree with it. `PROPTEST_CASES=100000` runs more walks.
 #![allow(clippy::unwrap_used, reason = "a test: proptest reports the panic with its walk")]
 
-mod common;
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use common::node::Node;
 use kontiki_storage::sessions::fingerprint_txn;
 use kontiki_types::command::Route;
 use kontiki_types::limits::SESSION_AGE_MS_MAX;
@@ -24,6 +21,8 @@ use kontiki_types::{
     Reply, RequestId, SessionId, Version, Write, WriteReply, encoding, key,
 };
 use proptest::prelude::*;
+
+use crate::common::node::Node;
 
 /// The initial number of partitions.
 const PARTITIONS: usize = 3;

@@ -18,8 +18,6 @@ use kontiki_storage::system;
 use kontiki_testing::interpose;
 use kontiki_types::{Level, PartitionId};
 
-kontiki_testing::deterministic!();
-
 const SEED: u64 = 1;
 
 fn until(cluster: &mut Cluster, what: &str, is_so: impl Fn(&Cluster) -> bool) {

@@ -1,6 +1,7 @@
 //! The context of one test case: a client and its own part of the key space.
 
 use kontiki_client::{Client, ScanOptions};
+use kontiki_tests::processes::DEADLINE;
 use kontiki_types::{Bytes, Error, ErrorKind, PartitionId, Row, key};
 
 use std::time::Duration;
@@ -47,6 +48,15 @@ impl Case {
     pub async fn get(&self, name: &str) -> Option<String> {
         let row = self.client.get(self.key(name)).await.expect("get");
         row.map(|row| String::from_utf8(row.value.to_vec()).expect("text"))
+    }
+
+    /// Writes to each of the three partitions, and leaves no key. Each then has a leader and a recent clock, so a version
+    /// that the case reads is not overtaken by the first garbage collection.
+    pub async fn warm_up(&self) {
+        self.client.refresh_map().await.expect("the map");
+        for name in ["a/warm", "k/warm", "q/warm"] {
+            self.client.with_timeout(DEADLINE).delete(self.key(name)).await.expect("delete");
+        }
     }
 
     /// All rows of a scan.

@@ -7,7 +7,10 @@ use futures::TryStreamExt as _;
 use kontiki_client::{ChangesOptions, ChangesPage};
 use kontiki_types::{Bytes, ErrorKind, ReadLevel, Version};
 
-use crate::case::{Case, refused, until_refused};
+use super::case::{Case, refused, until_refused};
+use super::setups::with_every_client;
+
+with_every_client!(since_a_version, on_top_of_a_snapshot);
 
 async fn pages(case: &Case, options: ChangesOptions) -> Vec<ChangesPage> {
     let own = options.range(case.key(""), case.key("zzzz"));
@@ -22,7 +25,7 @@ async fn told(case: &Case, options: ChangesOptions) -> Vec<(String, Option<Bytes
 }
 
 /// Each key's newest write is returned once, in pages of any size, and only if it is newer than the version.
-pub async fn since_a_version(case: &Case) {
+async fn since_a_version(case: &Case) {
     let value = |text: &'static str| Some(Bytes::from_static(text.as_bytes()));
     for name in ["a/chg/1", "k/chg/1", "k/chg/2", "q/chg/1"] {
         case.put(name, "old").await;
@@ -50,7 +53,7 @@ pub async fn since_a_version(case: &Case) {
 }
 
 /// A snapshot plus the changes since then equals the current state.
-pub async fn on_top_of_a_snapshot(case: &Case) {
+async fn on_top_of_a_snapshot(case: &Case) {
     for at in 0..60 {
         let part = ["a", "k", "q"][at % 3];
         case.put(&format!("{part}/top/{at:02}"), format!("first {at}")).await;

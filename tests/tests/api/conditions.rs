@@ -4,10 +4,13 @@ use futures::future::join_all;
 use kontiki_client::WriteBatch;
 use kontiki_types::{ErrorKind, OpResult, Reject, Version};
 
-use crate::case::{Case, refused};
+use super::case::{Case, refused};
+use super::setups::with_every_client;
+
+with_every_client!(each_kind, all_or_nothing, compare_and_set);
 
 /// Tests every kind of condition, both holding and failing.
-pub async fn each_kind(case: &Case) {
+async fn each_kind(case: &Case) {
     let (there, absent) = (case.key("a/there"), case.key("a/absent"));
     let version = case.put("a/there", "v").await;
     let write = |batch: WriteBatch| case.client.write(batch.put(case.key("a/target"), "t"));
@@ -41,7 +44,7 @@ pub async fn each_kind(case: &Case) {
 }
 
 /// A write is atomic. Conditions see the state before the first operation, and each operation sees the earlier ones.
-pub async fn all_or_nothing(case: &Case) {
+async fn all_or_nothing(case: &Case) {
     case.put("bx/x", "old").await;
     let (x, y, z) = (case.key("bx/x"), case.key("bx/y"), case.key("bx/z"));
     let failing = WriteBatch::new().if_exists(x.clone()).if_absent(x.clone()).put(x.clone(), "new").put(y.clone(), "new");
@@ -81,7 +84,7 @@ pub async fn all_or_nothing(case: &Case) {
 }
 
 /// Concurrent compare-and-swap increments of one key lose no update.
-pub async fn compare_and_set(case: &Case) {
+async fn compare_and_set(case: &Case) {
     let add = async |_: usize| {
         let key = case.key("d/counter");
         loop {

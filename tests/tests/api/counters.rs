@@ -16,9 +16,9 @@ use prost::Message as _;
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
-use crate::case::refused;
-use crate::other_languages::start;
-use crate::unrouted::connect;
+use super::case::refused;
+use super::other_languages::start;
+use super::unrouted::connect;
 
 const SECOND: Duration = Duration::from_secs(1);
 

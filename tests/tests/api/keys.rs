@@ -3,10 +3,13 @@
 use kontiki_client::ScanOptions;
 use kontiki_types::{Bytes, ErrorKind, ReadLevel, Version};
 
-use crate::case::Case;
+use super::case::Case;
+use super::setups::with_every_client;
+
+with_every_client!(put_get_delete, any_bytes, batch_get, delete_range, versions_rise);
 
 /// Puts, gets, overwrites and deletes a key.
-pub async fn put_get_delete(case: &Case) {
+async fn put_get_delete(case: &Case) {
     let key = case.key("a/one");
     assert_eq!(case.client.get(key.clone()).await.expect("get"), None);
     let first = case.put("a/one", "1").await;
@@ -27,7 +30,7 @@ pub async fn put_get_delete(case: &Case) {
 }
 
 /// Keys and values are bytes: zeros, 0xff, empty values.
-pub async fn any_bytes(case: &Case) {
+async fn any_bytes(case: &Case) {
     let odd: [&[u8]; 6] = [b"\x00", b"\x00\x00", b"\xff", b"\xff\xff", b"a\x00b", b"\x01\xfe"];
     let key = |tail: &[u8]| Bytes::from([case.key("b/").as_bytes(), tail].concat());
     for (at, tail) in odd.iter().enumerate() {
@@ -46,7 +49,7 @@ pub async fn any_bytes(case: &Case) {
 }
 
 /// A batch get across partitions returns rows in request order, and handles absent and repeated keys.
-pub async fn batch_get(case: &Case) {
+async fn batch_get(case: &Case) {
     for name in ["c/1", "j/1", "r/1"] {
         case.put(name, format!("value of {name}")).await;
     }
@@ -78,9 +81,8 @@ pub async fn batch_get(case: &Case) {
     assert_eq!(again, rows);
 }
 
-/// Range deletes respect exact bounds, span partitions, and handle more keys than one page holds. This must run before
-/// other tests put keys between its own.
-pub async fn delete_range(case: &Case) {
+/// Range deletes respect exact bounds, span partitions, and handle more keys than one page holds.
+async fn delete_range(case: &Case) {
     let names: Vec<String> = ["d", "i", "s"].iter().flat_map(|part| (0..20).map(move |at| format!("{part}/{at:03}"))).collect();
     for name in &names {
         case.put(name, "x").await;
@@ -113,7 +115,7 @@ pub async fn delete_range(case: &Case) {
 }
 
 /// The versions of a partition increase with every write.
-pub async fn versions_rise(case: &Case) {
+async fn versions_rise(case: &Case) {
     let mut last = Version::ZERO;
     for at in 0..50 {
         let version = case.put(&format!("f/{}", at % 3), "v").await;

@@ -15,7 +15,7 @@ use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{Bytes, CallError, Condition, Epoch, Op, OpResult, PartitionId, Read, Reject, Version, Write, key, limits};
 use tokio::time::{Instant, sleep};
 
-use crate::case::refused;
+use super::case::refused;
 
 const SECOND: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(60);

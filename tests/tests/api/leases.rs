@@ -6,21 +6,21 @@ use kontiki::{Branch, Bytes, Client, ErrorKind, LeaseId, Lifetime, OpResult, Rea
 use kontiki_tests::processes::DEADLINE;
 use tokio::time::{Instant, timeout};
 
-use crate::case::{Case, refused};
-use crate::watches::{Reader, told};
+use super::case::{Case, refused};
+use super::setups::with_streaming_clients;
+use super::watches::{Reader, told};
 
 const SHORT: Duration = Duration::from_secs(1);
 const LONG: Duration = Duration::from_secs(600);
 
-/// Runs all checks. `other` is a second client.
-pub async fn all(case: &Case, other: &Client) {
-    Box::pin(timed_keys(case)).await;
-    Box::pin(ended_by_a_call(case, other)).await;
-    Box::pin(ended_by_silence(case)).await;
-    Box::pin(granted_by_the_first_write(case)).await;
-    Box::pin(appends(case)).await;
-    Box::pin(bad_input(case)).await;
-}
+with_streaming_clients!(
+    timed_keys(case),
+    ended_by_a_call(case, other),
+    ended_by_silence(case),
+    granted_by_the_first_write(case),
+    appends(case),
+    bad_input(case)
+);
 
 impl Case {
     /// Scans at a version, and returns the lifetimes of those rows.
@@ -57,7 +57,6 @@ async fn timed_keys(case: &Case) {
     let long = |name| (Bytes::from(case.key(name)), Lifetime::Timed { ttl_ms: 600_000 });
     assert_eq!(case.lifetimes(first).await, ["a/kept", "k/later", "q/ends"].map(long));
     assert_eq!(case.lifetimes(case.client.snapshot_version().await.expect("a version")).await, [long("k/later")]);
-    case.client.delete_range(case.prefix, case.key("~")).await.expect("cleared");
 }
 
 /// Revoking a lease deletes its keys in all partitions, except those that were overwritten without it.
@@ -95,7 +94,6 @@ async fn ended_by_a_call(case: &Case, other: &Client) {
     heir.end().await.expect("ended");
     assert!(heir.has_ended() && heir.is_in_doubt());
     assert_eq!(case.names(case.starting("")).await, ["a/plain", "k/plain"]);
-    case.client.delete_range(case.prefix, case.key("~")).await.expect("cleared");
 }
 
 async fn ended_by_silence(case: &Case) {

@@ -6,10 +6,13 @@ use kontiki_client::ScanOptions;
 use kontiki_types::{Bytes, ErrorKind, ReadLevel, Token, Version};
 use tokio::time::sleep;
 
-use crate::case::{Case, refused, until_refused};
+use super::case::{Case, refused, until_refused};
+use super::setups::with_every_client;
+
+with_every_client!(linearizable, at_least, bounded_stale, snapshot, clocks);
 
 /// A linearizable read sees every write acknowledged before.
-pub async fn linearizable(case: &Case) {
+async fn linearizable(case: &Case) {
     for number in 0..30 {
         let version = case.put("a/linear", number.to_string()).await;
         let seen = case.client.get_with(case.key("a/linear"), ReadLevel::Linearizable).await.expect("get");
@@ -20,7 +23,7 @@ pub async fn linearizable(case: &Case) {
 }
 
 /// With the token of a write, any replica that responds has that write.
-pub async fn at_least(case: &Case) {
+async fn at_least(case: &Case) {
     for number in 0..30 {
         let version = case.put("i/token", number.to_string()).await;
         let mut token = Token::default();
@@ -42,7 +45,7 @@ pub async fn at_least(case: &Case) {
 
 /// A bounded-staleness read reports an age within the bound, and sees every write that was acknowledged longer ago than
 /// that.
-pub async fn bounded_stale(case: &Case) {
+async fn bounded_stale(case: &Case) {
     let first = case.put("q/stale", "1").await;
     let level = || ReadLevel::BoundedStale { age_ms_max: 30_000 };
     // Every replica soon has the write. A read with the token waits for it.
@@ -69,7 +72,7 @@ pub async fn bounded_stale(case: &Case) {
 }
 
 /// A snapshot is the state at its version, for every kind of read, whatever was written since.
-pub async fn snapshot(case: &Case) {
+async fn snapshot(case: &Case) {
     let key = case.key("a/snap");
     let first = case.put("a/snap", "1").await;
     let second = case.put("a/snap", "2").await;
@@ -91,7 +94,7 @@ pub async fn snapshot(case: &Case) {
 }
 
 /// A partition's clock advances on request, after which reads at that version can no longer change.
-pub async fn clocks(case: &Case) {
+async fn clocks(case: &Case) {
     let key = case.key("a/clock");
     let now = case.client.clock(key.clone(), ReadLevel::Linearizable).await.expect("clock").value;
     let ahead = Version::from_ms(now.ms() + 5);

@@ -5,8 +5,11 @@ use kontiki_client::{ScanOptions, WriteBatch};
 use kontiki_types::limits::{BATCH_GET_KEYS_MAX, KEY_BYTES_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX};
 use kontiki_types::{Bytes, Error, ErrorKind, ReadLevel, Version};
 
-use crate::case::{Case, refused};
+use super::case::{Case, refused};
+use super::setups::with_every_client;
 use futures::TryStreamExt as _;
+
+with_every_client!(keys, values, requests, counts, ranges);
 
 const EMPTY_KEY: &str = "invalid request: the key is empty; a key has 1 byte or more";
 const LONG_KEY: &str = "key size in bytes is 16385, the limit is 16384; split it or make it smaller";
@@ -18,7 +21,7 @@ fn long(case: &Case, bytes: usize) -> Bytes {
 }
 
 /// Keys: 1 B to 16 KiB.
-pub async fn keys(case: &Case) {
+async fn keys(case: &Case) {
     let client = &case.client;
     let longest = long(case, KEY_BYTES_MAX);
     client.put(longest.clone(), "v").await.expect("the longest key");
@@ -52,7 +55,7 @@ pub async fn keys(case: &Case) {
 }
 
 /// Values: 0 B to 1 MiB.
-pub async fn values(case: &Case) {
+async fn values(case: &Case) {
     let largest = Bytes::from(vec![7; VALUE_BYTES_MAX]);
     case.client.put(case.key("i/large"), largest.clone()).await.expect("the largest value");
     assert_eq!(case.client.get(case.key("i/large")).await.expect("get").expect("it was put").value, largest);
@@ -66,7 +69,7 @@ pub async fn values(case: &Case) {
 }
 
 /// Requests: 4 MiB of keys and values.
-pub async fn requests(case: &Case) {
+async fn requests(case: &Case) {
     let name = |at: usize| case.key(&format!("j/request/{at}"));
     // Each key's size includes its 4-byte namespace prefix.
     let overhead: usize = (0..5).map(|at| name(at).len() + 4).sum();
@@ -92,7 +95,7 @@ fn keys_of(rows: &[kontiki_types::Row]) -> Vec<kontiki_types::Row> {
 }
 
 /// Tests the limits on the operations, conditions, range deletes and keys in one request.
-pub async fn counts(case: &Case) {
+async fn counts(case: &Case) {
     let puts = |count: usize| (0..count).fold(WriteBatch::new(), |batch, _| batch.put(case.key("k/count"), "v"));
     assert_eq!(case.client.write(puts(4096)).await.expect("the most operations").results.len(), 4096);
     let sentence = "operations of one write is 4097, the limit is 4096; split it or make it smaller";
@@ -121,7 +124,7 @@ pub async fn counts(case: &Case) {
 }
 
 /// A reversed range is refused with its bounds in the message, and a bound may be one byte longer than the longest key.
-pub async fn ranges(case: &Case) {
+async fn ranges(case: &Case) {
     let (start, end) = (case.key("b"), case.key("a"));
     let reversed = format!("invalid request: the range is reversed: start `{start}` lies after end `{end}`");
     let scan = |options: ScanOptions| {

@@ -7,7 +7,7 @@ use kontiki::testing::{Cluster, Outcome};
 use kontiki::{Client, ErrorKind, KeyRange, NamespaceChange, QuotaChange, Quotas, WriteBatch};
 use tokio::time::{Instant, sleep};
 
-use crate::case::refused;
+use super::case::refused;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -16,8 +16,8 @@ use kontiki_tests::progress;
 use tokio::time::sleep;
 use tonic::Code;
 
-use crate::case::refused;
-use crate::unrouted::{connect, kv};
+use super::case::refused;
+use super::unrouted::{connect, kv};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -164,7 +164,10 @@ async fn a_cluster_with_an_older_node_has_only_default() -> Outcome {
 }
 
 /// Requests without routes specify the namespace by name, as clients in other languages do. `client` belongs to `default`.
-pub async fn over_plain_grpc(client: &Client, addrs: &[String]) {
+#[tokio::test(flavor = "multi_thread")]
+async fn over_plain_grpc() {
+    let cluster = kontiki_tests::processes::Cluster::start(3, kontiki_tests::processes::Cuts::Even(1)).await;
+    let (client, addrs) = (cluster.client().await, &cluster.addrs());
     let create = Some(Change::Create(v1::Quotas { bytes: Some(1 << 30), ..Default::default() }));
     let created = v1::ChangeNamespaceRequest { name: "plain".into(), change: create, after_version: None };
     let mut namespaces = NamespacesClient::new(connect(&addrs[0]).await);

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::unrouted::{connect, kv};
+use super::unrouted::{connect, kv};
 
 /// Starts a lone node with three partitions, and waits until its cluster has reached a level.
 pub async fn start(folder: &std::path::Path, level: Level) -> Outcome<(Node, KvClient<Channel>)> {

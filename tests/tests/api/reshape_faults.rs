@@ -14,7 +14,7 @@ use kontiki_tests::{program, progress};
 use kontiki_types::KeyRange;
 use tokio::time::{Instant, sleep};
 
-use crate::case::refused;
+use super::case::refused;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

@@ -3,19 +3,21 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::future::LocalBoxFuture;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use kontiki::{Bytes, ChangesOptions, Client, ErrorKind, ReadLevel, RequestId, Row, ScanOptions, WriteBatch, limits};
 use kontiki::{PartitionSettings, SettingsChange, SplitLimit};
 use kontiki_proto::v1;
 use kontiki_proto::v1::partitioning_client::PartitioningClient;
+use kontiki_server::Node;
 use kontiki_tests::abandoned;
-use kontiki_tests::processes::DEADLINE;
+use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_types::reshape::{Reshape, ReshapeStep, Seal, Split};
 use kontiki_types::{CallError, NamespaceId, PartitionId, Reject, key};
 use tonic::Code;
 
-use crate::case::{Case, refused};
-use crate::unrouted;
+use super::case::{Case, refused};
+use super::unrouted;
 
 const NAMES: [&str; 8] = ["a", "b", "k", "l", "m", "n", "y", "z"];
 
@@ -27,7 +29,7 @@ struct Scene {
 }
 
 impl Scene {
-    async fn new(connect: &impl AsyncFn() -> Client, operator: &Client, prefix: &'static str, is_split: bool) -> Self {
+    async fn new(connect: Connect<'_>, operator: &Client, prefix: &'static str, is_split: bool) -> Self {
         let fresh = Case { client: operator.clone(), prefix };
         operator.split_at(prefix).await.expect("split");
         if !is_split {
@@ -56,32 +58,89 @@ impl Scene {
     }
 }
 
-/// Runs all checks. `connect` creates a client that shares nothing with `operator`.
-pub async fn all(operator: &Client, connect: impl AsyncFn() -> Client) {
-    let operator = &operator.with_timeout(DEADLINE);
-    idempotent(operator).await;
-    bad_input(operator).await;
-    steps_out_of_order(operator).await;
-    settings(operator).await;
-    for (is_split, prefixes) in [
-        (false, ["m1/", "m2/", "m3/", "m4/", "m5/", "m6/", "m7/", "m8/"]),
-        (true, ["s1/", "s2/", "s3/", "s4/", "s5/", "s6/", "s7/", "s8/"]),
-    ] {
-        let scene = async |at: usize| Scene::new(&connect, operator, prefixes[at], is_split).await;
-        Box::pin(data_and_snapshots(scene(0).await)).await;
-        Box::pin(exactly_once(scene(1).await)).await;
-        Box::pin(atomic_batches(scene(2).await)).await;
-        Box::pin(transactions(scene(3).await)).await;
-        Box::pin(locks(scene(4).await)).await;
-        Box::pin(tokens(scene(5).await, connect().await)).await;
-        Box::pin(scans(scene(6).await)).await;
-        Box::pin(change_feeds(scene(7).await)).await;
-    }
+/// Declares a test for each kind of cluster. The body gets a client, and a function that connects further ones.
+macro_rules! in_every_cluster {
+    ($name:ident, |$operator:ident, $connect:pat_param| $body:expr) => {
+        mod $name {
+            use super::*;
+
+            fn check<'a>($operator: &'a Client, $connect: Connect<'a>) -> LocalBoxFuture<'a, ()> {
+                Box::pin($body)
+            }
+
+            #[tokio::test(flavor = "multi_thread")]
+            async fn embedded() {
+                super::embedded(check).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread")]
+            async fn over_grpc() {
+                super::over_grpc(check).await;
+            }
+
+            #[test]
+            fn in_simulation() {
+                super::in_simulation(check);
+            }
+        }
+    };
+}
+
+/// Like `in_every_cluster`, with the body run across a merge and then across a split.
+macro_rules! across_both {
+    ($name:ident, |$scene:ident, $connect:ident| $body:expr) => {
+        in_every_cluster!($name, |operator, $connect| async move {
+            for (prefix, is_split) in [("m/", false), ("s/", true)] {
+                let $scene = Scene::new($connect, operator, prefix, is_split).await;
+                $body.await;
+            }
+        });
+    };
+}
+
+in_every_cluster!(idempotent, |operator, _| idempotent(operator));
+in_every_cluster!(bad_input, |operator, _| bad_input(operator));
+in_every_cluster!(steps_out_of_order, |operator, _| steps_out_of_order(operator));
+in_every_cluster!(settings, |operator, _| settings(operator));
+across_both!(data_and_snapshots, |scene, connect| data_and_snapshots(scene));
+across_both!(exactly_once, |scene, connect| exactly_once(scene));
+across_both!(atomic_batches, |scene, connect| atomic_batches(scene));
+across_both!(transactions, |scene, connect| transactions(scene));
+across_both!(locks, |scene, connect| locks(scene));
+across_both!(tokens, |scene, connect| tokens(scene, connect().await));
+across_both!(scans, |scene, connect| scans(scene));
+across_both!(change_feeds, |scene, connect| change_feeds(scene));
+
+/// Creates a client that shares nothing with any other.
+type Connect<'a> = &'a (dyn Fn() -> LocalBoxFuture<'a, Client> + 'a);
+type Check = for<'a> fn(&'a Client, Connect<'a>) -> LocalBoxFuture<'a, ()>;
+
+async fn embedded(check: Check) {
+    let folder = tempfile::tempdir().expect("a folder");
+    let node = Node::builder(folder.path()).start().await.expect("the node starts");
+    let connect = || async { Client::connect([node.addr()]).await.expect("it answers") }.boxed_local();
+    check(&node.client().with_timeout(DEADLINE), &connect).await;
+    node.stop().await;
+}
+
+async fn over_grpc(check: Check) {
+    let cluster = Cluster::start(3, Cuts::Even(1)).await;
+    check(&cluster.client().await.with_timeout(DEADLINE), &|| cluster.client().boxed_local()).await;
+}
+
+fn in_simulation(check: Check) {
+    kontiki::testing::Cluster::builder().run(move |cluster| async move {
+        let connect = || async { cluster.client().await.expect("a client") }.boxed_local();
+        check(&cluster.client().await?.with_timeout(DEADLINE), &connect).await;
+        Ok(())
+    });
 }
 
 /// Calls `Partitioning` with generated gRPC code at each node. Nodes that are not responsible forward the call.
-pub async fn over_plain_grpc(addrs: &[String]) {
-    for (addr, at) in addrs.iter().zip(["plain/1", "plain/2", "plain/3"]) {
+#[tokio::test(flavor = "multi_thread")]
+async fn over_plain_grpc() {
+    let cluster = Cluster::start(3, Cuts::Even(2)).await;
+    for (addr, at) in cluster.addrs().iter().zip(["plain/1", "plain/2", "plain/3"]) {
         let channel = unrouted::connect(addr).await;
         let (mut calls, mut kv) = (PartitioningClient::new(channel.clone()), unrouted::kv(channel));
         let bound = |key: &'static str| v1::ReshapeRequest { key: key.into(), ..Default::default() };

@@ -4,11 +4,13 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_client::{Page, ScanOptions, WriteBatch};
 use kontiki_types::{ReadLevel, Row, Version};
 
-use crate::case::Case;
+use super::case::Case;
+use super::setups::with_every_client;
 use kontiki_tests::checks;
 
-/// Writes `each` rows in each of the three partitions, with a tag that distinguishes them from other tests' rows. Returns
-/// their names in order.
+with_every_client!(directions_and_pages, limits_and_keys_only, nothing, resume, one_version);
+
+/// Writes `each` rows in each of the three partitions, with a tag in their names. Returns the names in order.
 async fn fill(case: &Case, tag: &str, each: usize) -> Vec<String> {
     let mut names = Vec::new();
     for part in ["a", "k", "q"] {
@@ -23,7 +25,7 @@ async fn fill(case: &Case, tag: &str, each: usize) -> Vec<String> {
     names
 }
 
-/// Returns the range from the first to the last row with a tag. It also contains rows of other tests.
+/// Returns the range from the first to the last row with a tag.
 fn whole(case: &Case, tag: &str) -> ScanOptions {
     ScanOptions::range(case.key(&format!("a/{tag}/")), case.key(&format!("q/{tag}0")))
 }
@@ -39,7 +41,7 @@ fn backwards(names: &[String]) -> Vec<String> {
 }
 
 /// Scans return the same rows forward and in reverse, with pages limited by rows or by bytes.
-pub async fn directions_and_pages(case: &Case) {
+async fn directions_and_pages(case: &Case) {
     let names = fill(case, "pages", 120).await;
     for (rows, bytes) in [(16_384, 1 << 20), (7, 1 << 20), (120, 1 << 20), (1000, 100), (1000, 4000)] {
         let options = whole(case, "pages").page(rows, bytes);
@@ -55,7 +57,7 @@ pub async fn directions_and_pages(case: &Case) {
 }
 
 /// Tests row limits, including across partitions and pages, and scans of keys without values.
-pub async fn limits_and_keys_only(case: &Case) {
+async fn limits_and_keys_only(case: &Case) {
     let names = fill(case, "limits", 100).await;
     let own = |part: &str| case.starting(&format!("{part}/limits/"));
     for limit in [1, 49, 50, 51, 100, 1000] {
@@ -80,7 +82,7 @@ pub async fn limits_and_keys_only(case: &Case) {
 }
 
 /// Scans return nothing for an empty range, an unused prefix, a limit of 0, and deleted keys.
-pub async fn nothing(case: &Case) {
+async fn nothing(case: &Case) {
     let key = case.key("a/none");
     assert_eq!(case.rows(ScanOptions::range(key.clone(), key.clone())).await, vec![]);
     assert_eq!(case.rows(ScanOptions::prefix(key.clone())).await, vec![]);
@@ -93,7 +95,7 @@ pub async fn nothing(case: &Case) {
 }
 
 /// An interrupted scan resumes from a page's `resume` key at its version, without a gap or a duplicate.
-pub async fn resume(case: &Case) {
+async fn resume(case: &Case) {
     let names = fill(case, "resume", 30).await;
     let (mut start, mut version) = (case.key("a/resume/").into_bytes(), None);
     let mut found: Vec<String> = Vec::new();
@@ -131,7 +133,9 @@ async fn count_up(case: Case, first: &str, last: &str, mut stopped: tokio::sync:
 
 /// A scan sees one version across all partitions. `last <= first <= last + 1` always holds, forward and in reverse, however
 /// many pages it takes.
-pub async fn one_version(case: &Case) {
+async fn one_version(case: &Case) {
+    // The rows between the two counters make each scan take many pages.
+    fill(case, "between", 250).await;
     for name in ["g/first", "g/second", "v/last"] {
         case.put(name, "0").await;
     }

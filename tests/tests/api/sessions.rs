@@ -5,7 +5,10 @@ use futures::StreamExt as _;
 use kontiki_client::WriteBatch;
 use kontiki_types::{ErrorKind, Reject, RequestId, SessionId, Version};
 
-use crate::case::{Case, refused};
+use super::case::{Case, refused};
+use super::setups::with_every_client;
+
+with_every_client!(retries, everywhere, too_old, window, shared);
 
 fn request(session: SessionId, sequence: u64, acknowledged_below: u64) -> Option<RequestId> {
     Some(RequestId { session, sequence, acknowledged_below })
@@ -18,7 +21,7 @@ async fn session(case: &Case, name: &str) -> SessionId {
 }
 
 /// A repeated request is applied once, whatever its response was, even if other clients wrote meanwhile.
-pub async fn retries(case: &Case) {
+async fn retries(case: &Case) {
     let (key, session) = (case.key("a/once"), session(case, "a/once").await);
     let put = |value: &'static str| WriteBatch::new().put(key.clone(), value);
     let first = case.client.write_with(put("first"), request(session, 1, 0)).await.expect("write").value;
@@ -46,7 +49,7 @@ pub async fn retries(case: &Case) {
 }
 
 /// A session is also valid in the partitions that did not open it.
-pub async fn everywhere(case: &Case) {
+async fn everywhere(case: &Case) {
     let session = session(case, "q/everywhere").await;
     for (sequence, name) in (1..).zip(["a/everywhere", "i/everywhere", "q/everywhere"]) {
         let put = || case.client.write_with(WriteBatch::new().put(case.key(name), "first"), request(session, sequence, sequence));
@@ -57,7 +60,7 @@ pub async fn everywhere(case: &Case) {
 }
 
 /// A request id that is too old, or belongs to a session that was never opened, is refused and not applied.
-pub async fn too_old(case: &Case) {
+async fn too_old(case: &Case) {
     let (key, own) = (case.key("i/old"), session(case, "i/old").await);
     let put = |value: &'static str| WriteBatch::new().put(key.clone(), value);
     let expired = |session: SessionId, sequence: u64| {
@@ -89,7 +92,7 @@ pub async fn too_old(case: &Case) {
 
 /// With more open requests than a session remembers, the oldest responses are dropped, and retries of them are refused
 /// rather than applied.
-pub async fn window(case: &Case) {
+async fn window(case: &Case) {
     let (key, session) = (case.key("q/window"), session(case, "q/window").await);
     let write = |sequence: u64| {
         let batch = WriteBatch::new().put(key.clone(), sequence.to_string());
@@ -111,7 +114,7 @@ pub async fn window(case: &Case) {
 
 /// If two clients in one session use the same sequence number for different requests, the second gets an error and writes
 /// nothing.
-pub async fn shared(case: &Case) {
+async fn shared(case: &Case) {
     let (key, session) = (case.key("a/shared"), session(case, "a/shared").await);
     let put = |value: &'static str| WriteBatch::new().put(key.clone(), value);
     case.client.write_with(put("mine"), request(session, 7, 0)).await.expect("write");

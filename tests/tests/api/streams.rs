@@ -14,9 +14,10 @@ use kontiki_types::command::Route;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status, Streaming};
 
-use crate::case::{Case, is_like};
-use crate::unrouted::{connect, kv};
-use crate::wire::Door;
+use super::case::{Case, is_like};
+use super::setups::at_leader_and_follower;
+use super::unrouted::{connect, kv};
+use super::wire::Door;
 
 /// Longer than anything here takes.
 const WITHIN: Duration = Duration::from_secs(20);
@@ -90,14 +91,14 @@ fn invalid(answer: &Answer, sentence: &str) {
     assert!(is_like(sentence, &failure.message), "expected: {sentence}\n   found: {}", failure.message);
 }
 
-/// Runs all stream checks.
-pub async fn check(door: &Door, case: &Case) {
-    every_call(door, case).await;
-    same_errors(door, case).await;
-    nonsense(door, case).await;
-    times(door, case).await;
-    unread(door, case).await;
-    many_and_large(door, case).await;
+at_leader_and_follower! {
+    |door, case|
+    a_stream_serves_every_call => every_call(door, case),
+    errors_equal_those_of_single_calls => same_errors(door, case),
+    invalid_calls_affect_no_other => nonsense(door, case),
+    a_waiting_call_blocks_no_other => times(door, case),
+    unread_responses_block_no_other_caller => unread(door, case),
+    many_and_large_calls_are_served => many_and_large(door, case),
 }
 
 async fn every_call(door: &Door, case: &Case) {

@@ -15,7 +15,7 @@ use kontiki_types::watch::{Frontier, Mark};
 use tokio::time::{Duration, Instant, sleep};
 use tonic::Code;
 
-use crate::unrouted::{connect, kv};
+use super::unrouted::{connect, kv};
 
 const NAME: &str = "orders";
 

@@ -7,24 +7,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki::{Branch, Bytes, Error, ErrorKind, OpResult, ReadLevel, RequestId, Row, ScanOptions, Version, WriteBatch, limits};
 
-use crate::case::{Case, refused};
+use super::case::{Case, refused};
+use super::setups::with_every_client;
 
-/// Runs all cases, each starting without keys.
-pub async fn all(case: &Case) {
-    let clear = async || case.client.delete_range(case.key(""), case.key("~")).await.expect("cleared");
-    clear().await;
-    any_keys(case).await;
-    clear().await;
-    conditions_anywhere(case).await;
-    clear().await;
-    own_writes(case).await;
-    clear().await;
-    conflicts(case).await;
-    clear().await;
-    contended(case).await;
-    clear().await;
-    at_the_limits(case).await;
-}
+with_every_client!(any_keys, conditions_anywhere, own_writes, conflicts, contended, at_the_limits);
 
 fn puts(case: &Case, names: &[&str], value: &'static str) -> WriteBatch {
     names.iter().fold(WriteBatch::new(), |batch, name| batch.put(case.key(name), value))

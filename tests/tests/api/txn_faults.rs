@@ -11,7 +11,7 @@ use kontiki_types::txn::{StepReply, TxnStep};
 use kontiki_types::{Epoch, NamespaceId, Op, RequestId, Write, key};
 use tokio::time::sleep;
 
-use crate::case::refused;
+use super::case::refused;
 
 /// Runs a test where n1 leads the keys below `m`, and n2 the others.
 fn run<R: Future<Output = Outcome<()>> + 'static>(test: fn(Cluster, Client) -> R) {

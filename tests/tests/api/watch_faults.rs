@@ -10,8 +10,8 @@ use kontiki_tests::ports::free_addr;
 use kontiki_tests::progress::level_risen;
 use tokio::time::{Instant, sleep};
 
-use crate::case::refused;
-use crate::watches::{Reader, told};
+use super::case::refused;
+use super::watches::{Reader, told};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

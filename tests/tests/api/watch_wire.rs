@@ -9,13 +9,14 @@ use kontiki_proto::v1::watch_client::WatchClient;
 use kontiki_proto::v1::watch_request::Request as Asked;
 use kontiki_proto::v1::{create_watch, life, lifetime, list_leases_request, op};
 use kontiki_proto::{convert, v1};
-use kontiki_tests::processes::DEADLINE;
+use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
-use crate::case::{Case, is_like};
-use crate::unrouted::{connect, kv};
+use super::case::{Case, cuts, is_like};
+use super::setups::settle;
+use super::unrouted::{connect, kv};
 
 /// One stream, from its caller's side.
 struct Line {
@@ -71,19 +72,39 @@ fn route(case: &Case, name: &str) -> v1::Route {
     convert::route_to(case.client.map().lookup(&internal).expect("the map covers everything").route())
 }
 
-/// Runs all checks against one node.
-pub async fn all(case: &Case, addr: &str) {
-    let channel = connect(addr).await;
-    for route in [None, Some(route(case, "k"))] {
+/// Starts a cluster, and connects to one of its nodes.
+async fn start() -> (Cluster, Case, Channel) {
+    let cluster = Cluster::start(3, Cuts::At(cuts("plain/").into())).await;
+    let case = Case { client: cluster.client().await.with_timeout(DEADLINE), prefix: "plain/" };
+    settle(&case.client).await;
+    case.warm_up().await;
+    let channel = connect(&cluster.addrs()[1]).await;
+    (cluster, case, channel)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_are_shared_cancelled_and_half_closed() {
+    let (_cluster, case, channel) = start().await;
+    for route in [None, Some(route(&case, "k"))] {
         let now = case.client.snapshot_version().await.expect("a version");
         let from = route.map(|_| create_watch::From::AfterVersion(now.0));
         let create = v1::CreateWatch { prefix: case.key("k/").into(), from, route, ..Default::default() };
-        Box::pin(shared_cancelled_and_half_closed(case, &channel, create.clone())).await;
-        let from = Some(create_watch::From::AfterVersion(case.client.snapshot_version().await.expect("a version").0));
-        Box::pin(credit(case, &channel, v1::CreateWatch { from, ..create })).await;
+        shared_cancelled_and_half_closed(&case, &channel, create).await;
     }
-    Box::pin(refusals(case, &channel)).await;
-    Box::pin(leases(case, &channel)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_waits_for_credit() {
+    let (_cluster, case, channel) = start().await;
+    for route in [None, Some(route(&case, "k"))] {
+        let from = Some(create_watch::From::AfterVersion(case.client.snapshot_version().await.expect("a version").0));
+        credit(&case, &channel, v1::CreateWatch { prefix: case.key("k/").into(), from, route, ..Default::default() }).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_map_is_sent_again_after_a_split() {
+    let (_cluster, case, channel) = start().await;
     let mut maps = WatchClient::new(channel).partitions(v1::PartitionsRequest {}).await.expect("a stream").into_inner();
     let mut next =
         async || timeout(DEADLINE, maps.message()).await.expect("in time").expect("no error").expect("no end").partitions.len();
@@ -142,7 +163,9 @@ async fn credit(case: &Case, channel: &Channel, create: v1::CreateWatch) {
 }
 
 /// An invalid watch fails without affecting the others.
-async fn refusals(case: &Case, channel: &Channel) {
+#[tokio::test(flavor = "multi_thread")]
+async fn refusals() {
+    let (_cluster, case, channel) = &start().await;
     let mut line = Line::open(channel).await;
     let good = v1::CreateWatch { prefix: case.key("k/").into(), ..Default::default() };
     line.create(100, good.clone()).await;
@@ -179,7 +202,9 @@ async fn refusals(case: &Case, channel: &Channel) {
     line.told(&[100], case.put("k/1", "the stream goes on").await).await;
 }
 
-async fn leases(case: &Case, channel: &Channel) {
+#[tokio::test(flavor = "multi_thread")]
+async fn leases() {
+    let (_cluster, case, channel) = &start().await;
     let (mut kv, mut calls) = (kv(channel.clone()), LeasesClient::new(channel.clone()));
     let [lease, unknown] = [(7, "k"), (8, "a")].map(|(id, at)| v1::LeaseRef { id, at: case.key(at).into() });
     let write = |ops: Vec<op::Op>| v1::WriteRequest {

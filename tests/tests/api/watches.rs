@@ -10,7 +10,8 @@ use kontiki_tests::abandoned;
 use kontiki_tests::processes::DEADLINE;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::case::{Case, refused};
+use super::case::{Case, refused};
+use super::setups::with_streaming_clients;
 
 /// A watch that checks every update against those before, and keeps a copy of the rows.
 pub struct Reader {
@@ -125,17 +126,16 @@ impl Case {
     }
 }
 
-/// Runs all checks. `other` is a second client.
-pub async fn all(case: &Case, other: &Client) {
-    Box::pin(from_now(case)).await;
-    Box::pin(rows_first(case, other)).await;
-    Box::pin(behind_a_mark(case, other)).await;
-    Box::pin(filters(case)).await;
-    Box::pin(in_order(case)).await;
-    Box::pin(prepared(case)).await;
-    Box::pin(large_version(case)).await;
-    Box::pin(bad_input(case)).await;
-}
+with_streaming_clients!(
+    from_now(case),
+    rows_first(case, other),
+    behind_a_mark(case, other),
+    filters(case),
+    in_order(case),
+    prepared(case),
+    large_version(case),
+    bad_input(case)
+);
 
 async fn from_now(case: &Case) {
     case.put("a", "before").await;
@@ -176,7 +176,6 @@ async fn rows_first(case: &Case, other: &Client) {
     let mut rest = Reader::begin(other, case.everything().rows_first().after(among_the_rows)).await;
     assert_eq!(told(case.prefix, rest.caught_up().await), expected[1..]);
     assert_eq!((reader.restarts, rest.restarts), (1, 0));
-    case.clear().await;
 }
 
 async fn behind_a_mark(case: &Case, other: &Client) {
@@ -195,7 +194,6 @@ async fn behind_a_mark(case: &Case, other: &Client) {
     assert!(newest.ends_with(&["a=3".into(), "q=1".into()]), "{newest:?}");
     let mut behind_the_scan = Reader::begin(other, case.everything().after_version(scanned)).await;
     assert_eq!(told(case.prefix, behind_the_scan.caught_up().await), ["a=1", "a=2", "a=3", "q=1"]);
-    case.clear().await;
 }
 
 /// Tests each filter, both with a live watcher and with one that reads the history later.
@@ -216,7 +214,6 @@ async fn filters(case: &Case) {
         let previous: Vec<_> = events[3].iter().map(|event| event.previous.clone().map(|row| (row.value, row.version))).collect();
         assert_eq!(previous, [None, Some(("1".into(), first)), Some(("2".into(), second)), None]);
     }
-    case.clear().await;
 }
 
 /// Versions increase across three partitions, and a transaction arrives in one update, both live and from history.
@@ -252,7 +249,6 @@ async fn in_order(case: &Case) {
     live.caught_up().await;
     case.put("a", "beside idle partitions").await;
     assert_eq!(told(case.prefix, live.take(1).await), ["a=beside idle partitions"]);
-    case.clear().await;
 }
 
 /// No resume token passes a committed transaction whose rows are not written yet.
@@ -262,7 +258,6 @@ async fn prepared(case: &Case) {
     abandoned::commit(&case.client, &case.key("a"), &case.key("q1"), "late").await.expect("committed");
     case.put("q2", "soon").await;
     assert_eq!(told(case.prefix, reader.caught_up().await), ["q1=late", "q2=soon"]);
-    case.clear().await;
 }
 
 /// One range delete whose previous rows fill more than a message.

@@ -13,9 +13,10 @@ use kontiki_types::{Bytes, CallError, Epoch, NodeId, PartitionId, Reject, Retry}
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::case::{Case, is_like, until_refused};
-use crate::raw::{RawCodec, unary};
-use crate::unrouted::{connect, kv};
+use super::case::{Case, is_like, until_refused};
+use super::raw::{RawCodec, unary};
+use super::setups::at_leader_and_follower;
+use super::unrouted::{connect, kv};
 
 /// A node to call directly, and its role for the keys used here.
 pub struct Door {
@@ -23,7 +24,7 @@ pub struct Door {
     pub node: u64,
     /// Its address.
     pub addr: String,
-    /// Whether it leads the partition of [`Door::key`].
+    /// Whether it leads the partition of the case's keys that start with `a`.
     pub leads: bool,
 }
 
@@ -38,24 +39,33 @@ fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, reason: &s
     status
 }
 
+at_leader_and_follower! {
+    |door, case|
+    every_call => door.every_call(case, &key(case)),
+    routes => door.routes(case, &key(case)),
+    codes => door.codes(case, &key(case)),
+    nonsense => door.nonsense(&key(case)),
+    broken_protobuf => door.broken_protobuf(),
+    garbage => door.garbage(),
+    too_large => door.too_large(&key(case)),
+}
+
+fn key(case: &Case) -> Bytes {
+    case.key("a/wire").into()
+}
+
 impl Door {
     async fn kv(&self) -> KvClient<Channel> {
         kv(connect(&self.addr).await)
     }
 
-    /// Runs all gRPC-level checks.
-    pub async fn check(&self, case: &Case) {
-        let key = Bytes::from(case.key("a/wire"));
-        self.every_call(case, &key).await;
-        self.routes(case, &key).await;
-        self.codes(case, &key).await;
-        self.nonsense(&key).await;
-        self.broken_protobuf().await;
-        self.garbage().await;
-        self.too_large(&key).await;
-        // The node still serves after all that.
-        let mut kv = self.kv().await;
-        kv.put(v1::PutRequest { key: key.clone(), value: "alive".into(), ..Default::default() }).await.expect("it serves");
+    /// Checks that the node still serves, whatever it has been sent.
+    pub async fn serves(&self, case: &Case) {
+        self.kv()
+            .await
+            .put(v1::PutRequest { key: key(case), value: "alive".into(), ..Default::default() })
+            .await
+            .expect("it serves");
     }
 
     /// Any node serves each call without a route, and reports the versions that it saw.

@@ -10,7 +10,7 @@ use kontiki_tests::program::{self, Said};
 use kontiki_types::{ErrorKind, ReadLevel, Version};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::{ASK_EVERY, STORAGE, fill, json, version};
+use super::{ASK_EVERY, STORAGE, fill, json, version};
 
 /// A lone node with one key.
 pub(crate) async fn start(retention: &'static str) -> (Cluster, Client) {

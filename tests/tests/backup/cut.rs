@@ -8,7 +8,7 @@ use kontiki_tests::processes::{Cluster, DEADLINE, Server};
 use kontiki_tests::program;
 use kontiki_tests::workload::judge_counts;
 
-use crate::{fill, goes_on, interrupted, json, text, version};
+use super::{fill, goes_on, interrupted, json, text, version};
 
 /// The number of extra rows, which make a backup take long enough to be interrupted.
 const FILL: u64 = 3000;

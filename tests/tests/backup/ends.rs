@@ -11,7 +11,7 @@ use kontiki_tests::program;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 
-use crate::{json, state, text};
+use super::{json, state, text};
 
 const HOUR: Duration = Duration::from_secs(3600);
 

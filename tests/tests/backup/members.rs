@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::{Instant, sleep};
 
-use crate::{ASK_EVERY, STORAGE, text};
+use super::{ASK_EVERY, STORAGE, text};
 
 /// Prepares three stopped members. Those in `restored` have a restored data directory.
 async fn lost(restored: &[u64]) -> Cluster {

@@ -21,7 +21,7 @@ use kontiki_types::{ErrorKind, ReadLevel};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::{ASK_EVERY, STORAGE, goes_on, json, serve, state, text};
+use super::{ASK_EVERY, STORAGE, goes_on, json, serve, state, text};
 
 /// Names and contents of all files.
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {

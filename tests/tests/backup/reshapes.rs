@@ -18,7 +18,7 @@ use kontiki_types::reshape::{Reshape, Seal};
 use kontiki_types::{Bytes, Command, NamespaceId, Op, ReadLevel, Reply, Write, encoding, key};
 use serde_json::{Value, json};
 
-use crate::{STORAGE, State, json, state, text};
+use super::{STORAGE, State, json, state, text};
 
 const KEYS: [&str; 4] = ["a", "h", "n", "z"];
 

@@ -6,8 +6,8 @@ use kontiki_client::Client;
 use kontiki_tests::processes::{DEADLINE, Server};
 use kontiki_types::Level;
 
-use crate::chains::{run, start};
-use crate::{STORAGE, crc32, json};
+use super::chains::{run, start};
+use super::{STORAGE, crc32, json};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_restore_removes_only_what_the_first_has_left() {

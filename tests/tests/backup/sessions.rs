@@ -6,7 +6,7 @@ use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::program;
 
-use crate::{serve, text};
+use super::{serve, text};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retry_from_before_the_backup_is_not_applied_again() {

@@ -3,7 +3,7 @@
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 
-use crate::read;
+use super::read;
 
 #[test]
 fn the_table_of_services_is_complete() {

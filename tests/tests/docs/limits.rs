@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kontiki_types::limits;
 
-use crate::read;
+use super::read;
 
 const PAGE: &str = "docs/limits.md";
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 
-use crate::{documents, read, root};
+use super::{documents, read, root};
 
 /// The top-level names with which a backquoted path can begin.
 const TOPS: [&str; 11] = [

@@ -1,7 +1,7 @@
 //! Checks that comments, scripts and documents cite only what is in the repository. They should state the fact in place, or
 //! name a page in docs/.
 
-use crate::texts;
+use super::texts;
 
 /// This directory is exempt, because it contains the words that it searches for.
 const HERE: &str = "tests/tests/docs/";

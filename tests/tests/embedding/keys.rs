@@ -78,7 +78,7 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
 const TEXT: &str = "[\\x00a\u{10ffff}]{0,2}";
 
 proptest! {
-    #![proptest_config(crate::seeded())]
+    #![proptest_config(super::seeded())]
 
     #[test]
     fn byte_order_equals_ord(

@@ -1,14 +1,18 @@
-//! The life of a store that begins with `Node::open`, on a real disk. It is a single test, because it counts the listening
+//! `Node::open`, on a real disk. The test of a growing store needs a process of its own, because it counts the listening
 //! sockets of the whole process.
 #![cfg(target_os = "linux")]
-#![allow(clippy::disallowed_methods, reason = "the test reads its own sockets from /proc")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the test starts itself, and reads its sockets from /proc"
+)]
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
-use kontiki::{ErrorKind, Node, copied};
+use kontiki::{Client, ErrorKind, Node, copied};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -22,8 +26,18 @@ fn listening() -> io::Result<usize> {
     Ok(own.intersection(&listeners.collect()).count())
 }
 
+#[test]
+fn a_node_without_a_port_serves_and_grows_into_a_cluster() -> io::Result<()> {
+    let args = ["--ignored", "--exact", "embedding::node::in_its_own_process"];
+    let output = std::process::Command::new(std::env::current_exe()?).args(args).output()?;
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && said.contains(" 1 passed;"), "{said}{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_a_port_serves_and_grows_into_a_cluster() -> Result<(), Box<dyn std::error::Error>> {
+#[ignore = "the test above starts it"]
+async fn in_its_own_process() -> Result<(), Box<dyn std::error::Error>> {
     let scratch = tempfile::tempdir()?;
     let (dir, name) = (scratch.path().join("first"), String::from("anna"));
     let node = Node::open(&dir).await?;
@@ -50,5 +64,27 @@ async fn a_node_without_a_port_serves_and_grows_into_a_cluster() -> Result<(), B
     for other in others {
         other.stop().await;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_directory_of_a_listening_node_opens_without_a_port_and_listens_again() -> Result<(), Box<dyn std::error::Error>> {
+    let scratch = tempfile::tempdir()?;
+    let listen = || Node::builder(scratch.path()).node_id(4_u64).listen("127.0.0.1:0").start();
+    let node = listen().await?;
+    node.client().with_timeout(PATIENCE).put("starts", "1").await?;
+    node.stop().await;
+
+    // `spawn` requires the future to be `Send`.
+    let node = tokio::spawn(Node::open(scratch.path().to_owned())).await??;
+    assert_eq!(node.id(), kontiki::NodeId(4));
+    assert!(node.addr().ends_with(":0"), "{}", node.addr());
+    assert_eq!(node.client().with_timeout(PATIENCE).add("starts", 1).await?, 2);
+    node.stop().await;
+
+    let node = listen().await?;
+    node.ready(PATIENCE).await?;
+    assert_eq!(Client::connect([node.addr()]).await?.with_timeout(PATIENCE).add("starts", 1).await?, 3);
+    node.stop().await;
     Ok(())
 }

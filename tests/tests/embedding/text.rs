@@ -55,7 +55,7 @@ fn errors_are_classified_as_documented() {
 }
 
 proptest! {
-    #![proptest_config(crate::seeded())]
+    #![proptest_config(super::seeded())]
 
     #[test]
     fn tokens_round_trip(cluster in any::<Option<[u8; 16]>>(), seen in prop::collection::vec(any::<(u64, u64)>(), 0..4)) {

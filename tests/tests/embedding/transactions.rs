@@ -152,8 +152,9 @@ fn a_range_delete_is_complete_or_rejected() {
         client.put(rows.with(-1), "").await?;
         let (start, end) = rows.range();
         let clear = WriteBatch::new().put(rows.with(-2), "").delete_range(start, end);
-        for batch in [clear.clone(), clear.clone().put_for(HOUR, "a", ""), clear.clone().add("a", 1)] {
-            assert_eq!(commit_once(&client, batch).await.unwrap_err().kind(), ErrorKind::Invalid);
+        let more = WriteBatch::new;
+        for batch in [more(), more().put_for(HOUR, "a", ""), more().put_keeping_ttl("a", ""), more().add("a", 1)] {
+            assert_eq!(commit_once(&client, clear.clone().and(batch)).await.unwrap_err().kind(), ErrorKind::Invalid);
         }
         assert!(client.delete(rows.with(-1)).await?.existed);
         let run = client.transact(async |tx| {

@@ -13,8 +13,8 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
-use crate::wire::{Etcd, number, revision};
-use crate::{Fronts, healthy, until};
+use super::wire::{Etcd, number, revision};
+use super::{Fronts, healthy, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_follows_a_running_etcd_and_keeps_revisions_and_leases() {

@@ -9,8 +9,8 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use crate::Fronts;
-use crate::wire::{Etcd, from_wire, to_wire};
+use super::Fronts;
+use super::wire::{Etcd, from_wire, to_wire};
 
 /// The fields of `Maintenance` that differ between any two servers.
 const LOOSE: [&str; 8] = ["raftIndex", "raftTerm", "raftAppliedIndex", "dbSize", "dbSizeInUse", "leader", "version", "hash"];

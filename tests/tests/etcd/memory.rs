@@ -7,8 +7,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::wire::{Etcd, to_wire};
-use crate::{Fronts, until};
+use super::wire::{Etcd, to_wire};
+use super::{Fronts, until};
 
 /// Sends a gateway request with a content length of `bytes`, followed by `body`, which may be incomplete.
 async fn post(addr: &str, path: &str, bytes: usize, body: &str) -> TcpStream {

@@ -13,8 +13,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::wire::{Etcd, number, revision};
-use crate::{Fronts, healthy, until};
+use super::wire::{Etcd, number, revision};
+use super::{Fronts, healthy, until};
 
 fn error(code: i32, text: &str) -> Result<Value, Value> {
     Err(json!({ "code": code, "message": format!("etcdserver: {text}") }))

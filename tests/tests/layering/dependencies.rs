@@ -43,6 +43,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("kontiki-checker", &[]),
+    ("kontiki-layering", &[]),
     ("kontiki-testing", &["kontiki-tls", "kontiki-server", "kontiki-client", "kontiki-raft", "kontiki-storage", "kontiki-types"]),
     (
         "kontiki-sim",
@@ -99,7 +100,7 @@ const ONLY: &[(&str, &[&str], &str)] = &[
         &["kontiki-cli", "kontiki-bench", "kontiki-chaos", "kontiki-micro", "kontiki-sim"],
         "only the command line reads the command line",
     ),
-    ("toml", &["kontiki-cli", "kontiki-tests"], "only the command line reads settings files"),
+    ("toml", &["kontiki-cli", "kontiki-layering"], "only the command line reads settings files"),
 ];
 
 /// Packages that a crate must never use, with the reason.

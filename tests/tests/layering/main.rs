@@ -39,8 +39,8 @@ use planted::Planted;
 use sources::Source;
 
 fn root() -> PathBuf {
-    let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    tests.parent().expect("invariant: tests/ lies in the workspace").to_path_buf()
+    let own = Path::new(env!("CARGO_MANIFEST_DIR"));
+    own.ancestors().nth(3).expect("invariant: tests/tests/layering lies in the workspace").to_path_buf()
 }
 
 fn read(path: &Path) -> String {
@@ -49,9 +49,10 @@ fn read(path: &Path) -> String {
 
 /// Folders that hold crates: every direct child of `crates/`, `bench`, `tests`, and the crates in these two.
 fn crate_folders() -> Vec<String> {
-    let mut folders = ["bench", "bench/micro", "tests", "tests/chaos", "tests/checker", "tests/sim", "tests/workload"]
-        .map(str::to_owned)
-        .to_vec();
+    let mut folders =
+        ["bench", "bench/micro", "tests", "tests/chaos", "tests/checker", "tests/sim", "tests/tests/layering", "tests/workload"]
+            .map(str::to_owned)
+            .to_vec();
     for entry in std::fs::read_dir(root().join("crates")).expect("crates/ is a folder") {
         folders.push(format!("crates/{}", entry.expect("readable").file_name().to_string_lossy()));
     }
@@ -182,6 +183,5 @@ fn packages_come_from_known_places_under_known_licences() {
     none(packages::check_licences(&graph, &rules));
 
     none(packages::check_origins(&graph));
-    none(packages::check_reach(&graph));
-    none(packages::check_bans(&graph.only_compiled(&cargo("tree --locked --workspace --prefix none --color never")), &rules));
+    none(packages::check_reach(&graph));    none(packages::check_bans(&graph.only_compiled(&cargo("tree --locked --workspace --prefix none --color never")), &rules));
 }

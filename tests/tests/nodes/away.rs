@@ -7,7 +7,7 @@ use kontiki_tests::processes::{Cluster, DEADLINE};
 use kontiki_tests::progress;
 use tokio::time::{Duration, Instant, sleep};
 
-use crate::{ASK_EVERY, Load, cuts, metric};
+use super::{ASK_EVERY, Load, cuts, metric};
 
 /// The number of values written to one partition, which is more than its log retains.
 const VALUES: u64 = 160;

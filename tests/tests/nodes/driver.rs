@@ -8,7 +8,7 @@ use kontiki_tests::program;
 use kontiki_tests::progress::all_led;
 use kontiki_types::{NodeId, NodeState, PartitionId, PartitionMap, Role};
 
-use crate::{Load, cuts, holders, is_redundant, until, until_tidy};
+use super::{Load, cuts, holders, is_redundant, until, until_tidy};
 
 /// The partitions whose leaders are killed, in order. The system partition's leader drives the moves, and the large
 /// partition's leader sends its snapshot and changes its members.

@@ -4,7 +4,7 @@ use kontiki_client::Client;
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::Cluster;
 
-use crate::{cuts, until};
+use super::{cuts, until};
 
 /// Stops all nodes, and restarts them at new addresses. `option` gives each the new addresses of the others.
 async fn move_all(cluster: &mut Cluster, option: &str) -> Vec<String> {

@@ -6,7 +6,7 @@ use kontiki_tests::processes::{Cluster, Server};
 use kontiki_tests::progress::statuses;
 use kontiki_tests::small_disk::SmallDisk;
 
-use crate::{Load, cuts, is_redundant, until};
+use super::{Load, cuts, is_redundant, until};
 
 /// The size of a partition, which exceeds the room left for its snapshot.
 const DATA_MIB: u64 = 48;

@@ -2,7 +2,7 @@
 
 use kontiki_tests::processes::{Cluster, DEADLINE, Server};
 
-use crate::{Load, cuts, holders, is_redundant, until, until_spread, until_tidy};
+use super::{Load, cuts, holders, is_redundant, until, until_spread, until_tidy};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_grows_to_three_and_to_five_while_clients_write() {

@@ -12,7 +12,7 @@ use kontiki_types::Level;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
-use crate::ASK_EVERY;
+use super::ASK_EVERY;
 
 /// The message kind for snapshots, and the message format (see `codec` in kontiki-raft).
 const SNAPSHOT: u32 = 8;

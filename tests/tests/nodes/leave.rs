@@ -6,7 +6,7 @@ use kontiki_tests::processes::{Cluster, Server};
 use kontiki_tests::program;
 use kontiki_types::{NodeId, PartitionMap};
 
-use crate::{Load, cuts, holders, is_redundant, until, until_tidy};
+use super::{Load, cuts, holders, is_redundant, until, until_tidy};
 
 /// Returns whether the replicas of each partition are in three different zones.
 fn is_spread(map: &PartitionMap) -> bool {

@@ -5,7 +5,7 @@ use kontiki_tests::bulk::{Bulk, VALUE_BYTES};
 use kontiki_tests::processes::{Cluster, DEADLINE};
 use tokio::time::{Instant, sleep};
 
-use crate::{ASK_EVERY, Load, cuts, metric};
+use super::{ASK_EVERY, Load, cuts, metric};
 
 /// Values, and how often each is written.
 const VALUES: u64 = 3;

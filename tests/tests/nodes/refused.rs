@@ -7,7 +7,7 @@ use kontiki_tests::program;
 use kontiki_tests::progress::caught_up;
 use kontiki_types::{NodeState, PartitionMap};
 
-use crate::{Load, cuts, junk, until};
+use super::{Load, cuts, junk, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_does_not_fit_is_told_why() {

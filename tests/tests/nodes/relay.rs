@@ -24,7 +24,7 @@ use tonic::server::NamedService;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::{Load, cuts, holders, is_redundant, metric, until};
+use super::{Load, cuts, holders, is_redundant, metric, until};
 
 /// More than any message between nodes.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;

@@ -5,7 +5,7 @@ use kontiki_tests::program;
 use kontiki_types::{NodeId, NodeState};
 use tokio::time::{Instant, sleep};
 
-use crate::{ASK_EVERY, Load, cuts, holders, is_redundant, until, until_tidy};
+use super::{ASK_EVERY, Load, cuts, holders, is_redundant, until, until_tidy};
 
 fn state(map: &kontiki_types::PartitionMap, node: u64) -> Option<NodeState> {
     map.node(NodeId(node)).map(|info| info.state)

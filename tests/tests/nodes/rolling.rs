@@ -8,7 +8,7 @@ use kontiki_tests::program;
 use kontiki_types::{Level, NodeId, NodeState, PartitionMap};
 use tokio::time::{Instant, sleep};
 
-use crate::{ASK_EVERY, metric, until};
+use super::{ASK_EVERY, metric, until};
 
 /// Three registered nodes that need some seconds to copy their data.
 async fn cluster_with_data() -> (Cluster, Client) {

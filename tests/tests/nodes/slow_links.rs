@@ -139,13 +139,13 @@ async fn large_writes_and_transactions_are_replicated_over_slow_links() {
 async fn a_snapshot_arrives_although_one_chunk_takes_longer_than_the_progress_timeout() {
     let (tunnels, mut cluster, client) = Tunnels::start(3, Cuts::Even(1)).await;
     client.put("large", value()).await.expect("written");
-    crate::until("all are registered", &cluster, &client, |map| map.nodes.iter().all(|info| info.store.is_some())).await;
+    super::until("all are registered", &cluster, &client, |map| map.nodes.iter().all(|info| info.store.is_some())).await;
     cluster.node(3).kill().await;
     std::fs::remove_dir_all(cluster.node(3).data()).expect("wiped");
     tunnels.bytes_per_second.store(VALUE_BYTES as u64 / 13, Relaxed);
     cluster.node(3).start();
     cluster.node(3).ready().await.unwrap_or_else(|why| panic!("{why}"));
-    assert_eq!(crate::metric(cluster.node(3), "kontiki_snapshots_installed").await, 2);
+    assert_eq!(super::metric(cluster.node(3), "kontiki_snapshots_installed").await, 2);
 }
 
 /// Puts a value, in base64, through the gateway for etcd with a timeout of a minute. Returns the HTTP answer.

@@ -6,7 +6,7 @@ use kontiki_tests::processes::{Cluster, DEADLINE};
 use kontiki_tests::progress;
 use tokio::time::Instant;
 
-use crate::{Load, cuts, groups, until_spread};
+use super::{Load, cuts, groups, until_spread};
 
 /// The time limit for a stop.
 const STOP_WITHIN: Duration = Duration::from_secs(2);

@@ -5,7 +5,7 @@ use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{DEADLINE, Server};
 use tokio::time::{Instant, sleep};
 
-use crate::ASK_EVERY;
+use super::ASK_EVERY;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_waits_to_be_taken_in_answers_probes_and_a_signal() {

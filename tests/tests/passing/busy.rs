@@ -1,5 +1,5 @@
 //! Probes are still answered promptly during an import that saturates the disk. The import's size can be set for
-//! measurements: `KONTIKI_TEST_IMPORT_MIB=1024 cargo test -p kontiki-tests --test passing busy -- --nocapture`.
+//! measurements: `KONTIKI_TEST_IMPORT_MIB=1024 make test ARGS="--show passing::busy"`.
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
@@ -11,7 +11,7 @@ use kontiki_tests::processes::Server;
 use kontiki_tests::program;
 use tokio::time::{Instant, sleep};
 
-use crate::Alone;
+use super::Alone;
 
 const VARIABLE: &str = "KONTIKI_TEST_IMPORT_MIB";
 const IMPORT_MIB: u64 = 256;
@@ -22,7 +22,7 @@ const ANSWER_WITHIN: Duration = Duration::from_millis(100);
 
 fn write_lines(path: &Path, mib: u64) {
     let mut file = BufWriter::new(File::create(path).expect("the file can be written"));
-    let text: String = crate::value(7).iter().map(|byte| char::from(b'a' + byte % 26)).collect();
+    let text: String = super::value(7).iter().map(|byte| char::from(b'a' + byte % 26)).collect();
     for at in 0..mib * 1024 * 1024 / LINE_BYTES {
         let from = usize::try_from(at * 97 % (text.len() as u64 - LINE_BYTES)).expect("small");
         let value = &text[from..from + LINE_BYTES as usize];

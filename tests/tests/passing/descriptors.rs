@@ -10,7 +10,7 @@ use kontiki_tests::processes::Server;
 use kontiki_tests::program;
 use tokio::net::TcpStream;
 
-use crate::Alone;
+use super::Alone;
 
 /// The server's limit on open files, and a number of connections that exceeds it.
 const FILES: u64 = 160;
@@ -66,7 +66,7 @@ async fn connections_leave_some_for_the_data() {
     alone.server.says("new connections wait until others end", "panicked").await;
     // These writes create new log segments and table files.
     for at in 0..200 {
-        alone.client.put(crate::key(at), crate::value(at)).await.expect("there is room for its files");
+        alone.client.put(super::key(at), super::value(at)).await.expect("there is room for its files");
         alone.written = at + 1;
     }
     let (code, body) = alone.server.http_get("/livez").await.expect("probes have places of their own");

@@ -8,7 +8,7 @@ use std::process::Command;
 use kontiki_tests::processes::Server;
 use kontiki_tests::small_disk::SmallDisk;
 
-use crate::Alone;
+use super::Alone;
 
 /// The free space left on a full disk.
 const ROOM_MIB: u64 = 8;

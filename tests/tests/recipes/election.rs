@@ -7,7 +7,7 @@ use kontiki::{Error, WriteBatch};
 use kontiki_recipes::Election;
 use tokio::time::{Instant, timeout};
 
-use crate::{SECOND, TTL, text};
+use super::{SECOND, TTL, text};
 
 #[test]
 fn followers_see_each_leader_until_it_dies_or_resigns() {

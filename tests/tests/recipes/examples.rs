@@ -8,7 +8,7 @@ fn run(name: &str, says: &str) {
     let path = own.ancestors().nth(2).expect("tests run from target/PROFILE/deps").join("examples").join(name);
     let output =
         Command::new(&path).output().unwrap_or_else(|error| panic!("{}: {error}; run `make build` first", path.display()));
-    assert!(output.status.success() && crate::text(&output.stdout).contains(says), "{output:?}");
+    assert!(output.status.success() && super::text(&output.stdout).contains(says), "{output:?}");
 }
 
 #[test]

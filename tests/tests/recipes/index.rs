@@ -6,8 +6,8 @@ use kontiki::{Client, Error, ErrorKind, Transaction, WriteBatch, limits};
 use kontiki_recipes::{Index, MismatchKind, Table, UniqueIndex, UniqueViolation};
 use serde::{Deserialize, Serialize};
 
-use crate::table::{Plain, keys};
-use crate::{TTL, assert_invalid, rows};
+use super::table::{Plain, keys};
+use super::{TTL, assert_invalid, rows};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct User {

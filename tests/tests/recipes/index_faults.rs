@@ -11,8 +11,8 @@ use kontiki::{Client, Error, ErrorKind};
 use kontiki_recipes::Table;
 use tokio::time::sleep;
 
-use crate::index::{Schema, User, schema, swap, user};
-use crate::{SECOND, rows};
+use super::index::{Schema, User, schema, swap, user};
+use super::{SECOND, rows};
 
 /// The number of rows at the start. Writers change only the first half, so the others depend on the rebuild.
 const ROWS: u64 = 24;

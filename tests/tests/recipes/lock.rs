@@ -11,7 +11,7 @@ use kontiki_recipes::Lock;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{SECOND, TTL, assert_invalid, rows, until_rows};
+use super::{SECOND, TTL, assert_invalid, rows, until_rows};
 
 const LINE: &str = "job/.lock/";
 

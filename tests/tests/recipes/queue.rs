@@ -12,7 +12,7 @@ use kontiki_recipes::{Lock, Queue};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::{SECOND, TTL, assert_invalid, rows, text, until_rows};
+use super::{SECOND, TTL, assert_invalid, rows, text, until_rows};
 
 const JOBS: &str = "mail/.queue/jobs/";
 

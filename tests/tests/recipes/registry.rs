@@ -20,7 +20,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use tower::ServiceExt as _;
 
-use crate::{SECOND, TTL, assert_invalid, rows, until_rows};
+use super::{SECOND, TTL, assert_invalid, rows, until_rows};
 
 /// Serves tonic's health service, with the node's id in each response. Node 3 is in zone `b`. The registration's lease
 /// outlasts every test.

@@ -8,7 +8,7 @@ use kontiki::{Error, ErrorKind, NamespaceChange, QuotaChange};
 use kontiki_recipes::{Codec, CodecError, Query, Table, TableEvent, TableStream, TableUpdate};
 use tokio::time::sleep;
 
-use crate::{SECOND, TTL, assert_invalid, rows};
+use super::{SECOND, TTL, assert_invalid, rows};
 
 pub(crate) async fn keys<K: 'static, V: 'static>(query: Query<K, V>) -> Result<Vec<K>, Error> {
     Ok(query.fetch().await?.into_iter().map(|(key, _)| key).collect())

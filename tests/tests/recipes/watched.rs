@@ -6,7 +6,7 @@ use kontiki_recipes::Watched;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use crate::{SECOND, assert_invalid};
+use super::{SECOND, assert_invalid};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Limits {

@@ -11,8 +11,8 @@ use kontiki_tests::processes::{Cluster, DEADLINE};
 use kontiki_tests::program;
 use kontiki_tests::progress::level_risen;
 
-use crate::released;
-use crate::upgrade::{OldClients, change, led_by, nothing_failed};
+use super::released;
+use super::upgrade::{OldClients, change, led_by, nothing_failed};
 
 async fn there_and_back(old: &Path) {
     let (new, secret) = (program::kontiki(), Secret::generate().expect("random"));

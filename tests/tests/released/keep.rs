@@ -17,8 +17,8 @@ use kontiki::{Level, Node, NodeOptions};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::{program, progress};
 
-use crate::left::{self, CUTS, Left};
-use crate::{pinned, released};
+use super::left::{self, CUTS, Left};
+use super::{pinned, released};
 
 fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64

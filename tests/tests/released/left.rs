@@ -305,7 +305,7 @@ impl Left {
             assert_eq!(successors(client).await, ["kept"]);
         }
         if self.has_pinned {
-            crate::pinned::is_in(client, false).await;
+            super::pinned::is_in(client, false).await;
         }
         if self.has_revoked {
             assert_eq!(client.revoked_node_keys().await.expect("listed"), revoked());

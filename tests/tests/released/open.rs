@@ -19,7 +19,7 @@ use kontiki_types::{Level, NodeId};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-use crate::left::{self, Left};
+use super::left::{self, Left};
 
 /// The polling interval.
 const ASK_EVERY: Duration = Duration::from_millis(20);
@@ -179,7 +179,7 @@ async fn holds_the_rows(data: &Path, left: &Left) {
         left::has_namespaces(&node.client().with_timeout(DEADLINE)).await;
     }
     if left.has_pinned {
-        crate::pinned::is_in(&node.client().with_timeout(DEADLINE), true).await;
+        super::pinned::is_in(&node.client().with_timeout(DEADLINE), true).await;
     }
     if left.has_revoked {
         assert_eq!(node.client().with_timeout(DEADLINE).revoked_node_keys().await.expect("listed"), left::revoked());

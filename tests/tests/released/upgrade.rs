@@ -27,7 +27,7 @@ use tokio::process::Child;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::released;
+use super::released;
 
 /// All partitions.
 const PARTITIONS: [u64; 4] = [1, 2, 3, 4];

@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 
-use crate::{Closed, channel_to, with_token};
+use super::{Closed, channel_to, with_token};
 
 /// `.` served, `P` permission denied, `U` no user or no connection.
 async fn call(channel: &Channel, method: &str, request: impl Message + 'static) -> char {

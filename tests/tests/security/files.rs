@@ -12,7 +12,7 @@ use kontiki_tests::program::{self, Said};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
-use crate::until;
+use super::until;
 
 /// `authority NAME`, `issue NAME AUTHORITY DAYS [EXTENSION]`, and `as NAME COMMAND...`. OpenSSL before 3.2 makes a
 /// certificate of version 1 if it is given no extension.

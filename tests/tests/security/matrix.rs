@@ -25,7 +25,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::{Closed, channel, with_token};
+use super::{Closed, channel, with_token};
 
 /// The columns. `reader`, `writer` and `both` have rights on `b/`. `neighbour` has rights on the adjacent prefixes `b.` and
 /// `b0`.

@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 
-use crate::{Closed, channel, until, with_token};
+use super::{Closed, channel, until, with_token};
 
 /// For plaintext, TLS without a key, a user of all keys, an observer of all keys, an administrator, root, and a node:
 /// `.` let through, `U` unauthenticated, `P` permission denied.

@@ -11,7 +11,7 @@ use kontiki_proto::v1::{self, kv_client::KvClient};
 use kontiki_tests::processes::DEADLINE;
 use kontiki_types::{Read, ReadLevel};
 
-use crate::{Closed, channel, remote, until, with_token};
+use super::{Closed, channel, remote, until, with_token};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_team_has_its_namespace_and_nothing_of_the_others() {

@@ -4,7 +4,7 @@ use kontiki::access::Right;
 use kontiki::{ErrorKind, SettingsChange, WriteBatch};
 use kontiki_tests::processes::DEADLINE;
 
-use crate::Closed;
+use super::Closed;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_of_a_prefix_goes_on_working_and_changes_no_bounds() {

@@ -13,7 +13,7 @@ use kontiki_types::Read;
 use kontiki_types::command::Route;
 use tokio::time::Instant;
 
-use crate::{Closed, remote, until};
+use super::{Closed, remote, until};
 
 /// Reads `z` from one node's replica.
 async fn read_at(cluster: &Closed, node: &Node, token: Option<&UserToken>, level: ReadLevel) -> Result<(), CallError> {

@@ -4,8 +4,8 @@ use kontiki::{ErrorKind, Node};
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{self, Cluster, Cuts};
 
-use crate::files::shell;
-use crate::until;
+use super::files::shell;
+use super::until;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_https_address_for_etcd_never_serves_plaintext() {
@@ -86,7 +86,7 @@ async fn a_node_reports_a_revocation_list_and_a_caller_that_refuses_its_certific
         openssl ca -gencrl -config config -cert ca.crt -keyfile ca.key -md sha256 -crldays 9 -out list; cat list >> ca.crt";
     shell(&cluster, make).await.expect_ok();
     let folder = cluster.folder().to_owned();
-    crate::files::give_files(cluster.node(1), &folder, "n1");
+    super::files::give_files(cluster.node(1), &folder, "n1");
     cluster.start_all();
     cluster.all_ready().await;
     cluster.nodes()[0].says_often("holds a revocation list, which is not read", 1).await;

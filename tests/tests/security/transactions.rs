@@ -9,7 +9,7 @@ use kontiki_proto::v1::stream_answer::Response;
 use kontiki_proto::v1::stream_call::Request;
 use tonic::Code;
 
-use crate::{Closed, channel, with_token};
+use super::{Closed, channel, with_token};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_part_of_a_transaction_needs_its_right() {

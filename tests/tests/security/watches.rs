@@ -11,7 +11,7 @@ use kontiki_tests::processes::DEADLINE;
 use tokio::time::timeout;
 use tonic::Code;
 
-use crate::{Closed, channel, with_token};
+use super::{Closed, channel, with_token};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revocation_ends_the_watches_of_its_user_and_no_equal_one() {

@@ -56,7 +56,9 @@ fn free_addr() -> String {
     let begin = (std::process::id() % 50) as u16 * 50;
     loop {
         let port = 30_000 + (begin + NEXT.fetch_add(1, Ordering::Relaxed)) % 2700;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        // The UDP port of the same number stays bound, which keeps tests in other processes away while the server is down.
+        let is_reserved = std::net::UdpSocket::bind(("127.0.0.1", port)).map(std::mem::forget).is_ok();
+        if is_reserved && TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return format!("127.0.0.1:{port}");
         }
     }

@@ -9,7 +9,7 @@ use kontiki_types::{Bytes, Descriptor, KeyRange, NamespaceId, NodeId, NodeInfo, 
 use proptest::prelude::*;
 use proptest::sample::subsequence;
 
-use crate::fill_caught_up;
+use super::fill_caught_up;
 use crate::world::carry_out;
 
 const MIB: u64 = 1024 * 1024;

@@ -1,6 +1,5 @@
 //! A model cluster that executes steps instantly, with the same functions that a node uses. A replica change runs
 //! [`next_step`] until there is no step left, and every intermediate membership is checked.
-#![allow(dead_code, reason = "each test program uses its own part")]
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -45,6 +45,8 @@ fn free_addrs(count: usize) -> Vec<String> {
     let begin = (std::process::id() % 200) as u16 * 10;
     let addrs = std::iter::repeat_with(|| {
         let port = 30_000 + (begin + NEXT.fetch_add(1, Ordering::Relaxed)) % 2_000;
+        // The UDP port of the same number stays bound, which keeps tests in other processes away while the node is down.
+        std::mem::forget(std::net::UdpSocket::bind(("127.0.0.1", port)).ok()?);
         TcpListener::bind(("127.0.0.1", port)).is_ok().then(|| format!("127.0.0.1:{port}"))
     });
     addrs.take(2_000).flatten().take(count).collect()

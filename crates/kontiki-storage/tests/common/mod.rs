@@ -1,5 +1,4 @@
 //! Shared code of the storage tests: both engines behind one handle that can simulate a power failure.
-#![allow(dead_code, reason = "each test binary uses its own part")]
 
 pub(crate) mod engine_runner;
 pub(crate) mod machine_runner;

@@ -7,7 +7,7 @@ use kontiki_storage::log::{Log, LogOptions, Record};
 use kontiki_types::PartitionId;
 
 use super::Run;
-use super::model::open;
+use crate::log_reference::open;
 
 const GROUP: PartitionId = PartitionId(7);
 

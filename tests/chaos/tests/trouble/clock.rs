@@ -5,7 +5,7 @@ use kontiki_chaos::cluster::Cluster;
 use kontiki_chaos::preload::Suffering;
 use tokio::time::{Duration, Instant};
 
-use crate::{WITHIN, client, shape, start};
+use super::{WITHIN, client, shape, start};
 
 const HOUR_MS: u64 = 3_600_000;
 /// Twice as fast.

@@ -10,7 +10,7 @@ use kontiki_tests::processes::{Cluster, Cuts, Server};
 use kontiki_types::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{ASK_EVERY, WITHIN};
+use super::{ASK_EVERY, WITHIN};
 
 /// Makes the server load the library at its next start.
 fn preloaded(server: &mut Server, folder: &Path) -> Told {

@@ -8,7 +8,7 @@ use kontiki_chaos::node::Node;
 use kontiki_chaos::operator::Operator;
 use tokio::sync::Mutex;
 
-use crate::{WITHIN, client, shape, start};
+use super::{WITHIN, client, shape, start};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fault_ends_also_if_one_of_its_nodes_has_left() {

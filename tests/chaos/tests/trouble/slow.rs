@@ -12,7 +12,7 @@ use kontiki_tests::load::Load;
 use nix::sched::{CloneFlags, unshare};
 use tokio::time::{Instant, sleep};
 
-use crate::{ASK_EVERY, WITHIN, client, shape, start};
+use super::{ASK_EVERY, WITHIN, client, shape, start};
 
 /// The delay of a sync or response. It is twice the minimum latency at which a node counts as slow.
 const SLOW_MS: u64 = 40;

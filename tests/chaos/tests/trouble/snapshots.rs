@@ -18,7 +18,7 @@ use kontiki_types::{PartitionMap, Role};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::{ASK_EVERY, WITHIN, client, shape, start};
+use super::{ASK_EVERY, WITHIN, client, shape, start};
 
 const MIB: u64 = 1024 * 1024;
 /// The node that loses its disk.

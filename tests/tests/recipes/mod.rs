@@ -17,8 +17,6 @@ use kontiki::testing::Outcome;
 use kontiki::{Client, Error, ErrorKind, Row, ScanOptions};
 use tokio::time::{Instant, sleep};
 
-kontiki::testing::deterministic!();
-
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(2);
 

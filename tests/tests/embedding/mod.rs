@@ -8,8 +8,6 @@ mod transactions;
 
 use proptest::test_runner::{Config, RngSeed};
 
-kontiki::testing::deterministic!();
-
 /// The settings of the property tests, which try the same cases in every run.
 fn seeded() -> Config {
     Config { cases: 1000, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() }

@@ -1,0 +1,19 @@
+//! The tests of the state machine, the engines and the Raft log through their public interfaces, as one program.
+
+mod adoption;
+mod common;
+mod crash;
+mod ends;
+mod engine_suite;
+mod horizons;
+mod log_crash;
+mod log_model;
+#[path = "log/model.rs"]
+mod log_reference;
+mod log_scripts;
+mod machine_model;
+mod moves;
+mod pinned_model;
+mod reshape_model;
+mod scripts;
+mod txn_walks;

@@ -1,0 +1,6 @@
+//! The tests that inject real faults into real processes, as one program.
+
+mod failing_tables;
+mod kernel;
+mod short;
+mod trouble;

@@ -1,0 +1,6 @@
+//! The tests of the simulator, as one program.
+
+mod older_copy;
+mod seeds;
+
+kontiki_testing::deterministic!();
