@@ -331,8 +331,8 @@ class TestTls:
 
     def test_untrusted_nodes(self, closed_cluster, connect, flavour):
         tls = self.files(closed_cluster, ca="other-ca.crt", cert="anna.crt", key="anna.key")
-        with fails("denied|unavailable"):
-            connect(flavour, closed_cluster, timeout=1, tls=tls)("get", key="anna/x")
+        with fails("denied"):
+            connect(flavour, closed_cluster, tls=tls)("get", key="anna/x")
 
 
 def test_restored_cluster(tmp_path, connect, flavour):

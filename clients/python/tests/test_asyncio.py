@@ -1,10 +1,13 @@
 """What only asyncio has: cancellation, and very many calls at once."""
 
 import asyncio
+import socket
+from contextlib import ExitStack, suppress
 
 import pytest
 
-from kontiki_kv import KontikiError, aio
+from kontiki_kv import InvalidError, KontikiError, aio
+from kontiki_kv.testing import start_node
 
 
 @pytest.fixture
@@ -14,6 +17,13 @@ def run(kontiki_node, kontiki_namespace):
             await asyncio.wait_for(test(await client.namespace(kontiki_namespace)), 300)
 
     return lambda test: asyncio.run(main(test))
+
+
+@pytest.fixture
+def silent():
+    """The address of a socket that accepts connections and never answers, like a frozen node."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
 async def await_rows(db, count):
@@ -46,7 +56,66 @@ def test_cancelled_waiter_leaves_the_queue(run):
             waiter.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiter
-        assert [row async for row in db.scan()] == []
+        await await_rows(db, 0)
+
+    run(test)
+
+
+def test_outage_does_not_delay_cancellation():
+    async def main(stack):
+        async with aio.Client(stack.enter_context(start_node()).address, timeout=3600) as db:
+
+            async def hold():
+                async with await db.lock("job", ttl=3600):
+                    await asyncio.Future()
+
+            holder_and_waiter = [asyncio.create_task(hold()) for _ in range(2)]
+            await await_rows(db, 2)
+            stack.close()
+            for task in holder_and_waiter:
+                task.cancel()
+            await asyncio.wait(holder_and_waiter, timeout=30)
+            assert all(task.cancelled() for task in holder_and_waiter)
+
+    with ExitStack() as stack:
+        asyncio.run(main(stack))
+
+
+def test_caller_with_a_short_timeout_leaves_a_frozen_node(kontiki_node, silent):
+    async def main():
+        async with aio.Client([silent, kontiki_node.address]) as db:
+            db._scope.connection.node = 0
+            for _ in range(15):  # gRPC itself gives up connecting after 20 s.
+                with suppress(asyncio.TimeoutError):
+                    return await asyncio.wait_for(db.get("absent"), 1)
+            pytest.fail("the client stays with the frozen node")
+
+    assert asyncio.run(main()) is None
+
+
+def test_closing_fails_a_call_that_is_connecting(silent):
+    async def main():
+        async with aio.Client(silent, timeout=120) as db:
+            call = asyncio.create_task(db.get("k"))
+            await asyncio.sleep(0)
+        await asyncio.wait([call])
+        assert not call.cancelled() and "closed" in str(call.exception())
+
+    asyncio.run(main())
+
+
+def test_second_event_loop_is_rejected(kontiki_node):
+    db = aio.Client(kontiki_node.address, timeout=120)
+    asyncio.run(db.get("k"))
+    with pytest.raises(InvalidError, match="another event loop"):
+        asyncio.run(db.get("k"))
+    asyncio.run(db.close())
+
+
+def test_transaction_body_must_be_async(run):
+    async def test(db):
+        with pytest.raises(TypeError, match="async def"):
+            await db.transact(lambda tx: tx.put("k", ""))
 
     run(test)
 

@@ -1,17 +1,16 @@
 """The blocking API against one real node. Faults are the subject of tests/conformance."""
 
-import os
 import random
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from datetime import timedelta
 
 import pytest
 
 import kontiki_kv as kv
-from kontiki_kv import Batch, Client, _scan, _transaction
-from kontiki_kv._connection import Connection
+from kontiki_kv import Batch, Client, _connection, _scan, _transaction
 from kontiki_kv.testing import _reserve_address, start_node
 
 HOUR = 3600
@@ -20,7 +19,7 @@ HOUR = 3600
 @pytest.fixture
 def db(kontiki_client, monkeypatch):
     # On a busy machine an attempt may time out, and then a rejection of the write would be reported as ambiguous.
-    monkeypatch.setattr(Connection.call, "__defaults__", (60.0,))
+    monkeypatch.setattr(_connection, "ATTEMPT_TIMEOUT", 60.0)
     return kontiki_client
 
 
@@ -55,6 +54,16 @@ def test_batch_reports_its_results_or_its_failed_condition(db):
         db.write(batch)
     assert (failed.value.index, failed.value.key, failed.value.version) == (2, b"a", written.version)
     assert [db.delete("a"), db.delete("a")] == [True, False]
+
+
+def test_version_of_a_failed_condition_can_be_required(db):
+    with pytest.raises(kv.ConditionFailedError) as failed:
+        db.write(Batch().if_exists("k"))
+    batch = Batch().if_version("k", failed.value.version).put(bytearray(b"k"), memoryview(b"v"))
+    db.write(batch)
+    with pytest.raises(kv.ConditionFailedError):
+        db.write(batch)
+    assert db.get("k").value == b"v"
 
 
 def test_rejected_add_names_its_reason(db):
@@ -173,6 +182,26 @@ def test_put_keeps_or_replaces_the_expiry(db):
     assert [row.key for row in db.scan()] == [b"replaced"] and lease.in_doubt
 
 
+def test_lease_reports_its_loss(db, kontiki_node, kontiki_namespace):
+    with db.lease("k", ttl=HOUR) as lease:
+        assert not lease.wait_lost(0.05) and not lease.has_ended
+    assert lease.wait_lost() and lease.has_ended
+    with db.lease("k", ttl=1) as lease:
+        kontiki_node.run("-n", kontiki_namespace, "lease", "end", f"{lease.id:016x}")
+        assert lease.wait_lost(120)
+        until(lambda: lease.has_ended)
+
+
+def test_watch_delivers_the_writes_of_its_own_block(db):
+    with db.watch("k") as watch:
+        db.put("k", "first")
+        mark = next(watch).mark
+        db.put("k", "second")
+        assert until(lambda: next(watch).events)[0].value == b"first"
+    with db.watch("k", after=mark.hex()) as resumed:
+        assert until(lambda: next(resumed).events)[0].value == b"first"
+
+
 def test_watch_delivers_rows_and_then_an_expiry(db):
     version = db.write(Batch().put("k", "old").put("k2", "unwatched")).version
     with db.watch(key="k", rows_first=True) as watch:
@@ -220,11 +249,19 @@ def test_closing_ends_waiting_calls_and_threads(kontiki_node, kontiki_namespace)
     until(lambda: not [thread for thread in threading.enumerate() if thread.name.startswith("kontiki")])
 
 
-def test_client_refuses_to_work_in_another_process(db, monkeypatch):
-    db.put("k", "")
-    with monkeypatch.context() as patch, pytest.raises(kv.InvalidError, match="forked"):
-        patch.setattr(os, "getpid", lambda: -1)
-        db.put("k", "")
+@pytest.mark.parametrize("call", [lambda db: db.get("k"), lambda db: next(db.watch())], ids=["get", "watch"])
+def test_channel_is_not_used_after_an_interrupt_inside_grpc(db, call):
+    def interrupted(*_args, **_kwargs):
+        assert not uses, "the channel's mutex may still be locked"
+        uses.append(1)
+        raise KeyboardInterrupt
+
+    call(db)
+    uses, stubs = [], db._core._scope.connection._stubs
+    stubs.update(dict.fromkeys(stubs, interrupted))
+    with pytest.raises(KeyboardInterrupt):
+        call(db)
+    call(db)
 
 
 def test_version_from_the_far_future_blocks_no_write(db):
@@ -274,13 +311,26 @@ def test_bad_input_is_named(db, kontiki_node):
         (lambda: Client(f"https://{address}"), "requires TLS"),
         (lambda: Client(address, tls=kv.Tls(__file__)), "contains no certificate"),
         (lambda: Client(address, tls=kv.Tls("ca", cert="cert")), "both or neither"),
+        (lambda: Client(address, tls=True), "give Tls"),
+        (lambda: Client(("localhost", 7601)), "give 'HOST:PORT'"),
+        (lambda: Client("7601"), "not an address"),
+        (lambda: db.namespace(None), "name is None"),
+        (lambda: db.with_timeout(None), "timeout is None"),
+        (lambda: db.with_timeout(0), "timeout is 0"),
         (lambda: db.with_timeout(float("nan")), "timeout is nan"),
         (lambda: db.get(""), "empty"),
         (lambda: db.get("k" * 20_000), "20000"),
         (lambda: db.get("k", at_version=1, max_staleness=1), "only one"),
+        (lambda: db.get("k", at_version=-1), "at_version is -1"),
+        (lambda: db.add("k", None), "delta is None"),
+        (lambda: db.add("k", max=2**63), f"max is {2**63}; .* to {2**63 - 1}"),
+        (lambda: db.write([]), "give a `Batch`"),
+        (lambda: Batch().guard("job"), "client.lock"),
         (lambda: db.batch_get("key"), "in a list"),
         (lambda: db.put("k", 7), "not int"),
-        (lambda: db.put("k", bytes(6 << 20)), "send less"),
+        (lambda: db.put("k", bytes(6 << 20)), "at most 4 MiB"),
+        (lambda: db.put("k", "", lease=7), "client.lease"),
+        (lambda: db.put("k", "", ttl=timedelta(1)), "number of seconds"),
         (lambda: db.put("k", "", ttl=0), "500"),
         (lambda: db.put("k", "", ttl=-1), "ttl is -1"),
         (lambda: db.put("k", "", ttl=1, keep_ttl=True), "only one"),
@@ -289,6 +339,9 @@ def test_bad_input_is_named(db, kontiki_node):
         (lambda: db.scan("p", start="a"), "only one"),
         (lambda: db.scan(limit=-1), "limit is -1"),
         (lambda: next(db.watch(after=b"nonsense")), "mark"),
+        (lambda: db.watch(after="nonsense"), "mark"),
+        (lambda: db.watch(key=""), "key is empty"),
+        (lambda: db.lock("job", wait=True), "wait is True"),
         (lambda: db.lock("a/.lock"), "cannot name a lock"),
         (lambda: db.transact(coroutine), "is async"),
         (lambda: db.transact(lambda tx: tx).put("k", ""), "has ended"),

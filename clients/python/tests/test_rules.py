@@ -6,7 +6,7 @@ import random
 import pytest
 
 import kontiki_kv as kv
-from kontiki_kv._connection import Retries, parse_endpoints
+from kontiki_kv._connection import Retries, backoff, parse_endpoints
 from kontiki_kv._errors import Failure, from_status
 from kontiki_kv._proto import error_pb2, kv_pb2
 from kontiki_kv._session import _Session
@@ -19,6 +19,8 @@ def failure(detail):
 def named(reason):
     if reason == "unsent":
         return Failure(kv.UnavailableError(), is_unsent=True)
+    if reason == "untrusted":
+        return Failure(kv.DeniedError(), is_unsent=True)
     return failure(error_pb2.ErrorDetail(**{reason: {}}).SerializeToString())
 
 
@@ -45,6 +47,8 @@ def test_damaged_details_leave_the_outcome_open():
         ("ambiguous permission_denied", "ambiguous"),
         ("fault_io session_expired", "ambiguous"),
         ("ambiguous condition_failed", "condition_failed"),
+        ("untrusted unsent untrusted", "denied"),
+        ("untrusted not_leader untrusted", "unavailable"),
         ("other_cluster unsent unsent", "history_changed"),
         ("other_cluster unsent not_leader other_cluster", "unavailable"),
     ],
@@ -70,6 +74,7 @@ def test_session_acknowledges_only_finished_writes_and_keeps_to_its_window():
 
 def test_endpoints_are_normalized_or_rejected():
     assert parse_endpoints("a, http://b:1/ [::1]:2", False) == ["a:7601", "b:1", "[::1]:2"]
+    assert parse_endpoints(["10.0.0.1:1,", " HTTPS://7a"], True) == ["10.0.0.1:1", "7a:7601"]
     rng, pieces = random.Random(1), ["a", "1", ":", "0", "99999", "[::1]", "http://", "/", ",", " ", "\0", "²"]
     for _ in range(5000):
         try:
@@ -78,6 +83,13 @@ def test_endpoints_are_normalized_or_rejected():
             continue
         assert parse_endpoints(parsed, False) == parsed
         assert all(0 < int(address.rpartition(":")[2]) < 65536 for address in parsed)
+
+
+def test_client_leaves_the_global_random_generator_alone():
+    state = random.getstate()
+    kv.Client("127.0.0.1:1,127.0.0.1:2").close()
+    backoff(1)
+    assert random.getstate() == state
 
 
 def test_errors_pass_between_processes():

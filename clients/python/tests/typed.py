@@ -2,7 +2,7 @@
 
 from typing_extensions import assert_type
 
-from kontiki_kv import Client, Row, Update, aio
+from kontiki_kv import Client, Lock, Row, Update, aio
 
 
 def blocking(client: Client) -> None:
@@ -11,6 +11,8 @@ def blocking(client: Client) -> None:
     assert_type(next(client.watch(key="k")), Update)
     assert_type(client.transact(lambda tx: tx.scan("p")), list[Row])
     assert_type(client.put("k", "v", lease=client.lease("k")), int)
+    with client.lock("n") as lock:
+        assert_type(lock, Lock)
     client.put("k", 7)  # type: ignore[arg-type]
     client.scan(limt=1)  # type: ignore[call-arg]
 

@@ -4,7 +4,7 @@ from ._errors import InvalidError
 from ._lease import LeaseState
 from ._lock import LockState
 from ._proto import kv_pb2
-from ._values import Data, encode, milliseconds
+from ._values import Data, encode, integer, milliseconds
 
 
 def set_put(op: kv_pb2.Op, key: Data, value: Data, ttl: float | None, lease: LeaseState | None, keep_ttl: bool) -> kv_pb2.Op:
@@ -15,6 +15,8 @@ def set_put(op: kv_pb2.Op, key: Data, value: Data, ttl: float | None, lease: Lea
         put = op.put_for
         put.life.ttl_ms = milliseconds("ttl", ttl)
     elif lease is not None:
+        if not isinstance(lease, LeaseState):
+            raise TypeError(f"lease is {lease!r}; give the result of `client.lease`")
         put = op.put_for
         put.life.lease.CopyFrom(lease._ref)
     else:
@@ -44,13 +46,15 @@ class Batch:
         self._request.conditions.add(key=encode(key), value_is=encode(value))
         return self
 
-    def if_version(self, key: Data, version: int) -> "Batch":
-        """Requires that the key was last written at this version. An absent key has version 0."""
-        self._request.conditions.add(key=encode(key), version_is=version)
+    def if_version(self, key: Data, version: int | None) -> "Batch":
+        """Requires that the key was last written at this version. With `None` or 0, it must not exist."""
+        self._request.conditions.add(key=encode(key), version_is=0 if version is None else integer("version", version))
         return self
 
     def guard(self, lock: LockState) -> "Batch":
         """Requires that the lock is still held."""
+        if not isinstance(lock, LockState):
+            raise TypeError(f"lock is {lock!r}; give the result of `client.lock`")
         return self.if_version(lock._key, lock.number)
 
     def put(
@@ -69,6 +73,12 @@ class Batch:
         self, key: Data, delta: int = 1, *, min: int | None = None, max: int | None = None, ttl: float | None = None
     ) -> "Batch":
         """Adds to a counter, as `Client.add` does."""
-        ttl_ms = None if ttl is None else milliseconds("ttl", ttl)
-        self._request.ops.add(add=kv_pb2.AddOp(key=encode(key), delta=delta, min=min, max=max, ttl_ms=ttl_ms))
+        add = kv_pb2.AddOp(key=encode(key), delta=integer("delta", delta, signed=True))
+        if min is not None:
+            add.min = integer("min", min, signed=True)
+        if max is not None:
+            add.max = integer("max", max, signed=True)
+        if ttl is not None:
+            add.ttl_ms = milliseconds("ttl", ttl)
+        self._request.ops.add(add=add)
         return self

@@ -6,10 +6,10 @@ from functools import wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from . import aio
-from ._lease import LeaseState
+from ._lease import L, LeaseState
 from ._lock import LockState
 from ._runtime import Threads, finish
-from ._values import Data, Row, Tls, Update, encode
+from ._values import Data, Row, Tls, Update, deadline_after, encode
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -55,7 +55,7 @@ class Scan:
 
 
 class Watch:
-    """An iterator that yields an update about once a second or more often. It starts when it is first read."""
+    """An iterator that yields an update about once a second or more often. Entering `with` or reading starts it."""
 
     def __init__(self, core: aio.Watch) -> None:
         self._core = core
@@ -72,6 +72,7 @@ class Watch:
             raise StopIteration from None
 
     def __enter__(self) -> "Watch":
+        finish(self._core.__aenter__())
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -81,33 +82,27 @@ class Watch:
 class Lease(LeaseState):
     """A lease that is renewed until it is revoked or its client is closed. Leaving `with` revokes it."""
 
+    def wait_lost(self, timeout: float | None = None) -> bool:
+        """Waits until the lease or lock may be lost, and returns false if the timeout passes first."""
+        return finish(self._wait_lost(deadline_after("timeout", timeout)))
+
     def revoke(self) -> None:
         """Deletes the lease and its keys. If this fails, they expire after the TTL."""
         finish(self._revoke())
 
-    def __enter__(self) -> "Lease":
+    def __enter__(self: L) -> L:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        finish(self._leave())
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        finish(self._leave(error))
 
 
-class Lock(LockState):
+class Lock(LockState, Lease):
     """A held lock. Pass it to `guard` to make a write depend on it. Leaving `with` releases it."""
-
-    def wait_lost(self, timeout: float | None = None) -> bool:
-        """Waits until the lock may be lost, and returns false if the timeout passes first."""
-        return finish(self._wait_lost(timeout))
 
     def release(self) -> None:
         """Lets the next waiter acquire the lock. If this fails, the lock expires after its TTL."""
-        finish(self._lease._revoke())
-
-    def __enter__(self) -> "Lock":
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        finish(self._lease._leave())
+        finish(self._revoke())
 
 
 class Transaction:

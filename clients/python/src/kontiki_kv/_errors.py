@@ -49,7 +49,7 @@ class ConflictError(KontikiError):
 
 
 class DeniedError(KontikiError):
-    """The cluster does not know the caller, or the caller lacks a right."""
+    """The cluster does not know the caller, the caller lacks a right, or no node's certificate is trusted."""
 
     kind = "denied"
 
@@ -143,6 +143,7 @@ _LEASE_INDEX = 2**32 - 1
 _COUNTER_REASONS = {2**32 - 2: "not_a_number", 2**32 - 3: "overflow", 2**32 - 4: "out_of_bounds"}
 # gRPC reports only in its message that a call never had a connection. Any other wording errs on the side of doubt.
 _UNSENT = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
+_UNTRUSTED = ("CERTIFICATE_VERIFY_FAILED", "Hostname Verification", "is not in peer certificate")
 
 
 def from_status(status: kv_pb2.Failure) -> Failure:
@@ -165,7 +166,7 @@ def from_status(status: kv_pb2.Failure) -> Failure:
     return Failure(UnavailableError(message), may_have_applied=True)
 
 
-def from_rpc(error: Any) -> Failure:
+def from_rpc(error: Any, address: str) -> Failure:
     """Classifies the `grpc.RpcError` of a blocking or an asyncio call."""
     for name, value in error.trailing_metadata() or ():
         if name == "grpc-status-details-bin":
@@ -175,6 +176,10 @@ def from_rpc(error: Any) -> Failure:
     if code == grpc.StatusCode.OUT_OF_RANGE:
         return Failure(InvalidError(f"{message}; send less in one request"))
     if code == grpc.StatusCode.UNIMPLEMENTED:
-        return Failure(InvalidError("the server does not know this call; check the address, or upgrade the node"))
+        return Failure(InvalidError(f"the server at {address} does not know this call; check the address, or upgrade the node"))
     is_unsent = code == grpc.StatusCode.UNAVAILABLE and message.startswith(_UNSENT)
-    return Failure(UnavailableError(f"{code.name}: {message}"), may_have_applied=not is_unsent, is_unsent=is_unsent)
+    if is_unsent and any(sign in message for sign in _UNTRUSTED):
+        remedy = "check `ca`, and pass `node_name` if its certificate lacks this host"
+        return Failure(DeniedError(f"the node at {address} is not trusted; {remedy}: {message}"), is_unsent=True)
+    unavailable = UnavailableError(f"{code.name} from {address}: {message}")
+    return Failure(unavailable, may_have_applied=not is_unsent, is_unsent=is_unsent)

@@ -1,16 +1,22 @@
 """Leases, each of which is renewed by its own thread or task."""
 
+import asyncio
 import logging
 import secrets
 from time import monotonic
+from typing import TypeVar
 
 from ._connection import ATTEMPT_TIMEOUT, RENEW
 from ._errors import HistoryChangedError, KontikiError
 from ._proto import kv_pb2, lease_pb2
 from ._scope import Scope
-from ._values import milliseconds
+from ._values import deadline_after, milliseconds
+
+L = TypeVar("L", bound="LeaseState")
 
 _log = logging.getLogger("kontiki_kv")
+# How long a cancelled or interrupted holder waits for its lease to be revoked.
+_INTERRUPTED_WAIT_MAX = 2.0
 
 
 class LeaseState:
@@ -28,9 +34,14 @@ class LeaseState:
         return self._ref.id
 
     @property
+    def has_ended(self) -> bool:
+        """Whether the lease is no longer renewed, because it has expired or was revoked, or its client is closed."""
+        return self._stopped.is_set()
+
+    @property
     def in_doubt(self) -> bool:
         """Whether the lease may have expired. A later renewal can make this false again."""
-        return self._stopped.is_set() or monotonic() >= self._valid_until
+        return self.has_ended or monotonic() >= self._valid_until
 
     async def _grant(self, *ops: kv_pb2.Op) -> int:
         """Grants the lease in one write with `ops`, starts its renewal, and returns the write's version."""
@@ -62,32 +73,58 @@ class LeaseState:
                 break
             except KontikiError as error:
                 # Nothing expires during an outage, and a missing right may be restored in time.
-                if not self._stopped.is_set():
+                if not self.has_ended:
                     _log.warning("lease %016x was not renewed: %s", self.id, error)
         self._stop()
+
+    async def _wait_lost(self, deadline: float) -> bool:
+        while not self.in_doubt:
+            if monotonic() >= deadline:
+                return False
+            await self._stopped.wait(min(deadline, self._valid_until) - monotonic())
+        return True
 
     async def _revoke(self) -> None:
         self._stop()
         await self._scope.apply(kv_pb2.Op(end_lease=self._ref))
 
-    async def _leave(self) -> None:
+    async def _leave(self, cause: BaseException | None) -> None:
         """Revokes the lease at the end of a block. An error here would look like a failure of the block's own writes."""
-        try:
-            if not self._stopped.is_set():
+        if self.has_ended:
+            return
+        self._stop()
+        runtime = self._scope.connection.runtime
+        done = runtime.Signal()
+
+        async def revoke() -> None:
+            try:
                 await self._revoke()
-        except KontikiError as error:
-            _log.warning("lease %016x was not revoked, and expires after its TTL: %s", self.id, error)
+            except KontikiError as error:
+                _log.warning("lease %016x was not revoked, and expires after its TTL: %s", self.id, error)
+            finally:
+                done.set()
+
+        if isinstance(cause, (asyncio.CancelledError, KeyboardInterrupt)):
+            # An outage must not delay the interruption, and a second interruption must not prevent the revocation.
+            runtime.spawn(revoke())
+            await done.wait(_INTERRUPTED_WAIT_MAX)
+        else:
+            await revoke()
 
 
 class Lease(LeaseState):
     """A lease that is renewed until it is revoked or its client is closed. Leaving `async with` revokes it."""
 
+    async def wait_lost(self, timeout: float | None = None) -> bool:
+        """Waits until the lease or lock may be lost, and returns false if the timeout passes first."""
+        return await self._wait_lost(deadline_after("timeout", timeout))
+
     async def revoke(self) -> None:
         """Deletes the lease and its keys. If this fails, they expire after the TTL."""
         await self._revoke()
 
-    async def __aenter__(self) -> "Lease":
+    async def __aenter__(self: L) -> L:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self._leave()
+    async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        await self._leave(error)

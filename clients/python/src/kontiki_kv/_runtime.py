@@ -73,6 +73,9 @@ class Threads:
             self._call.cancel()
             self._demand.put(False)
 
+    def loop(self) -> None:
+        """Any thread may call."""
+
     async def resolve(self, result: Any) -> Any:
         return result
 
@@ -136,6 +139,9 @@ class Tasks:
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
+
+    def loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()
 
     def resolve(self, result: Any) -> Any:
         return result

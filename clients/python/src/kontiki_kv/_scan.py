@@ -3,19 +3,16 @@
 import sys
 from collections import deque
 
-from ._errors import InvalidError
 from ._proto import kv_pb2
 from ._scope import Scope
-from ._values import Row
+from ._values import Row, integer
 
 _PAGE_ROWS_MAX = 4096
 _PAGE_BYTES_MAX = 1 << 20
 
 
 def rows_wanted(limit: int | None) -> int:
-    if limit is not None and limit < 0:
-        raise InvalidError(f"limit is {limit}; give 0 or more, or None for all rows")
-    return sys.maxsize if limit is None else limit
+    return sys.maxsize if limit is None else integer("limit", limit)
 
 
 class Scan:

@@ -7,6 +7,7 @@ from ._connection import BATCH_GET, SCAN, Connection
 from ._errors import InvalidError
 from ._proto import kv_pb2
 from ._session import Writer
+from ._values import milliseconds
 
 
 @dataclass(frozen=True)
@@ -19,8 +20,8 @@ class Scope:
     """For recently held locks, a key before which the wait queue has only tombstones, which a scan need not step over."""
 
     def __post_init__(self) -> None:
-        if not 0 < self.timeout <= 86400:
-            raise InvalidError(f"timeout is {self.timeout}; give more than 0 and at most 86400 seconds")
+        if not milliseconds("timeout", self.timeout):
+            raise InvalidError("timeout is 0; give a positive number of seconds")
 
     def deadline(self) -> float:
         return monotonic() + self.timeout

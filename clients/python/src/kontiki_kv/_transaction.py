@@ -3,6 +3,7 @@
 Invariant: neither a result nor an exception of the body reaches the caller unless its reads were all true at one moment.
 """
 
+import inspect
 from collections.abc import Awaitable, Callable, Iterable
 from time import monotonic
 from typing import TypeVar
@@ -134,7 +135,9 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
         tx, started = Transaction(scope, deadline), monotonic()
         try:
             try:
-                result = await body(tx)
+                if not inspect.isawaitable(running := body(tx)):
+                    raise TypeError("the transaction's body is not async; define it with `async def`")
+                result = await running
             finally:
                 tx._is_over = True
         except Exception as error:

@@ -1,15 +1,17 @@
-"""The plain values that calls take and return."""
+"""The plain values that calls take and return, and the checks of arguments that protobuf would misread."""
 
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass
+from numbers import Integral, Real
 from os import PathLike
+from time import monotonic
 from typing import NamedTuple
 
 from ._errors import InvalidError
 from ._proto import kv_pb2
 
-Data = bytes | str
+Data = bytes | str | bytearray | memoryview
 """A key or a value. Text is encoded as UTF-8. Results always have bytes."""
 
 
@@ -73,13 +75,31 @@ def encode(data: Data) -> bytes:
         return data
     if isinstance(data, str):
         return data.encode()
+    if isinstance(data, (bytearray, memoryview)):
+        return bytes(data)
     raise TypeError(f"keys and values are bytes or str, not {type(data).__name__}; convert it first")
 
 
+def integer(name: str, value: int, *, signed: bool = False) -> int:
+    """Checks a 64-bit integer. Protobuf would take `None` for 0."""
+    low, high = (-(2**63), 2**63 - 1) if signed else (0, 2**64 - 1)
+    if isinstance(value, bool) or not isinstance(value, (int, Integral)):
+        raise TypeError(f"{name} is {value!r}; give an integer")
+    if not low <= value <= high:
+        raise InvalidError(f"{name} is {value}; give an integer from {low} to {high}")
+    return int(value)
+
+
 def milliseconds(name: str, seconds: float) -> int:
+    if isinstance(seconds, bool) or not isinstance(seconds, (int, float, Real)):
+        raise TypeError(f"{name} is {seconds!r}; give a number of seconds")
     if not 0 <= seconds <= 366 * 86400:
         raise InvalidError(f"{name} is {seconds}; give a number of seconds from 0 to 366 days")
     return math.ceil(seconds * 1000)
+
+
+def deadline_after(name: str, seconds: float | None) -> float:
+    return math.inf if seconds is None else monotonic() + milliseconds(name, seconds) / 1000
 
 
 def bounds(prefix: Data | None, start: Data = b"", end: Data = b"") -> tuple[bytes, bytes]:

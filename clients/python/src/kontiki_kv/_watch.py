@@ -4,6 +4,7 @@ Invariant: the request always resumes after the last update that the caller rece
 """
 
 import sys
+from dataclasses import replace
 from time import monotonic
 
 import grpc
@@ -17,7 +18,7 @@ from ._values import Event, Update
 
 _UPDATE_INTERVAL = 1.0
 # A node that makes no progress for this long may be frozen, or cut off from the others.
-_STALL_TIMEOUT = 3.0
+_STALL_TIMEOUT, _STALL_TIMEOUT_MAX = 3.0, 60.0
 # The node extrapolates this process's clock from the start of the stream. Reopening the stream bounds the drift.
 _STREAM_LIFETIME = 600.0
 
@@ -25,7 +26,7 @@ _STREAM_LIFETIME = 600.0
 class Watch:
     """An iterator that yields an update about once a second or more often, even during an outage.
 
-    It starts when it is first read, and has one reader at a time. A cancelled read loses no update.
+    It starts when `async with` is entered or it is first read, and has one reader at a time. A cancelled read loses no update.
     """
 
     def __init__(self, scope: Scope, create: watch_pb2.CreateWatch) -> None:
@@ -38,21 +39,33 @@ class Watch:
         self._retry_at, self._stalled, self._stall_timeout = 0.0, 0.0, _STALL_TIMEOUT
         self._complete_at: float | None = None
         self._has_started = self._is_closed = False
+        self._first: Update | None = None
 
     def __aiter__(self) -> "Watch":
         return self
 
     async def __anext__(self) -> Update:
+        first, self._first = self._first, None
+        if first and not self._is_closed:
+            return replace(first, age=self._age())
         deadline = monotonic() + _UPDATE_INTERVAL if self._has_started else self._scope.deadline()
         if update := await self._poll(deadline):
             return update
         if self._is_closed:
             raise StopAsyncIteration
         if not self._has_started:
-            raise self._retries.timed_out()
+            unanswered = UnavailableError(f"the watch did not start within {self._scope.timeout} s; check the nodes")
+            raise self._retries.timed_out() if self._retries.count else unanswered
         return Update([], self._create.mark, self._age(), restarts=False)
 
     async def __aenter__(self) -> "Watch":
+        # Waiting for the first update ensures that the watch delivers the writes that the block itself makes.
+        try:
+            if not self._has_started:
+                self._first = await anext(self, None)
+        except BaseException:
+            self._drop_stream()
+            raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -70,7 +83,7 @@ class Watch:
 
     def _drop_stream(self) -> None:
         reader, self._reader, self._parts, self._stalled = self._reader, None, [], 0.0
-        if reader:
+        if reader and not self._connection.is_inherited():
             reader.close()
 
     def _age(self) -> float | None:
@@ -85,24 +98,30 @@ class Watch:
                 await connection.runtime.sleep(min(self._retry_at, deadline) - now)
                 continue
             node = self._node = connection.node if self._node is None else self._node
+            stub = connection.stub(node, WATCH)  # This also fails if the client can no longer be used.
             if (reader := self._reader) is None:
                 request = watch_pb2.WatchRequest(id=1, create=self._create, stamp_ms=int(monotonic() * 1000))
-                stub = connection.stub(node, WATCH)
-                call = stub(request.SerializeToString(), timeout=_STREAM_LIFETIME, metadata=connection.metadata)
+                try:
+                    call = stub(request.SerializeToString(), timeout=_STREAM_LIFETIME, metadata=connection.metadata)
+                except (KeyboardInterrupt, SystemExit):
+                    connection.abandon_channels()
+                    raise
                 reader = self._reader = connection.runtime.Reader(call)
-            outcome = await self._read(reader, min(deadline - now, _UPDATE_INTERVAL))
+            outcome = await self._read(reader, connection.addresses[node], min(deadline - now, _UPDATE_INTERVAL))
             if isinstance(outcome, Failure):
                 self._drop_stream()
                 self._node = (node + 1) % len(connection.addresses)
                 self._retry_at = monotonic() + self._retries.note(outcome)
             elif outcome:
                 return outcome
+        if self._is_closed:
+            self._drop_stream()  # Another thread may have closed the watch while this one opened the stream.
         return None
 
-    async def _read(self, reader: Reader, timeout: float) -> Update | Failure | None:
+    async def _read(self, reader: Reader, address: str, timeout: float) -> Update | Failure | None:
         if self._stalled > self._stall_timeout:
-            self._stall_timeout *= 2  # Catching up may be slow on every node.
-            return Failure(UnavailableError("the watch made no progress"))
+            self._stall_timeout = min(2 * self._stall_timeout, _STALL_TIMEOUT_MAX)  # Catching up may be slow on every node.
+            return Failure(UnavailableError(f"the watch made no progress at {address}"))
         started = monotonic()
         try:
             response = await reader.read(timeout)
@@ -110,8 +129,10 @@ class Watch:
             self._stalled += monotonic() - started
         if response is None or self._is_closed:
             return None
+        if isinstance(response, grpc.RpcError):
+            return from_rpc(response, address)
         if isinstance(response, BaseException):
-            return from_rpc(response) if isinstance(response, grpc.RpcError) else Failure(UnavailableError("the stream ended"))
+            return Failure(UnavailableError(f"the stream from {address} ended"))
         return from_status(response.failure) if response.HasField("failure") else self._accept(response)
 
     def _accept(self, response: watch_pb2.WatchResponse) -> Update | None:

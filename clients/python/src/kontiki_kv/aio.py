@@ -16,7 +16,7 @@ from ._scan import Scan
 from ._scope import Scope
 from ._session import Writer
 from ._transaction import Transaction, transact
-from ._values import Data, Row, Tls, Written, bounds, encode, encode_all, milliseconds, row_of
+from ._values import Data, Row, Tls, Written, bounds, encode, encode_all, integer, milliseconds, row_of
 from ._watch import Watch
 
 __all__ = ["Client", "Lease", "Lock", "Scan", "Transaction", "Watch"]
@@ -26,10 +26,17 @@ _T = TypeVar("_T")
 
 def _level(at_version: int | None, max_staleness: float | None) -> kv_pb2.ReadLevel | None:
     if max_staleness is None:
-        return None if at_version is None else kv_pb2.ReadLevel(snapshot_version=at_version)
+        return None if at_version is None else kv_pb2.ReadLevel(snapshot_version=integer("at_version", at_version))
     if at_version is not None:
         raise InvalidError("both at_version and max_staleness are given; give only one")
     return kv_pb2.ReadLevel(bounded_stale_ms=milliseconds("max_staleness", max_staleness))
+
+
+def _mark(mark: Data) -> bytes:
+    try:
+        return bytes.fromhex(mark) if isinstance(mark, str) else bytes(mark)
+    except ValueError:
+        raise InvalidError(f"after is {mark[:64]!r}; give an update's mark, or the result of its `hex()`") from None
 
 
 def _result(result: kv_pb2.OpResult) -> int | None:
@@ -67,6 +74,8 @@ class Client:
 
     async def namespace(self, name: str) -> "Client":
         """Returns a client for the namespace that has this name now. It shares this client's connections."""
+        if not isinstance(name, str):  # A request without a name would list all namespaces.
+            raise TypeError(f"the namespace's name is {name!r}; give a str")
         scope, client = self._scope, copy(self)
         listed = await scope.connection.call(NAMESPACES, namespace_pb2.ListNamespacesRequest(name=name), scope.deadline())
         client._scope = replace(scope, namespace_id=listed.namespaces[0].id)
@@ -130,6 +139,8 @@ class Client:
 
     async def write(self, batch: Batch) -> Written:
         """Applies a batch atomically, or raises `ConditionFailedError`."""
+        if not isinstance(batch, Batch):
+            raise TypeError(f"batch is a {type(batch).__name__}; give a `Batch`")
         request = kv_pb2.WriteRequest(namespace_id=self._scope.namespace_id)
         request.MergeFrom(batch._request)
         response = await self._scope.writer.write(request, self._scope.deadline())
@@ -175,26 +186,28 @@ class Client:
         key: Data | None = None,
         start: Data = b"",
         end: Data = b"",
-        after: bytes | int | None = None,
+        after: bytes | str | int | None = None,
         rows_first: bool = False,
         in_order: bool = False,
         keys_only: bool = False,
     ) -> Watch:
-        """Watches a prefix, a key or `[start, end)`. Every write sent after the first update is delivered exactly once.
+        """Watches a prefix, a key or `[start, end)`. Every write sent after the watch has started is delivered exactly once.
 
-        `after` is the `mark` of an update or the `version` of a scan. `rows_first` starts with a snapshot of all rows.
-        `in_order` delivers events in version order, and each transaction in a single update.
+        `after` is the `mark` of an update, also as hexadecimal text, or the `version` of a scan. `rows_first` starts with a
+        snapshot of all rows. `in_order` delivers events in version order, and each transaction in a single update.
         """
         if key is not None:
             if prefix is not None or start or end:
                 raise InvalidError("both a key and a prefix or range are given; give only one")
+            if not encode(key):
+                raise InvalidError("the key is empty; to watch all keys, give no key")
             start, end = key, encode(key) + b"\0"
         start, end = bounds(prefix, start, end)
         create = watch_pb2.CreateWatch(start=start, end=end, rows_first=rows_first, in_order=in_order, keys_only=keys_only)
-        if isinstance(after, int):
-            create.after_version = after
+        if isinstance(after, Data):
+            create.mark = _mark(after)
         elif after is not None:
-            create.mark = after
+            create.after_version = integer("after", after)
         return Watch(self._scope, create)
 
     async def lease(self, at: Data, *, ttl: float = 10.0) -> Lease:
