@@ -2,7 +2,7 @@
 
 use futures::future::join_all;
 use kontiki::testing::Cluster;
-use kontiki::{Client, Error, ErrorKind, Transaction, WriteBatch, limits};
+use kontiki::{Client, Error, ErrorKind, NamespaceChange, Transaction, WriteBatch, limits};
 use kontiki_recipes::{Index, MismatchKind, Table, UniqueIndex, UniqueViolation};
 use serde::{Deserialize, Serialize};
 
@@ -109,6 +109,52 @@ fn a_unique_value_has_one_owner_and_can_be_swapped() {
 
         client.transact(async |tx| swap(tx, users, 1, 2).await).await?;
         assert_eq!((by_mail.get("a").await?, by_mail.get("b").await?), (Some((2, user("a", 1))), Some((1, user("b", 2)))));
+        Ok(())
+    });
+}
+
+#[test]
+fn several_writes_of_a_row_in_one_transaction_leave_only_the_last_entries() {
+    Cluster::builder().boundaries(["users/.rows/"]).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let Schema { users, by_mail, by_age } = schema(&client)?;
+        users.put(&1, &user("a", 1)).await?;
+        let written = client.transact(async |tx| {
+            users.put_in(tx, &1, &user("b", 2)).await?;
+            users.put_in(tx, &1, &user("c", 1)).await?;
+            users.put_in(tx, &2, &user("b", 2)).await?;
+            users.put_in(tx, &3, &user("a", 3)).await?;
+            users.delete_in(tx, &3).await?;
+            assert_eq!(users.put_in(tx, &3, &user("c", 3)).await.unwrap_err().kind(), ErrorKind::ConditionFailed);
+            Ok(())
+        });
+        written.await?;
+        assert_eq!((keys(by_mail.range(..)).await?, keys(by_age.range(..)).await?), (vec![2, 1], vec![1, 2]));
+        assert_eq!(rows(&client, "users/.index/").await?.len(), 4);
+        Ok(())
+    });
+}
+
+#[test]
+fn indexes_can_be_read_before_the_first_write_and_after_their_namespace_replaces_another() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?;
+        let unwritten = schema(&client)?.by_age;
+        assert!(keys(unwritten.range(..)).await?.is_empty());
+        assert_eq!((unwritten.check().await?, unwritten.rebuild().await?), (vec![], 0));
+
+        let copy = schema(&client.create_namespace("copy", Default::default()).await?)?;
+        copy.users.put(&1, &user("a", 1)).await?;
+        let former = schema(&client.create_namespace("shop", Default::default()).await?)?;
+        former.users.put(&2, &user("b", 2)).await?;
+        let mut mirror = former.users.mirror().await?;
+        client.change_namespace(NamespaceChange::Replace { name: "shop".to_owned(), with: "copy".to_owned() }).await?;
+        assert_eq!(mirror.changed().await.unwrap_err().kind(), ErrorKind::NoNamespace);
+
+        // The last write to the successor is older than its name, and a snapshot of that age would be rejected.
+        let Schema { users, by_age, .. } = schema(&client.namespace("shop").await?)?;
+        assert_eq!((keys(by_age.range(..)).await?, by_age.check().await?), (vec![1], vec![]));
+        assert_eq!(users.mirror().await?.range(..)?, [(1, user("a", 1))]);
         Ok(())
     });
 }
