@@ -164,6 +164,38 @@ fn writers_neither_keep_a_lease_alive_nor_write_after_its_end() {
 }
 
 #[test]
+fn overlapping_transactions_do_not_keep_the_key_of_an_expired_lease() {
+    // The transactions lock `z`, because they are anchored in the other partition. Each holds its locks for several round trips.
+    let adds: fn(String) -> WriteBatch = |own| WriteBatch::new().put(own, "").add("z", 1);
+    let reads: fn(String) -> WriteBatch = |own| WriteBatch::new().put(own, "").if_exists("z");
+    for (home, batch, latency_ms) in [("a", adds, 1), ("a", adds, 30), ("a", reads, 60), ("z", reads, 60)] {
+        Cluster::builder().boundaries(["m"]).latency(Duration::from_millis(latency_ms)).run(move |cluster| async move {
+            let (it, lease) = (plain(&cluster).await?, (7, home));
+            let life = Box::new(Life::Lease { lease: LeaseId(7), at: it.key(home) });
+            it.write(vec![it.grant(lease, 3000), Op::PutFor { key: it.key("z"), value: "0".into(), life }]).await?;
+            let mut watch = it.0.watch(WatchOptions::key("z").without_puts());
+            watch.try_next().await?;
+            let writer = async |number: usize| {
+                loop {
+                    if let Err(error) = it.0.write(batch(format!("b/{number}"))).await {
+                        assert_eq!(error.kind(), ErrorKind::ConditionFailed, "{error}");
+                    }
+                }
+            };
+            let deleted = async {
+                while watch.try_next().await?.ok_or("the watch has ended")?.events.is_empty() {}
+                Outcome::Ok(())
+            };
+            tokio::select! {
+                _ = join_all((0..24).map(writer)) => unreachable!("the writers never stop"),
+                () = sleep(6 * SECOND) => panic!("the key outlives its lease at `{home}`, with a latency of {latency_ms} ms"),
+                deleted = deleted => deleted,
+            }
+        });
+    }
+}
+
+#[test]
 fn a_routed_write_without_a_request_id_checks_a_remote_lease_atomically() {
     Cluster::builder().boundaries(["m"]).run(|cluster| async move {
         let (it, lease) = (plain(&cluster).await?, (7, "z"));

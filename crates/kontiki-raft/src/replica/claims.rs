@@ -1,18 +1,18 @@
-//! Tracks the keys that blocked writers are waiting for on a leader. New transactions yield to these claims, because
-//! continuously overlapping read locks would otherwise starve a writer. Claims only delay proposals, so they affect
-//! fairness but not correctness.
+//! Tracks the keys that blocked writers and expiry steps are waiting for on a leader. Transactions yield to these claims,
+//! because continuously overlapping locks would otherwise starve a writer, or keep a key from expiring. Claims only delay
+//! proposals, so they affect fairness but not correctness.
 
 use kontiki_types::txn::{Spans, TxnStep};
 use kontiki_types::{Condition, KeyRange, Op};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Duration, timeout};
+use tokio::time::{Duration, Instant, timeout, timeout_at};
 
-/// How long a transaction yields at most. This is enough for the current lock holders to finish, and short compared with
-/// the timeout of its own locks in other partitions.
+/// How long a transaction yields to a writer at most. This is enough for the current lock holders to finish, and short
+/// compared with the timeout of its own locks in other partitions.
 const GIVES_WAY_MAX: Duration = Duration::from_millis(200);
 
-/// A writer's claim on some keys. Dropping it releases the claim.
+/// A claim on some keys. Dropping it releases the claim.
 #[derive(Debug)]
 pub struct Claim(#[expect(dead_code, reason = "it is held, not used")] watch::Receiver<()>);
 
@@ -29,21 +29,32 @@ impl Claims {
         Claim(claim)
     }
 
-    /// Waits briefly for the release of the oldest claim that overlaps the keys of a step or the home keys of its leases.
+    /// Waits briefly for the release of the oldest claim that overlaps a step.
     pub(crate) async fn give_way(&self, step: &TxnStep) {
-        let Some(part) = step.part() else { return };
-        let first = {
-            let mut claims = self.0.lock();
-            claims.retain(|(_, ended)| !ended.is_closed());
-            if claims.is_empty() {
-                return;
-            }
-            let homes = step.lease_homes().map(|at| KeyRange::of_key(at));
-            let keys = part.conditions().map(Condition::span).chain(part.ops().map(Op::span)).chain(homes).collect();
-            claims.iter().find(|(claimed, _)| claimed.overlaps(&keys)).map(|(_, ended)| ended.clone())
-        };
-        if let Some(ended) = first {
+        if let Some(ended) = self.oldest_overlapping(step) {
             let _ = timeout(GIVES_WAY_MAX, ended.closed()).await;
         }
+    }
+
+    /// Waits until no claim overlaps a step, or until the deadline.
+    pub(crate) async fn outwait(&self, step: &TxnStep, until: Instant) {
+        while let Some(ended) = self.oldest_overlapping(step) {
+            if timeout_at(until, ended.closed()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Finds the oldest claim that overlaps the keys of a step or the home keys of its leases.
+    fn oldest_overlapping(&self, step: &TxnStep) -> Option<watch::Sender<()>> {
+        let part = step.part()?;
+        let mut claims = self.0.lock();
+        claims.retain(|(_, ended)| !ended.is_closed());
+        if claims.is_empty() {
+            return None;
+        }
+        let homes = step.lease_homes().map(|at| KeyRange::of_key(at));
+        let keys = part.conditions().map(Condition::span).chain(part.ops().map(Op::span)).chain(homes).collect();
+        claims.iter().find(|(claimed, _)| claimed.overlaps(&keys)).map(|(_, ended)| ended.clone())
     }
 }

@@ -86,6 +86,7 @@ struct Inner {
     /// The number of lock waits that the node has not yet collected for its metrics.
     lock_waits: AtomicU64,
     claims: Claims,
+    expiry_claims: Claims,
     /// The number of splits that this leader has proposed but not applied.
     splits_under_way: AtomicUsize,
     led_time: LedTime,
@@ -159,6 +160,7 @@ impl Group {
             lease: Lease::default(),
             lock_waits: AtomicU64::new(0),
             claims: Claims::default(),
+            expiry_claims: Claims::default(),
             splits_under_way: AtomicUsize::new(0),
         };
         Self { inner: Arc::new(inner) }

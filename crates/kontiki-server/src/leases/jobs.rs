@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use kontiki_raft::Group;
+use kontiki_raft::{Claim, Group};
 use kontiki_storage::ends::Table;
 use kontiki_types::lease::{EndStep, LeaseId, LeaseRef};
-use kontiki_types::limits::{ENTRY_BYTES_MAX, LEASE_CALL_MAX, LEASE_KEYS_MAX};
+use kontiki_types::limits::{ENTRY_BYTES_MAX, LEASE_CALL_MAX, LEASE_KEYS_MAX, LOCK_PATIENCE_MS};
 use kontiki_types::reshape::ReshapeStep;
 use kontiki_types::txn::{Spans, StepReply};
 use kontiki_types::{Bytes, CallError, KeyRange, Level, Reply, Version};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::state::this_node::ThisNode;
 
@@ -25,12 +25,42 @@ const APPLIED_WITHIN: Duration = Duration::from_millis(100);
 const COMPARE_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// Proposes a step, and returns how many leases and how many keys with a TTL it removed.
-async fn step(group: &Group, step: EndStep) -> Result<(u64, u64), CallError> {
-    let _claim = if step == EndStep::Time { None } else { group.make_way(|| keys_of(group, &step)).await };
+async fn propose(group: &Group, step: EndStep) -> Result<(u64, u64), CallError> {
     let reply = timeout(STEP_WITHIN, group.end_step(group.descriptor().epoch, step)).await;
     match reply.map_err(|_| CallError::ambiguous(format!("no answer within {STEP_WITHIN:?}")))?? {
         StepReply::Ended { leases, keys } => Ok((leases, keys)),
         _ => Ok((0, 0)),
+    }
+}
+
+/// Proposes steps that delete keys, which is possible only while no transaction locks them. It keeps its claim on the keys
+/// until the next step, so that no new transaction locks them in between.
+#[derive(Default)]
+struct Deleter {
+    claim: Option<Claim>,
+    /// Whether the last step left keys that are locked.
+    is_blocked: bool,
+}
+
+impl Deleter {
+    async fn delete(&mut self, group: &Group, step: &EndStep) -> Result<(u64, u64), CallError> {
+        self.claim = group.make_way(|| keys_of(group, step)).await;
+        let removed = propose(group, step.clone()).await?;
+        self.is_blocked = group.is_locked(|| keys_of(group, step));
+        Ok(removed)
+    }
+}
+
+/// Deletes keys of remote leases, and returns the number of leases whose keys it deleted. Keys that stay locked for the lock
+/// timeout belong to an abandoned transaction, and are left to the next check.
+async fn delete_remote(group: &Group, step: EndStep) -> Result<u64, CallError> {
+    let (mut deleter, mut ended) = (Deleter::default(), 0);
+    let until = Instant::now() + Duration::from_millis(LOCK_PATIENCE_MS);
+    loop {
+        ended += deleter.delete(group, &step).await?.0;
+        if !deleter.is_blocked || Instant::now() >= until {
+            return Ok(ended);
+        }
     }
 }
 
@@ -57,7 +87,7 @@ fn keys_of(group: &Group, step: &EndStep) -> Spans {
 
 /// Records the lease clock in the log.
 pub(super) async fn record(group: &Group) -> Result<(), CallError> {
-    step(group, EndStep::Time).await.map(drop)
+    propose(group, EndStep::Time).await.map(drop)
 }
 
 /// Compares a follower's lease clock with the leader's, so that neither of them extends leases by running behind.
@@ -94,6 +124,7 @@ fn fitting(table: &Table, leases: impl Iterator<Item = LeaseId>) -> (Vec<LeaseId
 
 /// Removes all leases and keys that have expired.
 pub(super) async fn expire(this: &ThisNode, group: &Group) -> Result<(), CallError> {
+    let mut deleter = Deleter::default();
     while let Some(now_ms) = group.turn_led_time() {
         let (leases, keys, earliest, is_full) = {
             let ends = group.reader().ends();
@@ -112,11 +143,12 @@ pub(super) async fn expire(this: &ThisNode, group: &Group) -> Result<(), CallErr
             break;
         }
         let asked_for_keys = !keys.is_empty();
-        let (leases, keys) = step(group, EndStep::Expire { leases, keys }).await?;
+        let (leases, keys) = deleter.delete(group, &EndStep::Expire { leases, keys }).await?;
         let late = earliest.filter(|_| leases > 0).map(|(deadline, _)| Duration::from_millis(now_ms - deadline));
         this.metrics().leases().expired(leases, keys, late);
-        // If the entry had room, anything left is locked by a transaction or was renewed, and waits for the next tick.
-        if !is_full || (leases == 0 && !asked_for_keys) {
+        // If the entry had room, anything left was renewed or is held by a transaction. It waits for the next tick, unless
+        // its keys must stay claimed.
+        if !deleter.is_blocked && (!is_full || (leases == 0 && !asked_for_keys)) {
             break;
         }
     }
@@ -147,7 +179,7 @@ pub(super) async fn ask_about(this: &ThisNode, group: &Group, guests: &[LeaseRef
     while !gone.is_empty() {
         let (leases, _) = fitting(&group.reader().ends().lock(), gone.iter().copied());
         gone.drain(..leases.len());
-        let (ended, _) = step(group, EndStep::Gone { leases, asked_at }).await?;
+        let ended = delete_remote(group, EndStep::Gone { leases, asked_at }).await?;
         this.metrics().leases().followed(ended);
     }
     if this.level().allows(Level::CATCH_UP) {
@@ -186,7 +218,7 @@ async fn delete_superseded(this: &ThisNode, group: &Group, guests: &[LeaseRef], 
     while !superseded.is_empty() {
         let count = fitting(&group.reader().ends().lock(), superseded.iter().map(|(lease, _)| *lease)).0.len();
         let leases = superseded.drain(..count).collect();
-        let (ended, _) = step(group, EndStep::Superseded { leases }).await?;
+        let ended = delete_remote(group, EndStep::Superseded { leases }).await?;
         this.metrics().leases().followed(ended);
     }
     Ok(())

@@ -144,11 +144,19 @@ impl Group {
             return None;
         }
         let keys = keys();
-        let claim = self.inner.claims.add(keys.clone());
-        let is_free = |locks: &Locks| locks.iter().all(|(_, held)| !held.intents.overlaps(&keys) && !held.reads.overlaps(&keys));
+        let claim = self.inner.expiry_claims.add(keys.clone());
         // Keys that are still locked expire in a later step.
-        let _ = self.await_locks(Instant::now() + WAY_WITHIN, is_free).await;
+        let _ = self.await_locks(Instant::now() + WAY_WITHIN, |locks| !locks_any(locks, &keys)).await;
         Some(claim)
+    }
+
+    /// Returns whether a transaction has locked one of the keys.
+    pub fn is_locked(&self, keys: impl FnOnce() -> Spans) -> bool {
+        if self.inner.reader.locks().is_empty() {
+            return false;
+        }
+        let keys = keys();
+        locks_any(&self.inner.reader.locks(), &keys)
     }
 
     /// Renews leases to their full TTLs and returns the TTLs. The TTL is 0 for a lease that does not exist in this
@@ -162,4 +170,8 @@ impl Group {
             other => Err(unexpected(Reply::Steps(vec![other]))),
         }
     }
+}
+
+fn locks_any(locks: &Locks, keys: &Spans) -> bool {
+    locks.iter().any(|(_, held)| held.intents.overlaps(keys) || held.reads.overlaps(keys))
 }

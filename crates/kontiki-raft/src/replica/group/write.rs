@@ -17,6 +17,8 @@ use crate::replica::proposer::overloaded;
 
 /// How long a small `Prepare` may be queued: half of its coordinator's timeout for one attempt.
 const PREPARE_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a `Prepare` waits for keys to expire: half of the timeout of its locks in other partitions.
+const EXPIRY_PATIENCE: Duration = Duration::from_millis(limits::LOCK_PATIENCE_MS / 2);
 
 impl Group {
     /// Replicates and applies one write, and returns its reply. Works only on the leader. The caller must check the limits.
@@ -90,6 +92,9 @@ impl Group {
         let patience = patience.filter(|_| self.partition() != PartitionId::SYSTEM);
         let mut waiting = None;
         loop {
+            if let Step::Txn(_, step) = &step {
+                self.yield_to_expiry(step).await;
+            }
             let led = if step.needs_time() { Some(Box::pin(self.reading()).await?) } else { None };
             let holder = match self.inner.proposer.step(step, after, led, patience).await {
                 Ok((StepReply::Locked(holder), Some(returned))) => {
@@ -110,6 +115,16 @@ impl Group {
             if Instant::now() >= until || Box::pin(self.await_locks(until, |locks| locks.get(&holder).is_none())).await.is_err() {
                 return Ok(StepReply::Locked(holder));
             }
+        }
+    }
+
+    /// Holds back a `Prepare` that would lock expiring keys. Every attempt yields, also after waiting for a lock, because
+    /// it would otherwise take the lock that an expiry step has waited for.
+    async fn yield_to_expiry(&self, step: &TxnStep) {
+        if let TxnStep::Prepare { txn, .. } | TxnStep::PrepareBranches { txn, .. } | TxnStep::PreparePage { txn, .. } = step
+            && self.inner.reader.locks().get(txn).is_none()
+        {
+            Box::pin(self.inner.expiry_claims.outwait(step, Instant::now() + EXPIRY_PATIENCE)).await;
         }
     }
 
