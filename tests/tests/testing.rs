@@ -109,6 +109,33 @@ fn commands_with_entries_of_their_own_do_not_delay_writes_by_a_commit_each() {
 }
 
 #[test]
+fn leadership_moves_to_a_slightly_slower_follower_while_many_sessions_open() {
+    Cluster::builder().options(|options| options.balance = false).run(|cluster| async move {
+        let client = cluster.client().await?.with_timeout(Duration::from_secs(5));
+        client.put("key", "").await?;
+        let partition = client.refresh_map().await?.partitions[1].id;
+        let leader = cluster.leader_of("key").await?;
+        let slower = cluster.others(leader)[0];
+        cluster.delay([leader], [slower], Duration::from_millis(15)).await?;
+        let opener = async |_| -> Outcome {
+            loop {
+                client.open_session("key").await?;
+            }
+        };
+        let transfer = async {
+            sleep(Duration::from_millis(200)).await;
+            client.transfer_leader(partition, slower).await
+        };
+        tokio::select! {
+            opened = try_join_all((0..16).map(opener)) => drop(opened?),
+            transferred = transfer => transferred?,
+        }
+        assert_eq!(cluster.leader_of("key").await?, slower);
+        Ok(())
+    });
+}
+
+#[test]
 fn a_short_hang_of_all_disks_costs_no_election() {
     Cluster::builder().seed(3).partitions(4).options(|options| options.balance = false).run(|cluster| async move {
         let client = cluster.client().await?;

@@ -74,8 +74,7 @@ impl Group {
         self.call_raft(move |raft| async move { raft.trigger().heartbeat().await })
             .await
             .map_err(|fatal| self.stopped(&fatal))?;
-        let close = self
-            .target((&fit, turn), asked, |now| length(now.cluster_committed.map(|id| id.index)).saturating_sub(CLOSE_ENTRIES));
+        let close = self.close_target((&fit, turn), asked);
         self.within(CLOSE_WITHIN, "no other voter that has caught up was heard", close).await??;
         let held = self.within(QUIET_WITHIN, "what is under way was not committed", self.hold_proposals()).await?;
         let complete = self.target((&fit, turn), asked, |now| length(now.last_log_index));
@@ -107,13 +106,26 @@ impl Group {
         timeout(limit, step).await.map_err(|_| self.late(late, limit))
     }
 
+    /// Waits for a voter that is nearly caught up. One round of proposals may have many entries, so a voter also qualifies
+    /// if it lags by less time than the last step of the transfer allows.
+    async fn close_target(&self, choice: (&impl Fn(NodeId) -> bool, usize), asked: Instant) -> Result<(u64, u64), CallError> {
+        let committed = |now: &RaftMetrics<TypeConfig>| length(now.cluster_committed.map(|id| id.index));
+        loop {
+            let at_start = committed(&self.raft().metrics().borrow_watched());
+            let close = self.target(choice, asked, move |now| at_start.min(committed(now).saturating_sub(CLOSE_ENTRIES)));
+            if let Ok(found) = timeout(self.stretched(COMPLETE_WITHIN), close).await {
+                return found;
+            }
+        }
+    }
+
     /// Waits for a voter that can take over: it is eligible, has replied since `asked`, and its log has the `needed`
     /// length. Returns the voter and the current term.
     async fn target(
         &self,
         choice: (&impl Fn(NodeId) -> bool, usize),
         asked: Instant,
-        needed: fn(&RaftMetrics<TypeConfig>) -> u64,
+        needed: impl Fn(&RaftMetrics<TypeConfig>) -> u64,
     ) -> Result<(u64, u64), CallError> {
         let mut metrics = self.raft().metrics();
         loop {
