@@ -33,7 +33,7 @@ pub fn server_binary(given: Option<PathBuf>) -> Result<PathBuf, Failure> {
         return Ok(path);
     }
     Err(Failure::new(format!(
-        "there is no server binary at {}; build it with `cargo build --release -p kontiki-cli`, or name it with --server",
+        "there is no server binary at {}; build it with `cargo build --profile dist -p kontiki-cli`, or name it with --server",
         path.display()
     )))
 }
@@ -291,7 +291,7 @@ mod tests {
     #[test]
     fn a_missing_binary_says_how_to_build_it() {
         let error = server_binary(Some("/nowhere/kontiki".into())).expect_err("not there");
-        assert!(error.to_string().contains("cargo build --release -p kontiki-cli"), "{error}");
+        assert!(error.to_string().contains("cargo build --profile dist -p kontiki-cli"), "{error}");
     }
 
     #[test]

@@ -11,6 +11,7 @@
 //! ```
 //!
 //! **Invariant:** no tokio, clock, randomness, thread or network in this crate.
+#![cfg_attr(not(feature = "rocksdb"), allow(dead_code, unused_imports, reason = "only the on-disk engine uses some helpers"))]
 
 pub mod disk;
 pub mod ends;

@@ -125,6 +125,14 @@ const NEVER: &[(&[&str], &[&str], &str)] = &[
 const ETCD: [(&str, &str, &str); 2] =
     [("kontiki", "etcd", "kontiki-server/etcd"), ("kontiki-server", "etcd", "dep:kontiki-etcd")];
 
+/// The features that enable RocksDB. They are on by default, and only the test kit builds without them.
+const ROCKSDB: [(&str, &str, &str); 4] = [
+    ("kontiki-server", "default", "rocksdb"),
+    ("kontiki-server", "rocksdb", "kontiki-storage/rocksdb"),
+    ("kontiki-storage", "default", "rocksdb"),
+    ("kontiki-storage", "rocksdb", "dep:rocksdb"),
+];
+
 /// The feature that re-exports the recipes.
 const RECIPES: (&str, &str, &str) = ("kontiki", "recipes", "dep:kontiki-recipes");
 
@@ -270,9 +278,9 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
     for (feature, contents) in &manifest.features {
         let is_this =
             |(name, known, content): &(&str, &str, &str)| *name == manifest.name && known == feature && *contents == [*content];
-        if !ETCD.iter().chain([&RECIPES, &(home, testing, content)]).any(is_this) {
+        if !ETCD.iter().chain(&ROCKSDB).chain([&RECIPES, &(home, testing, content)]).any(is_this) {
             violations.push(format!(
-                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `recipes` and `etcd` exist, which each add one crate",
+                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `recipes`, `etcd` and `rocksdb` exist, which each add one crate",
                 manifest.name
             ));
         }

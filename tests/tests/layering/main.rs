@@ -183,5 +183,11 @@ fn packages_come_from_known_places_under_known_licences() {
     none(packages::check_licences(&graph, &rules));
 
     none(packages::check_origins(&graph));
-    none(packages::check_reach(&graph));    none(packages::check_bans(&graph.only_compiled(&cargo("tree --locked --workspace --prefix none --color never")), &rules));
+    none(packages::check_reach(&graph));
+    let has_rocksdb = |package: &str| {
+        cargo(&format!("tree --locked --edges normal --no-default-features -p {package}")).contains("librocksdb-sys")
+    };
+    assert!(!has_rocksdb("kontiki-testing"), "the test kit compiles RocksDB, which a simulated node does not use");
+    assert!(has_rocksdb("kontiki"), "a program that turns off default features loses its engine");
+    none(packages::check_bans(&graph.only_compiled(&cargo("tree --locked --workspace --prefix none --color never")), &rules));
 }

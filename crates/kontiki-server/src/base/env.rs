@@ -30,7 +30,7 @@ pub use kontiki_placement::load::Periods;
 use kontiki_raft::{Exec, LogWriter};
 pub use kontiki_storage::disk::create_dir;
 use kontiki_storage::disk::{Disk, FileDisk};
-use kontiki_storage::engine::{Engine, RocksEngine, RocksOptions};
+use kontiki_storage::engine::{Engine, RocksOptions};
 use kontiki_storage::open_files;
 use kontiki_types::{Error, ErrorKind, Fault};
 use rand::rngs::SmallRng;
@@ -196,7 +196,6 @@ impl Exec for ThreadExec {
 /// The file whose lock keeps a second process out. Only the lock matters: the file remains after it is released.
 const LOCK_FILE: &str = "LOCK";
 const LOG_DIR: &str = "log";
-const ENGINE_DIR: &str = "data";
 
 struct LocalDirs;
 
@@ -276,10 +275,17 @@ impl DataDir for LocalDir {
         Ok(Arc::new(FileDisk::open(&path)?.locked_by(self.lock.clone())))
     }
 
+    #[cfg(feature = "rocksdb")]
     fn engine(&self, options: &RocksOptions) -> Result<Arc<dyn Engine>, Fault> {
-        let path = self.path.join(ENGINE_DIR);
+        let path = self.path.join("data");
         create_dir(&path).map_err(|error| Fault::io(format!("creating {}", path.display()), error))?;
-        Ok(RocksEngine::open(&path, options.clone())?)
+        Ok(kontiki_storage::engine::RocksEngine::open(&path, options.clone())?)
+    }
+
+    #[cfg(not(feature = "rocksdb"))]
+    fn engine(&self, _: &RocksOptions) -> Result<Arc<dyn Engine>, Fault> {
+        let error = io::Error::other("this program was built without RocksDB; add the crate `kontiki` to its dependencies");
+        Err(Fault::io(format!("opening the engine in {}", self.path.display()), error))
     }
 }
 

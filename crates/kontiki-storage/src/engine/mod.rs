@@ -21,6 +21,8 @@ mod cache_budget;
 mod garbage;
 mod horizons;
 pub mod memory;
+mod options;
+#[cfg(feature = "rocksdb")]
 pub mod rocks;
 mod stage;
 mod tombstones;
@@ -36,7 +38,9 @@ pub use cache_budget::{Cache, CacheBudget};
 pub use garbage::{Part, Sample};
 pub use horizons::Horizons;
 pub use memory::MemoryEngine;
-pub use rocks::{RocksEngine, RocksOptions};
+pub use options::RocksOptions;
+#[cfg(feature = "rocksdb")]
+pub use rocks::RocksEngine;
 pub use tombstones::Sweep;
 pub(crate) use tombstones::Tally;
 

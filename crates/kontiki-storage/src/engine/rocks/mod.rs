@@ -37,11 +37,11 @@ use self::errors::fault;
 use self::info_log::InfoLog;
 use self::iterator_pool::IteratorPool;
 use self::level0::Level0;
-pub use self::options::RocksOptions;
 use self::pace::Pace;
 use self::stage::RocksStage;
 use self::throttled_deletion::ThrottledDeletion;
 use self::view::{ClosedView, RocksCursor, RocksView, StoreCursor, Watched};
+pub use super::RocksOptions;
 use super::{
     Batch, CacheBudget, CallAges, Change, Cursor, Engine, EngineStats, Health, Horizons, Part, Sample, Stage, View, garbage,
     tombstones,

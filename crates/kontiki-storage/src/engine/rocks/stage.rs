@@ -21,9 +21,8 @@ use std::sync::{Arc, LazyLock};
 use kontiki_types::Fault;
 use rocksdb::{IngestExternalFileOptions, Options, SstFileWriter};
 
-use super::Store;
 use super::errors::fault;
-use super::options::{self, RocksOptions};
+use super::{RocksOptions, Store, options};
 use crate::engine::stage::Ranges;
 use crate::engine::{Batch, Change, Stage};
 
