@@ -19,7 +19,7 @@ use kontiki_testing::machines::{Machines, PORT};
 use kontiki_types::{Bytes, NodeId, PartitionMap};
 
 use crate::faults::{Fault, Kind, Lost, Set, What, has};
-use crate::host::{Death, Host};
+use crate::host::{Death, Hang, Host};
 use crate::plan::{Extra, PERIODS, Plan};
 use crate::story::Story;
 use crate::workload::{self, Order, Shared};
@@ -34,6 +34,8 @@ pub struct Cluster {
     shared: Arc<Shared>,
     /// The nodes whose disks were lost, rolled back or damaged.
     pub lost: Lost,
+    /// The indexes of the hosts whose syncs hang.
+    hanging_syncs: BTreeSet<usize>,
 }
 
 impl Deref for Cluster {
@@ -62,7 +64,7 @@ impl Cluster {
         let operated = Arc::clone(shared);
         machines.add(OPERATOR, false, move || workload::operator::run(Arc::clone(&operated)));
         (plan.nodes..plan.machines()).for_each(|spare| machines.kill(spare, Death::Killed, false));
-        Self { machines, plan: plan.clone(), shared: Arc::clone(shared), lost: Lost::default() }
+        Self { machines, plan: plan.clone(), shared: Arc::clone(shared), lost: Lost::default(), hanging_syncs: BTreeSet::new() }
     }
 
     /// The plan.
@@ -84,6 +86,20 @@ impl Cluster {
     /// Whether links between machines are cut or slow.
     pub fn has_link_trouble(&self) -> bool {
         self.shared.has_trouble()
+    }
+
+    /// Makes disk calls of one kind hang on a host, or lets them return.
+    pub fn set_hang(&mut self, host: usize, hang: Hang, is_on: bool) {
+        self.hosts()[host].set_hang(hang, is_on);
+        if hang == Hang::Sync {
+            self.hanging_syncs.retain(|other| *other != host);
+            self.hanging_syncs.extend(is_on.then_some(host));
+        }
+    }
+
+    /// The nodes that cannot acknowledge entries, because their syncs hang.
+    pub fn nodes_with_hanging_syncs(&self) -> BTreeSet<NodeId> {
+        self.hanging_syncs.iter().map(|host| self.hosts()[*host].who().node).collect()
     }
 
     /// Crashes a client machine, abandoning its calls in flight.

@@ -305,13 +305,13 @@ impl Faults {
 
     /// Makes a disk hang. If hangs are the only faults, they occur one at a time, so that a quorum can always accept
     /// writes.
-    fn hang(&mut self, cluster: &Cluster, node: usize, hang: Hang, until_us: u64) -> Result<(), String> {
+    fn hang(&mut self, cluster: &mut Cluster, node: usize, hang: Hang, until_us: u64) -> Result<(), String> {
         const CATCHES_UP_US: u64 = 2_000_000;
         if cluster.plan().has_only_hangs() && clock::now_us() < self.next_hang_us {
             return Err("another disk hangs, or its node is catching up".to_owned());
         }
         self.next_hang_us = until_us + CATCHES_UP_US;
-        cluster.hosts()[node].set_hang(hang, true);
+        cluster.set_hang(node, hang, true);
         Ok(())
     }
 
@@ -399,7 +399,7 @@ impl Faults {
                 cluster.hosts()[node].leap(fault.for_ms);
             }
             What::Disk { node, .. } => cluster.hosts()[node].set_pace(cluster.plan().pace),
-            What::Hang { node, hang } => cluster.hosts()[node].set_hang(hang, false),
+            What::Hang { node, hang } => cluster.set_hang(node, hang, false),
             What::Full { node, .. } => cluster.hosts()[node].log.full(None),
             What::Drift { node, .. } => cluster.hosts()[node].wall.drift(0),
             What::ClientCrash { host } => cluster.start_clients(host),

@@ -9,6 +9,7 @@
 //!
 //! Checks happen at fixed steps and faults start at any step, so crashes occur at every offset from a check.
 
+use std::collections::BTreeSet;
 use std::ops::Deref;
 
 use crate::cluster::Cluster;
@@ -19,6 +20,7 @@ use crate::shapes::{self, Shape};
 
 use kontiki_testing::look;
 pub use kontiki_testing::look::NodeSeen;
+use kontiki_types::NodeId;
 
 /// The number of 1 ms steps between two checks of the cheap invariants.
 pub const LOOK_EVERY_STEPS: u64 = 10;
@@ -34,6 +36,8 @@ pub struct Seen {
     pub lost: Lost,
     /// Whether links between machines are cut or slow.
     pub has_link_trouble: bool,
+    /// The nodes that cannot acknowledge entries, because their syncs hang.
+    pub hanging_syncs: BTreeSet<NodeId>,
     /// The replicas in the engine of each node, in the order of the nodes.
     shapes: Vec<Vec<Shape>>,
 }
@@ -41,13 +45,17 @@ pub struct Seen {
 impl Seen {
     /// Captures the current state of the cluster.
     pub fn look(cluster: &Cluster) -> Self {
-        Self { has_link_trouble: cluster.has_link_trouble(), ..Self::of(look::Seen::look(cluster), cluster.lost.clone()) }
+        Self {
+            has_link_trouble: cluster.has_link_trouble(),
+            hanging_syncs: cluster.nodes_with_hanging_syncs(),
+            ..Self::of(look::Seen::look(cluster), cluster.lost.clone())
+        }
     }
 
     pub(crate) fn of(all: look::Seen, lost: Lost) -> Self {
         let shapes =
             all.nodes.iter().map(|node| shapes::of(&node.engine).expect("invariant: an engine in memory can be read")).collect();
-        Self { all, lost, has_link_trouble: false, shapes }
+        Self { all, lost, has_link_trouble: false, hanging_syncs: BTreeSet::new(), shapes }
     }
 
     /// Each node with the replicas in its engine.

@@ -143,17 +143,25 @@ impl Team {
         }
     }
 
-    /// Makes a change, and returns whether all members have confirmed it. Returns `None` after an ambiguous result, and the
-    /// caller then abandons the namespace.
+    /// Makes a change, and returns whether all members have confirmed it. Returns `None` after an ambiguous result or if the
+    /// namespace has expired, and the caller then abandons the namespace.
     async fn change(&mut self, change: NamespaceChange) -> Option<bool> {
         loop {
             match self.root.change_namespace(change.clone()).await {
                 Ok(changed) => return Some(changed.unconfirmed.is_empty()),
                 Err(error) if error.kind() == ErrorKind::Ambiguous => return None,
+                Err(error) if self.may_have_expired(&change) && error.to_string().contains("there is no namespace") => {
+                    return None;
+                }
                 Err(error) => self.note(&error),
             }
             self.caller.turn().await.then_some(())?;
         }
+    }
+
+    /// A deleted namespace is kept for a day by the wall clock, so it may be gone already if a clock has jumped.
+    fn may_have_expired(&self, change: &NamespaceChange) -> bool {
+        matches!(change, NamespaceChange::Undelete { .. }) && self.caller.shared.plan.kinds.contains(&Kind::ClockJump)
     }
 
     async fn rename(&mut self) -> Option<()> {
