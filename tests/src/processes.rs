@@ -391,6 +391,8 @@ impl Cluster {
         let mut cluster = Self::prepare(nodes, cuts);
         cluster.start_all();
         cluster.all_ready().await;
+        // Nodes may be ready before the level has risen, and it does not rise once a test has killed one of them.
+        crate::progress::level_risen(&cluster.client().await, DEADLINE).await.expect("the cluster level rises");
         cluster
     }
 

@@ -490,7 +490,7 @@ fn a_failure_says_why_the_seed_what_happened_and_how_to_repeat_it() {
         "tests/testing.rs:",
         "node-2 has started",
         "now it will fail",
-        "KONTIKI_TESTING_SEED=11 cargo test -- --exact a_failure_says_why",
+        "KONTIKI_TESTING_SEED=11 cargo test -- --exact testing::a_failure_says_why",
     ];
     parts.iter().for_each(|part| assert!(text.contains(part), "`{part}` is missing in:\n{text}"));
     let error = Cluster::builder().check(async |_| -> Outcome { Err("an error of its own".into()) });

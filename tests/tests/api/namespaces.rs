@@ -208,7 +208,15 @@ async fn over_plain_grpc() {
             (put("plain", listed.id, ""), Code::InvalidArgument, "give one of them"),
             (put("", u32::MAX, ""), Code::Unavailable, "knows no namespace ns4294967295"),
         ] {
-            let status = kv.put(request).await.expect_err(words);
+            // A node that has just started calls an unknown name unavailable, until it has confirmed its rules.
+            let until = tokio::time::Instant::now() + kontiki_tests::processes::DEADLINE;
+            let status = loop {
+                let status = kv.put(request.clone()).await.expect_err(words);
+                if !status.message().contains("cannot confirm its rules") || tokio::time::Instant::now() > until {
+                    break status;
+                }
+                tokio::time::sleep(std::time::Duration::from_millis(25)).await;
+            };
             assert!(status.code() == code && status.message().contains(words), "{status:?}");
         }
     }

@@ -11,7 +11,7 @@ use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::progress;
 use kontiki_types::namespace::QuotaChange;
-use kontiki_types::{Bytes, Descriptor, KeyRange, NodeId, PartitionMap};
+use kontiki_types::{Bytes, KeyRange, NodeId, PartitionMap};
 use tokio::time::{Instant, sleep};
 
 use super::case::{Case, cuts};
@@ -110,7 +110,7 @@ fn boundaries(prefixes: &[&str]) -> Vec<String> {
     keys
 }
 
-/// Prepares a case on a real cluster. The output of a failed test shows which of its clients it had reached.
+/// Prepares a case. The output of a failed test shows which of its clients it had reached.
 async fn case(client: Client, prefix: &'static str) -> Case {
     println!("with the client of `{prefix}`");
     let case = Case { client, prefix };
@@ -118,18 +118,17 @@ async fn case(client: Client, prefix: &'static str) -> Case {
     case
 }
 
-/// Waits until each partition is led by its first replica, from which placement does not move the leadership of a new
-/// cluster. Returns the leaders.
+/// Waits until the three nodes lead equally many partitions, give or take one, so that placement moves no more leaderships.
+/// Returns the leaders.
 pub async fn settle(client: &Client) -> BTreeMap<u64, u64> {
-    let map = client.refresh_map().await.expect("the map");
-    let home = |partition: &Descriptor| (partition.id.0, partition.replicas[0].node.0);
-    let (homes, until): (BTreeMap<u64, u64>, _) = (map.partitions.iter().map(home).collect(), Instant::now() + DEADLINE);
+    let partitions: Vec<u64> = client.refresh_map().await.expect("the map").partitions.iter().map(|each| each.id.0).collect();
+    let (fair, until) = (partitions.len() / 3..=partitions.len().div_ceil(3), Instant::now() + DEADLINE);
     loop {
-        let leaders = progress::statuses(client).await.map(|statuses| progress::leaders(&statuses));
-        if leaders.as_ref() == Ok(&homes) {
-            return homes;
+        let leaders = progress::all_led(client, &partitions, DEADLINE).await.expect("every partition has a leader");
+        if (1..=3).all(|node| fair.contains(&leaders.values().filter(|leader| **leader == node).count())) {
+            return leaders;
         }
-        assert!(Instant::now() < until, "the leaders are {leaders:?}, not {homes:?}");
+        assert!(Instant::now() < until, "the leaders are not balanced: {leaders:?}");
         sleep(Duration::from_millis(25)).await;
     }
 }
@@ -178,13 +177,11 @@ pub async fn over_grpc(check: Check) {
     check(&case(second_namespace(&client, "second/").await, "second/").await).await;
 }
 
-/// Runs a case in a simulated cluster, whose partitions have never been written to.
+/// Runs a case in a simulated cluster.
 pub fn in_simulation(check: Check) {
     let cluster = kontiki::testing::Cluster::builder().boundaries(cuts("sim/")).within(Duration::from_secs(1800));
     cluster.run(move |cluster| async move {
-        let client = cluster.client().await?;
-        client.refresh_map().await?;
-        check(&Case { client, prefix: "sim/" }).await;
+        check(&case(cluster.client().await?, "sim/").await).await;
         Ok(())
     });
 }
@@ -207,10 +204,10 @@ pub async fn pair_over_grpc(check: PairCheck) {
     check(&case(second, "second/").await, &other.namespace("second").await.expect("found")).await;
 }
 
-/// Runs a case with two clients of a simulated cluster, whose partitions have never been written to.
+/// Runs a case with two clients of a simulated cluster.
 pub fn pair_in_simulation(check: PairCheck) {
     kontiki::testing::Cluster::builder().boundaries(cuts("sim/")).run(move |cluster| async move {
-        check(&Case { client: cluster.client().await?.with_timeout(DEADLINE), prefix: "sim/" }, &cluster.client().await?).await;
+        check(&case(cluster.client().await?.with_timeout(DEADLINE), "sim/").await, &cluster.client().await?).await;
         Ok(())
     });
 }

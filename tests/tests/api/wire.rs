@@ -324,6 +324,7 @@ impl Door {
     /// A message above the connection's size limit is refused with an error that names the limit, and changes nothing.
     async fn too_large(&self, key: &Bytes) {
         let mut kv = self.kv().await;
+        kv.put(v1::PutRequest { key: key.clone(), value: "1".into(), ..Default::default() }).await.expect("put");
         let put = |at: u8| v1::PutOp { key: key.clone(), value: vec![at; 1_000_000].into() };
         let ops = (0..6).map(|at| v1::Op { op: Some(v1::op::Op::Put(put(at))) }).collect();
         let status = kv.write(v1::WriteRequest { ops, ..Default::default() }).await.expect_err("6 MB");
