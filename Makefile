@@ -70,7 +70,7 @@ test: setup ## Every test: units, golden scripts, crash tests, the API suite, th
 	$(CALM_DISK)
 	PROPTEST_RNG_SEED=$(SEED) scripts/run_tests.py $(ARGS)
 
-test-quick: setup ## The tests that take a minute together: units, golden scripts, the API suite in simulation, the documents' links
+test-quick: setup ## The unit tests of the libraries (the section [quick] of tests/schedule.txt)
 	$(CARGO) build $(LOCKED) --workspace --all-targets # as for the tests
 	$(CALM_DISK)
 	PROPTEST_RNG_SEED=$(SEED) scripts/run_tests.py --quick $(ARGS)
