@@ -37,7 +37,7 @@ pub const PART_BYTES: u64 = 64 * 1024 * 1024;
 fn failed(action: &str, path: &Path, error: &io::Error) -> Failure {
     let failure = Failure::file(format!("{action} {}", path.display()), error);
     if error.kind() == io::ErrorKind::StorageFull {
-        return failure.with_advice("free space on that disk and run the same command again: it goes on where it was");
+        return failure.with_advice("free space on that disk and run the same command again: it resumes where it stopped");
     }
     failure
 }

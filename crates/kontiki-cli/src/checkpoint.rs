@@ -61,7 +61,7 @@ impl Checkpoint {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => {
                 let failure = Failure::file(format!("reading the checkpoint {}", path.display()), &error);
-                return Err(failure.with_advice("say --restart to import from the start, or --state FILE for another checkpoint"));
+                return Err(failure.with_advice("use --restart to import from the start, or --state FILE for another checkpoint"));
             }
         };
         let broken = |why: String| {

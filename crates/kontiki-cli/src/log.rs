@@ -54,7 +54,7 @@ fn directives(filter: &str) -> String {
 }
 
 fn lost(lines: u64) {
-    tracing::warn!(lines, "a part of this log was lost: standard error did not take it in time");
+    tracing::warn!(lines, "a part of this log was lost: standard error was not read fast enough");
 }
 
 /// Prints a note for the user on standard error.

@@ -226,7 +226,7 @@ impl Rebuild {
         let replicas = || self.node.status().partitions.into_iter().find_map(|partition| partition.fault);
         let fault = self.node.fault().or_else(replicas)?;
         let data = self.place.data.display();
-        let message = format!("the new node in {data} cannot go on: {fault}; if that disk is full, free space on it");
+        let message = format!("the new node in {data} cannot continue: {fault}; if that disk is full, free space on it");
         Some(Error::new(ErrorKind::Storage, message).into())
     }
 

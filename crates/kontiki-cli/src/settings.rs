@@ -134,7 +134,7 @@ impl Cut {
         let trimmed: Vec<&str> = typed.iter().map(|key| key.trim()).collect();
         if !typed.is_sorted() && trimmed.is_sorted() {
             return Err(Failure::usage(format!(
-                "the boundaries must rise, and a space before a key belongs to it; give {}",
+                "the boundaries must be in ascending order, and a leading space is part of a key; give {}",
                 trimmed.join(",")
             )));
         }
@@ -156,7 +156,7 @@ impl ServerSettings {
         let credentials = CredentialSources::of_server(&args, &file, path)?;
         let etcd = etcd_options(&args, &file, &from)?;
         let data = path_setting(args.data, file.data, path)?.ok_or_else(|| {
-            Failure::config("no data directory is given: say --data DIR, KONTIKI_DATA, or data = \"DIR\" in the settings file")
+            Failure::config("no data directory is given: use --data DIR, KONTIKI_DATA, or data = \"DIR\" in the settings file")
         })?;
         let node_id = from.one("node_id", args.node_id, file.node_id);
         let members = from.several("members", args.members, file.members);

@@ -60,7 +60,7 @@ pub fn level(typed: &str) -> Result<ReadLevel, String> {
         "linearizable" if argument.is_empty() => Ok(ReadLevel::Linearizable),
         "stale" | "bounded-stale" => {
             let ms = argument.parse().ok().or_else(|| amounts::duration(argument).ok()?.as_millis().try_into().ok());
-            let age_ms_max = ms.ok_or("give the greatest age, such as stale:500 (milliseconds) or stale:2s")?;
+            let age_ms_max = ms.ok_or("give the maximum staleness, such as stale:500 (milliseconds) or stale:2s")?;
             Ok(ReadLevel::BoundedStale { age_ms_max })
         }
         "at-least" => token(argument).map(ReadLevel::AtLeast),
@@ -79,10 +79,9 @@ pub fn token(typed: &str) -> Result<Token, String> {
         None => typed,
         Some((cluster, seen)) => {
             let id = ClusterId::parse(cluster);
-            token.cluster =
-                Some(id.ok_or_else(|| {
-                    format!("`{cluster}` before the / is no cluster id (a UUID); `status --output json` shows it")
-                })?);
+            token.cluster = Some(id.ok_or_else(|| {
+                format!("`{cluster}` before the / is not a cluster id (a UUID); `status --output json` shows it")
+            })?);
             seen
         }
     };

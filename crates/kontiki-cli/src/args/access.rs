@@ -16,22 +16,23 @@ use crate::values::amounts;
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Credentials")]
 pub struct CredentialArgs {
-    /// Own certificate in PEM, with its intermediates; read again when it changes
+    /// This node's or client's certificate in PEM, with its intermediates; reloaded when it changes
     #[arg(long, global = true, env = "KONTIKI_TLS_CERT", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
     pub tls_cert: Option<OsString>,
     /// Private key of --tls-cert in PEM [default: in the same file]
     #[arg(long, global = true, env = "KONTIKI_TLS_KEY", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
     pub tls_key: Option<OsString>,
-    /// Certificates of the trusted authorities in PEM
+    /// Trusted CA certificates in PEM
     #[arg(long, global = true, env = "KONTIKI_TLS_CA", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
     pub tls_ca: Option<OsString>,
-    /// Names that make a certificate that of a node, such as '*.kv.example' [default: the hosts of the nodes' addresses]
+    /// Name patterns that identify a certificate as a node's, such as '*.kv.example' [default: the hosts of the nodes' addresses]
     #[arg(long, global = true, env = "KONTIKI_NODE_NAMES", hide_env_values = true, value_name = "PATTERNS")]
     pub node_names: Vec<String>,
-    /// The cluster's secret, instead of certificates; a client that has it is root. KONTIKI_SECRET takes the text itself
+    /// File with the cluster's secret, instead of certificates; a client that has it is root. KONTIKI_SECRET takes the text
+    /// itself
     #[arg(long, global = true, env = "KONTIKI_SECRET_FILE", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
     pub secret_file: Option<OsString>,
-    /// The token of a user, for a client. KONTIKI_TOKEN takes the text itself
+    /// File with a user's access token, for a client. KONTIKI_TOKEN takes the text itself
     #[arg(long, global = true, env = "KONTIKI_TOKEN_FILE", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
     pub token_file: Option<OsString>,
     /// Whether a secret or certificate was typed, and no token: one from the environment then does not count.
@@ -47,14 +48,14 @@ pub struct CredentialArgs {
 pub enum UserCommand {
     /// Show the users with their grants and keys
     List,
-    /// Create a user without any right, and print its token, once; for an existing user, print one more token
+    /// Create a user without permissions, and print its access token, once; for an existing user, print an additional token
     Add {
         /// The name: a-z 0-9 . _ -
         name: String,
         /// How long the token is valid, such as 90d [default: until it is removed]
         #[arg(long, value_parser = amounts::duration, value_name = "TIME")]
         valid: Option<Duration>,
-        /// Make no token: the user has a certificate with its name from an authority of --tls-ca
+        /// Create no token: the user authenticates with a certificate for its name from a CA in --tls-ca
         #[arg(long, conflicts_with = "valid")]
         no_token: bool,
     },
@@ -66,9 +67,9 @@ pub enum UserCommand {
         #[arg(long)]
         key: Option<String>,
     },
-    /// Give a user rights on the whole store, on a --namespace, or on a prefix
+    /// Grant a user permissions on the whole store, on a --namespace, or on a prefix
     Grant(GrantArgs),
-    /// Take rights back, exactly as they were granted
+    /// Revoke permissions, given exactly as they were granted
     Revoke(GrantArgs),
 }
 
@@ -105,27 +106,27 @@ fn rights(typed: &str) -> Result<Rights, String> {
 /// What to do about access.
 #[derive(Debug, Subcommand)]
 pub enum AccessCommand {
-    /// Show whether each node speaks TLS and enforces the rules, and which hosts call without a key (the default)
+    /// Show whether each node uses TLS and enforces access control, and which hosts call without credentials (the default)
     Status,
-    /// Refuse callers without a key, and calls without the right
+    /// Enable authentication: refuse callers without credentials, and calls without permission
     Close {
-        /// Refuse nothing yet, but count what would be refused, for `access refusals`
+        /// Dry run: refuse nothing yet, but count what would be refused, for `access refusals`
         #[arg(long)]
         rehearse: bool,
-        /// Close although a member does not answer; it needs the secret or a certificate to come back
+        /// Close the cluster even if a member does not answer; that member needs the secret or a certificate to rejoin
         #[arg(long, conflicts_with = "rehearse")]
         force: bool,
     },
-    /// Let every caller do everything; users and grants are kept
+    /// Disable authentication: every caller may do everything; users and grants are kept
     Open,
     /// Show what the nodes have refused, or would refuse during a rehearsal
     Refusals,
-    /// Show the administrative changes, the oldest first
+    /// Show the audit log of administrative changes, oldest first
     Audit {
-        /// Only rows with a higher number
+        /// Only audit rows with a number above this one
         #[arg(long, default_value_t = 0, value_parser = amounts::count::<u64>, value_name = "N")]
         after: u64,
-        /// Go on with new rows until interrupted
+        /// Keep printing new rows until interrupted
         #[arg(long, short)]
         follow: bool,
     },
@@ -138,13 +139,13 @@ pub enum CertCommand {
     Node {
         #[command(flatten)]
         files: CertArgs,
-        /// Host names or IP addresses of the node beside NAME, for tools that check them
+        /// Host names or IP addresses of the node in addition to NAME, for tools that check them
         #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
         host: Vec<String>,
     },
     /// As `user add`, but write NAME.crt, NAME.key and ca.crt, for curl, Prometheus and gRPC in other languages
     User(CertArgs),
-    /// Print the certificate of the authority that follows from the secret
+    /// Print the certificate of the CA that is derived from the secret
     Ca,
 }
 
@@ -159,7 +160,7 @@ pub struct CertArgs {
     /// How long the certificate is valid [default: 365d for a node; for a user, until its key is removed]
     #[arg(long, value_parser = amounts::duration, value_name = "TIME")]
     pub valid: Option<Duration>,
-    /// Replace files that exist
+    /// Overwrite existing files
     #[arg(long)]
     pub force: bool,
 }

@@ -13,24 +13,25 @@ use crate::values::amounts;
 /// Arguments of `watch`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Without a key or a range, watches all keys. Prints a line for each write: its version, put, deleted or expired, the key and the value. \
-Ctrl-C prints the mark to go on from. With --output json, a line of the type mark follows the writes that it covers.")]
+Without a key or a range, watches all keys. Prints a line for each write: its version, put, deleted or expired, the key and the \
+value. Ctrl-C prints the mark (resume token) for --after. With --output json, a line of the type mark follows the writes that \
+it covers.")]
 pub struct WatchArgs {
     /// Only this key
     #[arg(conflicts_with_all = ["prefix", "start", "end"])]
     pub key: Option<String>,
     #[command(flatten)]
     pub range: RangeArgs,
-    /// Print all rows first, and again if the watch falls behind the history that the cluster keeps
+    /// Print an initial snapshot of all rows, and a new one if the watch falls behind the retained history
     #[arg(long)]
     pub rows: bool,
-    /// Go on behind the mark of an earlier watch of the same keys
+    /// Resume after this mark (resume token) from an earlier watch of the same keys
     #[arg(long, value_name = "MARK", value_parser = mark)]
     pub after: Option<Mark>,
     /// Print no values
     #[arg(long)]
     pub keys_only: bool,
-    /// Print in the order of versions over all partitions, not only for each key
+    /// Print in version order across all partitions, not only for each key
     #[arg(long)]
     pub in_order: bool,
 }
@@ -38,20 +39,20 @@ pub struct WatchArgs {
 /// Arguments of `lock`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Exits as the command does, which finds the fencing number in KONTIKI_LOCK_NUMBER; the number rises from holder to holder. If the lock may \
-be lost, the command gets SIGTERM, after --kill-after SIGKILL, and the exit code is 75. These signals reach all processes that the \
-command has started, and the lock is held until all of them have ended. It is also held while kontiki is suspended. If kontiki is killed, \
-the command is stopped in the same way.")]
+Exits with the command's exit code. The command finds the fencing token in KONTIKI_LOCK_NUMBER; it increases from holder to \
+holder. If the lock may be lost, the command gets SIGTERM, then SIGKILL after --kill-after, and the exit code is 75. These \
+signals reach all processes that the command has started, and the lock is held until all of them have ended. It is also held \
+while kontiki is suspended. If kontiki is killed, the command is stopped in the same way.")]
 pub struct LockArgs {
-    /// The name of the lock; its keys lie below NAME/.lock/
+    /// The name of the lock; its keys are stored under NAME/.lock/
     pub name: String,
     /// The command and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,
-    /// How long the lock is relied on while the cluster does not answer
+    /// TTL of the lock: how long it counts as held while the cluster does not answer
     #[arg(long, default_value = "10s", value_parser = ttl, value_name = "TIME")]
     pub ttl: Duration,
-    /// Time between SIGTERM and SIGKILL; a lost lock is kept from the next holder for as long
+    /// Time between SIGTERM and SIGKILL; the next holder of a lost lock waits this much longer
     #[arg(long, default_value = "5s", value_parser = amounts::duration, value_name = "TIME")]
     pub kill_after: Duration,
     /// Give up after waiting this long, with exit code 1 [default: no limit]
@@ -68,7 +69,7 @@ pub struct LockArgs {
 /// What `lease` does.
 #[derive(Debug, Subcommand)]
 pub enum LeaseCommand {
-    /// List the leases: where each lies, its TTL, the time left and the number of its keys
+    /// List the leases with their home key, TTL, remaining time and number of keys
     List,
     /// Show one lease with its keys
     Show {
@@ -76,7 +77,7 @@ pub enum LeaseCommand {
         #[arg(value_parser = lease)]
         id: LeaseId,
     },
-    /// End a lease now, and delete its keys; its holder hears of it with its next renewal
+    /// Revoke a lease now, and delete its keys; its holder finds out at its next renewal
     End {
         /// The lease, as lease list shows it
         #[arg(value_parser = lease)]

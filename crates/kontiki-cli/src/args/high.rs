@@ -431,7 +431,7 @@ fn delete(args: DeleteArgs, encoding: Encoding) -> Result<Task, Failure> {
         return Ok(Task::Delete { key: key_of(&typed, encoding)?, conditions });
     }
     if !conditions.is_empty() {
-        return Err(Failure::usage("conditions are about one key; they do not go with --prefix, --range or --all"));
+        return Err(Failure::usage("conditions apply to one key; they cannot be combined with --prefix, --range or --all"));
     }
     if args.all {
         return Ok(Task::DeleteRange(KeySpan::default()));
@@ -442,7 +442,7 @@ fn delete(args: DeleteArgs, encoding: Encoding) -> Result<Task, Failure> {
     };
     let span = span(&range, encoding)?;
     if span.start.is_empty() && span.end.is_empty() {
-        return Err(Failure::usage("this would remove every key; if that is meant, say --all"));
+        return Err(Failure::usage("this would remove every key; if that is intended, use --all"));
     }
     Ok(Task::DeleteRange(span))
 }

@@ -24,12 +24,12 @@ const CLIENT_OPTIONS: &str = "Global options, of every command but server";
 const AFTER_HELP: &str = "\
 Exit codes:
   0    done
-  1    the key is not there, or a condition (--if-..., --min, --max) did not hold; nothing was written
+  1    the key does not exist, or a condition (--if-..., --min, --max) did not hold; nothing was written
   2    the request, an option or a setting is invalid or exceeds a limit; nothing was written
   3    unavailable or overloaded, and certainly not applied: safe to retry
   4    ambiguous: the write may have been applied; read before you retry
   5    a file or the data directory failed, or an address is in use
-  6    denied: the cluster does not know the caller, a right is missing, or no node is trusted
+  6    denied: the cluster does not know the caller, a permission is missing, or no node is trusted
   7    the namespace has reached its quota of bytes; nothing was written
   70   a bug in Kontiki
   75   a lock or a lease was lost
@@ -111,7 +111,7 @@ pub struct Global {
         value_name = "FORMAT"
     )]
     pub output: OutputFormat,
-    /// Encoding of keys and values, typed and printed
+    /// Encoding of keys and values, in arguments and in output
     #[arg(long, short, global = true, default_value = "text", value_parser = OneOf::<Encoding>::words(), value_name = "ENCODING")]
     pub encoding: Encoding,
     /// Log level on stderr, or a filter such as info,kontiki_raft=debug [default: info,openraft=error for server, warn for the others]
@@ -168,7 +168,7 @@ pub enum Command {
     Watch(WatchArgs),
     /// Run a command while holding a lock: kontiki lock NAME -- COMMAND
     Lock(LockArgs),
-    /// List, show or end leases
+    /// List, show or revoke leases
     #[command(subcommand)]
     Lease(LeaseCommand),
     /// Write the rows of a JSON Lines file; run it again after an interruption to resume
@@ -179,16 +179,16 @@ pub enum Command {
     Backup(BackupArgs),
     /// Build the data directory of a new cluster from a backup, or restore one namespace into a running cluster
     Restore(RestoreArgs),
-    /// Build the data directory of a new cluster from the remains of one that has lost its majority
+    /// Build the data directory of a new cluster from the surviving nodes of one that has lost its quorum
     Recover(RecoverArgs),
     /// Show the health of each node
     Status,
     /// Show the partitions: range, leader, size, load and replicas of each
     Partitions,
-    /// Split or merge partitions, or set when the cluster does so by itself
+    /// Split or merge partitions, or configure automatic splits and merges
     #[command(subcommand)]
     Partition(PartitionCommand),
-    /// Show the transactions that are under way
+    /// Show the transactions in progress
     #[command(subcommand)]
     Txn(TxnCommand),
     /// Show the nodes of the cluster (same as node list)
@@ -201,15 +201,15 @@ pub enum Command {
     /// Create, list, rename and delete namespaces, and set their quotas
     #[command(subcommand)]
     Namespace(NamespaceCommand),
-    /// Take over a running etcd; `server --etcd` then answers its clients
+    /// Migrate from a running etcd; `server --etcd` then serves its clients
     #[command(subcommand)]
     Etcd(EtcdCommand),
-    /// Print a new secret, with which the nodes of a cluster encrypt their traffic and keep strangers out
+    /// Print a new cluster secret, with which the nodes encrypt their traffic and authenticate callers
     Secret,
-    /// Add and remove users, grant and revoke rights
+    /// Add and remove users, grant and revoke permissions
     #[command(subcommand)]
     User(UserCommand),
-    /// Close a cluster to strangers, or open it; show refusals and audit rows
+    /// Enable (close) or disable (open) authentication; show refused calls and the audit log
     Access {
         #[command(subcommand)]
         command: Option<AccessCommand>,
@@ -239,14 +239,14 @@ pub enum NodeCommand {
     CanStop(CanStopArgs),
     /// Move all replicas off a node, so that it can be switched off; the cluster serves meanwhile
     Decommission(DecommissionArgs),
-    /// Remove a node that does not answer and will not return: other nodes rebuild its replicas from theirs
+    /// Remove a node that does not answer and will not return: its replicas are rebuilt on other nodes
     Remove(RemoveArgs),
 }
 
 /// What `txn` does.
 #[derive(Debug, Subcommand)]
 pub enum TxnCommand {
-    /// List the locks that transactions hold, and the commits that not all their partitions know yet; the oldest first
+    /// List the locks that transactions hold, and the commits that have not reached all their partitions yet, oldest first
     List,
 }
 
@@ -259,7 +259,7 @@ pub struct CanStopArgs {
     /// The node, such as 4 or n4; several if they are to stop together
     #[arg(value_parser = values::node, required = true, value_name = "NODE")]
     pub nodes: Vec<NodeId>,
-    /// Wait until they can be stopped
+    /// Wait until the nodes can be stopped
     #[arg(long)]
     pub wait: bool,
 }
@@ -267,7 +267,7 @@ pub struct CanStopArgs {
 /// Arguments of `node remove`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The node no longer takes part from that moment on, even if it returns. To switch off a node that works, use `kontiki node \
+The node is excluded from the cluster at once, even if it returns. To switch off a node that works, use `kontiki node \
 decommission`. Refused if a partition would lose its last majority: --force does not override that.")]
 pub struct RemoveArgs {
     /// The node, such as 4 or n4
@@ -357,7 +357,7 @@ pub struct PutArgs {
     /// Read the value from a file, byte for byte; - is standard input
     #[arg(long, value_name = "FILE", value_parser = paths::parser())]
     pub value_file: Option<PathBuf>,
-    /// Let the key end after this time, unless it is written again before: 500ms to 366d
+    /// Expire the key after this time, unless it is overwritten first: 500ms to 366d
     #[arg(long, value_name = "TIME", value_parser = super::coordination::ttl)]
     pub ttl: Option<Duration>,
     /// Keep the key's remaining TTL or its lease; a new key gets neither
@@ -414,8 +414,9 @@ pub struct ScanArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Each line is one row, such as {\"key\":\"a\",\"value\":\"b\"}. Bytes that are not text are given as key_hex, key_base64, \
-value_hex or value_base64; a row with ttl_ms ends after that time. Of two lines with one key, the later wins. Progress is kept in the checkpoint file: after an \
-interruption the same command resumes from there, and removes the file once all rows are written.")]
+value_hex or value_base64; a row with ttl_ms expires after that time. Of two lines with one key, the later wins. Progress is \
+kept in the checkpoint file: after an interruption the same command resumes from there, and removes the file once all rows are \
+written.")]
 pub struct ImportArgs {
     /// The file; - is standard input
     #[arg(value_parser = paths::parser())]
@@ -438,7 +439,7 @@ pub struct ImportArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 An interrupted export prints the key to resume after: run it again with that --after KEY, and --append for a file. The rest \
-then comes from a newer snapshot. Keys that end with a lease are left out; those with a TTL get the field ttl_ms.")]
+then comes from a newer snapshot. Keys attached to a lease are left out; those with a TTL get the field ttl_ms.")]
 pub struct ExportArgs {
     /// The file to write; standard output if not given, or -
     #[arg(value_parser = paths::parser())]
@@ -461,8 +462,9 @@ pub struct ExportArgs {
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
     after_help = "\
-Run the same command again to resume an interrupted backup. A directory is a complete backup once it holds the file MANIFEST. Keep \
-the base of an incremental backup: restoring needs it. Keys that end with a lease are left out; a TTL begins again at the restore."
+Run the same command again to resume an interrupted backup. A directory is a complete backup once it holds the file MANIFEST. \
+Keep the base of an incremental backup: restoring needs it. Keys attached to a lease are left out; a TTL restarts at the \
+restore."
 )]
 pub struct BackupArgs {
     /// Directory to write to: new, empty, or that of an interrupted backup
@@ -475,7 +477,7 @@ pub struct BackupArgs {
     /// Do not verify the base and the backups that it continues, for a chain whose older backups are kept elsewhere
     #[arg(long, requires = "base")]
     pub skip_chain_check: bool,
-    /// Bytes after which a part is ended: what an interruption costs
+    /// Size in bytes at which a new part file begins; an interruption loses at most one part
     #[arg(long, value_name = "BYTES", hide = true, value_parser = amounts::bytes)]
     pub part_bytes: Option<u64>,
     /// Something else about backups.
@@ -524,7 +526,7 @@ pub struct RestoreArgs {
     /// for 24 hours
     #[arg(long, requires = "into", conflicts_with = "data")]
     pub replace: bool,
-    /// Number of even partitions of the new cluster [default: the boundaries of the old one]
+    /// Number of evenly split partitions of the new cluster [default: the boundaries of the old one]
     #[arg(long, value_name = "N", conflicts_with = "boundaries", value_parser = amounts::within::<1, { limits::PARTITIONS_MAX - 1 }>)]
     pub partitions: Option<u32>,
     /// Partition boundaries of the new cluster: KEY,KEY,... in the encoding of --encoding
@@ -554,7 +556,7 @@ pub struct RecoverArgs {
     /// The data directory of the new cluster: new or empty
     #[arg(long, value_name = "DIR", value_parser = paths::parser())]
     pub to: PathBuf,
-    /// Recover even if every partition still has its majority here, so that the old cluster could serve
+    /// Recover even if every partition still has a quorum in these directories, so that the old cluster could still serve
     #[arg(long)]
     pub force: bool,
     /// Recover even if some keys have no replica left: they are lost

@@ -9,19 +9,19 @@ use crate::values::amounts;
 /// What to do with namespaces.
 #[derive(Debug, Subcommand)]
 pub enum NamespaceCommand {
-    /// Show the namespaces, with what each takes and may take
+    /// Show the namespaces with their usage and quotas
     List,
     /// Create an empty namespace
     Create {
         #[command(flatten)]
         args: QuotaArgs,
-        /// Create it for the clients of etcd; set its quotas afterwards
+        /// Create an etcd-compatible namespace, in a single partition; set its quotas afterwards
         #[arg(long, conflicts_with_all = ["bytes", "reads", "writes", "weight"])]
         pinned: bool,
     },
     /// Change the quotas of a namespace
     Set(QuotaArgs),
-    /// Give a namespace another name; running clients are unaffected, except for etcd clients
+    /// Rename a namespace; running clients are unaffected, except for etcd clients
     Rename {
         /// The namespace
         #[arg(value_parser = name)]
@@ -29,7 +29,7 @@ pub enum NamespaceCommand {
         /// Its new name: a-z 0-9 . _ -
         #[arg(value_parser = name)]
         to: String,
-        /// Leave its former names valid too
+        /// Keep its former names as aliases
         #[arg(long)]
         keep: bool,
     },
@@ -38,11 +38,11 @@ pub enum NamespaceCommand {
         /// The namespace
         #[arg(value_parser = name)]
         name: String,
-        /// Delete its keys now, and free its name; this cannot be taken back
+        /// Delete its keys now, and free its name; this cannot be undone
         #[arg(long)]
         now: bool,
     },
-    /// Take a deletion back within the 24 hours
+    /// Undo the deletion of a namespace, within 24 hours
     Undelete {
         /// The namespace
         #[arg(value_parser = name)]
@@ -56,7 +56,7 @@ pub struct QuotaArgs {
     /// The name: a-z 0-9 . _ -
     #[arg(value_parser = name)]
     name: String,
-    /// Size of its keys and values from which puts are refused, such as 20GiB; or unlimited
+    /// Total size of keys and values at which puts are refused, such as 20GiB; or unlimited
     #[arg(long, value_name = "SIZE", value_parser = |typed: &str| limit(typed, amounts::bytes))]
     bytes: Option<u64>,
     /// Reads per second in the whole cluster, one for each 4 KiB; or unlimited
@@ -65,7 +65,7 @@ pub struct QuotaArgs {
     /// Writes per second in the whole cluster, one for each KiB; or unlimited
     #[arg(long, value_name = "N", value_parser = rate)]
     writes: Option<u64>,
-    /// Its share of a busy node, relative to those of the others; a new namespace has 1
+    /// The namespace's share of a busy node, relative to other namespaces; a new namespace has 1
     #[arg(long, value_name = "N", value_parser = amounts::within::<1, { limits::NAMESPACE_WEIGHT_MAX }>)]
     weight: Option<u32>,
 }

@@ -18,15 +18,15 @@ pub enum PartitionCommand {
     Split(SplitArgs),
     /// Merge the partition that begins at a key into its left neighbour
     Merge(MergeArgs),
-    /// Show or change when partitions split and merge by themselves
+    /// Show or change the settings for automatic splits and merges
     Settings(SettingsArgs),
 }
 
 /// Arguments of `partition split`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-No data moves. The cluster never merges such a cut away by itself; `kontiki partition merge` removes it. The exit code is 0 also if a \
-partition begins at the key already.")]
+No data moves. The cluster never removes such a split key automatically; `kontiki partition merge` removes it. The exit code is \
+0 even if a partition already begins at the key.")]
 pub struct SplitArgs {
     /// The first key of the right half, in the encoding of --encoding; may be given several times
     #[arg(long, value_name = "KEY", required = true, allow_hyphen_values = true)]
@@ -36,8 +36,8 @@ pub struct SplitArgs {
 /// Arguments of `partition merge`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-All replicas of both partitions must answer. If the two lie on different nodes, the right one moves first, which may take longer than \
-the default --timeout. The exit code is 0 also if no partition begins at the key.")]
+All replicas of both partitions must answer. If the two are on different nodes, the right one moves first, which may take \
+longer than the default --timeout. The exit code is 0 even if no partition begins at the key.")]
 pub struct MergeArgs {
     /// The first key of the right partition, in the encoding of --encoding
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
@@ -46,7 +46,7 @@ pub struct MergeArgs {
 
 /// Arguments of `partition settings`.
 #[derive(Debug, Args)]
-#[command(after_help = "Without an option, shows the settings. They hold for the whole cluster; what is not named stays.")]
+#[command(after_help = "Without an option, shows the settings. They apply to the whole cluster; those not given stay unchanged.")]
 pub struct SettingsArgs {
     /// Split a partition above this size, such as 1GiB; auto is 512MiB, and more when nodes hold many replicas
     #[arg(long, value_name = "BYTES|auto|off", value_parser = split_size)]
@@ -54,7 +54,7 @@ pub struct SettingsArgs {
     /// Split a partition that takes more processor time per second, such as 400ms; auto is 400ms
     #[arg(long, value_name = "TIME|auto|off", value_parser = split_load)]
     pub split_load: Option<SplitLimit>,
-    /// Merge small, cold neighbours
+    /// Automatically merge adjacent partitions that are small and have little load
     #[arg(long, value_name = "on|off", value_parser = on_or_off)]
     pub merge: Option<bool>,
 }
@@ -88,7 +88,7 @@ impl PartitionCommand {
                 let (count, most) = (keys.len(), limits::PARTITIONS_MAX as usize - 2);
                 if count > most {
                     return Err(Failure::usage(format!(
-                        "--at names {count} keys, a cluster has at most {most} cuts; give fewer"
+                        "--at names {count} keys, a cluster has at most {most} split keys; give fewer"
                     )));
                 }
                 PartitionTask::Split(keys)
@@ -132,7 +132,7 @@ fn split_load(typed: &str) -> Result<SplitLimit, String> {
         if !time.ends_with(char::is_alphabetic) {
             return Err("give processor time per second with its unit, such as 400ms".to_owned());
         }
-        u64::try_from(amounts::duration(time)?.as_millis()).map_err(|_| format!("{time} is more than there can be"))
+        u64::try_from(amounts::duration(time)?.as_millis()).map_err(|_| format!("{time} is too large"))
     })
 }
 

@@ -20,37 +20,38 @@ pub struct ServerArgs {
     /// Id of this node in its cluster, from 1; never reused [default: 1]
     #[arg(long, env = "KONTIKI_NODE_ID", hide_env_values = true, value_name = "N")]
     pub node_id: Option<String>,
-    /// Address to serve gRPC on, for clients and other nodes; with https:// it takes only TLS [default: 127.0.0.1:7601]
+    /// Address to serve gRPC on, for clients and other nodes; with https:// it accepts only TLS [default: 127.0.0.1:7601]
     #[arg(long, env = "KONTIKI_LISTEN", hide_env_values = true, value_name = "ADDR")]
     pub listen: Option<String>,
     /// Address at which others reach this node, if it differs from --listen
     #[arg(long, env = "KONTIKI_ADVERTISE", hide_env_values = true, value_name = "ADDR")]
     pub advertise: Option<String>,
-    /// Address to serve /metrics, /livez and /readyz on; with https:// it takes only TLS [default: not served]
+    /// Address to serve /metrics, /livez and /readyz on; with https:// it accepts only TLS [default: not served]
     #[arg(long, env = "KONTIKI_HTTP", hide_env_values = true, value_name = "ADDR")]
     pub http: Option<String>,
-    /// Address to answer the clients of etcd on, such as 127.0.0.1:2379; with https:// it takes only TLS [default: not served]
+    /// Address to serve the etcd API on, such as 127.0.0.1:2379; with https:// it accepts only TLS [default: not served]
     #[arg(long, env = "KONTIKI_ETCD", hide_env_values = true, value_name = "ADDR")]
     pub etcd: Option<String>,
-    /// Address at which these clients reach this node, if it differs from --etcd
+    /// Address at which etcd clients reach this node, if it differs from --etcd
     #[arg(long, env = "KONTIKI_ETCD_ADVERTISE", hide_env_values = true, value_name = "ADDR")]
     pub etcd_advertise: Option<String>,
-    /// Namespace that holds their keys, created if it is not there; the same on every node [default: etcd]
+    /// Namespace that holds the keys of etcd clients, created if it does not exist; the same on every node [default: etcd]
     #[arg(long, env = "KONTIKI_ETCD_NAMESPACE", hide_env_values = true, value_name = "NAME")]
     pub etcd_namespace: Option<String>,
-    /// Version of etcd that they are told [default: 3.5.33]
+    /// The etcd version that is reported to etcd clients [default: 3.5.33]
     #[arg(long, env = "KONTIKI_ETCD_VERSION", hide_env_values = true, value_name = "VERSION")]
     pub etcd_version: Option<String>,
-    /// Time between the progress notifications of their quiet watchers; Kubernetes runs with 5s [default: 10m]
+    /// Interval of progress notifications to idle etcd watchers; Kubernetes runs with 5s [default: 10m]
     #[arg(long, env = "KONTIKI_ETCD_PROGRESS_EVERY", hide_env_values = true, value_name = "TIME")]
     pub etcd_progress_every: Option<String>,
-    /// Age from which their history is compacted [default: only they compact it, as in etcd]
+    /// Automatically compact etcd history older than this [default: only clients compact it, as in etcd]
     #[arg(long, env = "KONTIKI_ETCD_COMPACT_AFTER", hide_env_values = true, value_name = "TIME")]
     pub etcd_compact_after: Option<String>,
     /// All initial members of a new cluster, this node included: 1=HOST:PORT,2=HOST:PORT,... The same on every node [default: this node alone]
     #[arg(long, env = "KONTIKI_MEMBERS", hide_env_values = true, value_name = "ID=ADDR")]
     pub members: Vec<String>,
-    /// Number of partitions that a new cluster begins with, cut evenly by the first two bytes; it splits them as data and load grow [default: 1]
+    /// Initial number of partitions of a new cluster, split evenly by the first two bytes of the key; they split further as data
+    /// and load grow [default: 1]
     #[arg(long, env = "KONTIKI_PARTITIONS", hide_env_values = true, value_name = "N")]
     pub partitions: Option<String>,
     /// Partition boundaries of a new cluster, instead of even ones: KEY,KEY,... in the encoding of --encoding
@@ -65,7 +66,7 @@ pub struct ServerArgs {
     /// Replicas per partition of a new cluster, once it has enough nodes; the same on every node [default: 3]
     #[arg(long, env = "KONTIKI_REPLICAS", hide_env_values = true, value_name = "N")]
     pub replicas: Option<String>,
-    /// How long a node may not answer before its replicas are rebuilt on others; the same on every node [default: 10m]
+    /// How long a node may be unreachable before its replicas are rebuilt on other nodes; the same on every node [default: 10m]
     #[arg(long, env = "KONTIKI_DEAD_AFTER", hide_env_values = true, value_name = "TIME")]
     pub dead_after: Option<String>,
     /// Raft heartbeat interval, from 100ms to 300ms; election timeouts grow in proportion. Raise it for slow links between nodes; the same on every node [default: 100ms]
@@ -89,16 +90,19 @@ pub struct ServerArgs {
     /// Threads that flush and compact the storage engine's files [default: half of the cores, from 2 to 16]
     #[arg(long, env = "KONTIKI_BACKGROUND_JOBS", hide_env_values = true, value_name = "N")]
     pub background_jobs: Option<String>,
-    /// Highest cluster level that this node agrees to: holds the level during an upgrade, so that a rollback stays possible [default: the newest that this program knows]
+    /// Highest cluster level (cluster version) that this node agrees to: holds the level during an upgrade, so that a rollback
+    /// stays possible [default: the newest that this program knows]
     #[arg(long, env = "KONTIKI_LEVEL_MAX", hide_env_values = true, value_name = "N")]
     pub level_max: Option<String>,
-    /// Name of the cluster, the same on every node; a data directory or cluster with another name is refused [default: its own name, or kontiki for a new cluster]
+    /// Name of the cluster, the same on every node; a data directory or cluster with another name is refused [default: the stored
+    /// name, or kontiki for a new cluster]
     #[arg(long, env = "KONTIKI_CLUSTER_NAME", hide_env_values = true, value_name = "NAME")]
     pub cluster_name: Option<String>,
-    /// Serve /metrics without a key, also in a closed cluster
+    /// Serve /metrics without authentication, even in a closed cluster
     #[arg(long, env = "KONTIKI_HTTP_OPEN", hide_env_values = true, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub http_open: Option<String>,
-    /// Refuse users when the node could not confirm its rules for this long [default: a node that is cut off keeps its rules]
+    /// Refuse users once the node has been unable to confirm its access rules for this long [default: a disconnected node keeps
+    /// its last known rules]
     #[arg(long, env = "KONTIKI_RULES_MAX_AGE", hide_env_values = true, value_name = "TIME")]
     pub rules_max_age: Option<String>,
     /// The global options for credentials.

@@ -33,8 +33,8 @@ impl LowArgs {
         if let Some(option) = ["endpoints", "namespace", "timeout", "token_file"].into_iter().find(is_typed) {
             let option = option.replace('_', "-");
             let message = format!(
-                "--{option} is an option of the commands that talk to a cluster; a server does not: leave it out (--listen says where it \
-                 serves, --members who else there is)"
+                "--{option} is an option of the commands that talk to a cluster; a server does not: leave it out (--listen sets \
+                 its address, --members lists the nodes)"
             );
             return Err(Self::command().error(ErrorKind::ArgumentConflict, message));
         }

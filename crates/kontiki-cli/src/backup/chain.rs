@@ -136,7 +136,7 @@ impl Chain {
     pub fn to_continue(dir: &Path) -> Result<Self, Failure> {
         let chain = Self::open_advising(dir, &[], "")?;
         if chain.links.len() > LINKS_MAX {
-            return Err(Failure::bad_file(format!("{} rests on {LINKS_MAX} backups, which is the limit", dir.display())));
+            return Err(Failure::bad_file(format!("{} depends on {LINKS_MAX} backups, which is the limit", dir.display())));
         }
         Ok(chain)
     }
@@ -147,7 +147,7 @@ impl Chain {
         let mut links = vec![Backup::open(dir)?];
         while let Some((newest, base)) = links.last().and_then(|last| Some((last, last.manifest.base.as_ref()?))) {
             if links.len() > LINKS_MAX {
-                return Err(Failure::bad_file(format!("{} rests on more than {LINKS_MAX} backups", dir.display())));
+                return Err(Failure::bad_file(format!("{} depends on more than {LINKS_MAX} backups", dir.display())));
             }
             let place = given.iter().find(|given| given.manifest_crc32 == base.manifest_crc32);
             let place = place.map_or_else(|| recorded_place(&newest.dir, base), |given| given.dir.clone());
@@ -160,7 +160,7 @@ impl Chain {
             }
             let found = Backup::open(&place)?;
             if found.manifest_crc32 != base.manifest_crc32 || found.manifest.cluster != newest.manifest.cluster {
-                return Err(wanted(format!("and what is in {} is another one", place.display())));
+                return Err(wanted(format!("but {} holds a different backup", place.display())));
             }
             links.push(found);
         }

@@ -223,7 +223,7 @@ impl Manifest {
         match load::<Self>(&path)? {
             Some(found) => Ok(found),
             None if dir.join(PROGRESS).exists() => Err(Failure::bad_file(format!(
-                "the backup in {} was interrupted and is not complete; run the `kontiki backup --to` that makes it again: it goes on",
+                "the backup in {} was interrupted and is not complete; run the `kontiki backup --to` command again to resume it",
                 dir.display()
             ))),
             None => Err(Failure::bad_file(format!("{} is not a backup: it has no {MANIFEST}", dir.display()))),
@@ -310,10 +310,10 @@ fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<(T, u32)>, Failure> {
     };
     let damaged = |why: &str| Failure::bad_file(format!("{} is damaged: {why}; use another copy of this backup", path.display()));
     let text = String::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
-    let Some(cut) = text.rfind("crc32 ") else { return Err(damaged("it has no checksum: it was cut")) };
+    let Some(cut) = text.rfind("crc32 ") else { return Err(damaged("it has no checksum: it is truncated")) };
     let (json, line) = text.split_at(cut);
     if line != checksum_line(json) {
-        return Err(damaged("its checksum does not fit"));
+        return Err(damaged("its checksum does not match"));
     }
     // Check the format first, because a newer program may have written different fields.
     let format = serde_json::from_str::<Formatted>(json).map_err(|error| damaged(&error.to_string()))?.format;
@@ -354,7 +354,7 @@ mod as_uuid {
 
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ClusterId, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let id = ClusterId::parse(&text).ok_or_else(|| de::Error::custom(format!("`{text}` is no cluster id")))?;
+        let id = ClusterId::parse(&text).ok_or_else(|| de::Error::custom(format!("`{text}` is not a cluster id")))?;
         Ok(id)
     }
 }

@@ -229,7 +229,7 @@ impl PartReader {
             return Err(Failure::bad_file(format!("the manifest lists `{}` where {} should be", expected.file, path.display())));
         }
         let file = File::open(&path).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => Failure::bad_file(format!("{} is missing; the backup is not whole", path.display())),
+            io::ErrorKind::NotFound => Failure::bad_file(format!("{} is missing; the backup is incomplete", path.display())),
             _ => failed("reading", &path, &error),
         })?;
         let length = file.metadata().map_err(|error| failed("reading", &path, &error))?.len();
@@ -246,12 +246,12 @@ impl PartReader {
             done: false,
         };
         if length != expected.bytes {
-            let what = if length < expected.bytes { "it was cut" } else { "something was added to it" };
+            let what = if length < expected.bytes { "it is truncated" } else { "something was added to it" };
             return Err(reader.damaged(&format!("it has {length} bytes, the manifest says {}: {what}", expected.bytes)));
         }
         let found: [u8; HEADER_BYTES] = reader.read()?;
         if &found[..8] != MAGIC {
-            return Err(reader.damaged("it is no part of a Kontiki backup"));
+            return Err(reader.damaged("it is not a part of a Kontiki backup"));
         }
         let crc = crc32fast::hash(&found[..HEADER_BYTES - 4]).to_le_bytes();
         if found[HEADER_BYTES - 4..] == crc && found[8] > FORMAT {
@@ -298,7 +298,9 @@ impl PartReader {
         }
         let crc = u32::from_le_bytes(self.read()?);
         if length as usize > BLOCK_BYTES_MAX {
-            return Err(self.damaged(&format!("a block of {length} bytes at byte {}, more than any has", self.bytes - 8)));
+            return Err(
+                self.damaged(&format!("a block of {length} bytes at byte {}, above the maximum block size", self.bytes - 8))
+            );
         }
         let mut block = vec![0; length as usize];
         self.fill(&mut block)?;
@@ -316,7 +318,7 @@ impl PartReader {
         let crc: [u8; 4] = self.read()?;
         let whole = [&END.to_le_bytes()[..], &counted].concat();
         if crc32fast::hash(&whole).to_le_bytes() != crc || u64::from_le_bytes(counted) != self.rows + self.removed {
-            return Err(self.damaged("its end does not fit what comes before it"));
+            return Err(self.damaged("its trailer does not match its contents"));
         }
         let found = self.sum.clone().finalize();
         let Part { bytes, rows, removed, crc32, .. } = self.expected;
@@ -328,7 +330,7 @@ impl PartReader {
 
     fn entry(&mut self) -> Result<Entry, Failure> {
         let parsed = parse(&mut self.block).filter(|change| self.header.versions().contains(&change.version));
-        let change = parsed.ok_or_else(|| self.damaged(&format!("an entry before byte {} makes no sense", self.bytes)))?;
+        let change = parsed.ok_or_else(|| self.damaged(&format!("an entry before byte {} is malformed", self.bytes)))?;
         *(if change.value.is_some() { &mut self.rows } else { &mut self.removed }) += 1;
         Ok(change)
     }

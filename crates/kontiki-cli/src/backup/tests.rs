@@ -72,7 +72,7 @@ fn only_a_backup_with_timed_keys_has_the_third_format() {
     assert!(full.contains("\"format\": 3,") && full.contains("\"timed\": 2,"), "{full}");
     assert!(next.contains("\"format\": 1,") && !next.contains("timed"), "{next}");
     made(&at("short"), 9, None, &[&[timed("a", 7, 499)]]);
-    assert!(rows(&at("short"), &[]).expect_err("no key has this TTL").message.contains("makes no sense"));
+    assert!(rows(&at("short"), &[]).expect_err("no key has this TTL").message.contains("is malformed"));
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn a_chain_gives_the_newest_of_each_key() {
     assert!(failure.message.contains("continues a backup of version 20") && failure.message.contains("--base DIR"), "{failure}");
     assert_eq!(rows(&at("third"), &[at("elsewhere")]).expect("given").len(), 4);
     made(&at("second"), 20, Some(&full), &[&[put("a", "other", 11)]]);
-    assert!(rows(&at("third"), &[]).expect_err("another one").message.contains("is another one"));
+    assert!(rows(&at("third"), &[]).expect_err("another one").message.contains("holds a different backup"));
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn entries_out_of_order_or_out_of_their_versions_are_damage() {
     made(&at("order"), 9, None, &[&[put("b", "1", 1)], &[put("a", "1", 1)]]);
     assert!(rows(&at("order"), &[]).expect_err("not in order").message.contains("not in key order"));
     made(&at("late"), 9, None, &[&[put("a", "1", 10)]]);
-    assert!(rows(&at("late"), &[]).expect_err("newer than the backup").message.contains("makes no sense"));
+    assert!(rows(&at("late"), &[]).expect_err("newer than the backup").message.contains("is malformed"));
 }
 
 #[test]

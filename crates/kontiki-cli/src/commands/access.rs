@@ -60,7 +60,7 @@ pub fn warn(node: NodeId, status: &AccessStatus) {
         say(&format!("kontiki: the certificate of {node} {verb} {}; replace it", relative_time(end, now_ms)));
     }
     if let Some(why) = &status.distrusted {
-        say(&format!("kontiki: {node} is not taken for a node; {why}"));
+        say(&format!("kontiki: {node} is not recognized as a node by its peers; {why}"));
     }
 }
 

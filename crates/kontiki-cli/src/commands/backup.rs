@@ -36,7 +36,7 @@ const PAGES_WAITING_MAX: usize = 4;
 pub async fn run(client: &Client, only: Option<&str>, output: Output, asked: BackupTo) -> Result<(), Stop> {
     // Resolved once, because a symbolic link may be changed while the backup runs.
     let base = asked.base.as_deref().map(|dir| Backup::open(&resolved(dir)?)).transpose()?;
-    let cluster = client.cluster().ok_or_else(|| Failure::internal("the cluster did not say which one it is"))?;
+    let cluster = client.cluster().ok_or_else(|| Failure::internal("the cluster did not report its id"))?;
     if let Some(base) = base.as_ref().filter(|base| base.manifest.cluster != cluster) {
         let (dir, other) = (base.dir.display(), base.manifest.cluster);
         return Err(Failure::bad_file(format!(
@@ -51,7 +51,7 @@ pub async fn run(client: &Client, only: Option<&str>, output: Output, asked: Bac
     let manifest = Job { client, cluster, only, base: base.as_ref(), checked, target: &target, part_bytes }.run().await?;
     manifest.save(&asked.to)?;
     if let Err(failure) = Progress::remove(&asked.to) {
-        say(&format!("kontiki: the backup is whole, but {failure}"));
+        say(&format!("kontiki: the backup is complete, but {failure}"));
     }
     told(output, "made", &asked.to, &manifest)
 }
@@ -107,7 +107,7 @@ impl Job<'_> {
             say(&format!("kontiki: {to} holds an interrupted backup of another cluster or base; starting over"));
             return Ok(None);
         }
-        say(&format!("kontiki: going on with the backup of version {} after {} parts", manifest.version, manifest.parts.len()));
+        say(&format!("kontiki: resuming the backup of version {} after {} parts", manifest.version, manifest.parts.len()));
         Ok(Some(progress))
     }
 
@@ -266,7 +266,7 @@ fn advised(failure: Failure, to: &Path) -> Failure {
     if failure.exit == Exit::Storage {
         return failure;
     }
-    failure.with_advice(format!("what is done is in {}: the same command goes on from there", to.display()))
+    failure.with_advice(format!("the finished parts are in {}: the same command resumes from there", to.display()))
 }
 
 /// Reads and checks every byte of a backup and of the earlier backups in its chain.

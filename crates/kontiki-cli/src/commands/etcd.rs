@@ -108,7 +108,7 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
             finish.cancel();
             signals.next().await;
         }
-        Failure::interrupted("interrupted").with_advice("the namespace takes no writes until the same command has finished")
+        Failure::interrupted("interrupted").with_advice("the namespace accepts no writes until the same command has finished")
     };
     let Imported { revision, copied, leases, source_revision, .. } = tokio::select! {
         imported = import::import(&mut source, &client, &finish, &mut tell) => imported?,
@@ -116,12 +116,13 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
     };
     let verdict = match source_revision {
         Some(newer) if newer > revision => format!(
-            "etcd is still written, and at revision {newer}: what came after {revision} is not here. To import again, run first: \
-             kontiki namespace delete {name} --now"
+            "etcd is still being written to, and is at revision {newer}: changes after {revision} were not imported. To import \
+             again, first run: kontiki namespace delete {name} --now"
         ),
         Some(_) => "etcd has nothing newer: switch its clients to the nodes' --etcd addresses now".to_owned(),
-        None => "etcd does not answer any more, and has told of nothing newer: switch its clients to the nodes' --etcd addresses"
-            .to_owned(),
+        None => {
+            "etcd no longer answers, and has reported nothing newer: switch its clients to the nodes' --etcd addresses".to_owned()
+        }
     };
     // An import may run for hours, so the warning is repeated.
     let repeated = warning.map(|warning| format!("{warning}\n")).unwrap_or_default();

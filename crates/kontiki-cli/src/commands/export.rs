@@ -46,7 +46,7 @@ impl Sink {
         match opened {
             Ok(file) => Ok(Self::new(Box::new(file), &path.display().to_string(), false)),
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Err(Failure::bad_file(format!(
-                "{} is there already; remove it, give another name, or say --append (with --after KEY to go on)",
+                "{} already exists; remove it, give another name, or use --append (with --after KEY to resume)",
                 path.display()
             ))),
             Err(error) => Err(Failure::file(format!("opening {}", path.display()), &error)),
@@ -69,7 +69,7 @@ impl Sink {
             return Stop::of_stdout(error);
         }
         let failure = Failure::file(format!("writing {}", self.name), error);
-        failure.with_advice("its last line may be cut: make room, remove it and export again").into()
+        failure.with_advice("its last line may be truncated: free disk space, remove the file and export again").into()
     }
 
     async fn write(&mut self, output: Output, row: Row, ttl_ms: Option<u64>) -> Result<(), Stop> {
@@ -107,7 +107,7 @@ impl Sink {
         let (encoding, typed) = encoding.to_type(last);
         let encoding = if encoding == Encoding::Text { String::new() } else { format!(" --encoding {}", encoding.name()) };
         let file = if self.stdout { String::new() } else { " --append".to_owned() };
-        format!("{} written: to go on, add{encoding} --after={}{file}", show_rows(self.rows), for_shell(&typed))
+        format!("{} written: to resume, add{encoding} --after={}{file}", show_rows(self.rows), for_shell(&typed))
     }
 }
 
@@ -190,7 +190,7 @@ mod tests {
         first.write(output, row("a"), None).await.map_err(|_| "failed").expect("writes");
         first.flush().await.map_err(|_| "failed").expect("flushes");
         let error = Sink::open(&sink(&path)).await.err().expect("is there");
-        assert!(error.message.contains("is there already") && error.exit as u8 == 5, "{error}");
+        assert!(error.message.contains("already exists") && error.exit as u8 == 5, "{error}");
         let mut second = Sink::open(&Target::Append(path.clone())).await.expect("appends");
         second.write(output, row("b"), None).await.map_err(|_| "failed").expect("writes");
         second.flush().await.map_err(|_| "failed").expect("flushes");

@@ -104,7 +104,7 @@ impl Progress {
         let Some(path) = &self.state else { return false };
         let Err(failure) = self.acknowledged.save(path) else { return true };
         if !std::mem::replace(&mut self.complained, true) {
-            let note = format!("kontiki: {failure}; the import goes on, but could not be continued after an interruption");
+            let note = format!("kontiki: {failure}; the import continues, but cannot be resumed after an interruption");
             self.bar.suspend(|| say(&note));
         }
         false
@@ -142,7 +142,7 @@ pub async fn open(import: Import) -> Result<Opened, Failure> {
     };
     if let Some(checkpoint) = &earlier {
         lines.skip_to(checkpoint).await?;
-        say(&format!("kontiki: going on after line {}, with {} in already", checkpoint.lines, show_rows(checkpoint.rows)));
+        say(&format!("kontiki: resuming after line {}, with {} already imported", checkpoint.lines, show_rows(checkpoint.rows)));
     }
     Ok(Opened { import, lines, start: earlier.unwrap_or_else(Checkpoint::start) })
 }
@@ -150,7 +150,7 @@ pub async fn open(import: Import) -> Result<Opened, Failure> {
 /// Imports rows until the end of the input or the first row that cannot be written.
 pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), Stop> {
     let Opened { import, mut lines, start } = opened;
-    let cluster = client.cluster().ok_or_else(|| Failure::internal("the cluster did not say which one it is"))?;
+    let cluster = client.cluster().ok_or_else(|| Failure::internal("the cluster did not report its id"))?;
     let start = start.of_import_into(cluster, client.namespace_id())?;
     let started = Instant::now();
     let bar = bar(lines.size_bytes);
@@ -165,9 +165,9 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     let rows = progress.acknowledged.rows - start.rows;
     if let Err(failure) = ended {
         let advice = if progress.save() {
-            format!("{} put and noted: run the same command to go on", show_rows(rows))
+            format!("{} put and checkpointed: run the same command to resume", show_rows(rows))
         } else {
-            format!("{} put; say --state FILE to be able to go on after an interruption", show_rows(rows))
+            format!("{} put; use --state FILE to be able to resume after an interruption", show_rows(rows))
         };
         return Err(failure.with_advice(advice).into());
     }
@@ -252,7 +252,7 @@ where
                 held = None;
             }
             Some(flown) = flights.next(), if !flights.is_empty() => {
-                let (line, result, took) = flown.map_err(|error| Failure::internal(format!("a put did not end: {error}")))?;
+                let (line, result, took) = flown.map_err(|error| Failure::internal(format!("a put did not complete: {error}")))?;
                 let key = || crate::encoding::Encoding::Text.show(&line.key);
                 result.map_err(|error| Failure { message: format!("line {} (key `{}`): {error}", line.after.lines, key()), ..Failure::from(error) })?;
                 keys.remove(&line.key);

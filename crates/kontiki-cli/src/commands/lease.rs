@@ -25,13 +25,13 @@ pub async fn run(client: &Client, output: Output, command: LeaseCommand) -> Resu
             }
             let (count, at) = (lease.key_count, output.cell(&lease.at));
             let keys = if count == 1 { "key" } else { "keys" };
-            output.confirm(|| format!("ended the lease {id} at `{at}`, with {count} {keys}"), || object(output, &lease))
+            output.confirm(|| format!("revoked the lease {id} at `{at}`, with {count} {keys}"), || object(output, &lease))
         }
     }
 }
 
 fn missing(id: LeaseId) -> Failure {
-    Failure::not_found(format!("the lease {id} is not there, or lies at a key that you may not read; see `kontiki lease list`"))
+    Failure::not_found(format!("the lease {id} does not exist, or you may not read its home key; see `kontiki lease list`"))
 }
 
 async fn status(client: &Client, id: LeaseId) -> Result<LeaseStatus, Failure> {

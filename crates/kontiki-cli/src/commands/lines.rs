@@ -108,7 +108,8 @@ impl Lines {
         }
         if left > 0 || self.fingerprint.0 != checkpoint.fingerprint {
             return Err(Failure::bad_file(format!(
-                "the checkpoint is about another input: the first {} bytes of {} are not those that were imported; say --restart to import it from the start",
+                "the checkpoint belongs to another input: the first {} bytes of {} are not those that were imported; use \
+                 --restart to import it from the start",
                 checkpoint.offset_bytes, self.name
             )));
         }
@@ -160,7 +161,7 @@ fn parse(line: &[u8]) -> Result<Kept, String> {
         }
         let advice = match line.first() {
             Some(b'[') => ", but as an array: `jq -c '.[]' FILE | kontiki import -` imports what is in it",
-            Some(b'{') if error.is_eof() => ", which stands on one line: `jq -c . FILE | kontiki import -` puts it there",
+            Some(b'{') if error.is_eof() => ", which must be on one line: `jq -c . FILE | kontiki import -` reformats the file",
             _ => "",
         };
         let why = error.to_string().replace(" at line 1 column ", " at byte ");
@@ -175,10 +176,10 @@ fn parse(line: &[u8]) -> Result<Kept, String> {
     let ttl_ms = object.remove("ttl_ms").filter(|given| !given.is_null()).map(|given| {
         let (least, most) = (kontiki::limits::TTL_MS_MIN, kontiki::limits::TTL_MS_MAX);
         let ttl_ms = given.as_u64().filter(|ttl_ms| (least..=most).contains(ttl_ms));
-        ttl_ms.ok_or_else(|| format!("its `ttl_ms` is no whole number from {least} to {most}"))
+        ttl_ms.ok_or_else(|| format!("its `ttl_ms` is not a whole number from {least} to {most}"))
     });
     match object.keys().next() {
-        Some(unknown) => Err(format!("`{unknown}` means nothing here")),
+        Some(unknown) => Err(format!("`{unknown}` is not a known field")),
         None => Ok(Kept { key, value, ttl_ms: ttl_ms.transpose()? }),
     }
 }
@@ -262,13 +263,13 @@ mod tests {
         for (text, word) in [
             ("\n{\"key\":\"a\"", "line 2 of rows.jsonl is not a row: it does not parse"),
             ("[1]", "JSON object, but as an array"),
-            ("{\n", "stands on one line"),
+            ("{\n", "must be on one line"),
             ("key,value\n", "expected value at byte 1"),
             ("{\"key\":\"\u{1}\",\"value\":\"\"}", "control character"),
             ("{\"key\":\"a\"}", "no `value`"),
             ("{\"key\":\"\",\"value\":\"\"}", "key is empty"),
             ("{\"key\":\"a\",\"value\":1}", "not a string"),
-            ("{\"key\":\"a\",\"value\":\"b\",\"ttl\":1}", "`ttl` means nothing"),
+            ("{\"key\":\"a\",\"value\":\"b\",\"ttl\":1}", "`ttl` is not a known field"),
         ] {
             let error = lines(text).next().await.expect_err(text);
             assert!(error.message.contains(word), "{text}: {error}");

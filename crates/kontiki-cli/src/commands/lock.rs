@@ -115,10 +115,10 @@ async fn acquire(lock: &Lock, asked: &LockArgs, name: &str, output: Output) -> R
         Ok(None) => Err(Failure {
             exit: Exit::NotFound,
             kind: "held",
-            message: format!("another holds the lock `{name}`; the command has not run"),
+            message: format!("another client holds the lock `{name}`; the command has not run"),
         }),
         Err(error) if error.kind() == ErrorKind::LeaseEnded => {
-            Err(lost(format!("the place in the line for the lock `{name}` was lost; the command has not run: try again")))
+            Err(lost(format!("the place in the wait queue for the lock `{name}` was lost; the command has not run: try again")))
         }
         Err(error) => Err(Failure::from(error).with_advice("the command has not run")),
     }
@@ -219,6 +219,6 @@ impl Supervisor<'_> {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("the cluster has not answered for {ttl:?}"),
         };
-        lost(format!("the lock `{name}` was lost while the command ran, which is stopped: {why}"))
+        lost(format!("the lock `{name}` was lost while the command ran, so the command was stopped: {why}"))
     }
 }

@@ -23,7 +23,7 @@ pub async fn run(client: &Client, output: Output, change: Option<NamespaceChange
     }
     let human = || match &change {
         NamespaceChange::Delete { name, now: false } => {
-            format!("done: {change}; its keys go in 24 hours, unless you run: kontiki namespace undelete {name}")
+            format!("done: {change}; its keys are removed in 24 hours, unless you run: kontiki namespace undelete {name}")
         }
         _ => format!("done: {change}"),
     };
@@ -88,7 +88,7 @@ fn cells(one: &Namespace, usage: Usage, now_ms: u64) -> Vec<String> {
 fn remark(one: &Namespace, now_ms: u64) -> Option<String> {
     match one.gone_at_ms {
         _ if one.is_reserved() => Some("being pinned".to_owned()),
-        Some(at_ms) => Some(format!("deleted: its keys go {}", relative_time(at_ms.max(now_ms + 1000), now_ms))),
+        Some(at_ms) => Some(format!("deleted: its keys are removed {}", relative_time(at_ms.max(now_ms + 1000), now_ms))),
         None => (!one.aliases.is_empty()).then(|| format!("also called {}", one.aliases.join(", "))),
     }
 }

@@ -38,7 +38,7 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
         let reshaped = client.split_at(key.clone()).await.map_err(|error| {
             let failure = unfinished(error, "run the same command again");
             let (key, count, all) = (show_key(key, encoding), done.len(), keys.len());
-            if all == 1 { failure } else { failure.with_advice(format!("stopped at {key}, after {count} of {all} cuts")) }
+            if all == 1 { failure } else { failure.with_advice(format!("stopped at {key}, after {count} of {all} splits")) }
         })?;
         done.push((key, reshaped));
     }

@@ -70,7 +70,7 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     };
     let old = survey.cluster;
     let to = asked.to.display().to_string();
-    let incomplete = |failure: Failure| failure.with_advice(format!("{to} is not complete, and the same command begins anew"));
+    let incomplete = |failure: Failure| failure.with_advice(format!("{to} is not complete, and the same command starts over"));
     let rebuild = Rebuild::begin(place, plan).await.map_err(incomplete)?;
     let (sender, receiver) = mpsc::channel(ROWS_WAITING_MAX);
     let reading = tokio::task::spawn_blocking(move || {
@@ -102,8 +102,8 @@ fn check(survey: &Survey, asked: &Recover) -> Result<(), Failure> {
     }
     if survey.pieces.iter().all(Piece::has_quorum) && !asked.force {
         return Err(Failure::usage(
-            "every partition has a majority of its replicas in these directories: the cluster is healthy. Start these nodes and nothing is \
-             lost; then replace the others (`kontiki node remove`). To leave that cluster behind all the same, say --force",
+            "every partition has a majority of its replicas in these directories: the cluster is healthy. Start these nodes and \
+             nothing is lost; then replace the others (`kontiki node remove`). To leave that cluster behind anyway, use --force",
         ));
     }
     let missing = survey.pieces.iter().filter(|piece| !piece.is_system() && piece.source.is_none()).map(|piece| {
@@ -113,7 +113,8 @@ fn check(survey: &Survey, asked: &Recover) -> Result<(), Failure> {
     let missing: Vec<String> = missing.collect();
     if !missing.is_empty() && !asked.accept_loss {
         return Err(Failure::bad_file(format!(
-            "no readable replica is left of {}; give more directories with --from, or say --accept-loss to go on without those keys",
+            "no readable replica is left of {}; give more directories with --from, or use --accept-loss to continue without \
+             those keys",
             missing.join(", ")
         )));
     }
@@ -179,5 +180,5 @@ fn lines(pieces: &[Piece], encoding: Encoding) -> String {
     if users.clone().count() < 2 || users.all(Piece::has_quorum) {
         return table;
     }
-    format!("{table}\nwhere entries are lost, a transaction over several partitions may be left in part")
+    format!("{table}\nwhere entries are lost, a transaction over several partitions may be partly applied")
 }

@@ -65,7 +65,7 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
     };
     let incomplete = |failure: Failure| {
         let data = asked.data.display();
-        failure.with_advice(format!("nothing is restored: {data} is not complete, and the same command begins anew"))
+        failure.with_advice(format!("nothing is restored: {data} is not complete, and the same command starts over"))
     };
     let sources: Vec<_> = chain.links().iter().map(|backup| backup.dir.clone()).collect();
     let rebuild = Rebuild::begin(Place::claim(&asked.data, &sources)?, plan).await.map_err(incomplete)?;
@@ -193,7 +193,7 @@ async fn abandon(client: &Client, draft: &str, failure: Failure, may_be_done: bo
 
 /// Describes the state after a failed restore, given the error, if any, of removing its temporary namespace.
 fn outcome(draft: &str, not_removed: Option<ErrorKind>, may_be_done: bool) -> String {
-    const NOTHING: &str = "nothing is restored; the same command begins anew";
+    const NOTHING: &str = "nothing is restored; the same command starts over";
     match (not_removed, may_be_done) {
         // `Invalid` means that no namespace has the temporary name.
         (None, _) | (Some(ErrorKind::Invalid), false) => NOTHING.to_owned(),

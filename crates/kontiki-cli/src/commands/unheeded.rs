@@ -21,7 +21,7 @@ const ASKED_MAX: usize = 600;
 /// Warns about `KONTIKI_` variables that are not settings. A typo would otherwise silently leave a setting at its default.
 pub fn variables() {
     for name in unknown(std::env::vars_os().map(|(name, _)| name)) {
-        tracing::warn!("the variable {name} is no setting, and has no effect; `kontiki server --help` names those that are");
+        tracing::warn!("the variable {name} is not a setting, and has no effect; `kontiki server --help` lists the settings");
     }
 }
 
@@ -73,8 +73,8 @@ fn differing(given: &Given, map: &PartitionMap, replicas: u32) -> Vec<String> {
     let mut differing = Vec::new();
     if let Some(given) = given.replicas.filter(|given| *given != replicas) {
         differing.push(format!(
-            "replicas is {given}, which has no effect: this cluster was created with {replicas}, and keeps that; \
-             `kontiki restore --replicas {given}` makes a new cluster of a backup that has {given}"
+            "replicas is {given}, which has no effect: this cluster was created with {replicas}, and keeps that; `kontiki \
+             restore --replicas {given}` makes a new cluster with {given} from a backup"
         ));
     }
     // Additional split keys are not a mistake, because the cluster may have split since its creation.
@@ -82,8 +82,8 @@ fn differing(given: &Given, map: &PartitionMap, replicas: u32) -> Vec<String> {
     let missing: Vec<&Bytes> = given.cuts.iter().flatten().filter(|cut| cuts.binary_search(cut).is_err()).collect();
     if let Some(first) = missing.first() {
         differing.push(format!(
-            "partitions and boundaries have no effect once a cluster is created: this one lacks {} of their cuts, the first at {}; \
-             `kontiki partition split --at KEY` makes a cut",
+            "partitions and boundaries have no effect once a cluster is created: this one lacks {} of their split keys, the \
+             first at {}; `kontiki partition split --at KEY` adds one",
             missing.len(),
             key::display(first),
         ));
@@ -124,7 +124,7 @@ mod tests {
         assert_eq!(told(Some(3), at(&["g", "p"])), Vec::<String>::new());
         let both = told(Some(5), at(&["h"]));
         assert!(both[0].contains("replicas is 5, which has no effect: this cluster was created with 3"), "{both:?}");
-        assert!(both[1].contains("lacks 1 of their cuts, the first at h"), "{both:?}");
+        assert!(both[1].contains("lacks 1 of their split keys, the first at h"), "{both:?}");
         assert_eq!(told(None, at(&["p"])), Vec::<String>::new(), "it has split since");
     }
 }

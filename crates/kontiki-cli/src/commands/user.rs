@@ -54,7 +54,7 @@ pub async fn apply(client: &Client, output: Output, change: AccessChange, done: 
 /// Warns of the nodes that have not confirmed a change, and returns their numbers.
 pub fn unconfirmed(changed: &AccessChanged) -> Vec<u64> {
     for node in &changed.unconfirmed {
-        say(&format!("kontiki: {node} has not confirmed the change; it judges by older rules until it has contact again"));
+        say(&format!("kontiki: {node} has not confirmed the change; it enforces the previous access rules until it reconnects"));
     }
     changed.unconfirmed.iter().map(|node| node.0).collect()
 }

@@ -65,7 +65,7 @@ impl Printer {
         let is_stale = update.age.is_some_and(|age| age >= STALE);
         match (std::mem::replace(&mut self.is_stale, is_stale), is_stale) {
             (false, true) => {
-                say(&format!("kontiki: this watch is more than {STALE:?} behind the cluster; it goes on, and loses nothing"))
+                say(&format!("kontiki: this watch is more than {STALE:?} behind the cluster; it continues, and loses no events"))
             }
             (true, false) => say("kontiki: this watch has caught up"),
             _ => {}
@@ -119,7 +119,7 @@ pub async fn run(client: &Client, output: Output, options: WatchOptions, keys_on
             }
             Some(Err(error)) if matches!(error.kind(), ErrorKind::Version | ErrorKind::HistoryChanged) => {
                 let message =
-                    format!("the watch cannot go on behind its mark: begin anew with --rows, without --after ({error})");
+                    format!("the watch cannot resume after its mark: start over with --rows, without --after ({error})");
                 return Err(Failure { message, ..Failure::from(error) }.into());
             }
             Some(Err(error)) => break error.into(),
@@ -127,7 +127,7 @@ pub async fn run(client: &Client, output: Output, options: WatchOptions, keys_on
         }
     };
     Err(match mark {
-        Some(mark) => failure.with_advice(format!("to go on, add --after {mark}")).into(),
+        Some(mark) => failure.with_advice(format!("to resume, add --after {mark}")).into(),
         None => failure.into(),
     })
 }

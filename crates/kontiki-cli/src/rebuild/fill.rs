@@ -45,7 +45,7 @@ pub async fn fill(
             while let Some(rows) = under_way.next().await {
                 count += rows?;
             }
-            import.push(row.into_pair().ok_or_else(|| Failure::bad_file("a row of a pinned namespace is cut off"))?).await?;
+            import.push(row.into_pair().ok_or_else(|| Failure::bad_file("a row of a pinned namespace is truncated"))?).await?;
             count += 1;
             continue;
         }

@@ -162,7 +162,7 @@ impl<'de> Deserialize<'de> for Line {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         match Lines::deserialize(deserializer)? {
             Lines::Joined(value) => Ok(Self(value)),
-            Lines::Single(_) => Err(serde::de::Error::custom("one value is wanted here, not several")),
+            Lines::Single(_) => Err(serde::de::Error::custom("one value is expected here, not several")),
         }
     }
 }

@@ -54,7 +54,7 @@ fn plain(typed: &str, port: Option<u16>) -> Result<String, String> {
     let allowed = |c: char| c.is_alphanumeric() || ".-_:[]%".contains(c);
     if let Some(wrong) = text.chars().find(|c| !allowed(*c)) {
         let also = if matches!(wrong, ';' | '|') { "; separate addresses by commas" } else { "" };
-        return Err(format!("`{text}` is no address: `{wrong}` cannot be in HOST:PORT{also}"));
+        return Err(format!("`{text}` is not an address: `{wrong}` cannot be in HOST:PORT{also}"));
     }
     let end_of_host = match text.find(']') {
         Some(end) if text.starts_with('[') && is_ipv6(&text[1..end]) => end + 1,
@@ -77,7 +77,7 @@ fn without_scheme(text: &str) -> Result<&str, String> {
     let address = address.trim_end_matches('/');
     match scheme.to_lowercase().as_str() {
         "http" | "tcp" | "grpc" | "https" | "grpcs" => Ok(address),
-        _ => Err(format!("`{text}`: `{scheme}` means nothing here; give {address}")),
+        _ => Err(format!("`{text}`: `{scheme}` is not a supported scheme; give {address}")),
     }
 }
 
@@ -97,7 +97,7 @@ fn in_brackets(text: &str) -> String {
     let meant = match bare.rsplit_once(':') {
         Some((host, port)) if is_ipv6(host) && port.parse::<u16>().is_ok() => format!("[{host}]:{port}"),
         _ if is_ipv6(&bare) => format!("[{bare}]:{PORT}"),
-        _ => return format!("`{text}` is no address; give HOST:PORT, such as 127.0.0.1:{PORT}"),
+        _ => return format!("`{text}` is not an address; give HOST:PORT, such as 127.0.0.1:{PORT}"),
     };
     format!("`{text}` is an IPv6 address without its brackets; give {meant}")
 }
@@ -119,7 +119,7 @@ pub fn members(typed: &str) -> Result<Members, String> {
     let member = |item: &str| {
         let form = || format!("`{item}` is not of the form ID=HOST:PORT, such as 1=127.0.0.1:{PORT}");
         let (id, address) = item.split_once('=').ok_or_else(form)?;
-        let id = node(id).map_err(|_| format!("{}; `{id}` is no node's number", form()))?;
+        let id = node(id).map_err(|_| format!("{}; `{id}` is not a node id", form()))?;
         Ok((id, called(address, Some(PORT))?))
     };
     let mut members = items(&joined).map(member).collect::<Result<Vec<_>, String>>()?;
@@ -179,8 +179,8 @@ mod tests {
             ("me@a:1", "`@` cannot be"),
             ("a:1;b:1", "separate addresses by commas"),
             ("[::1]x", "no port"),
-            ("[a]:1", "is no address"),
-            ("a:1:2", "is no address"),
+            ("[a]:1", "is not an address"),
+            ("a:1:2", "is not an address"),
         ] {
             let why = called(typed, Some(PORT)).expect_err(typed);
             assert!(why.contains(word), "{typed}: {why}");
@@ -207,8 +207,8 @@ mod tests {
         }
         for (typed, word) in [
             ("a:1", "ID=HOST:PORT"),
-            ("infra0=a:1", "`infra0` is no node's number"),
-            ("0=a:1", "`0` is no node's number"),
+            ("infra0=a:1", "`infra0` is not a node id"),
+            ("0=a:1", "`0` is not a node id"),
             ("1=:1", "no host"),
         ] {
             assert!(members(typed).expect_err(typed).contains(word), "{typed}");

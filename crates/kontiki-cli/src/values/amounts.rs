@@ -44,7 +44,7 @@ pub fn duration(typed: &str) -> Result<Duration, String> {
             None => return Err(format!("the unit `{unit}` is none of ms, s, m, h, d")),
         };
         let part = Duration::try_from_secs_f64(number * seconds).map_err(|error| error.to_string())?;
-        total = total.checked_add(part).ok_or_else(|| format!("{text} is more than there can be"))?;
+        total = total.checked_add(part).ok_or_else(|| format!("{text} is too large"))?;
         rest = after;
     }
     if total.is_zero() { Err("give a time above 0".to_owned()) } else { Ok(total) }
@@ -70,7 +70,7 @@ pub fn bytes(typed: &str) -> Result<u64, String> {
         return Err("give a number with a unit, such as 64MiB".to_owned());
     };
     let total = whole.checked_mul(scale).and_then(|total| total.checked_add((part * scale as f64) as u64));
-    total.ok_or_else(|| format!("{text} is more than there can be"))
+    total.ok_or_else(|| format!("{text} is too large"))
 }
 
 /// Bytes per second: `64MiB`, `64MiB/s`.

@@ -75,7 +75,7 @@ async fn a_watch_prints_rows_and_writes_and_goes_on_behind_its_mark() {
     assert_eq!([watch.event().await, watch.event().await], ["put svc/2 two", "expired svc/2"]);
     watch.signal(Signal::SIGINT);
     let (code, said) = watch.end().await;
-    let (_, mark) = said.trim().split_once("to go on, add --after ").expect("advice");
+    let (_, mark) = said.trim().split_once("to resume, add --after ").expect("advice");
     assert_eq!(code, Some(130));
 
     let put: Value = serde_json::from_str(&server.ok(&["put", "svc/3", "three", "-o", "json"]).await).expect("JSON");
@@ -86,7 +86,7 @@ async fn a_watch_prints_rows_and_writes_and_goes_on_behind_its_mark() {
 
     let stranger = Server::start(&[], &[], Stdio::null()).await;
     let (code, _, said) = stranger.run(&["watch", "--prefix", "svc/", "--after", mark]).await;
-    assert!(code == Some(2) && said.contains("begin anew with --rows"), "{code:?}: {said}");
+    assert!(code == Some(2) && said.contains("start over with --rows"), "{code:?}: {said}");
 }
 
 #[tokio::test]
@@ -97,7 +97,7 @@ async fn a_lock_runs_commands_in_turn_and_exits_as_they_do() {
     let number: u64 = first.line().await.parse().expect("a number");
     for patience in [&["--no-wait"][..], &["--wait", "200ms"]] {
         let (code, out, said) = server.run(&[&["lock", "job"], patience, &["--", "echo", "ran"]].concat()).await;
-        assert!(code == Some(1) && out.is_empty() && said.contains("another holds the lock `job`"), "{code:?}: {said}");
+        assert!(code == Some(1) && out.is_empty() && said.contains("another client holds the lock `job`"), "{code:?}: {said}");
     }
     let mut leaving = Running::start(&server, &["lock", "job", "--ttl", "1h", "--", "true"]);
     leases(&server, 2).await;
@@ -129,7 +129,7 @@ async fn a_command_whose_lease_is_ended_is_stopped_with_all_its_processes() {
     let id = lease["id"].as_str().expect("text");
     assert_eq!((&lease["at"], &lease["key_count"], &lease["ttl_ms"]), (&json!("job/.lock/"), &json!(1), &json!(11_500)));
     assert!(server.ok(&["lease", "show", id]).await.contains("\nKEY\njob/.lock/"));
-    assert_eq!(server.ok(&["lease", "end", id]).await, format!("ended the lease {id} at `job/.lock/`, with 1 key\n"));
+    assert_eq!(server.ok(&["lease", "end", id]).await, format!("revoked the lease {id} at `job/.lock/`, with 1 key\n"));
     assert_eq!(holder.line().await, "told");
     let (code, said) = holder.end().await;
     assert!(code == Some(75) && said.contains("the lock `job` was lost"), "{code:?}: {said}");

@@ -44,7 +44,7 @@ async fn an_import_goes_on_where_no_checkpoint_can_be_written() {
     let import = ["import", &path, "--state", "/proc/none/state"];
     std::fs::write(&path, format!("{ROWS}\nnonsense\n")).expect("written");
     let (code, _, err) = server.run(&import).await;
-    let words = ["writing the checkpoint /proc/none/state failed", "line 3 of", "2 rows put; say --state FILE"];
+    let words = ["writing the checkpoint /proc/none/state failed", "line 3 of", "2 rows put; use --state FILE"];
     assert!(code == Some(2) && words.iter().all(|word| err.contains(word)), "{err}");
     std::fs::write(&path, ROWS).expect("written");
     assert!(server.ok(&import).await.starts_with("imported 2 rows"));

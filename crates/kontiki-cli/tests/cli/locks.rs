@@ -244,7 +244,7 @@ async fn a_refused_caller_leaves_the_line_and_a_removed_one_hears_why() {
     let mut shell = Shell::start(&server.addr, &script.replace("SECRET_HERE", secret.trim()));
     shell.until("refused with 6").await;
     shell.until("free").await;
-    shell.until("which is stopped: ").await;
+    shell.until("so the command was stopped: ").await;
     let why = shell.until("ended with 75").await;
     assert!(why.contains("no user of this cluster has the key"), "{why}");
 }

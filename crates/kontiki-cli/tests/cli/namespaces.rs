@@ -44,7 +44,7 @@ async fn a_namespace_is_created_limited_renamed_and_deleted() {
     let (code, out, _) = run(server.command(&["get", "k"]).env("KONTIKI_NAMESPACE", "orders")).await;
     assert_eq!((code, out.as_str(), rows(&server, "-n default").await.as_str()), (Some(0), "v\n", ""));
     fails(&server, "-n oders get k", 2, "there is no namespace oders").await;
-    fails(&server, "--namespace= get k", 2, "`` is no name of a namespace").await;
+    fails(&server, "--namespace= get k", 2, "`` is not a valid namespace name").await;
     fails(&server, "namespace set orders --reads fast", 2, "give a whole number, such as 3, or unlimited").await;
     fails(&server, "namespace create orders", 2, "exists already").await;
 
@@ -53,7 +53,7 @@ async fn a_namespace_is_created_limited_renamed_and_deleted() {
     ok(&server, "namespace rename orders sales --keep").await;
     let listed = ok(&server, "namespace list").await;
     assert!(listed.contains("sales      ns2") && listed.contains(" of 0 B") && listed.contains("also called orders"), "{listed}");
-    assert!(ok(&server, "namespace delete orders").await.contains("its keys go in 24 hours"));
+    assert!(ok(&server, "namespace delete orders").await.contains("its keys are removed in 24 hours"));
     fails(&server, "-n sales get k", 2, "is deleted").await;
     ok(&server, "namespace undelete sales").await;
     assert_eq!(rows(&server, "-n sales").await, "k=v");
@@ -166,8 +166,7 @@ async fn a_backup_of_all_leaves_out_a_namespace_that_is_deleted_meanwhile() {
         ok(&server, line).await;
     }
     let backup = format!("backup --to {dir}/all");
-    fails(&server, &format!("{backup} --timeout 1s"), 3, "the quota of reads of slow lets the backup read 4.0 KiB a second")
-        .await;
+    fails(&server, &format!("{backup} --timeout 1s"), 3, "the read quota of slow limits the backup to 4.0 KiB a second").await;
     fails(&server, &format!("{backup} -n default"), 5, "with another --namespace").await;
     ok(&server, "namespace delete slow").await;
     assert!(ok(&server, &backup).await.contains("1 row of 2 namespaces"));
@@ -194,7 +193,7 @@ async fn a_namespace_is_replaced_from_a_backup_and_refuses_what_was_held_of_the_
     // An import stops at its second line, and leaves a checkpoint.
     std::fs::write(folder.path().join("rows"), "{\"key\":\"imported\",\"value\":\"1\"}\nnonsense\n").expect("written");
     let import = format!("-n orders import {dir}/rows");
-    fails(&server, &import, 2, "1 row put and noted").await;
+    fails(&server, &import, 2, "1 row put and checkpointed").await;
     let root = kontiki::Client::connect([server.addr.clone()]).await.expect("connects");
     let old = root.namespace("orders").await.expect("is there");
     let mut watch = old.watch(WatchOptions::prefix("").rows_first());

@@ -92,7 +92,7 @@ async fn a_watch_prints_its_mark_and_ends_by_the_signal_that_stops_it() {
         let mut watch = Shell::start(&server.addr, "exec kontiki watch --rows");
         watch.until("all rows are printed").await;
         watch.signal(signal);
-        watch.until("to go on, add --after").await;
+        watch.until("to resume, add --after").await;
         assert_eq!(watch.end().await.signal(), Some(signal as i32));
     }
 }
@@ -133,7 +133,7 @@ async fn an_import_notes_its_progress_at_every_stopping_signal() {
             assert!(Instant::now() < until, "the row is not imported");
         }
         import.signal(signal);
-        import.until("1 row put and noted").await;
+        import.until("1 row put and checkpointed").await;
         assert_eq!(import.end().await.signal(), Some(signal as i32));
     }
 }

@@ -32,7 +32,7 @@ pub async fn manifest(client: &Client, only: Option<&str>, cluster: ClusterId, b
     let namespaces = namespaces(client, only).await?;
     for Namespace { name, quotas, .. } in namespaces.iter().filter(|namespace| namespace.quotas.reads != Quotas::UNLIMITED) {
         let most = show_bytes(quotas.reads.saturating_mul(4096));
-        say(&format!("kontiki: the quota of reads of {name} lets the backup read {most} a second at most; raise it meanwhile"));
+        say(&format!("kontiki: the read quota of {name} limits the backup to {most} a second; raise it during the backup"));
     }
     // The base's newest write may belong to a namespace that has since been deleted.
     let after = base.as_ref().map_or(Version::ZERO, |base| base.version);

@@ -90,7 +90,7 @@ fn of_pinned(client: Client, from: Bytes, revision: Revision) -> Pages {
             client.pinned(Call::Query(Query::Read(Op::Range(asked.clone()).into()), Freshness::AtLeast(asked.revision))).await?;
         let remedy = "back it up alone with --namespace, or have its clients compact less often";
         let compacted = |_| {
-            let what = format!("revision {} of a pinned namespace is compacted during the backup", asked.revision);
+            let what = format!("revision {} of a pinned namespace was compacted during the backup", asked.revision);
             Error::new(ErrorKind::Version, format!("{what}; {remedy}"))
         };
         let found = answer.into_page().map_err(compacted)?;

@@ -16,14 +16,14 @@ const LEAVING: &str = "leaving";
 pub fn of_source(failure: Failure, source: &Path, copied: &Path) -> Failure {
     let message = failure.message.replace(&*copied.to_string_lossy(), &source.to_string_lossy());
     let advice =
-        format!("what is left of {} cannot be read: leave it out to go on without it, if others are left", source.display());
+        format!("what is left of {} cannot be read: leave it out to continue without it, if others are left", source.display());
     Failure { message, ..failure }.with_advice(advice)
 }
 
 /// Copies the directory of a stopped node. The directory is locked during the copy, and is not modified.
 pub fn copy(from: &Path, to: &Path) -> Result<(), Failure> {
     if !from.join("IDENTITY").exists() {
-        return Err(Failure::bad_file(format!("{} is no Kontiki data directory: it has no IDENTITY", from.display())));
+        return Err(Failure::bad_file(format!("{} is not a Kontiki data directory: it has no IDENTITY", from.display())));
     }
     let lock = from.join("LOCK");
     let _held = match File::open(&lock) {

@@ -131,7 +131,7 @@ impl Survey {
     /// surviving replica.
     fn read_system(&mut self) -> Result<Vec<Descriptor>, Failure> {
         let Some(system) = choice::newest_log(self.held.iter().filter(|held| held.now.id == PartitionId::SYSTEM)) else {
-            say("kontiki: no replica of the system partition is left: partitions of which nothing is left are not known");
+            say("kontiki: no replica of the system partition is left: partitions without a surviving replica cannot be listed");
             return Ok(Vec::new());
         };
         let system = self.survivors[&system.node].replay(PartitionId::SYSTEM)?;
@@ -218,12 +218,12 @@ fn open(from: &[PathBuf], sources: &Path) -> Result<BTreeMap<NodeId, Survivor>, 
         if let Some(first) = survivors.values().next().filter(|first| first.identity().cluster != identity.cluster) {
             let (dir, own, other) = (path.display(), identity.cluster, first.identity().cluster);
             return Err(Failure::bad_file(format!(
-                "{dir} is of the cluster {own}, the directories before it of {other}; give those of one"
+                "{dir} belongs to the cluster {own}, the directories before it to {other}; give the directories of one cluster"
             )));
         }
         if let Some(first) = paths.insert(identity.node, path) {
             return Err(Failure::bad_file(format!(
-                "{} and {} are both of node {}; give the newer one only",
+                "{} and {} both belong to node {}; give the newer one only",
                 first.display(),
                 path.display(),
                 identity.node

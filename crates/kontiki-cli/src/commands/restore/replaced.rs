@@ -65,7 +65,7 @@ impl Replaced {
     pub async fn be_passed_by(&self, successor: &Client) -> Result<(), Failure> {
         match (&self.client, self.revision().await?) {
             (_, Some(reached)) if reached >= revision(successor).await? => Err(Failure::usage(format!(
-                "the namespace has reached revision {reached} meanwhile, which the copy would repeat"
+                "the namespace has reached revision {reached} meanwhile, so the restored copy would reuse revisions"
             ))),
             (Some(client), None) => {
                 let newest = client.snapshot_version().await?;
