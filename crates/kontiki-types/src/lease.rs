@@ -31,7 +31,7 @@ impl FromStr for LeaseId {
         let wrong = |_| {
             let shown = key::display(text.as_bytes());
             Reject::invalid(format!(
-                "`{shown}` is no lease; give up to 16 hexadecimal digits, as `kontiki lease list` shows them"
+                "`{shown}` is not a lease id; give up to 16 hexadecimal digits, as `kontiki lease list` shows them"
             ))
         };
         u64::from_str_radix(text.trim().trim_start_matches("0x"), 16).map(Self).map_err(wrong)

@@ -453,7 +453,7 @@ pub fn batch_get_bytes(found: Option<&Row>) -> usize {
 
 /// Checks the size of a batch get's response, given the sum of [`batch_get_bytes`] so far.
 pub fn check_batch_get_answer(bytes: usize) -> Result<(), Reject> {
-    at_most("bytes that one batch get answers with", BATCH_GET_HEADER_BYTES + bytes, BATCH_GET_BYTES_MAX)
+    at_most("bytes in the response to one batch get", BATCH_GET_HEADER_BYTES + bytes, BATCH_GET_BYTES_MAX)
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ pub fn check_name(name: &str) -> Result<(), Reject> {
     }
     let name = key::display(name.as_bytes());
     Err(Reject::invalid(format!(
-        "`{name}` is no name of a namespace; give 1 to {NAMESPACE_NAME_BYTES_MAX} characters of a-z 0-9 . _ -"
+        "`{name}` is not a valid namespace name; give 1 to {NAMESPACE_NAME_BYTES_MAX} characters of a-z 0-9 . _ -"
     )))
 }
 

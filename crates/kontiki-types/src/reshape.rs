@@ -153,10 +153,10 @@ impl Split {
         check_may_reshape(of, self.epoch)?;
         if self.at.len() < NAMESPACE_PREFIX_BYTES || self.at == of.range.start || !of.range.contains(&self.at) {
             let at = key::display_internal(&self.at);
-            return Err(Reject::invalid(format!("`{at}` is no key inside of {} {}; split at one that is", of.id, of.range)));
+            return Err(Reject::invalid(format!("`{at}` is not a key inside {} {}; split at one that is", of.id, of.range)));
         }
         if self.child <= of.id {
-            return Err(Reject::invalid(format!("the child of {} needs a new id, and {} is none", of.id, self.child)));
+            return Err(Reject::invalid(format!("the child of {} needs a new id, and {} is not new", of.id, self.child)));
         }
         let left = KeyRange::new(of.range.start.clone(), self.at.clone());
         let right = KeyRange::new(self.at.clone(), of.range.end.clone());
@@ -172,7 +172,10 @@ impl Split {
         let (parent, child) = self.halves(of)?;
         let namespace = key::namespace_of(&child.range.start);
         if namespace <= NamespaceId::DEFAULT || child.range != KeyRange::namespace(namespace) {
-            return Err(Reject::invalid(format!("a pinned partition holds one created namespace, and {} is none", child.range)));
+            return Err(Reject::invalid(format!(
+                "a pinned partition holds one created namespace, and {} is not one",
+                child.range
+            )));
         }
         Ok((parent, Descriptor { clock: ClockKind::Counter, ..child }))
     }

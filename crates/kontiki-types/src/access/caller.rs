@@ -22,7 +22,9 @@ pub fn check_user_name(name: &str) -> Result<(), Reject> {
         return Ok(());
     }
     let name = key::display(name.as_bytes());
-    Err(Reject::invalid(format!("`{name}` is no name of a user; give 1 to {USER_NAME_BYTES_MAX} characters of a-z 0-9 . _ -")))
+    Err(Reject::invalid(format!(
+        "`{name}` is not a valid user name; give 1 to {USER_NAME_BYTES_MAX} characters of a-z 0-9 . _ -"
+    )))
 }
 
 /// The SHA-256 of a public key (its `SubjectPublicKeyInfo` in DER). Prints as its first 16 hexadecimal digits.

@@ -139,7 +139,7 @@ impl AccessChange {
             }
             Self::SetMode { mode: Mode::Rehearsing, .. } if rules.head.mode == Mode::Closed => {
                 return Err(Reject::invalid(
-                    "the cluster is closed, and a rehearsal would open it; if that is meant, open it first",
+                    "the cluster is closed, and a rehearsal would open it; if that is intended, open it first",
                 ));
             }
             Self::SetMode { mode, force: _ } => rules.head.mode = *mode,
@@ -171,7 +171,7 @@ fn existing<'r>(rules: &'r mut Rules, name: &str) -> Result<&'r mut User, Reject
 }
 
 fn unknown(name: &str) -> Reject {
-    Reject::invalid(format!("there is no user {name}; `kontiki user list` shows those there are"))
+    Reject::invalid(format!("there is no user {name}; `kontiki user list` lists the users"))
 }
 
 fn within(count: usize, limit: usize, what: &str, remedy: &str) -> Result<(), Reject> {

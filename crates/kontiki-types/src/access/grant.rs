@@ -125,7 +125,7 @@ impl Grant {
     pub(super) fn check(&self) -> Result<(), Reject> {
         match self.prefix().map(Bytes::len) {
             Some(_) if self.right == Right::Observe => {
-                Err(Reject::invalid("observe is no right on keys; grant it without a prefix or a namespace"))
+                Err(Reject::invalid("observe is not a permission on keys; grant it without a prefix or a namespace"))
             }
             Some(_) if self.namespace() == Some(NamespaceId::SYSTEM) => {
                 Err(Reject::invalid("the prefix is empty; give one, or leave it out to mean the whole store"))

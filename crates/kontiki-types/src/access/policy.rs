@@ -172,8 +172,8 @@ impl Policy {
             Caller::Certified(names) => names.iter().find_map(|name| self.named(name)).ok_or_else(|| {
                 let name = key::display(names.first().map_or("", String::as_str).as_bytes());
                 format!(
-                    "the certificate names `{name}`, which is no user or node of this cluster: add the user \
-                     (kontiki user add NAME --no-token), or give the nodes --node-names that cover it"
+                    "the certificate names `{name}`, which is not a user or node of this cluster: add the user (kontiki user \
+                     add NAME --no-token), or give the nodes --node-names that cover it"
                 )
             }),
             Caller::ActingAs(name) => {

@@ -138,7 +138,7 @@ impl NamespaceChange {
             Self::Replace { with, .. } => return replace(table, record, with, now_ms),
             Self::Open { .. } => record.gone_at_ms = record.gone_at_ms.filter(|at_ms| *at_ms != RESERVED),
             Self::Expire { .. } if record.gone_at_ms.is_none_or(|at_ms| at_ms > now_ms) => {
-                return Err(Reject::invalid(format!("the namespace {name} is not due to go; delete it")));
+                return Err(Reject::invalid(format!("the namespace {name} is not due for removal; delete it")));
             }
             Self::Delete { now: true, .. } | Self::Expire { .. } => {
                 table.records.remove(&id);
@@ -154,15 +154,15 @@ impl NamespaceChange {
     #[doc(hidden)]
     pub fn freed_name(name: &str) -> Reject {
         Reject::invalid(format!(
-            "the pinned namespace {name} was renamed or deleted; take that back, give another one its name, restore or import into it, or \
-             create an empty one: kontiki namespace create {name} --pinned"
+            "the pinned namespace {name} was renamed or deleted; undo that, give another namespace its name, restore or import \
+             into it, or create an empty one: kontiki namespace create {name} --pinned"
         ))
     }
 
     fn find<'t>(&self, table: &'t Namespaces) -> Result<&'t Namespace, Reject> {
         let name = self.name();
         match table.named(name) {
-            None => Err(Reject::invalid(format!("there is no namespace {name}; `kontiki namespace list` shows those there are"))),
+            None => Err(Reject::invalid(format!("there is no namespace {name}; `kontiki namespace list` lists the namespaces"))),
             Some(found) if found.id == NamespaceId::DEFAULT && !matches!(self, Self::SetQuotas { .. }) => {
                 Err(Reject::invalid(format!("the namespace {name} is built in: only its quotas can be changed")))
             }

@@ -29,8 +29,8 @@ fn refusals_name_the_mistake_and_the_remedy() {
     let table = after([create("a"), rename("a", "b", true), create("old"), delete("old", false)]);
     let quotas = |quotas| NamespaceChange::SetQuotas { name: "b".into(), quotas };
     for (change, words) in [
-        (create("Orders"), "`Orders` is no name of a namespace; give 1 to 64"),
-        (create(""), "`` is no name"),
+        (create("Orders"), "`Orders` is not a valid namespace name; give 1 to 64"),
+        (create(""), "`` is not a valid namespace name"),
         (create("default"), "exists already"),
         (create("a"), "a is an alias of the namespace b"),
         (create("old"), "kontiki namespace delete old --now"),

@@ -47,8 +47,8 @@ impl Mark {
     pub fn check_namespace(&self, watched: NamespaceId) -> Result<(), Reject> {
         match self.namespace() {
             Some(own) if own != watched => Err(Reject::invalid(format!(
-                "the mark is from the namespace {own}, and this watch is of {watched}: another namespace has the name now, \
-                 or the mark is from another watch; discard the mark and the data that goes with it"
+                "the mark is from the namespace {own}, but this watch is on {watched}: another namespace has the name now, or \
+                 the mark is from another watch; discard the mark and the data that goes with it"
             ))),
             _ => Ok(()),
         }
@@ -94,14 +94,14 @@ impl Mark {
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Reject> {
         let mark: Self = encoding::decode(bytes).map_err(|error| no_mark(&error))?;
         if !mark.frontier.is_in_order() || (mark.rows_from.is_some() && mark.frontier.as_even().is_none()) {
-            return Err(no_mark(&"its parts do not fit together"));
+            return Err(no_mark(&"its parts are inconsistent"));
         }
         Ok(mark)
     }
 }
 
 fn no_mark(why: &dyn fmt::Display) -> Reject {
-    Reject::invalid(format!("this is no mark ({why}); give the whole mark of an update, unchanged"))
+    Reject::invalid(format!("this is not a valid mark ({why}); give the whole mark of an update, unchanged"))
 }
 
 /// Formats the resume token as hexadecimal digits.
