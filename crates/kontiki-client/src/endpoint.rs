@@ -38,23 +38,23 @@ pub type Answer<T> = BoxFuture<'static, Result<T, CallError>>;
 pub type Answers<T> = BoxStream<'static, Result<T, CallError>>;
 
 fn unsupported<T: Send + 'static>() -> Answer<T> {
-    Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no access control"))))
+    Box::pin(std::future::ready(Err(CallError::unavailable("this node does not support access control"))))
 }
 
 fn without_transactions<T: Send + 'static>() -> Answer<T> {
-    Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no transactions"))))
+    Box::pin(std::future::ready(Err(CallError::unavailable("this node does not support transactions"))))
 }
 
 fn without_splits<T: Send + 'static>() -> Answer<T> {
-    Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no splits and merges"))))
+    Box::pin(std::future::ready(Err(CallError::unavailable("this node does not support splits and merges"))))
 }
 
 fn without_namespaces<T: Send + 'static>() -> Answer<T> {
-    Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no namespaces"))))
+    Box::pin(std::future::ready(Err(CallError::unavailable("this node does not support namespaces"))))
 }
 
 fn without_leases<T: Send + 'static>() -> Answer<T> {
-    Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no watches and leases"))))
+    Box::pin(std::future::ready(Err(CallError::unavailable("this node does not support watches and leases"))))
 }
 
 /// Whether an endpoint is reachable, based on its last call.
@@ -210,7 +210,7 @@ pub trait Endpoint: Send + Sync + 'static {
     /// Handles a request for the partition of a pinned namespace. Changes, renewals and linearizable queries require its
     /// leader.
     fn pinned(&self, _route: Route, _call: pinned::Call, _timeout: Duration) -> Answer<pinned::Answer> {
-        Box::pin(std::future::ready(Err(CallError::unavailable("this node knows no pinned namespaces"))))
+        Box::pin(std::future::ready(Err(CallError::unavailable("this node does not support pinned namespaces"))))
     }
 
     /// Returns when an internal key expires, or `None` if it does not exist. Only the leader serves this.

@@ -141,7 +141,7 @@ impl Pager {
         let (served, cut) = page.map_err(Failure::into_call)?;
         let (partition, seen) = (served.partition, served.seen(&ReadLevel::Snapshot(version)));
         let ReadData::Changes { changes, resume } = served.reply.data else {
-            return Err(CallError::unavailable("the node answered with another kind of data than changes"));
+            return Err(CallError::unavailable("the node answered with something other than changes"));
         };
         self.left.range.start = resume.unwrap_or(cut.end);
         self.done = self.left.range.start.is_empty() || self.left.range.is_empty();

@@ -36,7 +36,7 @@ use crate::endpoint::{Answer, Answers, Contact, Endpoint};
 
 /// Returns the error for a response of the wrong type.
 fn mixed_up(applies: bool) -> CallError {
-    error::from_status(&Status::internal("the answer is of another kind than the request"), applies)
+    error::from_status(&Status::internal("the response type does not match the request"), applies)
 }
 
 /// Restores the key in a `ConditionFailed` error from the condition's index. The node omits large keys from the error.

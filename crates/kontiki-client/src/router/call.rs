@@ -78,7 +78,7 @@ impl Call {
     pub(super) fn through(&self, endpoint: Arc<dyn Endpoint>) -> Result<Arc<dyn Endpoint>, CallError> {
         let endpoint = self.extensible(endpoint);
         let Some(callers) = &self.on_behalf else { return Ok(endpoint) };
-        endpoint.on_behalf(callers).ok_or_else(|| CallError::unavailable("the node takes no calls on behalf of others"))
+        endpoint.on_behalf(callers).ok_or_else(|| CallError::unavailable("the node does not accept calls on behalf of others"))
     }
 
     /// Wraps an endpoint so that its attempts continue while data is being transferred, up to this call's deadline.

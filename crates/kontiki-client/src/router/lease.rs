@@ -12,7 +12,7 @@ use super::read::shape;
 use super::write::{place_of_key, place_of_partition};
 use super::{Aim, Call, Failure, Place, Router, Target};
 
-const WHAT: &str = "leases and keys that end";
+const WHAT: &str = "leases and keys with a TTL";
 
 impl Router {
     /// Waits until the cluster level supports leases.

@@ -71,13 +71,13 @@ impl Router {
                             if follower.note(&delivery)
                                 && let Some((_, deliveries)) = &mut follower.open
                             {
-                                let old = CallError::unavailable("the replica has not heard of its leader for some seconds");
+                                let old = CallError::unavailable("the replica has not heard from its leader for some seconds");
                                 *deliveries = futures::stream::iter([Err(old)]).boxed();
                             }
                             return Ok((partition, delivery));
                         }
                         Some(Err(error)) => error,
-                        None => CallError::unavailable(format!("the replica has told nothing for {SILENT_AFTER:?}")),
+                        None => CallError::unavailable(format!("the replica has sent nothing for {SILENT_AFTER:?}")),
                     };
                     let mut call = call();
                     if let Some((target, _)) = follower.open.take() {

@@ -320,7 +320,7 @@ async fn a_batch_get_is_bounded_over_all_its_partitions() {
     }
     let error = client.batch_get(keys.to_vec(), ReadLevel::Linearizable).await.expect_err("5 MiB");
     let Some(Reject::TooLarge { what, limit, .. }) = error.reject() else { panic!("{error}") };
-    assert_eq!((what.as_str(), *limit), ("bytes that one batch get answers with", 4 * 1024 * 1024));
+    assert_eq!((what.as_str(), *limit), ("bytes in the response to one batch get", 4 * 1024 * 1024));
     let rows = client.batch_get(keys[1..4].to_vec(), ReadLevel::Linearizable).await.expect("3 MiB");
     assert!(rows.iter().all(Option::is_some));
 }

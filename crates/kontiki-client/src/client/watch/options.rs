@@ -119,7 +119,7 @@ impl WatchOptions {
     pub fn from_request(create: &v1::CreateWatch) -> Result<Self, Reject> {
         if create.until_version != 0 {
             return Err(Reject::invalid(
-                "until_version needs a route; leave it out, and cancel the watch when its mark is there",
+                "until_version needs a route; leave it out, and cancel the watch when its mark reaches that version",
             ));
         }
         let from = match &create.from {
@@ -142,8 +142,8 @@ impl WatchOptions {
     pub(super) fn check(&self) -> Result<(), Reject> {
         let Filters { without_puts, without_deletes, newest_only, .. } = self.filters;
         let wrong = [
-            (without_puts && without_deletes, "it leaves out puts and deletions, and would tell nothing"),
-            (without_puts && self.rows_first, "it asks for first rows, which are puts, and leaves puts out"),
+            (without_puts && without_deletes, "it leaves out puts and deletions, and would deliver nothing"),
+            (without_puts && self.rows_first, "it asks for an initial snapshot, which consists of puts, and leaves puts out"),
             (newest_only && self.in_order, "it asks for whole versions in order, and for the newest values only"),
         ];
         let why = wrong.into_iter().find(|(is_so, _)| *is_so);

@@ -155,10 +155,12 @@ impl Watcher {
             return Err(Reject::OtherCluster { asked, here: self.cluster });
         }
         if rows_from.as_ref().is_some_and(|from| !self.range.contains(from)) {
-            return Err(Reject::invalid("the mark is from a watch of other keys; watch the same ones, or begin anew"));
+            return Err(Reject::invalid("the mark is from a watch of other keys; watch the same ones, or start a new watch"));
         }
         if self.options.in_order && frontier.as_even().is_none() {
-            return Err(Reject::invalid("the mark is from a watch that was not in order; leave `in_order` out, or begin anew"));
+            return Err(Reject::invalid(
+                "the mark is from a watch that was not in order; leave `in_order` out, or start a new watch",
+            ));
         }
         self.start_at(frontier, rows_from.map_or(Phase::Events, |from| Phase::Rows(from, false)));
         Ok(())
@@ -206,7 +208,7 @@ impl Watcher {
         let (served, cut) = self.client.router().page(&scan, &level, self.client.call()).await.map_err(Failure::into_call)?;
         self.client.observe(served.partition, served.seen(&level));
         let ReadData::Page { rows, resume } = served.reply.data else {
-            return Err(CallError::unavailable("the node answered with another kind of data than rows"));
+            return Err(CallError::unavailable("the node answered with something other than rows"));
         };
         let next = resume.unwrap_or(cut.end);
         self.phase = if next == self.range.end { Phase::Events } else { Phase::Rows(next, false) };
