@@ -164,7 +164,8 @@ impl Place {
             [own, before] if is_own(own) => Ok(Sight::Behind(before.key.clone(), scan.version().unwrap_or(self.version))),
             _ => {
                 let line = key::display(&self.prefix);
-                let why = format!("the place in the line `{line}` has ended with its lease before its turn came; ask again");
+                let why =
+                    format!("the place in the wait queue `{line}` was lost, because its lease expired or was revoked; try again");
                 Err(Error::new(ErrorKind::LeaseEnded, why))
             }
         }

@@ -75,7 +75,7 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Live<T> {
         if self.value.changed().await.is_ok() {
             return Ok(self.value.borrow_and_update().clone());
         }
-        let stopped = || Error::new(ErrorKind::Stopped, "the task of the watch has ended with its runtime; begin anew");
+        let stopped = || Error::new(ErrorKind::Stopped, "the task of the watch has ended with its runtime; start a new watch");
         Err(self.health.lock().ended.clone().unwrap_or_else(stopped))
     }
 

@@ -122,7 +122,7 @@ impl Queue {
             if !error.is_retryable() && !matches!(error.kind(), ErrorKind::LeaseEnded | ErrorKind::Version) {
                 return Err(error);
             }
-            tracing::warn!(%error, "a worker of a queue begins anew");
+            tracing::warn!(%error, "a worker of a queue restarts");
             sleep(AGAIN_AFTER).await;
         }
     }

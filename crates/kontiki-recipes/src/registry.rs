@@ -135,7 +135,7 @@ impl Entry {
             match self.put().await {
                 Ok(tenancy) => return tenancy,
                 Err(error) => {
-                    tracing::warn!(%error, "an instance whose lease has ended is not registered again yet");
+                    tracing::warn!(%error, "an instance whose lease has expired or was revoked has not registered again yet");
                     sleep(if error.is_retryable() { AGAIN_AFTER } else { REFUSED_AGAIN_AFTER }).await;
                 }
             }

@@ -46,7 +46,7 @@ impl Drop for Tenancy {
                 drop(granting.await);
             }
             if let Err(error) = lease.end().await {
-                tracing::debug!(%error, ?lease, "a dropped lease is left to its TTL");
+                tracing::debug!(%error, ?lease, "a dropped lease could not be revoked, and expires after its TTL");
             }
         });
     }

@@ -156,7 +156,7 @@ fn know<T: DeserializeOwned>(key: &[u8], rows: &Rows, old: Option<&Known<T>>) ->
         (Ok(value), _) => Ok(Known { good: Arc::new(value), version: seen, problem: None, seen }),
         (Err(error), None) => Err(error),
         (Err(error), Some(old)) => {
-            tracing::error!(%error, "the last good value stays");
+            tracing::error!(%error, "the last good value stays in use");
             Ok(Known { problem: Some(error), seen, ..old.clone() })
         }
     }
@@ -173,8 +173,10 @@ fn parse<T: DeserializeOwned>(key: &[u8], json: &[u8]) -> Result<T, Error> {
 fn print<T: Serialize + DeserializeOwned>(key: &[u8], value: &T) -> Result<Vec<u8>, Error> {
     let json = serde_json::to_vec(value).and_then(|json| serde_json::from_slice::<T>(&json).map(|_| json));
     json.map_err(|error| {
-        let why =
-            format!("the value for `{}` has no JSON that can be read again: {error}; nothing is written", key::display(key));
+        let why = format!(
+            "the value for `{}` cannot be encoded as JSON that decodes again: {error}; nothing is written",
+            key::display(key)
+        );
         Error::with_source(ErrorKind::Invalid, why, error)
     })
 }

@@ -159,7 +159,7 @@ impl Stored {
 
 fn foreign(row: &Row) -> Error {
     let key = key::display(&row.key);
-    Reject::invalid(format!("`{key}` is no job of format {FORMAT}; delete it, or upgrade if a newer program has pushed it"))
+    Reject::invalid(format!("`{key}` is not a job of format {FORMAT}; delete it, or upgrade if a newer program has pushed it"))
         .into()
 }
 

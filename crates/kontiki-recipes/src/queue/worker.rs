@@ -73,9 +73,9 @@ impl Worker {
             }
             tokio::select! {
                 biased;
-                () = &mut in_doubt => return Err(dismissed("no renewal was answered for a TTL")),
+                () = &mut in_doubt => return Err(dismissed("no lease renewal was answered within the TTL")),
                 update = crew.next() => if update?.1 {
-                    desk.seats = seats(&self.keys, &desk.id, &crew.rows).ok_or_else(|| dismissed("it is not in the crew"))?;
+                    desk.seats = seats(&self.keys, &desk.id, &crew.rows).ok_or_else(|| dismissed("it is no longer registered"))?;
                 },
                 Some(written) = claims.next() => written?,
                 Some(read) = reads.next() => {

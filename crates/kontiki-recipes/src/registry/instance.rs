@@ -38,13 +38,13 @@ impl Instance {
         let is_plain = |at: &Authority| !at.host().is_empty() && at.port_u16().is_some_and(|port| port > 0);
         self.address.parse().ok().filter(|at| is_plain(at) && !self.address.contains('@')).ok_or_else(|| {
             let shown = key::display(self.address.as_bytes());
-            Reject::invalid(format!("`{shown}` is no address of an instance; give host:port, such as 10.0.0.7:9000")).into()
+            Reject::invalid(format!("`{shown}` is not a valid instance address; give host:port, such as 10.0.0.7:9000")).into()
         })
     }
 
     pub(super) fn to_json(&self) -> Result<Bytes, Error> {
         self.authority()?;
-        let failed = |error| Error::with_source(ErrorKind::Internal, "an instance has no JSON", error);
+        let failed = |error| Error::with_source(ErrorKind::Internal, "an instance cannot be encoded as JSON", error);
         serde_json::to_vec(self).map(Bytes::from).map_err(failed)
     }
 }
@@ -54,7 +54,9 @@ pub(super) fn prefix(service: &str) -> Result<Bytes, Error> {
     limits::at_most("size in bytes of the name of a service", service.len(), NAME_BYTES_MAX)?;
     if service.is_empty() || service.contains('/') {
         let shown = key::display(service.as_bytes());
-        return Err(Reject::invalid(format!("`{shown}` is no name of a service; give one without `/`, such as `search`")).into());
+        return Err(
+            Reject::invalid(format!("`{shown}` is not a valid service name; give one without `/`, such as `search`")).into()
+        );
     }
     Ok(format!("svc/{service}/").into())
 }

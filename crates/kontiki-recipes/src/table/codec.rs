@@ -47,9 +47,9 @@ impl<K, V: 'static> Typed<K, V> {
     pub(super) fn encode(&self, key: Key, value: &V) -> Result<(Bytes, Bytes), Error> {
         match self.codec.encode(value).and_then(|bytes| self.codec.decode(&bytes).map(|_| bytes)) {
             Ok(bytes) => Ok((key.into(), bytes.into())),
-            Err(why) => {
-                Err(self.raw.invalid(key.as_ref(), &format!("has no encoding that can be read again: {why}; correct the value")))
-            }
+            Err(why) => Err(self
+                .raw
+                .invalid(key.as_ref(), &format!("cannot be encoded so that it decodes again: {why}; correct the value"))),
         }
     }
 
