@@ -54,7 +54,10 @@ impl Certificates {
     pub fn replace(&self, pem: &Pem) -> Result<(), Error> {
         let (new, old) = (load(pem)?, self.loaded());
         if new.identity.is_some() != old.identity.is_some() || new.authorities.is_empty() != old.authorities.is_empty() {
-            return Err(config("the new certificates have other parts than the old ones; give all that were given at first"));
+            return Err(config(
+                "the new certificates do not have the same parts (certificate, key, CA) as the old ones; give the same parts as \
+                 at first",
+            ));
         }
         self.0.store(Arc::new(new));
         Ok(())
@@ -104,7 +107,7 @@ fn certificates(pem: &str, what: &str) -> Result<Vec<CertificateDer<'static>>, E
     match CertificateDer::pem_slice_iter(tidy(pem).as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(all) if all.is_empty() => Err(config(format!("the {what} has no line -----BEGIN CERTIFICATE-----; give it in PEM"))),
         Ok(all) => Ok(all),
-        Err(_) => Err(config(format!("the {what} is cut off or damaged; copy it again"))),
+        Err(_) => Err(config(format!("the {what} is truncated or damaged; copy it again"))),
     }
 }
 
@@ -117,9 +120,9 @@ pub(crate) fn identity(pem: &Issued) -> Result<Arc<CertifiedKey>, Error> {
         .map_err(|_| config("the private key has no whole block -----BEGIN PRIVATE KEY-----; give it in PEM"))?;
     let key = any_supported_type(&key).map_err(|_| config(format!("the private key cannot be used; give {USABLE_KEYS}")))?;
     let parsed: Result<Vec<_>, _> = chain.iter().map(|der| Parsed::from_der(der)).collect();
-    let parsed = parsed.map_err(|error| config(format!("the certificate is no valid X.509: {error}; issue it again")))?;
+    let parsed = parsed.map_err(|error| config(format!("the certificate is not valid X.509: {error}; issue it again")))?;
     let own = key.public_key().and_then(|public| parsed.iter().position(|one| one.public_key == public.as_ref()));
-    let own = own.ok_or_else(|| config("the private key does not belong to the certificate; give the two of one pair"))?;
+    let own = own.ok_or_else(|| config("the private key does not belong to the certificate; give a matching pair"))?;
     // Some tools write the authority first.
     chain[..=own].rotate_right(1);
     Ok(Arc::new(CertifiedKey::new(chain, key)))

@@ -54,7 +54,7 @@ impl Kind {
     }
 
     pub(crate) fn damaged(&self) -> Error {
-        self.refuse("is cut off or mistyped")
+        self.refuse("is truncated or mistyped")
     }
 
     pub(crate) fn refuse(&self, what: &str) -> Error {

@@ -129,7 +129,7 @@ impl<'a> Path<'a> {
 
     fn check_leaf(&self, extensions: &Extensions, usage: Usage) -> Result<(), String> {
         if self.first_listed > 0 && extensions.basic_constraints.as_ref().is_some_and(|basic| basic.ca) {
-            return Err("is that of an authority; issue one with basicConstraints CA:FALSE".to_owned());
+            return Err("is a CA certificate; issue one with basicConstraints CA:FALSE".to_owned());
         }
         let (role, remedy, key_usage, netscape_type) = match usage {
             Usage::Server => (

@@ -144,7 +144,10 @@ fn a_bad_certificate_of_a_client_ends_no_handshake_and_proves_no_name() {
     assert_eq!(flaw(root(1, 370, 400)), "becomes valid in 5 days; check the clocks");
     assert!(flaw(root(2, 0, 1)).contains("which is not trusted"));
     assert!(flaw(secret(2).issue_node("n", &[], day(0), day(1)).unwrap()).contains("which is not trusted"));
-    assert!(flaw(secret(1).issue(&Holder::User("ROOT"), day(0), day(1)).unwrap()).starts_with("names `ROOT`, which no user"));
+    assert!(
+        flaw(secret(1).issue(&Holder::User("ROOT"), day(0), day(1)).unwrap())
+            .starts_with("names `ROOT`, which is not a valid user name")
+    );
 
     let user = secret(1).issue(&Holder::User("ann"), day(0), day(1)).unwrap();
     let forged = company("root", &[NODE_HOST], false, Some(("ann", &user)));
@@ -242,7 +245,7 @@ fn replacements_that_do_not_fit_leave_the_former_certificate() {
     let (files, server) = (credentials.certificates.clone().unwrap(), node(credentials, 0));
     let before = server.own();
     let refused = files.replace(&Pem { key: first.key.clone(), ..second.clone() }).unwrap_err();
-    assert_eq!(refused.message(), "the private key does not belong to the certificate; give the two of one pair");
+    assert_eq!(refused.message(), "the private key does not belong to the certificate; give a matching pair");
     files.replace(&pem(&secret(1).issue(&Holder::User("ann"), day(0), day(1)).unwrap())).unwrap();
     let warning = "the former certificates stay in use: the certificate of this node is not for a server; a node needs one with extendedKeyUsage serverAuth";
     assert_eq!(server.own(), Own { warning: Some(warning.into()), ..before.clone() });

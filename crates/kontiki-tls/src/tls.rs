@@ -305,10 +305,10 @@ impl Verifier {
     /// Checks that the other end holds the key of its certificate.
     fn check_signature(&self, message: &[u8], certificate: &[u8], signature: &DigitallySignedStruct) -> Signed {
         let algorithms = &self.trust.provider.signature_verification_algorithms;
-        let leaf = Parsed::from_der(certificate).map_err(|error| refusal(format!("is no valid X.509: {error}")))?;
+        let leaf = Parsed::from_der(certificate).map_err(|error| refusal(format!("is not valid X.509: {error}")))?;
         check_key(&leaf, algorithms.all).map_err(refusal)?;
         verify_tls13_signature_with_raw_key(message, &leaf.public_key.into(), signature, algorithms)
-            .map_err(|_| refusal("does not belong to the key that has signed the handshake; give the two of one pair".to_owned()))
+            .map_err(|_| refusal("does not belong to the key that has signed the handshake; give a matching pair".to_owned()))
     }
 }
 

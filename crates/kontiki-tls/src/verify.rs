@@ -52,7 +52,7 @@ struct Presented {
 impl Presented {
     fn read(chain: &[CertificateDer<'_>]) -> Result<Self, String> {
         let (leaf, above) = chain.split_first().ok_or("is missing")?;
-        let leaf = Parsed::from_der(leaf).map_err(|error| format!("is no valid X.509: {error}"))?;
+        let leaf = Parsed::from_der(leaf).map_err(|error| format!("is not valid X.509: {error}"))?;
         Ok(Self { leaf, above: above.iter().filter_map(|der| Parsed::from_der(der).ok()).collect() })
     }
 }
@@ -192,7 +192,7 @@ impl Trust {
         let names: Vec<_> = names.filter(|name| check_user_name(name).is_ok()).take(USER_NAMES_MAX).collect();
         if names.is_empty() {
             let name = quoted(leaf.names().next().map_or("", String::as_str));
-            return Err(format!("names {name}, which no user can be called; give it a common name of a-z 0-9 . _ -"));
+            return Err(format!("names {name}, which is not a valid user name; give it a common name of a-z 0-9 . _ -"));
         }
         let check = |name: &String| self.check_role_name(path, name, name == ROOT);
         first_valid(&names, check)?;

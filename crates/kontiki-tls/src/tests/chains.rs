@@ -188,7 +188,7 @@ fn a_refusal_names_its_cause_at_the_start_of_a_node_and_to_a_caller() {
         (below(&leaf, &sha1(&issuing)), "depends on the authority `Issuing`, which is signed with SHA-1"),
         (below(&leaf, &weak), "is signed by `Issuing`, which has an RSA key of 1024 bits"),
         (below(&leaf.clone().key_usage(0x04), &issuing), "has a keyUsage that does not allow a TLS server"),
-        (below(&leaf.clone().may_sign(None), &issuing), "is that of an authority"),
+        (below(&leaf.clone().may_sign(None), &issuing), "is a CA certificate"),
         (below(&leaf.clone().with("2.5.29.15", true, der(0x05, b"")), &issuing), "malformed or repeated extension keyUsage"),
         (below(&Draft { subject: issuing.subject.clone(), ..leaf.clone() }, &issuing), "has the same subject as its issuer"),
         (crowded, "needs more than 64 signatures to be checked"),

@@ -300,7 +300,7 @@ fn generated_chains_are_judged_as_openssl_judges_them() {
                 }
                 (Ok(()), Err(why)) => Some(format!("is accepted, but openssl says: {why}")),
                 (Err(why), Ok(())) if was_accepted => Some(format!("was accepted, but now it {why}")),
-                (Err(why), _) if !why.contains("; ") && !why.starts_with("is no valid X.509") => {
+                (Err(why), _) if !why.contains("; ") && !why.starts_with("is not valid X.509") => {
                     Some(format!("{why}, without a remedy"))
                 }
                 _ => None,
