@@ -33,7 +33,7 @@ pub(super) fn life(space: Space, life: Option<v1::Life>) -> Result<Box<Life<Byte
     match life.and_then(|life| life.end) {
         Some(v1::life::End::TtlMs(ttl_ms)) => Ok(Box::new(Life::Ms(ttl_ms))),
         Some(v1::life::End::Lease(lease)) => Ok(Box::new(Life::Lease { lease: LeaseId(lease.id), at: space.key(&lease.at) })),
-        None => Err(Reject::invalid("the life of a key is empty; give it one of ttl_ms, lease")),
+        None => Err(Reject::invalid("the `Life` of a key is empty; give it one of ttl_ms, lease")),
     }
 }
 

@@ -147,7 +147,9 @@ pub fn scan_request(route: Route, level: &ReadLevel, scan: &Scan) -> Result<v1::
 pub fn read_of_changes(request: v1::ChangesRequest) -> Result<Asked<(Version, Changes)>, Reject> {
     let space = Space::named(request.namespace_id);
     if request.route.is_some() && request.snapshot_version == 0 {
-        return Err(Reject::invalid("the request has a route and no snapshot_version; a smart client chooses the version"));
+        return Err(Reject::invalid(
+            "the request has a route and no snapshot_version; a client that routes its own requests must choose the version",
+        ));
     }
     let rows_max = if request.page_rows_max == 0 { SCAN_ROWS_MAX } else { request.page_rows_max };
     let bytes_max = if request.page_bytes_max == 0 { SCAN_PAGE_BYTES_MAX } else { request.page_bytes_max };
@@ -185,7 +187,7 @@ pub fn clock_request(route: Route, level: &ReadLevel, advance_to: Version) -> v1
 }
 
 fn wrong_kind() -> Reject {
-    Reject::invalid("the replica answered with another kind of data than was asked")
+    Reject::invalid("the replica answered with a different kind of data than requested")
 }
 
 /// The header of a reply, with the namespace of its keys.

@@ -28,8 +28,11 @@ pub fn filters(create: &v1::CreateWatch) -> Filters {
 /// Converts a routed watch request into a subscription. `here` is the id of the cluster that received it.
 pub fn subscription(create: &v1::CreateWatch, here: ClusterId) -> Result<Subscription, Reject> {
     let space = Space::named(create.namespace_id);
-    let wrong =
-        || Reject::invalid("a watch with a route needs `from`, and gives neither first rows nor `in_order`; leave the route out");
+    let wrong = || {
+        Reject::invalid(
+            "a watch with a route needs `from`, and supports neither `rows_first` nor `in_order`; leave the route out",
+        )
+    };
     let after = match create.from.as_ref().filter(|_| !create.rows_first && !create.in_order).ok_or_else(wrong)? {
         create_watch::From::AfterVersion(version) => Frontier::even(Version(*version)),
         create_watch::From::Mark(mark) => {
