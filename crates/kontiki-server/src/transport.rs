@@ -118,7 +118,7 @@ impl Unreachable {
             }
             Ok(_) => {
                 if self.0.lock().remove(&(peer, lane)) {
-                    tracing::info!(%peer, ?lane, "the peer is reached again");
+                    tracing::info!(%peer, ?lane, "the peer is reachable again");
                 }
             }
             Err(TransportError::Timeout(_) | TransportError::Rejected { .. }) => {}

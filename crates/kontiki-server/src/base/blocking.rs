@@ -7,7 +7,7 @@ use crate::base::env::Env;
 
 /// Runs `work` on a thread that may block. Returns a fault if the executor has stopped.
 pub(crate) async fn blocking<T: Send + 'static>(exec: &dyn Exec, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Fault> {
-    let stopped = || Fault::io("running work that blocks", std::io::Error::other("the executor has stopped"));
+    let stopped = || Fault::io("running a blocking task", std::io::Error::other("the executor has stopped"));
     run_blocking(exec, work).await.ok_or_else(stopped)
 }
 

@@ -274,7 +274,9 @@ impl NodeOptions {
         }
         if self.dead_after < DEAD_AFTER_MIN {
             let (given, least) = (self.dead_after.as_millis(), DEAD_AFTER_MIN.as_millis());
-            return Err(config(format!("dead_after is {given} ms; give at least {least}: a restart must not look like a death")));
+            return Err(config(format!(
+                "dead_after is {given} ms; give at least {least}: a restart must not look like a node failure"
+            )));
         }
         Ok(())
     }
@@ -301,7 +303,7 @@ impl NodeOptions {
         if let Some(pair) = self.boundaries.windows(2).find(|pair| pair[0] >= pair[1]) {
             let (first, second) = (kontiki_types::key::display(&pair[0]), kontiki_types::key::display(&pair[1]));
             return Err(config(format!(
-                "boundaries must rise, but `{first}` comes before `{second}`; sort them, without repeats"
+                "boundaries must be in ascending order, but `{first}` comes before `{second}`; sort them, without repeats"
             )));
         }
         Ok(())

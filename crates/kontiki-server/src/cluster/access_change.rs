@@ -54,7 +54,7 @@ pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChan
         return Ok(version);
     }
     if let Some(id) = change.grants().iter().filter_map(Grant::namespace).find(|id| table.get(*id).is_none()) {
-        return Err(Reject::invalid(format!("there is no namespace {id}; `kontiki namespace list` shows those there are")).into());
+        return Err(Reject::invalid(format!("there is no namespace {id}; `kontiki namespace list` lists the namespaces")).into());
     }
     let mut conditions = Vec::new();
     if let AccessChange::SetMode { mode: Mode::Closed, force } = change {
@@ -147,7 +147,9 @@ fn hash_of(change: &impl Serialize) -> u64 {
 fn made(head: &RulesHead, hash: u64, after: u64) -> Result<Option<u64>, Reject> {
     let found = head.recent.iter().find(|(version, made)| *version > after && *made == hash);
     if found.is_none() && head.recent.len() == RECENT_MAX && after < head.recent[0].0 - 1 {
-        return Err(Reject::invalid(format!("more than {RECENT_MAX} other changes were made meanwhile; look, and ask again")));
+        return Err(Reject::invalid(format!(
+            "more than {RECENT_MAX} other changes were made meanwhile; check the current state, and try again"
+        )));
     }
     Ok(found.map(|(version, _)| *version))
 }

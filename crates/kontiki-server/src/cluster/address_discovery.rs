@@ -70,7 +70,9 @@ async fn look(this: &ThisNode, known: &PartitionMap, addr: &str) {
                 tracing::info!(node = %status.node.id, addr, "found a member at another address than the map has");
             }
         }
-        Ok(status) => tracing::debug!(addr, node = %status.node.id, "the node at this address is no other member of the map"),
+        Ok(status) => {
+            tracing::debug!(addr, node = %status.node.id, "the node at this address is not another member in the cluster map")
+        }
         Err(error) => tracing::debug!(addr, %error, "no node of this cluster answers there"),
     }
 }

@@ -163,7 +163,8 @@ async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<
     for old in &replaced {
         if answer.contains(&old.id) {
             let why = format!(
-                "{} lives at {} with its own disk; give the new node an address of its own, or start {} with its own data directory",
+                "{} is running at {} with its own disk; give the new node an address of its own, or start {} with its own data \
+                 directory",
                 old.id, old.addr, old.id
             );
             return Err(Reject::invalid(why).into());
@@ -213,7 +214,7 @@ async fn change_replicas(
             Some(NodeState::Active) => {}
             Some(state) => return Err(Reject::invalid(format!("{node} is {state}; it gets no new replica")).into()),
             None => {
-                return Err(Reject::invalid(format!("there is no node {node}; `kontiki node list` shows those there are")).into());
+                return Err(Reject::invalid(format!("there is no node {node}; `kontiki node list` lists the nodes")).into());
             }
         }
     }
@@ -225,7 +226,7 @@ async fn change_replicas(
 
 /// Returns the placement driver's latest view, with the node entries of `known`.
 fn view(this: &ThisNode, known: PartitionMap) -> Result<View, CallError> {
-    let seen = this.view().ok_or_else(|| CallError::unavailable("this node has only begun to lead; ask again"))?;
+    let seen = this.view().ok_or_else(|| CallError::unavailable("this node has only just become leader; ask again"))?;
     Ok(View { map: PartitionMap { nodes: known.nodes, ..seen.map.clone() }, ..seen })
 }
 

@@ -36,7 +36,8 @@ pub(crate) fn open(dir: &dyn DataDir, known: Level) -> Result<Level, Error> {
     if used > known {
         let path = dir.path().display();
         return Err(storage(format!(
-            "data directory {path} was used at cluster level {used}, and level_max is {known}; a level never falls: give at least {used}"
+            "data directory {path} was used at cluster level {used}, and level_max is {known}; a level never decreases: give at \
+             least {used}"
         )));
     }
     Ok(used)

@@ -190,7 +190,7 @@ impl Driver {
             let Some(seal) = report.seal else { continue };
             let lifted = async { Reshaper::new(&self.this, system)?.lift(&report.descriptor, seal).await };
             if let Err(error) = lifted.await {
-                tracing::info!(partition = %report.descriptor.id, %error, "a merge that was left half done is not ended yet");
+                tracing::info!(partition = %report.descriptor.id, %error, "an unfinished merge is not cleaned up yet");
             }
         }
     }
@@ -277,7 +277,7 @@ impl Driver {
         };
         match done {
             Ok(()) => tracing::info!(?step, "a step of placement was carried out"),
-            Err(error) => tracing::info!(?step, %error, "a step of placement failed; the next look decides again"),
+            Err(error) => tracing::info!(?step, %error, "a step of placement failed; the next round decides again"),
         }
     }
 }

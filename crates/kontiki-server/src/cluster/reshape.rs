@@ -112,11 +112,11 @@ impl<'a> Reshaper<'a> {
         let is_beside =
             |of: &Descriptor, other: &Descriptor| of.replicas.iter().all(|replica| other.replica_on(replica.node).is_some());
         if left.range.end != right.range.start || !is_beside(left, right) || !is_beside(right, left) {
-            return Err(CallError::unavailable(format!("{} and {} are no neighbours on the same nodes", left.id, right.id)));
+            return Err(CallError::unavailable(format!("{} and {} are not neighbours on the same nodes", left.id, right.id)));
         }
         let (_turn, held) = self.turn(&[left, right]).await?;
         if spares_cuts && held.partitioning.cuts.contains(&right.range.start) {
-            return Err(CallError::unavailable("a user has asked for this bound meanwhile"));
+            return Err(CallError::unavailable("a user has requested this split key meanwhile"));
         }
         // Before the first split, only the highest id in the map prevents ids from being reused.
         if let Some(highest) = held.map.partitions.iter().map(|known| known.id).max().filter(|_| held.partitioning.next.is_none())
@@ -218,7 +218,7 @@ impl<'a> Reshaper<'a> {
         if newest().await?.map.get(right.id).is_some() {
             self.step(right, ReshapeStep::Propose(Reshape::Unseal { seal })).await?;
             self.this.metrics().partitions().merge("given_up");
-            tracing::info!(left = %seal.into.partition, right = %right.id, "a merge was given up");
+            tracing::info!(left = %seal.into.partition, right = %right.id, "a merge was aborted");
         }
         Ok(None)
     }
@@ -235,7 +235,8 @@ impl<'a> Reshaper<'a> {
             CallError::Reject(Reject::Invalid { reason }) => CallError::unavailable(reason),
             // Only a seal is rejected this way, and an immediate retry would not help.
             CallError::Reject(Reject::TooLarge { what, actual, limit }) => Reject::invalid(format!(
-                "the merged partition would have {actual} {what}, and a merge may leave at most {limit}; keep the partitions apart, or end leases first"
+                "the merged partition would have {actual} {what}, and a merge may leave at most {limit}; keep the partitions \
+                 apart, or revoke leases first"
             ))
             .into(),
             error => error,

@@ -46,7 +46,7 @@ pub(crate) fn hear(this: &ThisNode, from: NodeId, answer: &v1::PingResponse, sin
     let mut distrusted = access.distrusted.lock();
     match &answer.distrust {
         Some(why) if distrusted.insert(from, why.clone()).is_none() => {
-            tracing::warn!(by = %from, "a member does not take the certificate of this node for that of a node: {why}");
+            tracing::warn!(by = %from, "a member does not recognize this node's certificate as a node certificate: {why}");
         }
         Some(_) => {}
         None => drop(distrusted.remove(&from)),
@@ -101,9 +101,9 @@ async fn fetch_from(this: &ThisNode, peers: &Peers, node: NodeId) -> NodeId {
         // Decode inline, not on the blocking pool, because a revocation must not wait for a disk.
         Ok(bytes) => match Policy::decode(&bytes) {
             Ok(policy) => this.access().adopt(policy),
-            Err(error) => tracing::warn!(%node, %error, "the rules of a member cannot be read"),
+            Err(error) => tracing::warn!(%node, %error, "the access rules of a member cannot be read"),
         },
-        Err(error) => tracing::debug!(%node, %error, "a member could not be asked for its rules"),
+        Err(error) => tracing::debug!(%node, %error, "a member could not be asked for its access rules"),
     }
     node
 }
@@ -117,7 +117,9 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
         let Ok(kept) = this.blocking(move || directory::rules::keep(dir.as_ref(), &policy)).await else { return };
         match &kept {
             Ok(()) => drop(access.kept.send_replace(version)),
-            Err(error) if !has_failed => tracing::warn!(%error, "the new rules hold, but would not after a restart; retrying"),
+            Err(error) if !has_failed => {
+                tracing::warn!(%error, "the new access rules are in force, but could not be stored for a restart; retrying")
+            }
             Err(_) => {}
         }
         has_failed = kept.is_err();

@@ -90,7 +90,7 @@ impl Identity {
             root.remove(IDENTITY_FILE)?;
             root.sync_dir()
         });
-        forgotten.map_err(|error| io_error(dir.path(), "cannot be made a new one", error))
+        forgotten.map_err(|error| io_error(dir.path(), "cannot be reset for a new node", error))
     }
 
     /// Reads the identity of an existing directory.

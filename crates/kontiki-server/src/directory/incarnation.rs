@@ -35,7 +35,7 @@ const OPENED_FILE: &str = "OPENED";
 /// A directory without STARTS was never started, or lost the file. Its counter then starts over, and the cluster refuses
 /// the node if it remembers a higher one.
 pub(crate) fn next(dir: &dyn DataDir, level: Level, seed: u64) -> Result<Lineage, Error> {
-    let fail = |error| small_file::io_error(dir.path(), "cannot count its starts", error);
+    let fail = |error| small_file::io_error(dir.path(), "cannot record its start count", error);
     let entries = dir.entries().map_err(fail)?;
     let is_there = |file: &str| entries.iter().any(|name| name == file);
     let last = if is_there(STARTS_FILE) { read(dir)? } else { Incarnation::UNKNOWN };
@@ -72,7 +72,7 @@ pub(crate) fn read(dir: &dyn DataDir) -> Result<Incarnation, Error> {
 /// Writes the incarnation to STARTS durably, and returns it. Blocking.
 pub(crate) fn write(dir: &dyn DataDir, this: Incarnation) -> Result<Incarnation, Error> {
     let written = dir.root().and_then(|root| small_file::write(root.as_ref(), STARTS_FILE, &this));
-    written.map(|()| this).map_err(|error| small_file::io_error(dir.path(), "cannot count its starts", error))
+    written.map(|()| this).map_err(|error| small_file::io_error(dir.path(), "cannot record its start count", error))
 }
 
 /// Whether the directory has had a log. Blocking.

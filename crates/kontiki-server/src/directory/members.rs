@@ -13,7 +13,7 @@ use crate::base::small_file;
 
 /// Reads the most recently stored members. Blocking.
 pub(crate) fn read(dir: &dyn DataDir) -> Vec<(NodeId, String)> {
-    small_file::read(dir, MEMBERS_FILE, "it is written anew").unwrap_or_default()
+    small_file::read(dir, MEMBERS_FILE, "it is rewritten").unwrap_or_default()
 }
 
 /// Stores the members durably. Blocking.

@@ -118,7 +118,7 @@ async fn work(this: &ThisNode, group: Group, job: Job, guests: Vec<LeaseRef>) ->
         Job::Guests(_) => jobs::ask_about(this, &group, &guests).await,
     };
     if let Err(error) = worked {
-        tracing::debug!(partition = %group.partition(), ?job, %error, "a job about ends has failed; it is tried again");
+        tracing::debug!(partition = %group.partition(), ?job, %error, "an expiry job has failed; it will be retried");
     }
     (group.partition(), job)
 }

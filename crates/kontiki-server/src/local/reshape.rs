@@ -104,7 +104,7 @@ impl Local {
         let child = split.child;
         let is_known = groups.get(child).is_some() || self.this.map_copy().current().get(child).is_some();
         if is_known || child.0 > ID_MAX || self.this.blocking(move || groups.was_removed(child)).await?? {
-            return Err(Reject::invalid(format!("the child needs an unused id up to {ID_MAX}, and {child} is none")).into());
+            return Err(Reject::invalid(format!("the child needs an unused id up to {ID_MAX}, and {child} is not one")).into());
         }
         Ok(())
     }
@@ -117,11 +117,13 @@ impl Local {
         check_may_reshape(&own, seal.into.epoch)?;
         let is_meant = |right: Group| right.reader().seal() == Some(seal) && right.descriptor().range.start == own.range.end;
         if seal.into.partition != own.id || !self.this.replica(right).is_some_and(is_meant) {
-            return Err(Reject::invalid(format!("{right} is no neighbour that is sealed for {}; seal it first", own.id)).into());
+            return Err(
+                Reject::invalid(format!("{right} is not a neighbour that is sealed for {}; seal it first", own.id)).into()
+            );
         }
         if let Some(lease) = self.this.replica(right).and_then(|right| shared_number(left, &right)) {
             let why = format!(
-                "{} and {right} have different leases with the number {lease}; end one, and draw numbers at random",
+                "{} and {right} have different leases with the number {lease}; revoke one, and choose lease ids at random",
                 own.id
             );
             return Err(Reject::invalid(why).into());

@@ -186,7 +186,7 @@ fn learn(engine: Arc<dyn Engine>, map: &MapCopy) {
 fn in_dir(dir: &dyn DataDir, what: &str, fault: Fault) -> Error {
     let advice = match &fault {
         _ if fault.is_disk_full() => Fault::DISK_FULL_ADVICE,
-        Fault::Io { .. } => "look at that disk",
+        Fault::Io { .. } => "check that disk",
         Fault::Corrupt { .. } => "do not start it again as it is: remove the directory and bring the node back under a new id",
         Fault::Format { .. } => "start the version that wrote it, or a newer one",
         Fault::Invariant(_) => "keep the directory for the report",

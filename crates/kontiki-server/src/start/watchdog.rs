@@ -71,13 +71,13 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
             }
             Ok(Ok(Some(Ok(Incarnation::UNKNOWN)))) => {
                 written = Incarnation::UNKNOWN;
-                tracing::warn!(node = %this.node(), "the count of starts is reset: every later start of this directory is refused");
+                tracing::warn!(node = %this.node(), "the start count is reset: every later start of this directory is refused");
             }
             Ok(Ok(Some(Ok(now)))) => {
                 (written, written_at) = (now, Instant::now());
                 this.note_counted(now);
             }
-            Ok(Ok(Some(Err(error)))) => tracing::debug!(%error, "the count of starts is not written yet"),
+            Ok(Ok(Some(Err(error)))) => tracing::debug!(%error, "the start count is not written yet"),
             Ok(Ok(None)) => {}
             // The runtime is shutting down.
             Err(_) => return,
@@ -97,7 +97,7 @@ async fn begin_anew(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Option<String> {
             this.node()
         )),
         Err(error) => {
-            tracing::warn!(%error, "this directory cannot be made a new one");
+            tracing::warn!(%error, "this directory cannot be reset for a new node");
             None
         }
     }

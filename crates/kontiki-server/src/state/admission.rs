@@ -50,9 +50,9 @@ impl Admission {
         match read {
             Read::Scan(Scan { rows_max, .. }) | Read::Changes(Changes { rows_max, .. }) => {
                 let permits = if *rows_max <= SMALL_ROWS_MAX { 1 } else { SMALL_PAGES as u32 };
-                take(&self.scans, permits, "scan pages at once", self.options.scans_max)
+                take(&self.scans, permits, "concurrent scan pages", self.options.scans_max)
             }
-            Read::Get { .. } | Read::Clock => take(&self.reads, 1, "reads at once", self.options.reads_max),
+            Read::Get { .. } | Read::Clock => take(&self.reads, 1, "concurrent reads", self.options.reads_max),
         }
     }
 
@@ -61,13 +61,13 @@ impl Admission {
         // The size has been checked against the limits, so it fits in 32 bits. Option validation ensures that the largest
         // write fits in `write_bytes_max`.
         let permits = u32::try_from(size_bytes.max(1)).unwrap_or(u32::MAX);
-        take(&self.write_bytes, permits, "bytes of writes at once", self.options.write_bytes_max)
+        take(&self.write_bytes, permits, "bytes of concurrent writes", self.options.write_bytes_max)
     }
 
     /// Admits a call that this node forwards for its caller.
     pub(crate) fn forward(&self) -> Result<OwnedSemaphorePermit, Retry> {
         let place = self.forwards.clone().try_acquire_owned();
-        place.map_err(|_| full("calls being forwarded at once", self.options.forwards_max))
+        place.map_err(|_| full("concurrently forwarded calls", self.options.forwards_max))
     }
 
     /// Like [`Admission::forward`], for a call in a namespace. One namespace gets at most half of the slots, because its
@@ -75,7 +75,7 @@ impl Admission {
     pub(crate) fn forward_in(&self, tenants: &Tenants, id: NamespaceId) -> Result<ForwardPlace, Retry> {
         let half = self.options.forwards_max.div_ceil(2);
         let own = tenants.is_used().then(|| tenants.join(id, Crowd::Forwarded, half));
-        let own = own.map(|own| own.ok_or_else(|| full("calls of one namespace being forwarded at once", half))).transpose()?;
+        let own = own.map(|own| own.ok_or_else(|| full("concurrently forwarded calls of one namespace", half))).transpose()?;
         Ok((self.forward()?, own))
     }
 
@@ -116,7 +116,7 @@ mod tests {
         let admission = Admission::new(AdmissionOptions { reads_max: 1, write_bytes_max: 10, ..AdmissionOptions::default() });
         let first = admission.read(&Read::Clock).expect("room for one");
         let error = admission.read(&Read::Clock).expect_err("full");
-        assert_eq!(error.to_string(), "overloaded: reads at once is at its limit of 1; try again in 50 ms");
+        assert_eq!(error.to_string(), "overloaded: concurrent reads is at its limit of 1; try again in 50 ms");
         drop(first);
         assert!(admission.read(&Read::Clock).is_ok());
         let large = admission.write(8).expect("8 of 10 bytes");

@@ -418,7 +418,7 @@ impl ThisNode {
     pub(crate) fn audit_later(&self, user: String, change: String) {
         if let Err(full) = self.inner.parts.audit.try_send((user, change)) {
             let (user, change) = full.into_inner();
-            tracing::warn!(target: "kontiki::audit", user, "{change} (no audit row is written: too many wait)");
+            tracing::warn!(target: "kontiki::audit", user, "{change} (no audit row is written: the queue is full)");
         }
     }
 

@@ -168,8 +168,8 @@ impl Port {
         if self.tells() {
             tracing::warn!(
                 open = self.places_max,
-                "new connections wait until others end: these are all that the limit of open files of this process allows; raise it (ulimit -n, \
-                 LimitNOFILE), or close connections that are not used"
+                "new connections wait until others close: this process has reached its limit of open files; raise it (ulimit \
+                 -n, LimitNOFILE), or close connections that are not used"
             );
         }
         loop {

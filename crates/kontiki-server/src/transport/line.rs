@@ -96,7 +96,7 @@ impl Line {
         if let Err(TrySendError::Full(_)) = self.waiting.try_send(call)
             && let Some(caller) = self.state.lock().under_way.remove(&number)
         {
-            let why = format!("{CALLS_WAITING_MAX} calls wait for a peer that takes none");
+            let why = format!("{CALLS_WAITING_MAX} calls are queued for a peer that is not reading them");
             let _ = caller.send(Err(TransportError::Unreachable(why)));
         }
         let under_way = UnderWay { number, state };

@@ -25,7 +25,7 @@ fn found(answer: Result<v1::BatchGetResponse, Status>) -> Option<usize> {
         Ok(response) => Some(response.lookups.iter().filter(|lookup| lookup.row.is_some()).count()),
         Err(status) => {
             let is_told =
-                status.code() == Code::InvalidArgument && status.message().contains("bytes that one batch get answers with");
+                status.code() == Code::InvalidArgument && status.message().contains("bytes in the response to one batch get");
             assert!(is_told, "{status}");
             None
         }

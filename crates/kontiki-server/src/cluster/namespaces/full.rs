@@ -47,7 +47,7 @@ pub(crate) async fn accepts(this: &ThisNode, txn: &Txn, within: Duration) -> Res
     let unread = |why: &str| {
         CallError::unavailable(format!("the namespace is full, and the keys that this write replaces could not be read: {why}"))
     };
-    timeout(within, judge).await.map_err(|_| unread("the time is up"))?.map_err(|error| unread(error.message()))
+    timeout(within, judge).await.map_err(|_| unread("timed out"))?.map_err(|error| unread(error.message()))
 }
 
 /// Returns whether all conditions currently hold, or `None` if that depends on a range condition, which can only be

@@ -35,7 +35,7 @@ pub(super) async fn run(this: &ThisNode, periods: Periods, cuts: bool) {
             tracing::info!(%error, "a deleted namespace is not removed yet");
         }
         if let Err(error) = forget_cuts(this, &system).await {
-            tracing::info!(%error, "the cuts of a deleted namespace are not removed yet");
+            tracing::info!(%error, "the split keys of a deleted namespace are not removed yet");
         }
         if cuts && let Err(error) = cut(this, &system, periods, &mut busy_since).await {
             tracing::info!(%error, "a namespace has no partitions of its own yet");

@@ -27,9 +27,9 @@ pub(super) struct AccessMetrics {
 
 impl AccessMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register("refusals", "Calls refused for lack of an identity or a right", self.refusals.clone());
-        registry.register("access_closed", "1 if the node enforces the rules", self.closed.clone());
-        let help = "Time since the rules of this node were known to be the newest";
+        registry.register("refusals", "Calls refused for lack of authentication or permission", self.refusals.clone());
+        registry.register("access_closed", "1 if the node enforces access control", self.closed.clone());
+        let help = "Time since this node last confirmed that its access rules are current";
         registry.register_with_unit("rules_age", help, Unit::Seconds, self.rules_age.clone());
         let help = "Time until the certificate of this node or its authority expires; negative afterwards";
         registry.register_with_unit("certificate_expires", help, Unit::Seconds, self.expires.clone());

@@ -38,11 +38,11 @@ impl Collector for NamespaceMetrics {
             Ok::<_, fmt::Error>(())
         };
         let (kinds, limits) = (Kind::NAMED.map(|(_, name)| name), Limit::NAMED.map(|(_, name)| name));
-        counter("namespace_calls", "Reads, pages and writes that were let in", "kind", kinds, |counts| counts.calls)?;
-        counter("namespace_call_bytes", "Bytes of their keys and values", "kind", kinds, |counts| counts.bytes)?;
+        counter("namespace_calls", "Reads, scan pages and writes that were admitted", "kind", kinds, |counts| counts.calls)?;
+        counter("namespace_call_bytes", "Bytes of the keys and values of admitted calls", "kind", kinds, |counts| counts.bytes)?;
         counter("namespace_refusals", "Calls refused by a quota or a share", "limit", limits, |counts| counts.refusals)?;
 
-        let help = "Bytes of the newest versions in the partitions that are led here, estimated";
+        let help = "Bytes of the newest versions in the partitions that this node leads, estimated";
         let mut sizes = encoder.encode_descriptor("namespace_size", help, Some(&Unit::Bytes), MetricType::Gauge)?;
         for (namespace, counts) in &all {
             sizes.encode_family(&[("namespace", namespace.as_str())])?.encode_gauge(&(counts.led_bytes as i64))?;
@@ -52,7 +52,7 @@ impl Collector for NamespaceMetrics {
         let mut others = Counts::default();
         all.drain(TIMED_MAX.min(all.len())..).for_each(|(_, counts)| others.add_times(&counts));
         all.push((OTHERS.to_owned(), others));
-        let help = "Time of a call with its wait for a turn";
+        let help = "Duration of a call, including its wait in the queue";
         let mut times =
             encoder.encode_descriptor("namespace_call_duration", help, Some(&Unit::Seconds), MetricType::Histogram)?;
         for (namespace, counts) in all.iter().filter(|(_, counts)| counts.timed() > 0) {

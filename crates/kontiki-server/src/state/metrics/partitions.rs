@@ -51,14 +51,14 @@ impl Default for PartitionMetrics {
 
 impl PartitionMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {
-        let help = "Bytes of the newest versions of a partition that is led here, estimated";
+        let help = "Bytes of the newest versions of a partition that this node leads, estimated";
         registry.register_with_unit("partition_size", help, Unit::Bytes, self.size_bytes.clone());
-        let help = "Processor time per second, by a price list, of a partition that is led here";
+        let help = "Processor time per second of a partition that this node leads, estimated by a cost model";
         registry.register("partition_load_ratio", help, self.load_ratio.clone());
-        let help = "1 if a partition that is led here is hot, and no cut divides its load";
+        let help = "1 if a partition that this node leads is hot, and no split key divides its load";
         registry.register("partition_hot_without_cut", help, self.hot_without_cut.clone());
         registry.register("partition_splits", "Splits that this node has ordered, by reason", self.splits.clone());
-        registry.register("partition_merges", "Merges that this node has driven, by their end", self.merges.clone());
+        registry.register("partition_merges", "Merges that this node has driven, by outcome", self.merges.clone());
         let help = "Time from applying a split until the new partition has a leader";
         registry.register_with_unit("partition_birth", help, Unit::Seconds, self.births.clone());
         registry.register(

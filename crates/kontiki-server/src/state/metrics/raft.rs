@@ -100,7 +100,7 @@ impl RaftMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register("partitions_resting", "Quiescent replicas: idle, without heartbeats", self.resting.clone());
         registry.register("log_entries", "Entries kept in the raft log", self.entries.clone());
-        registry.register("log_entries_bytes", "Bytes of these entries", self.entries_bytes.clone());
+        registry.register("log_entries_bytes", "Bytes of the entries kept in the raft log", self.entries_bytes.clone());
         registry.register("log_segments", "Files of the raft log", self.segments.clone());
         let help = "Bytes that the storage engine has yet to compact; while it does, writes and a restart are slower";
         registry.register("data_compaction_debt_bytes", help, self.compaction_debt_bytes.clone());

@@ -43,7 +43,11 @@ impl WatchMetrics {
         let help = "Time from the version of a page's last event to its reading, by wall clocks";
         registry.register_with_unit("watch_lag", help, Unit::Seconds, self.lag.clone());
         registry.register("watch_ended", "Watches that a replica has ended, by reason", self.ended.clone());
-        registry.register("tail_bytes", "Bytes of the newest rows that are kept in memory for watchers", self.tail_bytes.clone());
+        registry.register(
+            "tail_bytes",
+            "Bytes of the newest rows that are kept in the in-memory event buffer for watches",
+            self.tail_bytes.clone(),
+        );
         let help = "How far a transaction holds the events of a watched replica back, at most";
         registry.register_with_unit("closed_behind", help, Unit::Seconds, self.closed_behind.clone());
     }

@@ -125,7 +125,10 @@ impl ThisNode {
         } else if is_sure {
             denied.into()
         } else {
-            CallError::unavailable(format!("{} cannot confirm its rules at present; by those that it has, {denied}", self.node()))
+            CallError::unavailable(format!(
+                "{} cannot confirm its rules at present; according to its last known access rules, {denied}",
+                self.node()
+            ))
         }
     }
 
@@ -200,7 +203,9 @@ impl ThisNode {
     pub(crate) async fn catch_up(&self, origin: &Origin) -> Result<(), CallError> {
         let version = origin.on_behalf.as_ref().map_or(0, |named| named.rules_version);
         let reached = timeout(CATCH_UP_WITHIN, self.access().reach(version)).await;
-        reached.map_err(|_| CallError::unavailable(format!("{} does not have version {version} of the rules yet", self.node())))
+        reached.map_err(|_| {
+            CallError::unavailable(format!("{} does not have version {version} of the access rules yet", self.node()))
+        })
     }
 
     /// Returns how long ago the rules were last known to be current. The leader of the system partition knows this

@@ -34,7 +34,7 @@ impl ThisNode {
         match self.access().policy().namespaces().named(name).filter(|found| self.sees(origin, found.id)) {
             Some(found) => self.check_namespace(found.id).map(|()| found.id),
             None => Err(self.no_namespace(format!(
-                "there is no namespace {name} that {} may use; `kontiki namespace list` shows those there are",
+                "there is no namespace {name} that {} may use; `kontiki namespace list` lists the namespaces",
                 self.caller_name(origin)
             ))),
         }
@@ -73,7 +73,7 @@ impl ThisNode {
             None if policy.namespaces().is_gone(id) => Err(Denial::NoNamespace
                 .because(format!("the namespace {id} is gone with its keys; look its name up again"))
                 .into()),
-            None => self.check_namespace_known(id).and(Err(CallError::unavailable("the rules have changed meanwhile"))),
+            None => self.check_namespace_known(id).and(Err(CallError::unavailable("the access rules have changed meanwhile"))),
         }
     }
 
@@ -83,7 +83,10 @@ impl ThisNode {
         if self.rules_age().is_some_and(|age| age <= RULES_CURRENT_WITHIN) {
             return Denial::NoNamespace.because(why).into();
         }
-        CallError::unavailable(format!("{} cannot confirm its rules at present; by those that it has, {why}", self.node()))
+        CallError::unavailable(format!(
+            "{} cannot confirm its rules at present; according to its last known access rules, {why}",
+            self.node()
+        ))
     }
 
     /// Returns whether a caller may see a namespace and its split keys.
