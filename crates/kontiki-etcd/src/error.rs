@@ -36,7 +36,7 @@ pub(crate) fn stopped() -> Status {
 
 /// The error for a reply from the partition whose type does not match the request.
 pub(crate) fn mixed_up() -> Status {
-    Status::internal("kontiki: the answer is of another kind than the request")
+    Status::internal("kontiki: the response type does not match the request")
 }
 
 pub(crate) fn refused(refusal: Refusal) -> Status {
@@ -55,13 +55,14 @@ pub(crate) fn refused(refusal: Refusal) -> Status {
             "kontiki: the answer would have more than {PINNED_ANSWER_BYTES_MAX} bytes; read the range in pages, with a limit"
         )),
         Refusal::Importing | Refusal::NotEmpty | Refusal::OutOfStep => Status::unavailable(
-            "kontiki: an import is under way, and nothing else is written; finish `kontiki etcd import`, or run it again if it was cut off",
+            "kontiki: an import is under way, and nothing else is written; finish `kontiki etcd import`, or run it again if it \
+             was interrupted",
         ),
     }
 }
 
 pub(crate) fn failed(error: CallError) -> Status {
-    tracing::debug!(%error, "a call of etcd has failed");
+    tracing::debug!(%error, "an etcd call has failed");
     match error {
         CallError::Retry(Retry::Overloaded { .. }) => too_many_requests(),
         CallError::Denied(denied) => match denied.reason {

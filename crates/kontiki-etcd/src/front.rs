@@ -74,7 +74,7 @@ impl Front {
                 (matches!(error.kind(), ErrorKind::Invalid | ErrorKind::NoNamespace), error.message().to_owned());
             let was_refused = matches!(*opened.borrow(), Opened::Refused(_));
             if Instant::now() >= tell_at || (is_refused && !was_refused) {
-                tracing::warn!(namespace, "the clients of etcd are not served yet: {why}");
+                tracing::warn!(namespace, "etcd clients are not served yet: {why}");
                 tell_at = Instant::now() + 10 * TELL_AFTER;
             }
             opened.send_replace(if is_refused { Opened::Refused(why) } else { Opened::NotYet(why) });

@@ -240,9 +240,7 @@ impl Run<'_> {
             if compact_revision > 0 {
                 return Err(Break::Again(format!("etcd has compacted up to revision {compact_revision}")));
             } else if canceled {
-                return Err(
-                    Error::new(ErrorKind::Denied, format!("etcd refuses to have all keys watched: {cancel_reason}")).into()
-                );
+                return Err(Error::new(ErrorKind::Denied, format!("etcd refuses a watch on all keys: {cancel_reason}")).into());
             }
             changes.extend(
                 events.into_iter().filter_map(|event| event.kv).map(Pair::from).inspect(|pair| bytes += pair.size_bytes()),

@@ -59,7 +59,7 @@ fn channel(
     let url = endpoint.trim().trim_end_matches('/');
     let (scheme, addr) = url.split_once("://").unwrap_or(("", url));
     let uri = format!("http://{addr}").parse::<Uri>().ok().filter(|uri| uri.port().is_some() && uri.path() == "/");
-    let uri = uri.ok_or_else(|| wrong("has no such address; give http://host:port"))?;
+    let uri = uri.ok_or_else(|| wrong("is not a valid address; give http://host:port"))?;
     let guard = match (scheme, certificates) {
         ("http" | "", None) => None,
         ("http", Some(_)) => {
@@ -114,7 +114,7 @@ impl Source {
         let why = causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string);
         let why = if why.is_empty() { status.code().to_string() } else { why };
         let (kind, advice) = match status.code() {
-            _ if passes(status) => (ErrorKind::Unavailable, "look whether it runs, and whether it demands TLS"),
+            _ if passes(status) => (ErrorKind::Unavailable, "check that it is running, and whether it requires TLS"),
             Code::Unimplemented => (ErrorKind::Config, "give the client URL of an etcd of version 3.4 or later"),
             _ => (ErrorKind::Denied, "give a user that may read all keys (--from-user), or its certificate (--from-cert)"),
         };

@@ -32,7 +32,7 @@ impl Target {
         let why = match answer.body {
             Ok(_) => return Ok(()),
             Err(Refusal::NotEmpty) => "has been written, or holds an unfinished import of another etcd",
-            Err(_) => "is not where this import has left it: another import runs, or the etcd has gone back",
+            Err(_) => "is not where this import has left it: another import runs, or the etcd was rolled back",
         };
         let advice = "to drop all that it holds, run `kontiki namespace delete NAME --now`";
         Err(Error::new(ErrorKind::Invalid, format!("the namespace, at revision {}, {why}; {advice}", answer.revision)))

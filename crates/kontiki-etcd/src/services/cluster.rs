@@ -67,7 +67,7 @@ pub(super) async fn update(call: &Call, request: pb::MemberUpdateRequest) -> Res
         Some(node) if request.peer_ur_ls.iter().any(|url| host_and_port(url) == Some(&node.addr)) => {}
         Some(node) => {
             let why =
-                format!("kontiki: {} is at {}, and tells its address itself; restart it with --advertise", node.id, node.addr);
+                format!("kontiki: {} is at {}, and announces its own address; restart it with --advertise", node.id, node.addr);
             return Err(Status::failed_precondition(why));
         }
     }

@@ -111,7 +111,10 @@ pub(super) async fn auth_status(call: &Call, _: pb::AuthStatusRequest) -> Result
 pub(super) async fn authenticate(_: &Call, _: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Status> {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| {
-        tracing::warn!("a client of etcd has sent a password, which is not checked: only a closed cluster keeps strangers out, by certificates");
+        tracing::warn!(
+            "an etcd client has sent a password, which is not checked: only a closed cluster authenticates callers, by \
+             certificates"
+        );
     });
     Err(etcd(Code::FailedPrecondition, "authentication is not enabled"))
 }

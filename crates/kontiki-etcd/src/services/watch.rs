@@ -236,7 +236,7 @@ impl Stream {
             return Ok(Err(refusal));
         }
         let Some(marked_above) = self.call.store.hub.add((self.number, id), &range) else {
-            return Ok(Err(format!("kontiki: the node has {WATCHES_MAX} watchers, which is the limit; watch at another node")));
+            return Ok(Err(format!("kontiki: the node has {WATCHES_MAX} watchers, which is the limit; watch on another node")));
         };
         self.next_id += i64::from(asked.watch_id == 0);
         let current = current.max(marked_above);

@@ -19,7 +19,7 @@ impl Store {
                 self.hub.wanted.notified().await;
             }
             if let Err(error) = self.feed_once().await {
-                tracing::debug!(%error, "the watchers of etcd are not fed at present");
+                tracing::debug!(%error, "etcd watchers receive no events at present");
                 sleep(AGAIN_AFTER).await;
             }
         }
