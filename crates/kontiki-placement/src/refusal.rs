@@ -98,7 +98,8 @@ impl fmt::Display for Refusal {
             ),
             Self::Alive { node } => write!(
                 f,
-                "{node} answers; decommission it, so that what it holds is moved first; or say --force to give it up as it is"
+                "{node} answers; decommission it, so that what it holds is moved first; or use --force to remove it without \
+                 moving anything"
             ),
             Self::OnlyReplica { node, partition } => write!(
                 f,
@@ -111,13 +112,14 @@ impl fmt::Display for Refusal {
             ),
             Self::NoLeader { node, partition } => write!(
                 f,
-                "{node} cannot be removed now: nobody leads {partition}, so that its majority cannot be counted; ask again in a moment, and if that goes on, start \
-                 one of the nodes that do not answer; if its majority is lost for good, run `kontiki recover`"
+                "{node} cannot be removed now: nobody leads {partition}, so that its majority cannot be counted; ask again in a \
+                 moment, and if that persists, start one of the nodes that do not answer; if its majority is lost for good, run \
+                 `kontiki recover`"
             ),
             Self::Changing { node, partition } => write!(
                 f,
-                "{node} cannot be removed now: the replicas of {partition} are being changed, and its own is needed until that is \
-                 done; ask again in a moment, or decommission {node}, which calls the change off"
+                "{node} cannot be removed now: the replicas of {partition} are being changed, and its own is needed until that \
+                 is done; ask again in a moment, or decommission {node}, which cancels the change"
             ),
         }
     }
