@@ -207,7 +207,7 @@ impl Attempt<'_> {
         match while_progressing(self.peer.transport.as_ref(), self.peer.to_node, line.patience, line.out.send(envelope)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(self.broken("the stream ended")),
-            Err(_) => Err(self.broken("nothing was taken in time")),
+            Err(_) => Err(self.broken("the receiver accepted nothing in time")),
         }
     }
 

@@ -39,7 +39,7 @@ impl Preallocator {
     pub(crate) async fn run(mut self, exec: Arc<dyn Exec>) {
         while self.wanted.recv().await.is_some() {
             let Err(fault) = self.prepare(exec.as_ref()).await else { continue };
-            tracing::warn!(%fault, "no spare log segment could be prepared; the log goes on without one, a little slower");
+            tracing::warn!(%fault, "no spare log segment could be prepared; the log continues without one, a little slower");
             if !self.pause(FULL_PAUSE).await {
                 return;
             }

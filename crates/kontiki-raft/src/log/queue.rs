@@ -298,7 +298,7 @@ impl LogWriter {
             Some(fault) if !self.log.is_alive() => Err(fault),
             None => Ok(()),
             Some(fault) => {
-                tracing::warn!(%fault, "the raft log goes on after a fault that has passed");
+                tracing::warn!(%fault, "the raft log resumes after a transient fault");
                 self.progress.send_modify(|progress| progress.fault = None);
                 Ok(())
             }

@@ -214,7 +214,7 @@ impl Session {
                 Up::Chunk { number, from, to, crc } => {
                     let rows = message.attachments.first().cloned().unwrap_or_default();
                     if chunk_crc(number, &from, &to, &rows) != crc {
-                        return Err(malformed(&format!("chunk {number} of a snapshot was changed on its way")));
+                        return Err(malformed(&format!("chunk {number} of a snapshot was corrupted in transit")));
                     }
                     let rows = Rows::new(rows).map_err(|fault| malformed(&fault))?;
                     let answer = self.chunk(place, number, crc, Chunk { from, to, rows }).await?;
@@ -246,7 +246,7 @@ impl Session {
     /// Stages a chunk if it is the next one. A duplicate of the previous chunk is acknowledged again. Any other chunk is an
     /// error.
     async fn chunk(&mut self, place: &mut Option<Staged>, number: u64, crc: u32, chunk: Chunk) -> Result<Down, TransportError> {
-        let Some(mut staged) = place.take() else { return Err(malformed(&"there is no snapshot to go on with")) };
+        let Some(mut staged) = place.take() else { return Err(malformed(&"there is no snapshot to resume")) };
         let expected = staged.totals.chunks;
         if expected.checked_sub(1) == Some(number) && staged.last_crc == Some(crc) {
             *place = Some(staged);
@@ -365,7 +365,7 @@ impl Session {
         match timeout(patience, self.out.send(Ok(envelope))).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(TransportError::Unreachable("the sender has gone".to_owned())),
-            Err(_) => Err(TransportError::Timeout("the sender takes no answers".to_owned())),
+            Err(_) => Err(TransportError::Timeout("the sender does not read the answers".to_owned())),
         }
     }
 }

@@ -209,7 +209,7 @@ impl Group {
 fn not_known(partition: PartitionId) -> CallError {
     let within = STEP_WITHIN.as_secs();
     CallError::ambiguous(format!(
-        "the change of {partition} was not confirmed within {within} s; look whether it is done, and ask again"
+        "the change of {partition} was not confirmed within {within} s; check whether it is done, and ask again"
     ))
 }
 

@@ -29,7 +29,7 @@ impl Group {
     /// hangs.
     pub(crate) fn step_down(&self, hang: &DiskHang, options: &RaftOptions) {
         let Some((to, term)) = self.is_leader().then(|| self.successor(hang, options)).flatten() else { return };
-        tracing::info!(partition = %self.partition(), to, "the leadership is given up, because the disk hangs");
+        tracing::info!(partition = %self.partition(), to, "the leader steps down, because the disk hangs");
         self.begin_hand_over(term);
         let this = self.clone();
         // An error means that the replica has stopped.

@@ -156,7 +156,7 @@ async fn what_was_long_on_its_way_does_not_make_a_follower_look_fresh() {
         let answers: Vec<_> = groups.receive_stream(futures::stream::iter([message]).boxed()).collect().await;
         assert!(matches!(answers[..], [Ok(_)]), "the same, by stream");
         let error = get(&follower, &bound, "k").await.expect_err("it cannot know what was written meanwhile");
-        assert!(error.to_string().contains("ms old"), "{error}");
+        assert!(error.to_string().contains("ms stale"), "{error}");
     }
     cluster.wires.cut(groups.node(), false);
     eventually("it is young again", async || get(&follower, &bound, "k").await.is_ok_and(|value| value == Some("new".into())))

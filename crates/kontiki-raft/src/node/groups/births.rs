@@ -110,7 +110,7 @@ impl Groups {
 
     async fn bury(&self, partition: PartitionId, replica: ReplicaId) {
         while let Err(fault) = self.remove(partition, replica, false).await {
-            tracing::warn!(%partition, %fault, "a replica that was absorbed is not cleared away yet");
+            tracing::warn!(%partition, %fault, "a replica that was merged into its neighbour is not removed yet");
             if self.stopping.run_until_cancelled(sleep(AGAIN_AFTER)).await.is_none() {
                 return;
             }

@@ -41,7 +41,7 @@ impl Groups {
         let opened = self.reopen().await;
         *tried = Some(Instant::now());
         opened.unwrap_or_else(|fault| {
-            tracing::debug!(%fault, "replicas that a fault of the disk has ended cannot be opened yet");
+            tracing::debug!(%fault, "replicas that a disk fault has stopped cannot be opened yet");
             Vec::new()
         })
     }
@@ -68,7 +68,7 @@ impl Groups {
             try_blocking(self.exec(), "looking for room for the raft log", move || room.check()).await?;
         }
         if let Some(fault) = stuck.as_ref().or(refused.as_ref()) {
-            tracing::warn!(%fault, "a fault of the disk has passed; all replicas are opened again");
+            tracing::warn!(%fault, "a disk fault has cleared; all replicas are opened again");
             self.all().iter().for_each(|group| group.progress().set_stopped_by(fault));
         }
         // If the engine reverts to its flushed state, also shut down replicas that will not be reopened, because their
@@ -93,12 +93,12 @@ impl Groups {
             let (partition, fault) = (group.partition(), group.fault().unwrap_or_default());
             match self.open_again(partition).await {
                 Ok(Some(group)) => {
-                    tracing::warn!(%partition, fault, "a replica that a fault of the disk had ended is open again");
+                    tracing::warn!(%partition, fault, "a replica that a disk fault had stopped is open again");
                     open.push(group);
                 }
                 Ok(None) => {}
                 Err(fault) => {
-                    tracing::error!(%partition, %fault, "a replica that a fault of the disk has ended cannot be opened")
+                    tracing::error!(%partition, %fault, "a replica that a disk fault has stopped cannot be opened")
                 }
             }
         }
