@@ -138,7 +138,7 @@ impl Ends {
                         return Err(Fault::corrupt(schema::place(on_disk), format!("its lease {lease} is not here")));
                     }
                 }
-                _ => return Err(Fault::corrupt(schema::place(on_disk), "it says nothing of ends, though it lies among them")),
+                _ => return Err(Fault::corrupt(schema::place(on_disk), "it is stored among the expiry records, but is not one")),
             }
             Ok(true)
         };

@@ -133,7 +133,7 @@ pub(crate) fn load(engine: &dyn Engine, partition: PartitionId) -> Result<(Locks
                 let (anchor, decision, others) = encoding::decode(record).map_err(corrupt)?;
                 decided.insert(txn, Arc::new(Decided { anchor, decision, others }));
             }
-            _ => return Err(Fault::corrupt(schema::place(key), "it is no transaction, though it lies among them")),
+            _ => return Err(Fault::corrupt(schema::place(key), "it is stored among the transaction records, but is not one")),
         }
         cursor.next()?;
     }

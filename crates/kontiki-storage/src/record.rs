@@ -143,7 +143,7 @@ pub fn kind(key: &[u8], record: &[u8]) -> Result<Kind, Fault> {
         [RECORD_FORMAT, PUT, TIMED | LEASED] if record.len() >= HEADER_BYTES + LIFETIME_BYTES => Ok(Kind::Put),
         [RECORD_FORMAT, PUT, PINNED] if record.len() >= HEADER_BYTES + PINNED_BYTES => Ok(Kind::Put),
         [RECORD_FORMAT, PUT, TIMED | LEASED | PINNED] => {
-            Err(Fault::corrupt(schema::place(key), "it is cut off before its value"))
+            Err(Fault::corrupt(schema::place(key), "it is truncated before its value"))
         }
         [RECORD_FORMAT, PUT | DELETE, flags] => {
             Err(Fault::corrupt(schema::place(key), format!("its flags {flags:#04x} are unknown; upgrade this node")))

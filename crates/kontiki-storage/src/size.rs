@@ -316,7 +316,7 @@ fn key_part(cursor: &dyn Cursor) -> Result<&[u8], Fault> {
 }
 
 fn no_data(key: &[u8]) -> Fault {
-    Fault::corrupt(schema::place(key), "it is no data record, though it lies among them")
+    Fault::corrupt(schema::place(key), "it is stored among the data records, but is not one")
 }
 
 #[cfg(test)]

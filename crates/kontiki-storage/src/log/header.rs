@@ -94,8 +94,8 @@ impl Header {
             return Err(Fault::corrupt(
                 format!("{place} at byte 0"),
                 format!(
-                    "it starts with `{found}`, which is no segment of a Kontiki raft log; if the file does not belong here, move it \
-                     away; if it does, {}",
+                    "it starts with `{found}`, which is not a segment of a Kontiki raft log; if the file does not belong here, \
+                     move it away; if it does, {}",
                     super::ADVICE
                 ),
             ));

@@ -148,7 +148,7 @@ impl Rows {
         while !rest.is_empty() {
             let at = bytes.len() - rest.len();
             let (_, after) = split(rest).ok_or_else(|| {
-                Fault::corrupt(format!("row {count} of a chunk, at byte {at} of {}", bytes.len()), "it is cut off")
+                Fault::corrupt(format!("row {count} of a chunk, at byte {at} of {}", bytes.len()), "it is truncated")
             })?;
             (rest, count) = (after, count + 1);
         }

@@ -137,7 +137,7 @@ pub(crate) fn read_history(
     while cursor.valid() {
         let corrupt = |why: String| Fault::corrupt(schema::place(cursor.key()), why);
         let Key::History { revision, .. } = Key::decode(cursor.key())? else {
-            return Err(corrupt("it is no history".to_owned()));
+            return Err(corrupt("it is not a history record".to_owned()));
         };
         let revision = revision_of(revision);
         if revision > reached + 1 || (revision > reached && fill.is_full()) {

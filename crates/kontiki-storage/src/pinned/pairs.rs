@@ -53,7 +53,7 @@ fn newest(changes: &[Pair], at: Revision) -> Option<&Pair> {
 
 /// The pair of a record; `None` for a delete.
 fn stored<'r>(key: &'r [u8], version: Version, on_disk: &[u8], record: &'r [u8]) -> Result<Option<Pair<&'r [u8]>>, Fault> {
-    let foreign = || Fault::corrupt(schema::place(on_disk), "it is no pair, though it lies in a pinned namespace");
+    let foreign = || Fault::corrupt(schema::place(on_disk), "it is stored in a pinned namespace, but is not a key-value pair");
     (mvcc::kind(on_disk, record)? == Kind::Put).then(|| mvcc::pair(key, version, record).ok_or_else(foreign)).transpose()
 }
 
