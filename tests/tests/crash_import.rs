@@ -98,7 +98,7 @@ async fn an_interrupted_import_goes_on() {
     kill(Pid::from_raw(import.id().expect("it runs") as i32), Signal::SIGINT).expect("it can be interrupted");
     let (code, _, said) = ended(import).await;
     assert_eq!(code, Some(130), "{said}");
-    assert!(said.contains("run the same command to go on"), "{said}");
+    assert!(said.contains("run the same command to resume"), "{said}");
     let second = noted(&checkpoint).expect("a checkpoint");
     assert!(second > first && second < LINES, "{first} then {second} of {LINES}");
 

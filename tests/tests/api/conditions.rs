@@ -15,7 +15,7 @@ async fn each_kind(case: &Case) {
     let version = case.put("a/there", "v").await;
     let write = |batch: WriteBatch| case.client.write(batch.put(case.key("a/target"), "t"));
     let is =
-        |key: &str, found: &str| format!("condition 0 on key `{key}` failed: the key {found}; read it again and decide anew");
+        |key: &str, found: &str| format!("condition 0 on key `{key}` failed: the key {found}; read it again and decide again");
     let has = format!("has version {version}");
 
     write(WriteBatch::new().if_exists(there.clone())).await.expect("it exists");
@@ -48,7 +48,7 @@ async fn all_or_nothing(case: &Case) {
     case.put("bx/x", "old").await;
     let (x, y, z) = (case.key("bx/x"), case.key("bx/y"), case.key("bx/z"));
     let failing = WriteBatch::new().if_exists(x.clone()).if_absent(x.clone()).put(x.clone(), "new").put(y.clone(), "new");
-    let sentence = format!("condition 1 on key `{x}` failed: the key has version *; read it again and decide anew");
+    let sentence = format!("condition 1 on key `{x}` failed: the key has version *; read it again and decide again");
     refused(case.client.write(failing).await, ErrorKind::ConditionFailed, &sentence);
     assert_eq!((case.get("bx/x").await.as_deref(), case.get("bx/y").await), (Some("old"), None));
 

@@ -83,7 +83,7 @@ fn a_lease_that_does_not_exist_refuses_the_same_writes_wherever_the_cuts_are() {
         Cluster::builder().boundaries(cuts.iter().copied()).run(move |cluster| async move {
             let it = plain(&cluster).await?;
             for (at, key, other) in [("a", "k", "z"), ("z", "a", "k"), ("k", "z", "a"), ("z", "z/key", "a"), ("a", "z", "z/2")] {
-                let (leased, ended) = (it.put_with((5, at), key), format!("the lease at `{at}` has ended; *"));
+                let (leased, ended) = (it.put_with((5, at), key), format!("the lease at `{at}` has expired or was revoked; *"));
                 let holds = || vec![Condition::Absent { key: it.key(other) }];
                 let fails = || vec![Condition::Exists { key: it.key(other) }];
                 let (dead, sound) = (|| vec![leased.clone(), it.put(other)], || vec![it.put("done")]);

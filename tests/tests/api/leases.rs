@@ -90,7 +90,11 @@ async fn ended_by_a_call(case: &Case, other: &Client) {
 
     let late =
         case.client.write(WriteBatch::new().put(case.key("a/beside"), "v").put_with(&lease, case.key("k/late"), "v")).await;
-    refused(late, ErrorKind::LeaseEnded, "the lease at `*k/lease` has ended; take a new one, and put its keys again");
+    refused(
+        late,
+        ErrorKind::LeaseEnded,
+        "the lease at `*k/lease` has expired or was revoked; grant a new one, and put its keys again",
+    );
     heir.end().await.expect("ended");
     assert!(heir.has_ended() && heir.is_in_doubt());
     assert_eq!(case.names(case.starting("")).await, ["a/plain", "k/plain"]);

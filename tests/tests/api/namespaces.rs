@@ -73,7 +73,7 @@ fn neighbours_in_one_partition_share_no_key_watch_or_lease() {
         }
         assert!(!all[2].end_lease(leases[1].id(), "k").await?);
         let foreign = all[2].write(WriteBatch::new().put_with(&leases[1], "x", "")).await;
-        refused(foreign, ErrorKind::Invalid, "invalid request: the lease is of ns2, and the write of ns3; *");
+        refused(foreign, ErrorKind::Invalid, "invalid request: the lease belongs to ns2, and the write to ns3; *");
 
         assert_eq!(all[1].delete_range("", "").await?, 2);
         assert_eq!(pairs(&all[0]).await?, "k=default leased=default");
@@ -204,7 +204,7 @@ async fn over_plain_grpc() {
 
         for (request, code, words) in [
             (put("nowhere", 0, ""), Code::InvalidArgument, "there is no namespace nowhere"),
-            (put("Plain", 0, ""), Code::InvalidArgument, "`Plain` is no name of a namespace"),
+            (put("Plain", 0, ""), Code::InvalidArgument, "`Plain` is not a valid namespace name"),
             (put("plain", listed.id, ""), Code::InvalidArgument, "give one of them"),
             (put("", u32::MAX, ""), Code::Unavailable, "knows no namespace ns4294967295"),
         ] {

@@ -35,7 +35,7 @@ async fn retries(case: &Case) {
 
     // A refusal is a stored response too, so it does not turn into a success when the condition holds later.
     let absent = || WriteBatch::new().if_absent(key.clone()).put(key.clone(), "second");
-    let sentence = format!("condition 0 on key `{key}` failed: the key has version {other}; read it again and decide anew");
+    let sentence = format!("condition 0 on key `{key}` failed: the key has version {other}; read it again and decide again");
     refused(case.client.write_with(absent(), request(session, 2, 0)).await, ErrorKind::ConditionFailed, &sentence);
     case.client.delete(key.clone()).await.expect("delete");
     refused(case.client.write_with(absent(), request(session, 2, 0)).await, ErrorKind::ConditionFailed, &sentence);
@@ -65,8 +65,8 @@ async fn too_old(case: &Case) {
     let put = |value: &'static str| WriteBatch::new().put(key.clone(), value);
     let expired = |session: SessionId, sequence: u64| {
         format!(
-            "session {session} or its request {sequence} is older than the store remembers: whether it was applied is not known any more; \
-             open a new session, read, and decide anew"
+            "session {session} or its request {sequence} is older than the store remembers: whether it was applied is no longer known; \
+             open a new session, read, and decide again"
         )
     };
     case.client.write_with(put("1"), request(own, 1, 0)).await.expect("write");
@@ -105,7 +105,7 @@ async fn window(case: &Case) {
     }
     let before = case.get("q/window").await;
     let sentence = format!(
-        "session {session} or its request 1 is older than the store remembers: *; open a new session, read, and decide anew"
+        "session {session} or its request 1 is older than the store remembers: *; open a new session, read, and decide again"
     );
     refused(write(1).await, ErrorKind::Session, &sentence);
     write(1100).await.expect("the newest is remembered");

@@ -40,7 +40,8 @@ async fn one(case: &Case, caller: usize) {
         let row = case.client.get(key.clone()).await.expect("get").expect("it was put");
         assert_eq!((row.key.as_ref(), row.value.as_ref(), row.version), (key.as_bytes(), value.as_bytes(), version));
         let taken = case.client.write(WriteBatch::new().if_absent(key.clone()).put(key.clone(), "never")).await;
-        let sentence = format!("condition 0 on key `{key}` failed: the key has version {version}; read it again and decide anew");
+        let sentence =
+            format!("condition 0 on key `{key}` failed: the key has version {version}; read it again and decide again");
         refused(taken, ErrorKind::ConditionFailed, &sentence);
     }
     assert!(case.client.delete(key).await.expect("delete").existed);

@@ -58,7 +58,7 @@ async fn conditions_anywhere(case: &Case) {
     let alone = WriteBatch::new().if_absent(case.key("b"));
     assert_eq!(client.write_or_else(alone.clone(), puts(case, &["c"], "")).await.expect("one partition").0, Branch::Else);
     assert_eq!(case.names(everything(case)).await, ["b", "c", "i", "j", "q"]);
-    refused(client.write_or_else(both(), alone).await, ErrorKind::Invalid, "*the else branch has conditions*");
+    refused(client.write_or_else(both(), alone).await, ErrorKind::Invalid, "*the else branch cannot have conditions*");
 }
 
 async fn own_writes(case: &Case) {

@@ -173,7 +173,7 @@ async fn refusals() {
     let routed = v1::CreateWatch { route: Some(route(case, "k")), from, ..good.clone() };
     let bad = [
         (v1::CreateWatch { start: "a".into(), ..good.clone() }, "*a prefix and a range; give one of them"),
-        (v1::CreateWatch { from: Some(create_watch::From::Mark("junk".into())), ..good.clone() }, "*this is no mark*"),
+        (v1::CreateWatch { from: Some(create_watch::From::Mark("junk".into())), ..good.clone() }, "*this is not a valid mark*"),
         (v1::CreateWatch { until_version: 7, ..good.clone() }, "*until_version needs a route*"),
         (v1::CreateWatch { without_puts: true, without_deletes: true, ..good }, "*contradicts itself*"),
         (v1::CreateWatch { from: None, ..routed.clone() }, "*a watch with a route needs `from`*"),

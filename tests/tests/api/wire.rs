@@ -172,7 +172,7 @@ impl Door {
         let write = |conditions| v1::WriteRequest { conditions, ..Default::default() };
         let absent = vec![condition(v1::condition::Test::Exists(true)), condition(v1::condition::Test::Absent(true))];
         let sentence =
-            format!("condition 1 on key `{}` failed: the key has version *; read it again and decide anew", case.key("a/wire"));
+            format!("condition 1 on key `{}` failed: the key has version *; read it again and decide again", case.key("a/wire"));
         refused(kv.write(write(absent)).await, Code::FailedPrecondition, "CONDITION_FAILED", &sentence);
 
         let op = |key: Bytes| v1::Op { op: Some(v1::op::Op::Put(v1::PutOp { key, value: Bytes::new() })) };

@@ -73,7 +73,7 @@ async fn backups_exports_and_recoveries_keep_ttls_and_leave_leased_keys_out() {
     std::fs::write(at("bad.jsonl"), r#"{"key":"k","value":"v","ttl_ms":60}"#).expect("writable");
     program::run_at(&addrs, &["import", &at("bad.jsonl")])
         .await
-        .expect_failure(2, &["line 1", "`ttl_ms` is no whole number from 500"]);
+        .expect_failure(2, &["line 1", "`ttl_ms` is not a whole number from 500"]);
     node.stop().await;
 }
 

@@ -131,9 +131,9 @@ async fn interrupted(cluster: &Cluster, to: &Path) -> serde_json::Value {
     }
     first.kill().await.expect("killed");
     assert!(!to.join("MANIFEST").exists(), "it ended before it could be interrupted: give it more rows");
-    program::run(["backup", "verify", &text(to)]).await.expect_failure(STORAGE, &["interrupted", "goes on"]);
+    program::run(["backup", "verify", &text(to)]).await.expect_failure(STORAGE, &["interrupted", "again to resume it"]);
     let again = program::run(&args).await;
-    assert!(again.err.contains("going on with the backup of version"), "{}", again.err);
+    assert!(again.err.contains("resuming the backup of version"), "{}", again.err);
     json(again)
 }
 
@@ -244,11 +244,11 @@ async fn a_full_disk_costs_a_backup_and_a_restore_nothing_but_a_second_attempt()
     let (to, backup) = (text(&dir), text(&dir));
     let backup = ["backup", "--part-bytes", "1000000", "--to", &backup];
     let said = program::run_at(&addrs, &backup).await;
-    said.expect_failure(STORAGE, &["No space left", "free space on that disk", "goes on where it was"]);
+    said.expect_failure(STORAGE, &["No space left", "free space on that disk", "resumes where it stopped"]);
     program::run(["backup", "verify", &to]).await.expect_failure(STORAGE, &["interrupted"]);
     disk.resize(64);
     let again = program::run_at(&addrs, &backup).await;
-    assert!(again.err.contains("going on with the backup"), "{}", again.err);
+    assert!(again.err.contains("resuming the backup"), "{}", again.err);
     again.expect_ok();
     program::run(["backup", "verify", &to]).await.expect_ok();
 
@@ -258,7 +258,7 @@ async fn a_full_disk_costs_a_backup_and_a_restore_nothing_but_a_second_attempt()
     let restore = ["-o", "json", "restore", "--from", &to, "--data", &data];
     let since = Instant::now();
     let said = program::run(restore).await;
-    said.expect_failure(STORAGE, &["No space left", "free space", "the same command begins anew"]);
+    said.expect_failure(STORAGE, &["No space left", "free space", "the same command starts over"]);
     assert!(since.elapsed() < DEADLINE / 2, "it said so after {:?}", since.elapsed());
     other.resize(400);
     let restored = json(program::run(restore).await);
@@ -293,6 +293,6 @@ async fn a_base_that_is_older_than_what_the_cluster_keeps_is_refused() {
     }
     let said = program::run_at(&addrs, &["backup", "--to", &text(&next), "--base", &text(&full)]).await;
     said.expect_failure(2, &["is older than the oldest one kept", "begin a full backup in a new directory"]);
-    assert!(!said.err.contains("the same command goes on"), "it would only end in the same way: {}", said.err);
+    assert!(!said.err.contains("the same command resumes"), "it would only end in the same way: {}", said.err);
     assert!(!next.exists(), "a backup that cannot be completed leaves nothing");
 }

@@ -74,7 +74,7 @@ async fn what_is_left_of_a_cluster_becomes_a_new_one() {
     program::run(healthy).await.expect_failure(2, &["the cluster is healthy", "--force"]);
     program::run(["recover", "--from", &dirs[0], "--from", &dirs[0], "--to", &to])
         .await
-        .expect_failure(STORAGE, &["both of node n1"]);
+        .expect_failure(STORAGE, &["both belong to node n1"]);
     program::run(["recover", "--from", &text(cluster.folder()), "--to", &to]).await.expect_failure(STORAGE, &["no IDENTITY"]);
     // A directory without a log is reported by the path that was given, not by the path of its temporary copy.
     let log = Path::new(&dirs[1]).join("log");

@@ -25,7 +25,7 @@ async fn who_does_not_fit_is_told_why() {
     let taken = cluster.nodes()[1].addr().to_owned();
     let mut twin = Server::joining(cluster.folder(), 5, &cluster.addrs()).with("--advertise", &taken);
     let (code, said) = twin.refuses().await;
-    assert!(code == Some(2) && said.contains("n2 lives at") && said.contains("address of its own"), "{code:?}: {said}");
+    assert!(code == Some(2) && said.contains("n2 is running at") && said.contains("address of its own"), "{code:?}: {said}");
     let map = client.refresh_map().await.expect("a map");
     assert_eq!(map.nodes.len(), 3, "no node has joined");
 
@@ -61,7 +61,7 @@ async fn who_does_not_fit_is_told_why() {
     // The copy is two starts behind, and must not catch up by being started repeatedly.
     for attempt in 1..=4 {
         cluster.node(3).start();
-        cluster.node(3).says_often("the count of starts is reset", attempt).await;
+        cluster.node(3).says_often("the start count is reset", attempt).await;
         cluster.node(3).kill().await;
     }
     load.end().await;

@@ -149,5 +149,5 @@ async fn level_max_holds_the_cluster_level_until_it_is_taken_away() {
     assert!(cluster.node(1).stop().await.success());
     cluster.node(1).add("--level-max", &held.to_string());
     let (code, said) = cluster.node(1).refuses().await;
-    assert!(code == Some(5) && said.contains(&format!("--level-max is {held}; a level never falls")), "{code:?}: {said}");
+    assert!(code == Some(5) && said.contains(&format!("--level-max is {held}; a level never decreases")), "{code:?}: {said}");
 }

@@ -13,7 +13,7 @@ async fn a_setting_that_has_no_effect_any_more_says_so() {
         server.ready().await.unwrap_or_else(|why| panic!("{why}"));
         if replicas == "3" {
             server.says("replicas is 3, which has no effect: this cluster was created with 1", "panicked").await;
-            server.says("lacks 2 of their cuts", "panicked").await;
+            server.says("lacks 2 of their split keys", "panicked").await;
         }
         assert!(server.stop().await.success());
     }

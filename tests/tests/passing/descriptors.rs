@@ -63,7 +63,7 @@ async fn connections_leave_some_for_the_data() {
     assert_eq!(open_files[3..5], ["160", "160"], "the program takes what it may have");
     let leaked = join_all((0..CONNECTIONS).map(|_| TcpStream::connect(alone.server.addr()))).await;
     assert!(leaked.iter().all(Result::is_ok), "those beyond the limit wait in the kernel's queue");
-    alone.server.says("new connections wait until others end", "panicked").await;
+    alone.server.says("new connections wait until others close", "panicked").await;
     // These writes create new log segments and table files.
     for at in 0..200 {
         alone.client.put(super::key(at), super::value(at)).await.expect("there is room for its files");

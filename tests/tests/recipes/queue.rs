@@ -178,7 +178,7 @@ fn wrong_settings_sizes_and_rows_are_refused() {
         assert_invalid(mail.push("", vec![0; 1 << 20]).await, "body is 1048576, the limit is 1044480");
         assert_invalid(Queue::new(&client, "").push("", "").await, "is empty");
         client.put("mail/.queue/jobs/07/by-hand", "text").await?;
-        assert_invalid(mail.work(1, run).await, "`mail/.queue/jobs/07/by-hand` is no job");
+        assert_invalid(mail.work(1, run).await, "`mail/.queue/jobs/07/by-hand` is not a job");
         Ok(())
     });
 }

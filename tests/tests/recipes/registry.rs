@@ -173,7 +173,7 @@ fn an_instance_that_was_not_heard_registers_again_and_a_dropped_one_leaves() {
         sleep(SECOND).await;
         assert_eq!(instances.now(), [Instance::at("there:2")]);
 
-        assert_invalid(registry.resolve("a/b").await, "`a/b` is no name of a service");
+        assert_invalid(registry.resolve("a/b").await, "`a/b` is not a valid service name");
         for address in ["", "here", "http://here:1", "here:0", "me@here:1", ":1", "here:70000"] {
             assert_invalid(registry.register("search", Instance::at(address)).await, "give host:port");
         }

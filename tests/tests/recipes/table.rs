@@ -84,7 +84,7 @@ fn a_row_that_does_not_decode_is_an_error_that_names_its_key() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
         let rates = Table::<String, f64>::new(&client, "rates")?;
-        assert_invalid(rates.put("nan", &f64::NAN).await, r#"the row "nan" of the table `rates` has no encoding"#);
+        assert_invalid(rates.put("nan", &f64::NAN).await, r#"the row "nan" of the table `rates` cannot be encoded"#);
         rates.put("good", &1.5).await?;
         client.put(rates.stored_key("bad"), "fast").await?;
         client.put("rates/.rows/plain", "1").await?;

@@ -62,7 +62,7 @@ async fn certificates_of_openssl_are_judged_replaced_and_revoked() {
         ("kontiki --tls-ca other.crt get k", "is signed by `ca`, which is not trusted"),
         ("as root_foreign put k v", "the caller's certificate is signed by `ca`, which is not trusted"),
         ("as root_expired put k v", "the caller's certificate expired"),
-        ("as ann get k", "the certificate names `ann`, which is no user"),
+        ("as ann get k", "the certificate names `ann`, which is not a user"),
         ("as root user add ann --no-token; as root user grant ann read; as ann put k v", "ann may not write `k`"),
         ("as ann status", "it lacks observe"),
     ] {

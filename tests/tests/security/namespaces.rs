@@ -39,7 +39,7 @@ async fn a_team_has_its_namespace_and_nothing_of_the_others() {
     // The error is the same whether or not the namespace exists.
     let mut kv = KvClient::new(channel(node, &with_token(&token)));
     for name in ["payroll", "nothing"] {
-        let words = format!("there is no namespace {name} that billing may use; `kontiki namespace list` shows those there are");
+        let words = format!("there is no namespace {name} that billing may use; `kontiki namespace list` lists the namespaces");
         assert_eq!(billing.namespace(name).await.unwrap_err().message(), words);
         let get = v1::GetRequest { key: "salary/ann".into(), namespace: name.into(), ..Default::default() };
         assert_eq!(kv.get(get).await.unwrap_err().message(), words);
