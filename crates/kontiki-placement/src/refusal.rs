@@ -112,7 +112,7 @@ impl fmt::Display for Refusal {
             ),
             Self::NoLeader { node, partition } => write!(
                 f,
-                "{node} cannot be removed now: nobody leads {partition}, so that its majority cannot be counted; ask again in a \
+                "{node} cannot be removed now: {partition} has no leader, so its majority cannot be counted; ask again in a \
                  moment, and if that persists, start one of the nodes that do not answer; if its majority is lost for good, run \
                  `kontiki recover`"
             ),
