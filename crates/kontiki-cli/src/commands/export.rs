@@ -69,7 +69,7 @@ impl Sink {
             return Stop::of_stdout(error);
         }
         let failure = Failure::file(format!("writing {}", self.name), error);
-        failure.with_advice("its last line may be truncated: free disk space, remove the file and export again").into()
+        failure.with_advice("its last line may be truncated: free disk space, and export again to a new file").into()
     }
 
     async fn write(&mut self, output: Output, row: Row, ttl_ms: Option<u64>) -> Result<(), Stop> {
