@@ -17,3 +17,4 @@ pub(crate) mod read_index;
 pub(crate) mod status;
 pub(crate) mod step_down;
 pub(crate) mod trimming;
+mod unclaimed;

@@ -18,7 +18,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use bytes::Bytes;
 use kontiki_types::txn::{Step, StepReply, TxnStep};
 use kontiki_types::{
-    Ambiguous, CallError, ClusterLevel, Command, Level, NodeId, PartitionId, Reject, Reply, Retry, Version, encoding, limits,
+    Ambiguous, CallError, ClusterLevel, Command, Level, NodeId, PartitionId, Reject, Reply, Retry, Version, Write, encoding,
+    limits,
 };
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
 use openraft::impls::ProgressResponder;
@@ -31,6 +32,7 @@ use crate::base::worker;
 use crate::replica::bypass::Bypass;
 use crate::replica::led_time::Reading;
 use crate::replica::quiescence::Quiescence;
+use crate::replica::unclaimed::Unclaimed;
 
 /// How long the `Resolve` of a committed transaction waits for another step to share an entry with. The delay is harmless,
 /// because its caller already has its reply.
@@ -75,6 +77,7 @@ struct Load {
     held: AtomicUsize,
     /// How long it has been impossible to propose an entry, in ms.
     stalled_ms: AtomicU64,
+    unclaimed: Unclaimed,
 }
 
 /// The handle through which a group's writes are submitted. Cheap to clone. The proposer's task exits when all handles are
@@ -180,6 +183,9 @@ impl Proposer {
         patience: Option<Duration>,
     ) -> Result<Stepped, CallError> {
         self.level.check(step.level())?;
+        if let Some(reply) = self.load.unclaimed.claim(&step) {
+            return Ok((reply, None));
+        }
         let stalled = Duration::from_millis(self.load.stalled_ms.load(Ordering::Relaxed));
         if let Some(patience) = patience.filter(|patience| stalled > *patience) {
             return Err(waited_too_long(patience));
@@ -288,8 +294,8 @@ impl Packer {
             None => command_of(steps, after, (self.wall_ms)()),
         };
         let (encoded, only_as) = (encoding::encode(&command), led.map(|led| led.leader));
-        let bytes = encoded.len();
-        self.propose(encoded, only_as, permit, move |result| distribute(command, answers, result)).await;
+        let (bytes, load) = (encoded.len(), self.waiting.load.clone());
+        self.propose(encoded, only_as, permit, move |result| distribute(command, answers, result, &load.unclaimed)).await;
         bytes
     }
 
@@ -376,11 +382,12 @@ impl Waiting {
                 Some(Proposal::Step(Queued { bytes, answer, .. })) if answer.is_closed() => {
                     self.load.bytes.fetch_sub(bytes, Ordering::Relaxed);
                 }
-                Some(Proposal::Step(Queued { bytes, answer, patience: Some((since, patience)), .. }))
+                Some(Proposal::Step(Queued { step, bytes, answer, patience: Some((since, patience)), .. }))
                     if now - since >= patience =>
                 {
                     self.load.bytes.fetch_sub(bytes, Ordering::Relaxed);
-                    let _ = answer.send(Err(waited_too_long(patience)));
+                    let earlier = self.load.unclaimed.claim(&step);
+                    let _ = answer.send(earlier.map(|reply| (reply, None)).ok_or_else(|| waited_too_long(patience)));
                 }
                 stays => self.held.extend(stays),
             }
@@ -443,11 +450,17 @@ fn write_error(partition: PartitionId, error: ClientWriteError<TypeConfig>) -> C
 }
 
 /// Sends each caller its part of the entry's reply.
-fn distribute(command: Command<Bytes>, answers: Vec<StepAnswer>, result: Result<Reply, CallError>) {
+fn distribute(command: Command<Bytes>, answers: Vec<StepAnswer>, result: Result<Reply, CallError>, unclaimed: &Unclaimed) {
+    let deliver = |answer: StepAnswer, reply: StepReply, write: Option<&Write<Bytes>>| {
+        if let (Err(Ok((reply, _))), Some(write)) = (answer.send(Ok((reply, None))), write) {
+            unclaimed.keep(write, reply);
+        }
+    };
     match result {
         Ok(Reply::Writes(replies)) if replies.len() == answers.len() => {
-            for (answer, reply) in answers.into_iter().zip(replies) {
-                let _ = answer.send(Ok((reply.map_or_else(StepReply::Rejected, StepReply::Written), None)));
+            let writes = if let Command::Writes { writes, .. } = &command { &writes[..] } else { &[] };
+            for (at, (answer, reply)) in answers.into_iter().zip(replies).enumerate() {
+                deliver(answer, reply.map_or_else(StepReply::Rejected, StepReply::Written), writes.get(at));
             }
         }
         Ok(Reply::Steps(replies)) if replies.len() == answers.len() => {
@@ -457,8 +470,11 @@ fn distribute(command: Command<Bytes>, answers: Vec<StepAnswer>, result: Result<
                 _ => Vec::new(),
             };
             for ((answer, reply), step) in answers.into_iter().zip(replies).zip(steps) {
-                let step = matches!(reply, StepReply::Locked(_)).then(|| Box::new(step));
-                let _ = answer.send(Ok((reply, step)));
+                match step {
+                    step if matches!(reply, StepReply::Locked(_)) => drop(answer.send(Ok((reply, Some(Box::new(step)))))),
+                    Step::Write(write) => deliver(answer, reply, Some(&write)),
+                    _ => deliver(answer, reply, None),
+                }
             }
         }
         Ok(Reply::Rejected(reject)) => fail(answers, &CallError::Reject(reject)),
@@ -475,7 +491,7 @@ fn fail(answers: Vec<StepAnswer>, error: &CallError) {
 
 #[cfg(test)]
 mod tests {
-    use kontiki_types::{Epoch, Op, Write};
+    use kontiki_types::{Epoch, Op};
 
     use super::*;
 

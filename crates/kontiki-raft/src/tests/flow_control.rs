@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kontiki_types::{CallError, ReadLevel, Retry, Version};
+use kontiki_types::{CallError, ReadLevel, RequestId, Retry, Version};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -73,6 +73,25 @@ async fn a_majority_that_does_not_apply_holds_writes_back_without_an_election() 
     eventually("all backlogs drain", async || (0..3).all(|at| backlog(&at) == 0)).await;
     assert_eq!(get(&leader, &ReadLevel::Linearizable, &refused).await.expect("reads"), None, "it was refused");
     assert!(cluster.running().all(|group| group.status().term == term), "there was an election");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_overloaded_leader_answers_the_retry_of_a_write_that_it_has_applied() {
+    let (cluster, leader, _) = cluster().await;
+    let (session, at_leader) = (leader.open_session().await.expect("opens"), [cluster.place_of(&leader)]);
+    let write = put("k", "v", Some(RequestId { session, sequence: 1, acknowledged_below: 1 }));
+    let logged = leader.log().last_index();
+    stall_apply(&cluster, &at_leader, true);
+    tokio::select! {
+        early = leader.write(write.clone()) => panic!("the leader does not apply, but replied {early:?}"),
+        () = eventually("the write is in the log", async || leader.log().last_index() > logged) => {}
+    }
+    stall_apply(&cluster, &at_leader, false);
+
+    let _held = leader.hold_proposals().await;
+    let retried = leader.write_after(write, Version::ZERO, Duration::from_millis(100)).await.expect("the outcome is known");
+    let row = get(&leader, &ReadLevel::Linearizable, "k").await.expect("reads");
+    assert!(row.is_some() && retried.results.len() == 1, "{row:?} {retried:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
