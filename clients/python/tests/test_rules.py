@@ -62,6 +62,16 @@ def test_error_of_a_write(attempts, kind):
     assert failed.value.kind == kind
 
 
+@pytest.mark.parametrize(
+    ("attempts", "seconds"), [("overloaded", 1), ("ambiguous overloaded", 0.05), ("overloaded unavailable", 0.05)]
+)
+def test_only_a_write_that_was_certainly_refused_for_overload_gives_up_early(attempts, seconds):
+    retries = Retries(nodes=3, is_write=True)
+    for reason in attempts.split():
+        retries.note(named(reason))
+    assert retries.time_needed(call_timeout=4) == seconds
+
+
 def test_session_acknowledges_only_finished_writes_and_keeps_to_its_window():
     session = _Session(kv_pb2.OpenSessionResponse(limits={"replies_max": 3, "idle_ms_max": 3_600_000}))
     request_id = kv_pb2.RequestId()

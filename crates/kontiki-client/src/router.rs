@@ -268,7 +268,14 @@ impl Router {
             Err(error) => {
                 // The node times out before the client does. A coordinator, for example, gives up after three quarters of
                 // the time. A late redirect is no timeout: the upload was slow, and the leader's count must be kept.
-                if since.elapsed() >= time * 2 / 3 && !matches!(error, CallError::Retry(Retry::NotLeader { .. })) {
+                let has_timed_out = match &error {
+                    CallError::Retry(Retry::NotLeader { .. }) => false,
+                    // A leader queues a write for half of the time. The retry starts at the back of the queue, so with the
+                    // same time it would be refused again.
+                    CallError::Retry(Retry::Overloaded { .. }) => since.elapsed() >= time / 3,
+                    _ => since.elapsed() >= time * 2 / 3,
+                };
+                if has_timed_out {
                     call.note_timed_out(target.node);
                 }
                 self.after(call, target, error, applies).await.map(Err)
@@ -359,7 +366,14 @@ impl Router {
                 }
                 self.pause(call, Duration::ZERO).await?;
             }
-            Action::Wait(at_least) => self.pause(call, at_least).await?,
+            Action::Wait(at_least) => {
+                self.pause(call, at_least).await?;
+                // An overloaded node may accept a write and not finish it in the little time that is left, which would
+                // turn a definite refusal into an unknown outcome.
+                if applies && !call.may_be_applied && call.left() < self.attempt_timeout.min(call.timeout / 4) {
+                    return Err(call.expired());
+                }
+            }
             Action::GiveUp | Action::NewSession => {}
         }
         Ok(Next::Again)

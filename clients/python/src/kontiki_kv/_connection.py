@@ -131,6 +131,12 @@ class Retries:
             raise self.final(self._wrong_node)
         return max(failure.retry_after, backoff(self.count))
 
+    def time_needed(self, call_timeout: float) -> float:
+        """The least time that must be left for another attempt. With less, a definite failure could become ambiguous."""
+        if self._is_write and not self._may_have_applied and isinstance(self._last, errors.OverloadedError):
+            return min(ATTEMPT_TIMEOUT, call_timeout / 4)
+        return 0.05
+
     def final(self, error: errors.KontikiError) -> errors.KontikiError:
         # The session remembers these rejections, so they are the outcome of all attempts. Others concern only the last one.
         remembered = (errors.ConditionFailedError, errors.CounterError, errors.LeaseEndedError)
@@ -204,7 +210,7 @@ class Connection:
             raise errors.InvalidError(f"the request has {len(payload)} bytes; send at most 4 MiB, and 1 MiB in one value")
         if not self.metadata and method is not IDENTIFY:
             await self.identify(deadline)
-        node, retries = self.node, None
+        node, retries, call_timeout = self.node, None, deadline - monotonic()
         timeout = (attempt_timeout or ATTEMPT_TIMEOUT) + (len(payload) >> 19)  # Large writes take longer to replicate.
         while (started := monotonic()) < deadline:
             try:
@@ -218,12 +224,13 @@ class Connection:
                 if retries:
                     self.node = node
                 return outcome
-            # If the cluster is merely slow, attempts of the same length would never succeed.
-            timeout = max(timeout, 1.5 * (monotonic() - started))
+            # If the cluster is merely slow, attempts of the same length would never succeed. An overloaded leader queues a
+            # write for only half of an attempt.
+            growth = 3 if isinstance(outcome.error, errors.OverloadedError) else 1.5
+            timeout = max(timeout, growth * (monotonic() - started))
             retries = retries or Retries(len(self.addresses), method is WRITE)
             delay, node, left = retries.note(outcome), self._move_on(node), max(0, deadline - monotonic())
-            # An attempt with almost no time left would only turn a definite failure into an ambiguous one.
-            await self.runtime.sleep(delay if delay + 0.05 < left else left + 0.002)
+            await self.runtime.sleep(delay if delay + retries.time_needed(call_timeout) < left else left + 0.002)
         raise (retries or Retries(0)).timed_out()
 
     async def _attempt(self, node: int, method: Method[R], payload: bytes, timeout: float) -> R | errors.Failure:

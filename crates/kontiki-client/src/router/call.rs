@@ -14,7 +14,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The deadline, settings and retry state of one call.
 pub(crate) struct Call {
-    timeout: Duration,
+    pub(super) timeout: Duration,
     pub(super) deadline: Instant,
     /// An upper bound on the timeout of one attempt, in addition to the client's attempt timeout.
     pub(super) attempt_max: Duration,

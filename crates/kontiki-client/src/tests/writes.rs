@@ -112,6 +112,30 @@ async fn overload_is_waited_out_and_named_if_it_lasts() {
     assert_eq!(error.kind(), ErrorKind::Overloaded, "{error}");
 }
 
+/// Makes every write fail as overloaded after `queued`, and returns the timeouts of the attempts of one put.
+async fn attempts_of_an_overloaded_put(queued: Duration) -> Vec<Duration> {
+    let cluster = Cluster::new(&[]);
+    let client = cluster.client(options()).with_timeout(Duration::from_secs(10));
+    let full = CallError::from(Retry::Overloaded { what: "proposals".into(), limit: 8, retry_after_ms: 200 });
+    cluster.state().faults.extend(vec![Fault::Fail(full); 100]);
+    cluster.state().upload = queued;
+    assert_eq!(client.put("k", "v").await.expect_err("always full").kind(), ErrorKind::Overloaded);
+    let timeout = |asked: &Asked| if let Asked::Write { timeout, .. } = asked { Some(*timeout) } else { None };
+    cluster.state().asked.iter().filter_map(timeout).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_write_is_not_sent_again_with_too_little_time_to_finish() {
+    let timeouts = attempts_of_an_overloaded_put(Duration::ZERO).await;
+    assert!(timeouts.len() > 10 && timeouts.iter().all(|timeout| *timeout == Duration::from_secs(2)), "{timeouts:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_timed_out_in_the_queue_may_wait_longer_next_time() {
+    let timeouts = attempts_of_an_overloaded_put(Duration::from_secs(1)).await;
+    assert_eq!(timeouts[..3], [2, 2, 4].map(Duration::from_secs));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_forgotten_session_is_renewed_only_for_what_was_never_applied() {
     let cluster = Cluster::new(&[]);
