@@ -8,9 +8,10 @@ use kontiki_types::pinned::{
     Block, Compare, Delete, Field, NO_LEASE, Op, OpReply, Order, Pair, Put, Range, Relation, Revision, Target, Txn, TxnReply,
 };
 use kontiki_types::{KeyRange, key};
+use prost::Message as _;
 use tonic::{Code, Status};
 
-use super::{Call, Messages, decoded, encoded, kv, lease, watch};
+use super::{Call, Messages, encoded, kv, lease, watch};
 use crate::error::{invalid, mixed_up};
 use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::{LeaseGrantRequest, WatchCreateRequest, WatchRequest, WatchResponse};
@@ -70,7 +71,8 @@ fn changes(call: &Call, ranges: Vec<KeyRange>, start_revision: Revision) -> BoxS
         Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(asked)) })
     };
     let responses = call.until_cut_off(watch::watch(call.clone(), stream::iter(ranges).map(create).boxed()));
-    let responses = responses.map(|response| match decoded::<WatchResponse>(response?)? {
+    let decode = |bytes: Bytes| WatchResponse::decode(bytes).map_err(|error| Status::internal(error.to_string()));
+    let responses = responses.map(move |response| match decode(response?)? {
         WatchResponse { canceled: true, compact_revision: 0, cancel_reason, .. } => Err(Status::unknown(cancel_reason)),
         response => Ok(response),
     });
