@@ -102,8 +102,8 @@ pub fn refused<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind, se
     error
 }
 
-/// Repeats a call until it is refused, or returns the last response after a timeout. A new partition starts to
-/// garbage-collect old versions within its first seconds, and each replica applies that separately.
+/// Repeats a call until it is refused, or returns the last response after a timeout. Old versions are
+/// garbage-collected in rounds, and each replica applies that separately.
 pub async fn until_refused<T, E>(mut call: impl AsyncFnMut() -> Result<T, E>) -> Result<T, E> {
     let until = Instant::now() + FORGETS_WITHIN;
     loop {

@@ -7,7 +7,7 @@ use futures::TryStreamExt as _;
 use kontiki_client::{ChangesOptions, ChangesPage};
 use kontiki_types::{Bytes, ErrorKind, ReadLevel, Version};
 
-use super::case::{Case, refused, until_refused};
+use super::case::{Case, refused};
 use super::setups::with_every_client;
 
 with_every_client!(since_a_version, on_top_of_a_snapshot);
@@ -48,8 +48,6 @@ async fn since_a_version(case: &Case) {
 
     let ahead = case.client.changes(ChangesOptions::after(before).at(Version(u64::MAX - 1)));
     refused(ahead.try_collect::<Vec<_>>().await, ErrorKind::Version, "version * lies in the future*");
-    let forgotten = until_refused(async || case.client.changes(ChangesOptions::after(Version(1))).try_collect::<Vec<_>>().await);
-    refused(forgotten.await, ErrorKind::Version, "version 1 is older than the oldest one kept*");
 }
 
 /// A snapshot plus the changes since then equals the current state.

@@ -6,7 +6,7 @@ use kontiki_client::ScanOptions;
 use kontiki_types::{Bytes, ErrorKind, ReadLevel, Token, Version};
 use tokio::time::sleep;
 
-use super::case::{Case, refused, until_refused};
+use super::case::{Case, refused};
 use super::setups::with_every_client;
 
 with_every_client!(linearizable, at_least, bounded_stale, snapshot, clocks);
@@ -89,8 +89,6 @@ async fn snapshot(case: &Case) {
     let future = case.client.get_with(key.clone(), ReadLevel::Snapshot(Version(u64::MAX - 7))).await;
     let sentence = "version 18446744073709551608 lies in the future: the newest is *; read at a version that a reply has named";
     refused(future, ErrorKind::Version, sentence);
-    let past = until_refused(async || case.client.get_with(key.clone(), ReadLevel::Snapshot(Version(1))).await).await;
-    refused(past, ErrorKind::Version, "version 1 is older than the oldest one kept, *; read at a newer version");
 }
 
 /// A partition's clock advances on request, after which reads at that version can no longer change.

@@ -11,6 +11,7 @@
 //!   lease_seams                                                   leases with splits, merges, restarts and deletions
 //!   counters                                                      atomic adds, and reading and keeping a TTL
 //!   namespaces, namespace_limits                                  lifecycle, quotas and fair shares, simulated
+//!   retention                                                     how long old versions stay readable, in their own clusters
 //!   successors                                                    a name that is reassigned to another namespace
 //!   unrouted                                                      a client that lets the nodes do the routing
 //!   wire ── raw                                                   status codes, routes, malformed calls
@@ -39,6 +40,7 @@ mod other_languages;
 mod raw;
 mod reshape_faults;
 mod reshapes;
+mod retention;
 mod scans;
 mod sessions;
 mod setups;

@@ -13,7 +13,7 @@ use kontiki_types::{Bytes, CallError, Epoch, NodeId, PartitionId, Reject, Retry}
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::case::{Case, is_like, until_refused};
+use super::case::{Case, is_like};
 use super::raw::{RawCodec, unary};
 use super::setups::at_leader_and_follower;
 use super::unrouted::{connect, kv};
@@ -30,7 +30,7 @@ pub struct Door {
 
 /// Checks the code, the reason (`google.rpc.ErrorInfo`) and the message of a status.
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, reason: &str, sentence: &str) -> Status {
+pub fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, reason: &str, sentence: &str) -> Status {
     let status = result.expect_err("this must be refused");
     assert_eq!(status.code(), code, "{status:?}");
     assert!(is_like(sentence, status.message()), "expected: {sentence}\n   found: {}", status.message());
@@ -196,8 +196,6 @@ impl Door {
 
         let at = |version| Some(v1::ReadLevel { level: Some(v1::read_level::Level::SnapshotVersion(version)) });
         let get = |version| v1::GetRequest { key: key.clone(), level: at(version), route: None, ..Default::default() };
-        let sentence = "version 1 is older than the oldest one kept, *; read at a newer version";
-        refused(until_refused(async || kv.get(get(1)).await).await, Code::OutOfRange, "VERSION_TOO_OLD", sentence);
         let sentence = "version * lies in the future: the newest is *; read at a version that a reply has named";
         refused(kv.get(get(u64::MAX - 7)).await, Code::OutOfRange, "VERSION_IN_FUTURE", sentence);
 

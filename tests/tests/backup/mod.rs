@@ -273,7 +273,10 @@ fn crc32(bytes: &[u8]) -> u32 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_base_that_is_older_than_what_the_cluster_keeps_is_refused() {
-    let cluster = Cluster::start(1, Cuts::Even(2)).await;
+    let mut cluster = Cluster::prepare(1, Cuts::Even(2));
+    cluster.each_with("--retention", "5s");
+    cluster.start_all();
+    cluster.all_ready().await;
     let client = cluster.client().await.with_timeout(DEADLINE);
     client.put("key", "value").await.expect("put");
     let (full, next, addrs) = (cluster.folder().join("full"), cluster.folder().join("next"), cluster.addrs());
@@ -285,7 +288,7 @@ async fn a_base_that_is_older_than_what_the_cluster_keeps_is_refused() {
     let (body, _) = manifest.split_at(manifest.rfind("crc32 ").expect("a checksum"));
     let body = body.replace(&now.to_string(), &then.to_string());
     fs::write(full.join("MANIFEST"), format!("{body}crc32 {:08x}\n", crc32(body.as_bytes()))).expect("writable");
-    // A new cluster starts to garbage-collect old versions within its first seconds.
+    // A new cluster starts to garbage-collect old versions one retention period after its first write.
     let until = Instant::now() + DEADLINE;
     while client.changes(ChangesOptions::after(then)).try_collect::<Vec<_>>().await.is_ok() {
         assert!(Instant::now() < until, "{then} is still kept");

@@ -1,6 +1,6 @@
 //! Tests that groups without writes quiesce, and that callers do not notice.
 
-use kontiki_types::{Read, ReadLevel, Version};
+use kontiki_types::{Read, ReadLevel};
 use tokio::time::{Duration, Instant};
 
 use crate::testing::cluster::{Cluster, PARTITION, eventually, get, put};
@@ -30,8 +30,6 @@ fn term(group: &Group) -> u64 {
 async fn an_idle_group_rests_and_answers_as_ever() {
     let cluster = Cluster::start().await;
     cluster.write("k", "v").await;
-    // Advancing the horizon is the last background write, and follows soon after a client's write.
-    eventually("the horizon is moved", async || cluster.running().all(|group| group.reader().horizon() > Version::ZERO)).await;
     let leader = all_rest(&cluster).await;
     let before = term(&leader);
     // Read for longer than any election would take. The reads must not wake any replica.

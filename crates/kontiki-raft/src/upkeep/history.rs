@@ -12,6 +12,9 @@
 //! The engine's own compactions also drop versions below the horizon, but only writes trigger them. Without this loop, the
 //! old versions of a data set that was overwritten and then left alone would stay indefinitely.
 //!
+//! A scan of a partition that was never written returns version 0, which must stay readable like any other. So a horizon
+//! leaves zero only once the partition is known to have been written a whole retention period ago.
+//!
 //! **Invariant:** only a log entry moves a horizon. This loop decides when that happens and which files are worth
 //! rewriting. It never decides what may be read.
 
@@ -20,9 +23,9 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_storage::engine::Part;
+use kontiki_storage::engine::{Engine, Part};
 use kontiki_storage::schema;
-use kontiki_types::{CallError, Command, Fault, PartitionId, Reply, Version};
+use kontiki_types::{CallError, Command, Fault, KeyRange, PartitionId, Reply, Version};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -48,6 +51,8 @@ const PARTS_PER_ROUND: usize = 256;
 /// A part is compacted when at least one byte in this many is garbage. Each rewritten byte then reclaims at least a third
 /// of a byte.
 const DEAD_FRACTION: u64 = 4;
+/// The number of keys per part that are searched for a record older than the retention period.
+const SEARCHED_KEYS: usize = 16;
 
 /// The action named in the error if the executor has stopped.
 const REMOVING: &str = "removing old versions";
@@ -89,7 +94,14 @@ struct Keeper {
 
 impl Keeper {
     async fn round(&mut self, groups: &Groups) {
-        let due: Vec<_> = groups.all().into_iter().filter_map(|group| Some((self.due(groups, &group)?, group))).collect();
+        let mut due = Vec::new();
+        for group in groups.all() {
+            if let Some(target) = self.due(groups, &group)
+                && (group.reader().horizon() > Version::ZERO || self.has_outlived_retention(groups, &group).await)
+            {
+                due.push((target, group));
+            }
+        }
         // Advance all horizons concurrently and with a timeout, because a leader that has lost its majority never finishes
         // and must not delay the other partitions.
         let moved = join_all(due.iter().map(|(target, group)| advance(group, *target)));
@@ -112,8 +124,23 @@ impl Keeper {
         }
         // Sample the clock on followers too, because this node may become the next leader.
         let stood = self.stood(group.partition(), clock, Instant::now(), Duration::from_millis(retention_ms));
-        let target = Version::from_ms(groups.wall_ms().saturating_sub(retention_ms)).min(stood);
+        let target = retention_limit(groups).min(stood);
         (group.is_leader() && reader.seal().is_none() && target.min(clock) > reader.horizon()).then_some(target)
+    }
+
+    /// Returns whether a partition is known to have been written a retention period ago. The samples of its clock are lost
+    /// in a restart, so an old record counts too. Otherwise a node that restarts often would never collect garbage.
+    async fn has_outlived_retention(&self, groups: &Groups, group: &Group) -> bool {
+        let retention = Duration::from_millis(groups.config().history.retention_ms);
+        if self.clocks.get(&group.partition()).and_then(VecDeque::front).is_some_and(|(at, _)| at.elapsed() >= retention) {
+            return true;
+        }
+        let (engine, descriptor, limit) = (groups.engine().clone(), group.descriptor(), retention_limit(groups));
+        let found = try_blocking(groups.exec(), REMOVING, move || finds_record_upto(&*engine, &descriptor.range, limit)).await;
+        found.unwrap_or_else(|fault| {
+            tracing::debug!(partition = %group.partition(), %fault, "the search for an old record failed; it is tried again");
+            false
+        })
     }
 
     /// Returns a partition's clock as of at least `age` ago or, if there is no such sample, its first nonzero sample. An
@@ -151,6 +178,31 @@ impl Keeper {
         }
         Ok(())
     }
+}
+
+/// Returns the version of the wall-clock time one retention period ago.
+fn retention_limit(groups: &Groups) -> Version {
+    Version::from_ms(groups.wall_ms().saturating_sub(groups.config().history.retention_ms))
+}
+
+/// Searches the first keys of each part of a range for a record at or below a version.
+fn finds_record_upto(engine: &dyn Engine, range: &KeyRange, version: Version) -> Result<bool, Fault> {
+    let (from, to) = schema::data(range);
+    let parts = engine.parts(&from, &to, PART_BYTES)?;
+    let mut cursor = engine.cursor(&from, &to)?;
+    for part in parts.iter().take(PARTS_PER_ROUND) {
+        cursor.seek(&part.from)?;
+        for _ in 0..SEARCHED_KEYS {
+            let Some((prefix, found)) = schema::split_data(cursor.key()) else { break };
+            if found <= version {
+                return Ok(true);
+            }
+            let Some(key) = schema::data_key(prefix) else { break };
+            // This lands on an old enough record of the key, or else on the next key.
+            cursor.seek(&schema::Key::Data { key, version }.encode())?;
+        }
+    }
+    Ok(false)
 }
 
 async fn advance(group: &Group, target: Version) {
@@ -192,7 +244,7 @@ impl Group {
 mod tests {
     use std::sync::Arc;
 
-    use kontiki_types::{Descriptor, KeyRange, NamespaceId, Op, PartitionId, key};
+    use kontiki_types::{Descriptor, NamespaceId, Op, PartitionId, key};
 
     use super::*;
     use crate::testing::cluster::{Cluster, WAIT, descriptor_on, put};
@@ -241,12 +293,35 @@ mod tests {
         timeout(WAIT, leadership.wait_for(|leader| *leader == here)).await.expect("in time").expect("runs");
         cluster.write("k", "w").await;
         let lone = lone_partition(&cluster).await;
+        // A horizon of zero would stay for the retention period.
+        for group in [&cluster.group(0), &lone] {
+            group.advance_horizon(Version(1)).await.expect("moves");
+        }
         for node in &cluster.nodes[1..] {
             cluster.wires.cut(node.id, true);
         }
-        assert!(cluster.group(0).is_leader() && lone.reader().horizon() == Version::ZERO);
+        assert!(cluster.group(0).is_leader());
         timeout(2 * ADVANCE_WITHIN, Keeper::default().round(cluster.groups(0))).await.expect("a round ends");
-        assert!(lone.reader().horizon() > Version::ZERO, "it needs no other node");
+        assert!(lone.reader().horizon() > Version(1), "it needs no other node");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_horizon_leaves_zero_only_for_a_record_older_than_the_retention() {
+        let cluster = Cluster::start_with(1, crate::LogRetention::default()).await;
+        let (leader, groups) = (cluster.leader().await, cluster.groups(0));
+        for name in ["a", "a", "b"] {
+            cluster.write(name, "v").await;
+        }
+        Keeper::default().round(groups).await;
+        assert_eq!(leader.reader().horizon(), Version::ZERO);
+
+        // The test's wall clock stands still, so the old record is written directly to the engine.
+        let (key, mut batch) = (key::internal(NamespaceId::DEFAULT, b"b"), kontiki_storage::engine::Batch::new());
+        let old = schema::Key::Data { key, version: retention_limit(groups) };
+        batch.put_with(|out| old.encode_into(out), |out| kontiki_storage::mvcc::put_into(b"old", out));
+        groups.engine().write(&batch).expect("writes");
+        Keeper::default().round(groups).await;
+        assert_eq!(leader.reader().horizon(), retention_limit(groups));
     }
 
     #[test]
