@@ -1,5 +1,6 @@
 //! Removes the tombstones of deleted keys once the horizon has passed them, so that scans over their range become fast
-//! again. The engine learns from range deletes and from readers which ranges have many tombstones.
+//! again. The engine learns which ranges have many tombstones from range deletes, from readers, and by probing around a
+//! sample of the deleted keys.
 //!
 //! **Invariant:** this loop changes nothing that can be read, so each node runs it on its own schedule.
 
@@ -14,7 +15,7 @@ use super::history::PART_BYTES;
 use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
 
-/// How often the engine is polled for a range to compact. The poll does not touch the disk.
+/// How often the engine is polled for a range to probe or compact. The poll does not touch the disk.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// The pause after a range, as a multiple of the time that its compaction took. Whole tables are rewritten for a range, and
 /// the next range may be due immediately.
@@ -52,6 +53,11 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 /// Compacts one range, if any is due.
 async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
     let horizons = groups.engine().horizons();
+    // Probing only while no sweep is due keeps the reported ranges from displacing each other.
+    if horizons.due_sweep().is_none() && horizons.is_probe_due() {
+        let engine = groups.engine().clone();
+        try_blocking(groups.exec(), REMOVING, move || engine.horizons().probe(&*engine)).await?;
+    }
     if horizons.due_sweep().is_none() {
         return Ok(());
     }
@@ -67,4 +73,33 @@ async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
     horizons.swept(&sweep);
     tracing::debug!("a range with many deleted keys was rewritten");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_storage::engine::Engine;
+    use kontiki_storage::schema;
+    use kontiki_types::{NamespaceId, Op, Write, key};
+
+    use crate::LogRetention;
+    use crate::testing::cluster::{Cluster, eventually, put};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn deleted_keys_that_nobody_reads_are_removed_once_the_horizon_has_passed_them() {
+        let cluster = Cluster::start_with(1, LogRetention::default()).await;
+        let leader = cluster.leader().await;
+        let keys = || (0..3000).map(|number| key::internal(NamespaceId::DEFAULT, format!("k{number:05}").as_bytes()));
+        let write = |ops| Write { ops, ..put("k", "v", None) };
+        leader.write(write(keys().map(|key| Op::Put { key, value: "v".into() }).collect())).await.expect("writes");
+        let deleted = leader.write(write(keys().map(|key| Op::Delete { key }).collect())).await.expect("deletes");
+        let (from, to) = schema::data(&leader.descriptor().range);
+        let has_records = || {
+            let mut cursor = cluster.nodes[0].engine.cursor(&from, &to).expect("a cursor");
+            cursor.seek(&from).expect("seeks");
+            cursor.valid()
+        };
+        assert!(has_records());
+        leader.advance_horizon(deleted.version).await.expect("moves");
+        eventually("the tombstones are removed", async || !has_records()).await;
+    }
 }

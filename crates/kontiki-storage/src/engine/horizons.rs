@@ -24,9 +24,11 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use kontiki_types::Version;
+use kontiki_types::{Fault, Version};
 use parking_lot::{Mutex, MutexGuard};
 
+use super::Engine;
+use super::deletes::{self, DeleteSample, PROBE_BYTES_MAX, Sampled};
 use super::tombstones::{Sweep, TombstoneRanges};
 use crate::record::{self, Kind};
 use crate::schema;
@@ -41,6 +43,7 @@ pub struct Horizons {
     /// Held while whole ranges are being replaced, and by calls that must not overlap with a replacement.
     replacing: Mutex<()>,
     tombstones: TombstoneRanges,
+    deletes: DeleteSample,
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +73,7 @@ impl Horizons {
     /// Stops all garbage collection in `[from, to)`. Call this before putting different data there.
     pub fn forget(&self, from: &[u8], to: &[u8]) {
         self.state.lock().forget(from, to);
+        self.deletes.forget(from, to);
     }
 
     /// Stops all garbage collection until horizons are announced again.
@@ -141,19 +145,63 @@ impl Horizons {
     /// due until it is passed to [`Horizons::swept`].
     pub fn due_sweep(&self) -> Option<Sweep> {
         let state = self.state.lock();
-        self.tombstones.due(|key| {
-            let pinned = state.pinned.values().map(|table| look_up(table, key).0);
-            pinned.fold(look_up(&state.told, key).0, Version::min)
-        })
+        self.tombstones.due(|key| state.after_flush(key))
     }
 
     /// Records that a range was compacted.
     pub fn swept(&self, sweep: &Sweep) {
         self.tombstones.swept(sweep);
     }
+
+    /// Returns the sample of deleted keys.
+    pub(crate) fn deletes(&self) -> &DeleteSample {
+        &self.deletes
+    }
+
+    /// Returns whether [`Horizons::probe`] has work to do. Does not read the disk.
+    pub fn is_probe_due(&self) -> bool {
+        !self.due_deletes().is_empty()
+    }
+
+    /// Looks for many tombstones around the sampled deletes that the horizons have passed, in the engine that owns these
+    /// horizons. Returns when a range has become due for [`Horizons::due_sweep`], or after a bounded amount of work. Blocks.
+    pub fn probe(&self, engine: &dyn Engine) -> Result<(), Fault> {
+        // A view's cursor does not fill the block cache.
+        let (due, view, mut cost_bytes) = (self.due_deletes(), engine.view(), 0);
+        for (sampled, version) in due {
+            let part = sampled.1.as_slice();
+            // A sweep has one horizon, so a probe stays within its partition.
+            let Some((from, to, horizon)) = self.range_at(part) else { continue };
+            let (is_reported, cost) = deletes::probe(&mut *view.cursor(&from, &to)?, part, horizon, &self.tombstones)?;
+            self.deletes.probed(&sampled, version);
+            cost_bytes += cost;
+            if is_reported || cost_bytes >= PROBE_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn due_deletes(&self) -> Vec<(Sampled, Version)> {
+        let state = self.state.lock();
+        self.deletes.due(|key| state.after_flush(key))
+    }
+
+    /// Returns the start, the end and the announced horizon of the range that contains a key.
+    fn range_at(&self, key: &[u8]) -> Option<(Vec<u8>, Vec<u8>, Version)> {
+        let state = self.state.lock();
+        let (from, (to, horizon)) = state.told.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
+        (key < to.as_slice()).then(|| (from.clone(), to.clone(), *horizon))
+    }
 }
 
 impl State {
+    /// Returns the horizon that compactions may use at a key after the next flush.
+    fn after_flush(&self, key: &[u8]) -> Version {
+        let pinned = self.pinned.values().map(|table| look_up(table, key).0);
+        pinned.fold(look_up(&self.told, key).0, Version::min)
+    }
+
     fn forget(&mut self, from: &[u8], to: &[u8]) {
         let overlaps = |start: &Vec<u8>, end: &Vec<u8>| start.as_slice() < to && from < end.as_slice();
         self.told.retain(|start, (end, _)| !overlaps(start, end));

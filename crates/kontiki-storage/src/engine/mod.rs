@@ -18,6 +18,7 @@
 
 mod batch;
 mod cache_budget;
+mod deletes;
 mod garbage;
 mod horizons;
 pub mod memory;

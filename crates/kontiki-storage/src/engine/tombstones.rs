@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   a range delete ─────────┐
+//!   a probe (`deletes`) ────┤
 //!   a scan that skips many ─┴─► TombstoneRanges ── the horizon has passed them ──► Engine::compact: sweep, then compact
 //! ```
 //!

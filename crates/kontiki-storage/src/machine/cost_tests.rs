@@ -58,6 +58,16 @@ fn sweep(machine: &mut Machine) -> bool {
     true
 }
 
+/// Raises the horizon to the clock, and then probes and compacts until nothing is due. Returns the number of compactions.
+fn probe_and_sweep(machine: &mut Machine) -> usize {
+    let (engine, mut sweeps) = (machine.engine.clone(), usize::from(sweep(machine)));
+    while engine.horizons().is_probe_due() {
+        engine.horizons().probe(&*engine).expect("probes");
+        sweeps += usize::from(sweep(machine));
+    }
+    sweeps
+}
+
 fn pinned_machine(engine: Arc<dyn Engine>) -> Machine {
     Machine::create(engine, Descriptor { clock: ClockKind::Counter, ..descriptor(2) }, ReplicaId(1)).expect("creates")
 }
@@ -87,6 +97,12 @@ fn pinned_range(from: u64, to: u64) -> pinned::Range {
 fn pinned_fill(machine: &mut Machine, keys: u64) {
     let puts = |first: u64| pinned_txn((first..keys.min(first + 100)).map(pinned_put).collect());
     apply(machine, &(0..keys).step_by(100).map(puts).collect::<Vec<_>>());
+}
+
+fn pinned_compact(machine: &mut Machine) {
+    let change = Change::Compact(crate::pinned::revision_of(machine.reader().clock()));
+    let steps = vec![Step::Pinned(Box::new(PinnedStep { request: None, change }))];
+    apply(machine, &[Command::Steps { stamp_ms: 0, after: Version::ZERO, steps }]);
 }
 
 fn pinned_page(machine: &Machine, range: pinned::Range) -> pinned::Page {
@@ -132,6 +148,46 @@ fn tombstones_that_a_reader_has_passed_are_swept() {
 }
 
 #[test]
+fn single_deletes_are_swept_without_a_reader() {
+    let (_folder, engine) = rocks();
+    let mut machine = machine(&engine);
+    fill(&mut machine, KEYS);
+    // Two distant ranges are emptied in turn, except for one key in a hundred.
+    let doomed = (0..3000).filter(|number| number % 100 != 0).flat_map(|number| [number, number + 7000]);
+    apply(&mut machine, &[deletes(doomed)]);
+    assert!(!engine.horizons().is_probe_due(), "the deleted keys can still be read");
+    assert_eq!(probe_and_sweep(&mut machine), 2, "the live keys between the ranges are not rewritten");
+    for from in [0, 7000] {
+        let conditional = [write(vec![unchanged(from, from + 3000, machine.reader().clock())], vec![])];
+        let cost = steps(|| drop(apply(&mut machine, &conditional)));
+        assert!(cost < 100, "{cost} steps for 30 keys");
+    }
+}
+
+#[test]
+fn scattered_deletes_and_keys_that_were_put_again_cause_no_sweep() {
+    let mut machine = machine(&MemoryEngine::new());
+    fill(&mut machine, 2 * KEYS);
+    apply(&mut machine, &[deletes(0..2 * KEYS)]);
+    fill(&mut machine, 2 * KEYS);
+    apply(&mut machine, &[deletes((0..2 * KEYS).step_by(10))]);
+    assert!(!sweep(&mut machine) && machine.engine.horizons().is_probe_due());
+    assert_eq!(probe_and_sweep(&mut machine), 0);
+}
+
+#[test]
+fn single_deletes_of_a_pinned_namespace_are_swept_after_a_compaction() {
+    let (_folder, engine) = rocks();
+    let (mut machine, keys) = (pinned_machine(engine), 3000);
+    pinned_fill(&mut machine, keys);
+    apply(&mut machine, &(0..keys).map(|number| pinned_txn(vec![pinned_delete(number, number + 1)])).collect::<Vec<_>>());
+    assert_eq!(probe_and_sweep(&mut machine), 0, "only a compaction moves its horizon");
+    pinned_compact(&mut machine);
+    assert_eq!(probe_and_sweep(&mut machine), 1);
+    assert!(steps(|| drop(apply(&mut machine, &[pinned_txn(vec![pinned_delete(0, keys)])]))) < 20);
+}
+
+#[test]
 fn applies_walk_over_a_deleted_key_once() {
     let (_folder, engine) = rocks();
     let mut machine = machine(&engine);
@@ -152,9 +208,7 @@ fn a_pinned_range_delete_is_skipped_and_swept_after_a_compaction() {
     apply(&mut machine, &[pinned_txn(vec![pinned_put(KEYS + 1), pinned_delete(0, KEYS)])]);
     assert!(steps(|| drop(apply(&mut machine, &[pinned_txn(vec![pinned_delete(0, KEYS)])]))) < 20);
     assert!(!sweep(&mut machine), "only a compaction moves its horizon");
-    let change = Change::Compact(crate::pinned::revision_of(machine.reader().clock()));
-    let steps_of_log = vec![Step::Pinned(Box::new(PinnedStep { request: None, change }))];
-    apply(&mut machine, &[Command::Steps { stamp_ms: 0, after: Version::ZERO, steps: steps_of_log }]);
+    pinned_compact(&mut machine);
     assert!(sweep(&mut machine));
     assert!(steps(|| assert_eq!(pinned_page(&machine, pinned_range(0, KEYS + 2)).count, 1)) < 20);
 }

@@ -234,6 +234,9 @@ impl ApplyContext<'_, '_> {
     fn write_pair(&mut self, pair: &Pair) {
         let (key, version) = (key::internal(self.namespace(), &pair.key), version_of(pair.modified));
         self.batch.put_with(|out| Key::Data { key: &key, version }.encode_into(out), |out| record::pair_into(pair, out));
+        if pair.is_deleted() {
+            self.engine.horizons().deletes().deleted(&key, version);
+        }
         if self.state.has_ends {
             let (mut table, at) = (self.state.ends.lock(), &self.state.descriptor.range.start);
             table.detach(&key, &mut self.batch);

@@ -183,6 +183,9 @@ impl<'e> ApplyContext<'_, 'e> {
         let on_disk = Key::Data { key: &key, version };
         self.batch.put_with(|out| on_disk.encode_into(out), |out| mvcc::record_into(value.as_deref(), flags, out));
         self.changed.system |= key::split_internal(&key).is_some_and(|(namespace, _)| namespace == NamespaceId::SYSTEM);
+        if value.is_none() {
+            self.engine.horizons().deletes().deleted(&key, version);
+        }
         self.overlay.insert(key, Pending { version, value, flags });
     }
 }
