@@ -1,11 +1,19 @@
-//! Installations of many tables over older data. The tables are tiny, so that there are many.
+//! Installations of many tables over older data, and crashes at each of their steps. The tables are tiny, so that there are
+//! many.
 #![allow(clippy::disallowed_methods, reason = "the tests copy a database's files as a crash would leave them")]
+
+use kontiki_types::{
+    Bytes, Command, Descriptor, KeyRange, NamespaceId, NodeId, Op, PartitionId, ReplicaId, Write, encoding, key,
+};
 
 use super::*;
 use crate::engine::{Engine, RocksEngine};
+use crate::machine::{Entry, Import, Machine};
 
 const ROWS: u32 = 600;
 const VALUE_BYTES: usize = 100;
+/// The number of evenly spaced places at which the MANIFEST's growth is cut off.
+const MANIFEST_CUTS: usize = 8;
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Old and new rows alternate, so that a gap between two range tombstones would leave an old row.
@@ -63,12 +71,56 @@ fn after_crash(path: &Path, check: impl FnOnce(&RocksEngine)) {
     check(&engine);
 }
 
+/// Keeps the files of a database still, so that they can be copied.
+fn disable_compactions(engine: &RocksEngine) {
+    engine.store().db.set_options(&[("disable_auto_compactions", "true")]).expect("an option of a running database");
+}
+
+fn files_named(path: &Path, part: &str) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(path).expect("lists").map(|entry| entry.expect("an entry"));
+    entries.filter(|entry| entry.file_name().to_string_lossy().contains(part)).map(|entry| entry.path()).collect()
+}
+
+/// Runs `install`, and then opens the database as crashes during that call would have left it. RocksDB first adds the
+/// flushed and the staged tables to its directory, and then appends to the MANIFEST. So each image has all those tables,
+/// the stage, and a prefix of the appended bytes.
+///
+/// Returns the distinct contents in the order of the crashes. Calls `retry` on the last image that lacks the installation.
+fn contents_after_crashes(engine: &RocksEngine, install: impl FnOnce(), retry: impl FnOnce(Arc<RocksEngine>)) -> Vec<Rows> {
+    let (path, staged) = (engine.store().path.clone(), tempfile::tempdir().expect("a directory"));
+    let [manifest] = &files_named(&path, "MANIFEST-")[..] else { panic!("a database has one MANIFEST") };
+    let before = std::fs::read(manifest).expect("reads").len();
+    copy(&directory(&path), staged.path());
+    install();
+    let (installed, whole) = (content(engine), std::fs::read(manifest).expect("the same MANIFEST"));
+    let cuts = (0..MANIFEST_CUTS).map(|cut| before + (whole.len() - before) * cut / MANIFEST_CUTS);
+    let (mut contents, mut last_old) = (Vec::new(), None);
+    for length in cuts.chain([whole.len() - 1, whole.len()]) {
+        let image = tempfile::tempdir().expect("a directory");
+        copy(&path, image.path());
+        copy(staged.path(), &directory(image.path()));
+        std::fs::write(image.path().join(manifest.file_name().expect("a name")), &whole[..length]).expect("writes");
+        let reopened = RocksEngine::open(image.path(), RocksOptions::default()).expect("opens");
+        assert!(!directory(image.path()).exists(), "staged tables are left");
+        contents.push(content(&reopened));
+        if contents.last() != Some(&installed) {
+            let live = reopened.store().db.live_files().expect("lists");
+            assert_eq!(files_named(image.path(), ".sst").len(), live.len(), "tables that were never installed are left");
+            last_old = Some((reopened, image));
+        }
+    }
+    let (reopened, _image) = last_old.expect("a crash before the installation");
+    retry(reopened);
+    contents.dedup();
+    contents
+}
+
 #[test]
 fn a_crash_at_any_step_leaves_the_old_state_or_the_new_one() {
     let dir = tempfile::tempdir().expect("a directory");
     let ((engine, mut stage), new) = (begin(dir.path()), rows(true));
     let store = engine.store();
-    store.db.set_options(&[("disable_auto_compactions", "true")]).expect("an option of a running database");
+    disable_compactions(&engine);
     let is_old = |step: &str| after_crash(dir.path(), |engine| assert!(content(engine) == state(false), "{step}"));
     for (step, rows) in [("rows in memory", 0..2), ("an open table", 2..7), ("finished tables", 7..new.len())] {
         put(&mut stage, &new[rows]);
@@ -88,6 +140,91 @@ fn a_crash_at_any_step_leaves_the_old_state_or_the_new_one() {
         engine.compact(b"", b"").expect("compacts");
         assert!(content(engine) == state(true), "compacted");
     });
+}
+
+#[test]
+fn a_crash_during_the_ingestion_installs_all_tables_or_none() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (engine, mut stage) = begin(dir.path());
+    disable_compactions(&engine);
+    put(&mut stage, &rows(true));
+    stage.seal().expect("seals");
+    // RocksDB would not flush this write by itself, because it lies outside of the staged tables.
+    let mut unflushed = Batch::new();
+    unflushed.put(b"zz", b"earlier");
+    engine.write(&unflushed).expect("writes");
+    let flushed = |is_new| [state(is_new), vec![(b"zz".to_vec(), b"earlier".to_vec())]].concat();
+
+    let retry = |reopened: Arc<RocksEngine>| {
+        let mut stage = Box::new(RocksStage::new(reopened.store(), 0).expect("a stage"));
+        stage.replace(b"m", b"n").expect("a range");
+        put(&mut stage, &rows(true));
+        stage.install().expect("installs");
+        assert!(content(&reopened) == flushed(true), "the second attempt");
+    };
+    let contents = contents_after_crashes(&engine, || stage.install().expect("installs"), retry);
+    assert!(contents == [state(false), flushed(false), flushed(true)], "{} distinct states", contents.len());
+}
+
+/// Creates a replica of `[start, end)`, with one session and one entry for each of the keys.
+fn replica(engine: &Arc<RocksEngine>, id: PartitionId, [start, end]: [&str; 2], keys: &[&str]) -> Machine {
+    let range = KeyRange::in_namespace(NamespaceId::DEFAULT, start.as_bytes(), end.as_bytes());
+    let descriptor = Descriptor::new(id, range, &[NodeId(1)]);
+    let write = |name: &&str| {
+        let ops = vec![Op::Put { key: key::internal(NamespaceId::DEFAULT, name.as_bytes()), value: Bytes::from("value") }];
+        let write = Write { epoch: descriptor.epoch, request: None, conditions: vec![], ops };
+        Command::Writes { stamp_ms: 1, writes: vec![write] }
+    };
+    let mut machine = Machine::create(engine.clone(), descriptor.clone(), ReplicaId(1)).expect("creates");
+    for (index, command) in (1..).zip([Command::OpenSession { stamp_ms: 1 }].into_iter().chain(keys.iter().map(write))) {
+        let command = encoding::encode(&command);
+        machine.apply(&[Entry { index, position: b"p", membership: None, command: Some(&command) }]).expect("applies");
+    }
+    machine
+}
+
+fn content_hash(engine: &RocksEngine, partition: PartitionId) -> u64 {
+    Machine::export(engine.view(), partition).expect("reads").expect("a replica").content_hash().expect("reads")
+}
+
+/// The rows of a snapshot are sealed before the replica's own records and the removal of its former keys are staged, so
+/// they are in different tables.
+#[test]
+fn a_crash_during_the_ingestion_leaves_a_whole_replica_and_its_neighbour() {
+    let (own, other) = (PartitionId(2), PartitionId(3));
+    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let [source, target] = dirs.each_ref().map(|dir| RocksEngine::open(dir.path(), RocksOptions::default()).expect("opens"));
+    disable_compactions(&target);
+    // The partition was split at `m` in the entries that the snapshot skips.
+    replica(&source, own, ["a", "m"], &["b", "c", "d", "e"]);
+    let mut stale = replica(&target, own, ["a", "t"], &["a", "c", "s"]);
+    target.flush().expect("flushes");
+    let old = content(&target);
+    replica(&target, other, ["t", "z"], &["t", "y"]);
+    let (flushed, neighbour) = (content(&target), content_hash(&target, other));
+
+    let export = Machine::export(source.view(), own).expect("reads").expect("a replica");
+    let receive = |engine: &RocksEngine| {
+        let mut import = Import::begin(engine, export.header().clone()).expect("begins");
+        while let Some(from) = import.next() {
+            let chunk = export.chunk(from, 0).expect("reads").expect("there is more");
+            import.add(&chunk).expect("takes the chunk");
+        }
+        import.seal().expect("seals");
+        import
+    };
+    let is_new = |engine: &RocksEngine| {
+        (content_hash(engine, own), content_hash(engine, other)) == (content_hash(&source, own), neighbour)
+    };
+    let retry = |reopened: Arc<RocksEngine>| {
+        let mut machine = Machine::open(reopened.clone(), own).expect("opens").expect("a replica");
+        machine.install(receive(&reopened)).expect("installs");
+        assert!(is_new(&reopened), "the second attempt");
+    };
+    let import = receive(&target);
+    let contents = contents_after_crashes(&target, || drop(stale.install(import).expect("installs")), retry);
+    assert!(contents == [old, flushed, content(&target)], "{} distinct states", contents.len());
+    assert!(is_new(&target));
 }
 
 #[test]
