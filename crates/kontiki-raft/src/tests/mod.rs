@@ -13,5 +13,6 @@ mod quiescence;
 mod read_index;
 mod reopen;
 mod snapshot;
+mod snapshot_crash;
 mod snapshot_offer;
 mod turns;
