@@ -241,6 +241,7 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
         history: plan.history.clone(),
         snapshots: plan.snapshots.clone(),
         raft: plan.raft.clone(),
+        admission: plan.budgets.as_ref().map(|budgets| budgets.admission.clone()).unwrap_or_default(),
         security: SecurityOptions {
             secret: shared.credentials.as_ref().map(|all| all.secret.clone()),
             ..SecurityOptions::default()

@@ -11,6 +11,7 @@
 //!            │     └─ Machines, Host, Env: turmoil's hosts, the state that survives a crash,
 //!            │                 and the production node's seams on top of them                kontiki-testing
 //!            ├── Faults     started and ended on schedule: links, machines, disks, clocks    faults
+//!            ├── Pressure   imposes small budgets, and counts how often they are reached     budgets
 //!            ├── Workload   production clients and their recorded history                    workload
 //!            ├── Watch      checks the invariants inside the nodes every few steps           watch, shapes, invariants
 //!            └── checkers   kontiki-checker on the history                                   judge
@@ -46,6 +47,7 @@
     reason = "test code: the other half of the seams, and a program that reads its command line and starts itself"
 )]
 
+pub mod budgets;
 pub mod cluster;
 mod converge;
 pub mod faults;

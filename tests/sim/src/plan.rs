@@ -9,6 +9,7 @@ use kontiki_server::env::Periods;
 use kontiki_server::{HistoryOptions, LogOptions, LogRetention, RaftOptions, SnapshotOptions};
 use kontiki_types::{Level, limits};
 
+use crate::budgets::Budgets;
 use crate::dice::Dice;
 use crate::faults::{Fault, Kind, draw};
 use crate::host::Pace;
@@ -30,7 +31,10 @@ pub const AFTER_HEAL_MS: u64 = 1_000;
 pub const PERIODS: Periods =
     Periods { tick: Duration::from_millis(200), window: Duration::from_secs(1), peak: Duration::from_secs(3) };
 
-/// An optional workload that some seeds run in addition to the standard clients.
+/// The first seed that may have small budgets. The fixed seeds and those that search for planted bugs are below it.
+const SMALL_BUDGETS_FROM: u64 = 1_000;
+
+/// An optional workload or setting that some seeds have in addition to the standard clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Extra {
     /// Watchers, and a writer for them.
@@ -45,11 +49,14 @@ pub enum Extra {
     Etcd,
     /// Full and incremental copies, as a backup reads them.
     Backups,
+    /// Limits so low that the clients reach them: see [`Budgets`].
+    SmallBudgets,
 }
 
 impl Extra {
     /// All of them.
-    pub const ALL: [Self; 6] = [Self::Watchers, Self::Ends, Self::Recipes, Self::Namespaces, Self::Etcd, Self::Backups];
+    pub const ALL: [Self; 7] =
+        [Self::Watchers, Self::Ends, Self::Recipes, Self::Namespaces, Self::Etcd, Self::Backups, Self::SmallBudgets];
 
     /// Returns the name used on the command line and in the event log.
     pub fn name(self) -> &'static str {
@@ -60,6 +67,7 @@ impl Extra {
             Self::Namespaces => "namespaces",
             Self::Etcd => "etcd",
             Self::Backups => "backups",
+            Self::SmallBudgets => "small-budgets",
         }
     }
 }
@@ -109,6 +117,8 @@ pub struct Plan {
     pub history: HistoryOptions,
     /// How snapshots are sent.
     pub snapshots: SnapshotOptions,
+    /// The limits of a run with [`Extra::SmallBudgets`].
+    pub budgets: Option<Budgets>,
     /// Raft's timers, and how soon an idle group quiesces.
     pub raft: RaftOptions,
     /// The kinds of fault that this seed has.
@@ -200,6 +210,7 @@ impl Plan {
         }
         plan.kinds = cuts.only.clone().unwrap_or(own);
         plan.kinds.retain(|kind| !cuts.without.contains(kind));
+        plan.draw_budgets(cuts);
         let mut dice = Dice::of(seed, "members");
         if plan.kinds.iter().any(|kind| kind.needs_spares()) {
             plan.spares = dice.between(1, 2) as usize;
@@ -221,7 +232,7 @@ impl Plan {
     }
 
     /// Draws the optional workloads. Half of the seeds have watchers, leases or recipes, a third have namespaces, a fifth
-    /// etcd, and a quarter backups. Seeds with leases may also get the faults that target leases.
+    /// etcd, a quarter backups, and a fifth small budgets. Seeds with leases may also get the faults that target leases.
     fn draw_extras(&mut self, cuts: &Cuts, kinds: &mut BTreeSet<Kind>) {
         let mut dice = Dice::of(self.seed, "extras");
         let on_keys = [Extra::Watchers, Extra::Ends, Extra::Recipes];
@@ -229,8 +240,14 @@ impl Plan {
         let own = on_keys.into_iter().filter(|extra| has_any && (dice.chance(1, 3) || *extra == first));
         let own = own.chain(Dice::of(self.seed, "namespaces").chance(1, 3).then_some(Extra::Namespaces));
         let own = own.chain(Dice::of(self.seed, "backups").chance(1, 4).then_some(Extra::Backups));
+        let is_small = self.seed >= SMALL_BUDGETS_FROM && Dice::of(self.seed, "small budgets").chance(1, 5);
+        let own = own.chain(is_small.then_some(Extra::SmallBudgets));
         let own = own.chain(Dice::of(self.seed, "etcd").chance(1, 5).then_some(Extra::Etcd)).collect();
         self.extras = cuts.extras.clone().unwrap_or(own);
+        if self.extras.contains(&Extra::SmallBudgets) {
+            // Stalls fill the apply backlog, and an absent node makes the others keep their logs.
+            kinds.extend([Kind::Stall, Kind::Kill]);
+        }
         let mut dice = Dice::of(self.seed, "leases");
         self.ttl_ms = *dice.pick(&[1_500, 3_000]);
         if self.extras.iter().any(|extra| matches!(extra, Extra::Ends | Extra::Recipes)) {
@@ -247,6 +264,30 @@ impl Plan {
                     .map(|(kind, _)| kind),
             );
         }
+    }
+
+    /// Lowers the limits if the plan has small budgets.
+    fn draw_budgets(&mut self, cuts: &Cuts) {
+        if self.has_only_hangs() && cuts.extras.is_none() {
+            // The time within which writes must resume assumes that no call is refused.
+            self.extras.remove(&Extra::SmallBudgets);
+        }
+        if !self.extras.contains(&Extra::SmallBudgets) {
+            return;
+        }
+        let mut dice = Dice::of(self.seed, "budgets");
+        self.retention = LogRetention {
+            // A quarter of this is the limit of the apply backlog. The log is kept for an absent replica only if the
+            // partition is larger than this.
+            bytes_per_group: *dice.pick(&[1, 2, 4]) * 1024,
+            entries_per_group: 16,
+            node_bytes: *dice.pick(&[64, 256]) * 1024,
+            every_ms: 100,
+            ..LogRetention::default()
+        };
+        self.log.segment_bytes = 8 * 1024;
+        (self.snapshots.chunk_bytes, self.snapshots.concurrent) = (512, 1);
+        self.budgets = Some(Budgets::draw(&mut dice));
     }
 
     fn sizes(seed: u64) -> Self {
@@ -295,6 +336,7 @@ impl Plan {
                 }
             },
             snapshots: SnapshotOptions { chunk_bytes: *dice.pick(&[512, 4096, 65_536]), ..SnapshotOptions::default() },
+            budgets: None,
             raft: RaftOptions::default(),
             kinds: BTreeSet::new(),
             faults: Vec::new(),
@@ -304,8 +346,8 @@ impl Plan {
     /// Returns the time within which the cluster must converge after the clients have stopped.
     pub fn converge_within_ms(&self) -> u64 {
         let replicas_move = self.reshapes() || self.kinds.iter().any(|kind| kind.changes_members());
-        // A deleted namespace is purged after up to 15 s.
-        if replicas_move || self.has_tenants() { SETTLE_WITHIN_MS } else { CONVERGE_WITHIN_MS }
+        // A deleted namespace is purged after up to 15 s. With small budgets, a node receives one snapshot at a time.
+        if replicas_move || self.has_tenants() || self.budgets.is_some() { SETTLE_WITHIN_MS } else { CONVERGE_WITHIN_MS }
     }
 
     /// Whether leases or recipes also run in namespaces that are renamed and deleted.
@@ -339,7 +381,7 @@ impl Plan {
             Extra::Watchers => vec!["w/", "w/1", "w/2"],
             Extra::Ends => vec!["t/", "t/1", "t/1"],
             Extra::Recipes => vec!["k/", "q/.queue/jobs/", "q/.queue/jobs/32/"],
-            Extra::Namespaces | Extra::Etcd | Extra::Backups => vec![],
+            Extra::Namespaces | Extra::Etcd | Extra::Backups | Extra::SmallBudgets => vec![],
         };
         numbered
             .chain(others)

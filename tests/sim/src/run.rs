@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use kontiki_checker::history::{Operation, Outcome};
 
+use crate::budgets::{Pressure, Reached};
 use crate::clock;
 use crate::cluster::Cluster;
 use crate::converge::{are_purged, converged, situation};
@@ -39,6 +40,8 @@ pub struct Report {
     pub looks: u64,
     /// The numbers of splits and merges that were applied.
     pub reshapes: (usize, usize),
+    /// How often the limits were reached, in a run with small budgets.
+    pub reached: Option<Reached>,
     /// A summary of what the checkers examined.
     pub judged: Vec<String>,
 }
@@ -58,6 +61,9 @@ impl fmt::Display for Report {
         if let Some(after) = self.served_after_ms {
             writeln!(f, "after the heal every partition served within {after} ms")?;
         }
+        if let Some(reached) = &self.reached {
+            writeln!(f, "{reached}")?;
+        }
         self.judged.iter().try_for_each(|judged| writeln!(f, "{judged}"))?;
         self.failures.iter().try_for_each(|failure| writeln!(f, "FAILED {failure}"))?;
         write!(f, "seed {}: {}", self.seed, if self.failures.is_empty() { "ok" } else { "FAILED" })
@@ -69,6 +75,7 @@ struct Run {
     cluster: Cluster,
     faults: Faults,
     watch: Watch,
+    pressure: Option<Pressure>,
     shared: Arc<Shared>,
     /// The failure that ended the run early.
     broken: Option<String>,
@@ -82,7 +89,8 @@ pub fn run(plan: &Plan, story: Arc<Story>, panics: fn() -> Vec<String>) -> Repor
     let shared = Shared::new(plan, story);
     let cluster = Cluster::new(plan, &shared);
     let faults = Faults::begin(plan, Vec::new());
-    let mut run = Run { cluster, faults, watch: Watch::default(), shared, broken: None, panics };
+    let pressure = plan.budgets.clone().map(Pressure::new);
+    let mut run = Run { cluster, faults, watch: Watch::default(), pressure, shared, broken: None, panics };
     let mut served_after_ms = None;
     if let Err(why) = run.phases(plan, &mut served_after_ms) {
         run.shared.story.tell(format!("FAILED {why}"));
@@ -136,6 +144,9 @@ impl Run {
         self.faults.step(&mut self.cluster);
         self.cluster.step()?;
         self.watch.step(&self.cluster);
+        if let Some(pressure) = &mut self.pressure {
+            pressure.step(&self.cluster);
+        }
         if let Some(panicked) = (self.panics)().first() {
             return Err(format!("panic: {panicked}"));
         }
@@ -178,6 +189,7 @@ impl Run {
             served_after_ms,
             looks: self.watch.looks,
             reshapes: self.watch.bounds.counts(),
+            reached: self.pressure.as_ref().map(Pressure::reached),
             judged: judgement.judged,
         }
     }

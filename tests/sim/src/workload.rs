@@ -319,6 +319,7 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
     {
         let caller = || Caller::new(&shared, client.clone());
         match extra {
+            Extra::SmallBudgets => {}
             Extra::Watchers if number == 0 => {
                 drop((running.spawn(watchers::write(caller())), running.spawn(watchers::run(caller()))))
             }

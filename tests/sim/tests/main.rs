@@ -1,5 +1,6 @@
 //! The tests of the simulator, as one program.
 
+mod budgets;
 mod older_copy;
 mod seeds;
 

@@ -125,7 +125,9 @@ fn draw(kind: Kind, plan: &Plan, dice: &mut Dice) -> (u64, What) {
         Kind::Stall => {
             // Choose among the initial partitions and the first few created by splits.
             let partition = PartitionId(dice.between(1, plan.partitions as u64 + 3));
-            return (stall_ms(dice), What::Stall { nodes: 1 << node, partition: dice.chance(1, 2).then_some(partition) });
+            // Flow control delays commits only if so many followers are behind that the others are no majority.
+            let nodes = if plan.budgets.is_some() { dice.some_of(plan.machines()) } else { 1 << node };
+            return (stall_ms(dice), What::Stall { nodes, partition: dice.chance(1, 2).then_some(partition) });
         }
         Kind::Split => return (0, What::Reshape(split(plan, dice))),
         Kind::Merge => return (0, What::Reshape(merge(dice))),

@@ -119,7 +119,8 @@ async fn gain_and_lose(shared: &Shared, root: &Client, guest: &[(String, Remote)
     let grants = vec![Right::Read.on_prefix(prefix.to_owned())];
     let Ok(granted) = root.grant("guest", grants.clone()).await else { return };
     let is_calm = !shared.is(Phase::Working);
-    if answering(&root.map(), guest, prefix, dice).await.is_empty() && is_calm {
+    // These reads are not retried, and a node with small budgets may refuse them.
+    if answering(&root.map(), guest, prefix, dice).await.is_empty() && is_calm && shared.plan.budgets.is_none() {
         shared.violated(format!("no node lets the guest read {prefix} after the grant"));
     }
     let (before, revoke) = (root.map(), AccessChange::Revoke { user: "guest".into(), grants });

@@ -85,7 +85,7 @@ pub(crate) struct Cut {
     /// Without these kinds of fault.
     #[arg(long, value_name = "KINDS")]
     without: Option<String>,
-    /// These workloads beside the usual clients, whatever the seed has: `watchers`, `ends`, `recipes`, `namespaces`, `etcd`, `backups`, or `none`.
+    /// These workloads beside the usual clients, whatever the seed has: `watchers`, `ends`, `recipes`, `namespaces`, `etcd`, `backups`, `small-budgets`, or `none`.
     #[arg(long, value_name = "NAMES")]
     extras: Option<String>,
 }

@@ -1,0 +1,194 @@
+//! Small budgets: limits so low that the few KiB of a run reach them. The usual checks judge such a run. This module
+//! imposes the limits that have no option, and counts from outside how often the nodes reach their limits.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki_raft::GroupStatus;
+use kontiki_server::{AdmissionOptions, LogRetention, Node};
+use kontiki_storage::engine::Engine as _;
+use kontiki_testing::look::Seen;
+use kontiki_types::{NodeId, PartitionId};
+
+use crate::cluster::Cluster;
+use crate::dice::Dice;
+use crate::host::Host;
+
+/// The number of steps after which the limits are imposed again, because restarts and new watches reset them.
+const IMPOSE_EVERY_STEPS: u64 = 10;
+/// The number of steps between two samples. Without faults, it is longer than a commit or a trim of the log takes.
+const SAMPLE_EVERY_STEPS: u64 = 250;
+
+/// The limits of each node, apart from those in the plan's log retention and snapshot options.
+#[derive(Clone, Debug)]
+pub struct Budgets {
+    /// The limits on concurrent calls.
+    pub admission: AdmissionOptions,
+    /// The size of the cache of log entries.
+    pub log_cache_bytes: usize,
+    /// The size of all row caches.
+    pub row_cache_bytes: usize,
+    /// The size of each replica's event buffer.
+    pub tail_bytes: usize,
+    /// How long the log is kept for an absent replica.
+    pub away_max: Duration,
+}
+
+impl Budgets {
+    pub(crate) fn draw(dice: &mut Dice) -> Self {
+        let calls_max = *dice.pick(&[2, 4]);
+        Self {
+            admission: AdmissionOptions {
+                reads_max: calls_max,
+                scans_max: 1,
+                forwards_max: calls_max,
+                ..AdmissionOptions::default()
+            },
+            log_cache_bytes: *dice.pick(&[0, 512, 2048]),
+            row_cache_bytes: *dice.pick(&[512, 2048]),
+            tail_bytes: *dice.pick(&[256, 2048]),
+            away_max: Duration::from_secs(*dice.pick(&[2, 600])),
+        }
+    }
+
+    /// A node derives these sizes from its memory budget, whose minimum is far above what a run can fill.
+    fn impose(&self, host: &Host, node: &Node) {
+        let Some(groups) = node.groups() else { return };
+        groups.limit_log_cache(self.log_cache_bytes);
+        groups.keep_log_for_catch_up(self.away_max);
+        host.engine().cache_budget().set_bytes_max(self.row_cache_bytes);
+        for group in groups.all().iter().filter(|group| group.reader().tail_bytes() > self.tail_bytes) {
+            group.reader().keep_tail(self.tail_bytes);
+        }
+    }
+}
+
+/// How often the nodes of a run have reached their limits.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Reached {
+    /// Samples in which a leader was still waiting for a follower that had the entry, and an apply backlog.
+    pub delayed_commits: u64,
+    /// Writes that were answered with `Overloaded`.
+    pub refused_writes: u64,
+    /// Reads and scans that were answered with `Overloaded`.
+    pub refused_reads: u64,
+    /// Samples in which a follower was still keeping more applied entries than its retention allows.
+    pub kept_logs: u64,
+    /// Snapshots that were installed.
+    pub snapshots: u64,
+    /// Chunks of snapshots that were received.
+    pub chunks: u64,
+    /// Pages of events that were read from history instead of the event buffer.
+    pub history_pages: u64,
+}
+
+impl Reached {
+    /// Reads the counters of a node's process.
+    fn of(node: &Node) -> Self {
+        let metrics = node.metrics();
+        let count = |name: &str| -> u64 {
+            metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok()).unwrap_or(0)
+        };
+        let refused = |what: &str| count(&format!("kontiki_operations_total{{operation=\"{what}\",outcome=\"overloaded\"}}"));
+        let snapshots = node.groups().map(|groups| groups.snapshot_stats()).unwrap_or_default();
+        Self {
+            refused_writes: refused("write"),
+            refused_reads: refused("read") + refused("scan"),
+            snapshots: snapshots.installed,
+            chunks: snapshots.received_chunks,
+            history_pages: count("kontiki_watch_pages_total"),
+            ..Self::default()
+        }
+    }
+
+    /// Adds two sets of counts.
+    pub fn plus(self, other: Self) -> Self {
+        Self {
+            delayed_commits: self.delayed_commits + other.delayed_commits,
+            refused_writes: self.refused_writes + other.refused_writes,
+            refused_reads: self.refused_reads + other.refused_reads,
+            kept_logs: self.kept_logs + other.kept_logs,
+            snapshots: self.snapshots + other.snapshots,
+            chunks: self.chunks + other.chunks,
+            history_pages: self.history_pages + other.history_pages,
+        }
+    }
+}
+
+impl fmt::Display for Reached {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { delayed_commits, refused_writes, refused_reads, kept_logs, snapshots, chunks, history_pages } = self;
+        write!(
+            f,
+            "small budgets: {delayed_commits} delayed commits, {refused_writes} writes and {refused_reads} reads refused, "
+        )?;
+        write!(f, "{kept_logs} kept logs, {snapshots} snapshots in {chunks} chunks, {history_pages} pages of history")
+    }
+}
+
+/// A log index of one replica.
+type Position = (NodeId, PartitionId, u64);
+
+/// Imposes the budgets of a run, and observes their effects.
+pub(crate) struct Pressure {
+    budgets: Budgets,
+    /// The counts that come from comparing samples.
+    sampled: Reached,
+    /// The latest counters of each process, by its machine and the number of its start.
+    processes: BTreeMap<(String, u64), Reached>,
+    /// The entries whose commit was delayed at the last sample.
+    delayed: BTreeSet<Position>,
+    /// The first entries of the logs that exceeded their retention at the last sample.
+    kept: BTreeSet<Position>,
+}
+
+impl Pressure {
+    pub(crate) fn new(budgets: Budgets) -> Self {
+        Self { budgets, sampled: Reached::default(), processes: BTreeMap::new(), delayed: BTreeSet::new(), kept: BTreeSet::new() }
+    }
+
+    pub(crate) fn step(&mut self, cluster: &Cluster) {
+        if cluster.steps().is_multiple_of(IMPOSE_EVERY_STEPS) {
+            running(cluster).for_each(|(host, node)| self.budgets.impose(host, &node));
+        }
+        if cluster.steps().is_multiple_of(SAMPLE_EVERY_STEPS) {
+            self.processes.extend(running(cluster).map(|(host, node)| ((host.name.clone(), host.start()), Reached::of(&node))));
+            let (seen, retention) = (Seen::look(cluster), &cluster.plan().retention);
+            let (delayed, kept) = (delayed_commits(&seen), kept_logs(&seen, retention));
+            self.sampled.delayed_commits += delayed.intersection(&self.delayed).count() as u64;
+            self.sampled.kept_logs += kept.intersection(&self.kept).count() as u64;
+            (self.delayed, self.kept) = (delayed, kept);
+        }
+    }
+
+    pub(crate) fn reached(&self) -> Reached {
+        self.processes.values().copied().fold(self.sampled, Reached::plus)
+    }
+}
+
+fn running(cluster: &Cluster) -> impl Iterator<Item = (&Host, Arc<Node>)> {
+    let alive = cluster.hosts().iter().enumerate().filter(|(at, _)| cluster.is_alive(*at));
+    alive.filter_map(|(_, host)| Some((&**host, host.running()?)))
+}
+
+/// Returns the first uncommitted entry of each leader, if a follower has that entry and has yet to apply committed ones.
+fn delayed_commits(seen: &Seen) -> BTreeSet<Position> {
+    let waits = |leader: &GroupStatus| {
+        let replicas = seen.replicas().map(|(_, replica)| replica);
+        let mut followers =
+            replicas.filter(|replica| (replica.partition, replica.term) == (leader.partition, leader.term) && !replica.leads);
+        followers.any(|follower| follower.last_next > leader.committed_next && follower.applied_next < follower.committed_next)
+    };
+    let leaders = seen.replicas().filter(|(_, replica)| replica.leads && waits(replica));
+    leaders.map(|(node, leader)| (node.node, leader.partition, leader.committed_next)).collect()
+}
+
+/// Returns the first entry of each follower's log that has more applied entries than the retention allows. Leaders are left
+/// out, because they also keep entries for followers that are merely slow.
+fn kept_logs(seen: &Seen, retention: &LogRetention) -> BTreeSet<Position> {
+    let is_long = |replica: &GroupStatus| replica.applied_next > replica.purged_next + retention.entries_per_group;
+    let followers = seen.replicas().filter(|(_, replica)| !replica.leads && is_long(replica));
+    followers.map(|(node, replica)| (node.node, replica.partition, replica.purged_next)).collect()
+}
