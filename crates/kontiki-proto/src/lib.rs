@@ -29,6 +29,8 @@ pub mod codec;
 pub mod convert;
 pub mod error;
 mod pack;
+#[doc(hidden)]
+pub mod wire;
 
 pub use pack::Pack;
 
