@@ -78,6 +78,11 @@ pub(crate) fn failed(error: CallError) -> Status {
     }
 }
 
+/// Like [`failed`], for an error that ends a stream. Clients reopen a stream only after `Unavailable`.
+pub(crate) fn stream_failed(error: CallError) -> Status {
+    Status::unavailable(failed(error).message())
+}
+
 /// Converts the error of a membership change or leader transfer, for which etcd has no matching message.
 pub(crate) fn not_changed(error: Error) -> Status {
     match error.kind() {

@@ -68,16 +68,27 @@ pub trait Caller: Send + Sync + 'static {
     /// Returns the node's metrics in the Prometheus format, if the caller may see them.
     fn metrics(&self) -> Result<String, CallError>;
 
-    /// Returns a meter for one of the caller's calls, if the node has a memory budget.
+    /// Returns a meter for one of the caller's unary calls, if the node has a memory budget.
     fn meter(&self) -> Option<Arc<dyn Meter>> {
+        None
+    }
+
+    /// Like [`Caller::meter`], for the requests of a stream.
+    fn stream_meter(&self) -> Option<Arc<dyn Meter>> {
         None
     }
 }
 
-/// Charges the bytes of one unary call to the node's memory budget. The request is charged until the meter is dropped.
+/// Charges the bytes of one call to the node's memory budget. The request is charged until the meter is dropped.
 pub trait Meter: Send + Sync + 'static {
     /// Wraps a request body. If the memory budget has no room for it, the body ends with an error, converted by `status`.
     fn request(&self, body: Body, is_grpc: bool, status: fn(CallError) -> Status) -> Body;
+
+    /// Raises the charge for the request to at least `bytes`. This is for sizes that the body does not reveal: that of a
+    /// decoded request, or of one request in a stream of JSON.
+    fn charge(&self, _bytes: usize) -> Result<(), CallError> {
+        Ok(())
+    }
 
     /// Waits until the memory budget has room for a potentially large response.
     fn reserve_list(&self) -> BoxFuture<'_, ()>;

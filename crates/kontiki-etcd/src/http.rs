@@ -18,12 +18,14 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use kontiki_client::{Io, KeepAlive, Monitored};
+use kontiki_types::CallError;
+use tonic::Status;
 use tonic::body::Body;
 
 use self::authority::AnyAuthority;
-use crate::error::failed;
+use crate::error::{failed, stream_failed};
 use crate::host::{Caller, Meter};
-use crate::services::{Current, Handler};
+use crate::services::Current;
 
 /// The maximum size of a protobuf request, which is etcd's default.
 const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -45,11 +47,12 @@ struct Connection {
 }
 
 impl Connection {
-    /// Returns the body of a request, and the meter that charges it to the memory budget. Streams are not metered.
-    fn metered(&self, handler: Handler, body: Incoming, is_grpc: bool) -> (Body, Option<Arc<dyn Meter>>) {
-        let meter = if matches!(handler, Handler::Unary(_)) { self.caller.meter() } else { None };
+    /// Returns the body of a request, and the meter that charges it to the memory budget.
+    fn metered(&self, is_stream: bool, body: Incoming, is_grpc: bool) -> (Body, Option<Arc<dyn Meter>>) {
+        let meter = if is_stream { self.caller.stream_meter() } else { self.caller.meter() };
+        let status: fn(CallError) -> Status = if is_stream && is_grpc { stream_failed } else { failed };
         match &meter {
-            Some(counting) => (counting.request(Body::new(body), is_grpc, failed), meter),
+            Some(counting) => (counting.request(Body::new(body), is_grpc, status), meter),
             None => (Body::new(body), None),
         }
     }

@@ -30,6 +30,12 @@ pub(crate) enum Handler {
     Stream(fn(Call, Messages) -> Messages),
 }
 
+impl Handler {
+    pub(crate) fn is_stream(self) -> bool {
+        matches!(self, Self::Stream(_))
+    }
+}
+
 /// One method.
 pub(crate) struct Method {
     /// Its gRPC path, without the leading slash.
@@ -37,10 +43,6 @@ pub(crate) struct Method {
     /// Its gateway paths, relative to `/v3/`.
     pub(crate) paths: &'static [&'static str],
     pub(crate) handler: Handler,
-}
-
-fn decoded<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
-    M::decode(bytes).map_err(|error| Status::internal(format!("grpc: error unmarshalling request: {error}")))
 }
 
 fn encoded(message: &impl Message) -> Bytes {
@@ -52,7 +54,9 @@ macro_rules! unary {
         Method {
             name: $name,
             paths: &$paths,
-            handler: Handler::Unary(|call, bytes| async move { Ok(encoded(&$answer(&call, decoded(bytes)?).await?)) }.boxed()),
+            handler: Handler::Unary(|call, bytes| {
+                async move { Ok(encoded(&$answer(&call, call.decode($name, bytes)?).await?)) }.boxed()
+            }),
         }
     };
 }
@@ -63,7 +67,8 @@ macro_rules! stream {
             name: $name,
             paths: &$paths,
             handler: Handler::Stream(|call, requests| {
-                let requests = requests.and_then(|bytes| std::future::ready(decoded(bytes))).boxed();
+                let decoding = call.clone();
+                let requests = requests.and_then(move |bytes| std::future::ready(decoding.decode($name, bytes))).boxed();
                 call.until_cut_off($answer(call.clone(), requests))
             }),
         }

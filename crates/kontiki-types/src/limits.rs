@@ -104,6 +104,9 @@ pub const DELETE_RANGES_MAX: usize = 4;
 pub const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The maximum size of a gRPC message: the largest request plus room for framing, keys and headers.
 pub const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + 1024 * 1024;
+/// The maximum number of items in all lists of one gRPC request, checked before it is decoded. It is twice what the limits
+/// on the individual lists allow. Empty items would otherwise decode to 50 times the size of the message.
+pub const REQUEST_ITEMS_MAX: usize = 16 * 1024;
 /// The maximum number of calls in flight on one multiplexed stream (`Kv.Stream`), equal to a session's limit on outstanding
 /// writes. At the limit, the node stops reading from the stream until a call completes.
 pub const STREAM_CALLS_MAX: usize = SESSION_REPLIES_MAX;
@@ -263,6 +266,9 @@ pub const PINNED_OPS_MAX: usize = 128;
 /// The maximum payload size of a pinned transaction in the log. It exceeds etcd's wire limit of 1.5 MiB because requests
 /// grow in the log, where a single key counts as a range.
 pub const PINNED_REQUEST_BYTES_MAX: usize = REQUEST_BYTES_MAX;
+/// The maximum number of items in all lists of one etcd request, checked before it is decoded. Nested transactions reach
+/// `PINNED_REQUEST_BYTES_MAX` with fewer items.
+pub const PINNED_ITEMS_MAX: usize = 48 * 1024;
 /// The maximum total size of the pairs that one pinned call reads into memory. It is half of what etcd's clients accept.
 pub const PINNED_ANSWER_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// The maximum size of one import step. Each imported pair must later fit by itself in a response of `ANSWER_BYTES_MAX`.

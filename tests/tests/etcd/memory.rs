@@ -1,8 +1,10 @@
 //! A server stays within its memory budget under large calls.
 
+use std::time::Duration;
+
 use futures::future::join_all;
 use kontiki_tests::processes::DEADLINE;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -79,4 +81,43 @@ async fn grpc_and_the_gateway_share_the_room_for_requests() {
     let (head, body) = listed.split_once("\r\n\r\n").unwrap();
     assert!(head.contains(&format!("Content-Length: {}", body.len())), "{head}");
     assert!(body.contains(to_wire("KV.Put", put)["value"].as_str().unwrap()), "a large response arrives whole");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn huge_lists_are_rejected_and_wide_nested_transactions_are_served() {
+    let fronts = Fronts::start(1, &[("--memory", "128MiB")]).await;
+    let etcd = &fronts.at[0];
+    let nested = |count: usize, op: Value| json!({ "request_txn": { "failure": vec![op; count] } });
+    // 27,000 operations, on paths of 90.
+    let wide = json!({ "failure": vec![nested(30, nested(30, json!({ "request_range": { "key": "k" } }))); 30] });
+    etcd.ok("KV.Txn", wide).await;
+
+    // Decoded, the first of these operations would be rejected as empty.
+    let huge = json!({ "failure": vec![nested(40, nested(40, json!({}))); 40] });
+    assert_eq!(etcd.call("KV.Txn", huge).await.unwrap_err()["message"], "etcdserver: too many operations in txn request");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_requests_of_grpc_streams_and_gateway_streams_are_counted() {
+    let fronts = Fronts::start(1, &[("--memory", "128MiB")]).await;
+    let (etcd, key) = (&fronts.at[0], "k".repeat(1200 << 10));
+    let mut first = etcd.open("Watch.Watch", Some(json!({ "create_request": { "key": key } }))).await.unwrap();
+    first.next().await.unwrap();
+
+    // The first stream holds more than half of the 2 MiB. It ends once it has been idle for two seconds and a stream on
+    // another connection needs the room.
+    let text = format!(r#"{{"unknown":"{key}"#);
+    let pressing = async {
+        loop {
+            let mut stream = post(&etcd.addr, "watch", 2 * text.len(), "").await;
+            // The server may close the connection before it has read everything.
+            let _ = stream.write_all(text.as_bytes()).await;
+            let _ = timeout(Duration::from_secs(1), stream.read(&mut [0; 1])).await;
+        }
+    };
+    let ended = tokio::select! {
+        ended = first.next() => ended.unwrap_err(),
+        () = pressing => unreachable!("it never ends"),
+    };
+    assert_eq!((&ended["code"], &ended["message"]), (&json!(14), &json!("etcdserver: too many requests")));
 }

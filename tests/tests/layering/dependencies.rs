@@ -28,7 +28,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kontiki", &["kontiki-server", "kontiki-client", "kontiki-recipes", "kontiki-testing", "kontiki-types"]),
     ("kontiki-recipes", &["kontiki-client", "kontiki-types"]),
     ("kontiki-cli", &["kontiki", "kontiki-client", "kontiki-etcd", "kontiki-recipes"]),
-    ("kontiki-etcd", &["kontiki-client", "kontiki-types"]),
+    ("kontiki-etcd", &["kontiki-client", "kontiki-proto", "kontiki-types"]),
     (
         "kontiki-chaos",
         &[

@@ -1,6 +1,7 @@
 //! The JSON gateway, which maps `POST /v3/...` to the gRPC methods.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -16,7 +17,8 @@ use tonic::{Code, Status};
 
 use super::json::{self, Requests};
 use super::{Connection, pages};
-use crate::error::mixed_up;
+use crate::error::{failed, mixed_up};
+use crate::host::Meter;
 use crate::services::{self, Handler, METHODS, Messages};
 
 /// The prefixes of paths that etcd serves but this gateway does not implement.
@@ -87,8 +89,9 @@ async fn call(connection: &Connection, method: &services::Method, request: Reque
     let timeout = services::stated_timeout(request.headers());
     let call = connection.current.begin(connection.caller.clone(), method.name, needs_leader).await?.with_timeout(timeout);
     let kinds = json::method(method.name).ok_or_else(mixed_up)?;
-    let (body, meter) = connection.metered(method.handler, request.into_body(), false);
-    let mut requests = requests(kinds.input(), body);
+    let is_stream = method.handler.is_stream();
+    let (body, meter) = connection.metered(is_stream, request.into_body(), false);
+    let mut requests = requests(kinds.input(), body, meter.clone().filter(|_| is_stream));
     // The first request determines the HTTP status. An empty body is an empty request.
     let first = requests.try_next().await?.unwrap_or_default();
     match method.handler {
@@ -120,19 +123,23 @@ fn broken_off(status: Status) -> Status {
     }
 }
 
-fn requests(kind: MessageDescriptor, body: Body) -> Messages {
-    let next = async |(mut requests, mut body, mut is_over): (Requests, Body, bool)| loop {
+/// Splits a body into requests. A stream's `meter` is charged for the text of an incomplete request.
+fn requests(kind: MessageDescriptor, body: Body, meter: Option<Arc<dyn Meter>>) -> Messages {
+    let next = async |(mut requests, mut body, meter, mut is_over): (Requests, Body, Option<Arc<dyn Meter>>, bool)| loop {
         match requests.next(is_over)? {
-            Some(request) => return Ok(Some((request, (requests, body, is_over)))),
+            Some(request) => return Ok(Some((request, (requests, body, meter, is_over)))),
             None if is_over => return Ok(None),
             None => {}
+        }
+        if let Some(meter) = &meter {
+            meter.charge(requests.buffered_bytes()).map_err(failed)?;
         }
         match body.frame().await.transpose().map_err(broken_off)? {
             Some(frame) => requests.push(frame.data_ref().map_or(&[], |data| data)),
             None => is_over = true,
         }
     };
-    stream::try_unfold((Requests::new(kind), body, false), next).fuse().boxed()
+    stream::try_unfold((Requests::new(kind), body, meter, false), next).fuse().boxed()
 }
 
 /// Formats one line of a stream, and returns whether it is an error. Each line is a separate HTTP chunk, because some

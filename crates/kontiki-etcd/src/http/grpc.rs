@@ -63,9 +63,11 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
     let name = head.uri.path().trim_start_matches('/');
     let messages = |body: Body| Streaming::new_request(Encoded, body, None, Some(MESSAGE_BYTES_MAX));
     let Some(method) = METHODS.iter().find(|method| method.name == name) else {
-        return response(Box::pin(other(name, &mut messages(Body::new(body)))).await);
+        let mut requests = messages(connection.metered(false, body, true).0);
+        return response(Box::pin(other(name, &mut requests)).await);
     };
-    let (body, meter) = connection.metered(method.handler, body, true);
+    let is_stream = method.handler.is_stream();
+    let (body, meter) = connection.metered(is_stream, body, true);
     let mut requests = messages(body);
     let needs_leader = head.headers.get("hasleader").is_some_and(|value| value == "true");
     let Connection { current, caller } = connection;
@@ -87,7 +89,7 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
     };
     let answered = answered.await;
     current.host.count(method.name, &answered.as_ref().map(drop).map_err(Status::clone));
-    response(answered).map(|body| match meter {
+    response(answered).map(|body| match meter.filter(|_| !is_stream) {
         Some(meter) => meter.response(body),
         None => body,
     })

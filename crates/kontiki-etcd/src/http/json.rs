@@ -3,18 +3,25 @@
 use std::sync::LazyLock;
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use kontiki_types::limits::PINNED_ITEMS_MAX;
+use kontiki_types::pinned::Refusal;
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
 use serde_json::Value;
 use tonic::Status;
 
 use super::MESSAGE_BYTES_MAX;
+use crate::error::refused;
 use crate::pb::FILE_DESCRIPTOR_SET;
 
 /// The maximum size of a JSON request: enough for the largest message in base64, plus its field names.
 const TEXT_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 /// Up to this size, a request in a stream is parsed as soon as it is complete. No reasonable streamed request is longer.
 const EAGER_BYTES_MAX: usize = 16 * 1024;
+/// The maximum number of objects in a JSON request. An operation takes two.
+const OBJECTS_MAX: usize = 2 * PINNED_ITEMS_MAX;
+/// The maximum number of commas and arrays in a JSON request. A field takes at least eight bytes of the text.
+const VALUES_MAX: usize = TEXT_BYTES_MAX / 8;
 /// The byte order mark that some editors put at the start of UTF-8 text.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
@@ -39,6 +46,29 @@ pub(super) fn text(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, S
     Ok(text)
 }
 
+/// Returns the number of objects, and the number of commas and arrays, in the first JSON value of `text`. The value may be
+/// incomplete. Parsed, each of them takes up to a hundred times its size in the text.
+fn count_values(text: &[u8]) -> (usize, usize) {
+    let (mut objects, mut values, mut depth) = (0, 0, 0_usize);
+    let (mut is_in_string, mut is_escaped) = (false, false);
+    for byte in text {
+        match byte {
+            _ if is_escaped => is_escaped = false,
+            b'"' => is_in_string = !is_in_string,
+            _ if is_in_string => is_escaped = *byte == b'\\',
+            b'{' => (objects, depth) = (objects + 1, depth + 1),
+            b'[' => (values, depth) = (values + 1, depth + 1),
+            b',' => values += 1,
+            b'}' | b']' => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        if depth == 0 {
+            break;
+        }
+    }
+    (objects, values)
+}
+
 /// Splits a body into requests as its bytes arrive.
 pub(super) struct Requests {
     kind: MessageDescriptor,
@@ -56,6 +86,11 @@ impl Requests {
         self.text.extend_from_slice(bytes);
     }
 
+    /// Returns the size of the text that has arrived and is not a request yet.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.text.len()
+    }
+
     /// Returns the next request in encoded form, or `None` if it has not fully arrived. `is_over` means that the body has
     /// ended.
     pub(super) fn next(&mut self, is_over: bool) -> Result<Option<Bytes>, Status> {
@@ -65,6 +100,12 @@ impl Requests {
         // its size has doubled.
         let is_worth_it = self.tried < EAGER_BYTES_MAX || self.text.len() >= 2 * self.tried;
         let may_be_whole = is_over || (is_worth_it && self.text.get(self.tried..).is_some_and(|new| new.contains(&b'}')));
+        if may_be_whole && self.text.len() > OBJECTS_MAX {
+            let (objects, values) = count_values(&self.text);
+            if objects > OBJECTS_MAX || values > VALUES_MAX {
+                return Err(refused(Refusal::RequestTooLarge));
+            }
+        }
         let mut values = serde_json::Deserializer::from_slice(&self.text).into_iter::<Value>();
         match may_be_whole.then(|| values.next()).flatten() {
             Some(Ok(value)) => {
@@ -112,6 +153,7 @@ fn no_message(error: &serde_json::Error) -> Status {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
 
     use super::*;
 
@@ -132,6 +174,43 @@ mod tests {
         let body = br#"{"compare":[{"key":"YQ==","target":"MOD","modRevision":7}]} {"x":"}","compare":[{"key":"YQ","target":2,"mod_revision":"7"}]}"#;
         let found = all(&[BYTE_ORDER_MARK, body, b"\r\n"].concat(), 1000).unwrap();
         assert!(found.len() == 2 && found[0] == found[1] && found[0].len() > 5, "{found:?}");
+    }
+
+    #[test]
+    fn a_text_of_tiny_values_is_rejected_before_it_is_parsed() {
+        let body = |item: &str, count: usize| format!(r#"{{"unknown":[{}0]}}"#, item.repeat(count));
+        for (item, most) in [("{},", OBJECTS_MAX), ("0,", VALUES_MAX)] {
+            assert_eq!(all(body(item, most - 1).as_bytes(), 1 << 20), Ok(vec![Bytes::new()]));
+            assert_eq!(all(body(item, most).as_bytes(), 1 << 20), Err("InvalidArgument".to_owned()));
+        }
+    }
+
+    fn values() -> impl Strategy<Value = Value> {
+        const TEXT: &str = r#"[a{}\[\],"\\]{0,4}"#;
+        prop_oneof![any::<u8>().prop_map(Value::from), TEXT.prop_map(Value::from)].prop_recursive(4, 32, 4, |inner| {
+            let object = prop::collection::vec((TEXT, inner.clone()), 0..4);
+            let object = object.prop_map(|fields| Value::Object(fields.into_iter().collect()));
+            prop_oneof![object, prop::collection::vec(inner, 0..4).prop_map(Value::Array)]
+        })
+    }
+
+    fn parsed_counts(value: &Value) -> (usize, usize) {
+        let (own, inner): (_, Vec<_>) = match value {
+            Value::Object(fields) => ((1, fields.len().saturating_sub(1)), fields.values().collect()),
+            Value::Array(items) => ((0, items.len().max(1)), items.iter().collect()),
+            _ => ((0, 0), Vec::new()),
+        };
+        inner.into_iter().map(parsed_counts).fold(own, |sum, more| (sum.0 + more.0, sum.1 + more.1))
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(7), ..ProptestConfig::default() })]
+
+        #[test]
+        fn the_count_of_values_agrees_with_the_parser(first in values(), second in values()) {
+            let text = format!("{first} {second}");
+            prop_assert_eq!(count_values(text.as_bytes()), parsed_counts(&first));
+        }
     }
 
     proptest! {

@@ -1,28 +1,41 @@
 //! The checks that precede every call: the caller is authenticated, the namespace is open, and there is a leader if the
 //! caller requires one.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use kontiki_client::Client;
+use kontiki_proto::wire::{ITEM_BYTES, Schema};
 use kontiki_types::access::Need;
-use kontiki_types::pinned::{self, Body, Change, Freshness, PinnedStep, Query, Revision};
+use kontiki_types::limits::PINNED_ITEMS_MAX;
+use kontiki_types::pinned::{self, Body, Change, Freshness, PinnedStep, Query, Refusal, Revision};
 use kontiki_types::txn::ReadRange;
 use kontiki_types::{KeyRange, PartitionId, Version};
+use prost::Message;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::Messages;
-use crate::error::{failed, no_leader, stopped, too_many_requests};
+use crate::error::{failed, no_leader, refused, stopped, too_many_requests};
 use crate::host::{Caller, Host, Meter, Settings};
+use crate::pb::FILE_DESCRIPTOR_SET;
 use crate::pb::etcdserverpb::ResponseHeader;
 use crate::store::{CALL_WITHIN, Store, WALK_WITHIN};
 
 /// A stream that requires a leader ends after this long without one. It equals three of etcd's election timeouts.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
+/// A request up to this size is decoded without counting its list items, because it cannot have many.
+const SMALL_REQUEST_BYTES_MAX: usize = 4096;
+
+static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::new(FILE_DESCRIPTOR_SET));
+
+fn unreadable(error: impl std::fmt::Display) -> Status {
+    Status::internal(format!("grpc: error unmarshalling request: {error}"))
+}
 
 /// Whether a node serves its namespace.
 #[derive(Clone)]
@@ -97,9 +110,25 @@ impl Call {
         Self { timeout, ..self }
     }
 
-    /// Sets the meter to which the response is charged.
+    /// Sets the meter to which the decoded request and the response are charged.
     pub(crate) fn metered(self, meter: Option<Arc<dyn Meter>>) -> Self {
         Self { meter, ..self }
+    }
+
+    /// Decodes a request of `method`. The list items of a large request are counted and charged first.
+    pub(super) fn decode<M: Message + Default>(&self, method: &str, request: Bytes) -> Result<M, Status> {
+        if request.len() > SMALL_REQUEST_BYTES_MAX
+            && let Some(lists) = SCHEMA.lists(method)
+        {
+            let items = lists.count(&request).map_err(unreadable)?;
+            if items > PINNED_ITEMS_MAX {
+                return Err(refused(if method.ends_with("/Txn") { Refusal::TooManyOps } else { Refusal::RequestTooLarge }));
+            }
+            if let Some(meter) = &self.meter {
+                meter.charge(request.len() + items * ITEM_BYTES).map_err(failed)?;
+            }
+        }
+        M::decode(request).map_err(unreadable)
     }
 
     /// Waits until the node's memory budget has room for a list response.

@@ -101,8 +101,8 @@ mod tests {
             options.check().expect("valid");
             let engine = options.engine.block_cache_bytes + 3 * options.engine.memtable_bytes;
             let caches = shares.row_cache_bytes + shares.log_cache_bytes + shares.tail_bytes;
-            // A response exists in up to three forms while it is sent.
-            let calls = options.admission.write_bytes_max + 3 * shares.response_bytes;
+            // Control requests get a quarter on top of the other requests. A response exists in up to three forms while it is sent.
+            let calls = options.admission.write_bytes_max / 4 * 5 + 3 * shares.response_bytes;
             assert!(RESERVED_BYTES + engine + caches + calls <= budget, "{budget}: {options:?} {shares:?}");
         }
     }

@@ -69,6 +69,13 @@ impl EtcdCaller {
     pub(crate) fn new(this: ThisNode, origin: Origin, is_http_open: bool) -> Self {
         Self { this, origin, is_http_open, lists: Arc::default() }
     }
+
+    fn meter_of(&self, is_stream: bool) -> Option<Arc<dyn Meter>> {
+        let (buffers, account) = (self.this.buffers()?, self.origin.account());
+        let upload = Upload::new(if is_stream { &buffers.control } else { &buffers.requests }.clone(), account);
+        let (responses, lists) = (buffers.responses.clone(), self.lists.clone());
+        Some(Arc::new(CallMeter { upload, is_stream, responses, account, lists, reserved: Mutex::default() }))
+    }
 }
 
 impl Caller for EtcdCaller {
@@ -85,9 +92,11 @@ impl Caller for EtcdCaller {
     }
 
     fn meter(&self) -> Option<Arc<dyn Meter>> {
-        let (buffers, account) = (self.this.buffers()?, self.origin.account());
-        let (upload, responses) = (Upload::new(buffers.requests.clone(), account), buffers.responses.clone());
-        Some(Arc::new(CallMeter { upload, responses, account, lists: self.lists.clone(), reserved: Mutex::default() }))
+        self.meter_of(false)
+    }
+
+    fn stream_meter(&self) -> Option<Arc<dyn Meter>> {
+        self.meter_of(true)
     }
 
     fn metrics(&self) -> Result<String, CallError> {
@@ -102,6 +111,7 @@ impl Caller for EtcdCaller {
 /// Accounts for the memory of one call.
 struct CallMeter {
     upload: Arc<Upload>,
+    is_stream: bool,
     responses: Arc<Pool>,
     account: Account,
     lists: Arc<tokio::sync::Mutex<()>>,
@@ -110,7 +120,11 @@ struct CallMeter {
 
 impl Meter for CallMeter {
     fn request(&self, body: Body, is_grpc: bool, status: fn(CallError) -> Status) -> Body {
-        self.upload.count(body, is_grpc, status)
+        if self.is_stream { self.upload.count_stream(body, is_grpc, status) } else { self.upload.count(body, is_grpc, status) }
+    }
+
+    fn charge(&self, bytes: usize) -> Result<(), CallError> {
+        if self.is_stream { self.upload.charge_stream(bytes) } else { self.upload.charge(bytes) }
     }
 
     fn reserve_list(&self) -> BoxFuture<'_, ()> {

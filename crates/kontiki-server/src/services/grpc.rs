@@ -77,21 +77,21 @@ impl Services {
             PinnedServer::new(KvService::new(local.clone(), client.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let pinned = Relay::new(Metered::new(pinned, this.buffers()), this.clone(), peers.clone());
         let access = AccessServer::new(AccessService::new(local.clone(), client.clone()));
-        let access = Relay::new(access, this.clone(), peers.clone());
+        let access = Relay::new(Metered::new(access, this.buffers()), this.clone(), peers.clone());
         let partitioning = PartitioningServer::new(PartitioningService::new(local.clone(), client.clone()));
-        let partitioning = Relay::new(partitioning, this.clone(), peers.clone());
+        let partitioning = Relay::new(Metered::new(partitioning, this.buffers()), this.clone(), peers.clone());
         let watch =
             WatchServer::new(WatchService::new(local.clone(), client.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let watch = Relay::new(watch, this.clone(), peers.clone());
-        let leases =
-            Relay::new(LeasesServer::new(LeasesService::new(local.clone(), client.clone())), this.clone(), peers.clone());
+        let watch = Relay::new(Metered::new(watch, this.buffers()), this.clone(), peers.clone());
+        let leases = LeasesServer::new(LeasesService::new(local.clone(), client.clone()));
+        let leases = Relay::new(Metered::new(leases, this.buffers()), this.clone(), peers.clone());
         let namespaces = NamespacesServer::new(NamespacesService::new(local.clone(), client.clone()));
-        let namespaces = Relay::new(namespaces, this.clone(), peers.clone());
+        let namespaces = Relay::new(Metered::new(namespaces, this.buffers()), this.clone(), peers.clone());
         let cluster = ClusterServer::new(ClusterService::new(local, client, metrics))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let kv = Relay::new(Metered::new(kv, this.buffers()), this.clone(), peers.clone());
-        let cluster = Relay::new(cluster, this.clone(), peers.clone());
+        let cluster = Relay::new(Metered::new(cluster, this.buffers()), this.clone(), peers.clone());
         let peer = PeerServer::new(PeerService::new(this.clone(), peers));
         let routes = Routes::new(health_service.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))
             .add_service(reflection_v1.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))

@@ -25,6 +25,7 @@ use kontiki_proto::convert::{self, Answerer, Space, header_with_token};
 use kontiki_proto::v1::kv_server::Kv;
 use kontiki_proto::v1::pinned_server::Pinned;
 use kontiki_proto::{error, v1};
+use kontiki_types::access::Caller;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{Bytes, CallError, Error, Read, ReadLevel, ReadReply, Reject, Version, Write, WriteReply};
@@ -32,6 +33,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::answers::Answers;
 use super::held::Holding;
+use super::metered::{Calls, Undecoded};
 use super::{names_caller, origin, space_of, time_for};
 use crate::local::Local;
 use crate::state::admission::ForwardPlace;
@@ -131,6 +133,14 @@ impl KvService {
     fn count_forwarded(&self, txn: &Txn) -> Result<Option<Hold>, Status> {
         let Some(buffers) = self.local.this().buffers() else { return Ok(None) };
         buffers.forwarded.admit(txn.namespace().0 as usize, txn.size_bytes()).map_err(|retry| failed(retry.into()))
+    }
+
+    /// Returns the reader of the caller's multiplexed stream.
+    fn calls_of(&self, body: &Undecoded) -> Calls {
+        let (this, origin) = (self.local.this(), self.local.origin());
+        let is_node = origin.link.as_ref().is_some_and(|link| matches!(link.proof.caller, Caller::Node { .. }));
+        let may_step = !this.access().is_closed() || (is_node && origin.on_behalf.is_none());
+        Calls::new(body, this.buffers().map(|buffers| (buffers.requests.clone(), origin.account())), may_step)
     }
 
     /// Routes a write for its caller. Returns the branch taken, the reply, and a header with the read token.
@@ -357,6 +367,8 @@ impl Kv for KvService {
 
     async fn stream(&self, request: Request<Streaming<v1::StreamRequest>>) -> Result<Response<Self::StreamStream>, Status> {
         let kv = self.caller(&request);
-        kv.counted("Kv/Stream", async { Ok(Answers::new(kv.clone(), request.into_inner())) }).await
+        let body = request.extensions().get::<Undecoded>().expect("invariant: the service is wrapped in `Metered`");
+        let calls = kv.calls_of(body);
+        kv.counted("Kv/Stream", async { Ok(Answers::new(kv.clone(), calls)) }).await
     }
 }

@@ -1,14 +1,22 @@
 //! Counts the bytes of calls against the node's memory budget (`state/buffers.rs`), below the layer that decodes them.
 //!
 //! ```text
-//!   connection ── upload: counted from the length that is announced ──> decoder ──> service
-//!   connection <── download: counted until the last piece is taken ──── encoder <──┘
+//!   unary request ──── upload: counted from its announced length ── lists: items counted ──> decoder ──> service
+//!   Kv.Stream ──────── calls: split into calls, each treated like a unary request ─────────────────────> service
+//!   other streams ──── streamed: counted at their largest message ─────────────────────────> decoder ──> service
+//!   large response <── download: counted until the last piece is taken <──────────────────── encoder <── service
 //! ```
 //!
 //! A request that does not fit is rejected rather than queued, because HTTP/2 would buffer the bytes of all waiting
-//! requests. Messages between replicas and transaction steps are never counted.
+//! requests. Messages between replicas and transaction steps are never counted. The limit on list items applies even
+//! without a budget.
 
+mod calls;
 mod download;
+mod lists;
+mod streamed;
+#[cfg(test)]
+mod tests;
 mod upload;
 
 use std::convert::Infallible;
@@ -17,14 +25,25 @@ use std::task::{Context, Poll};
 
 use http::{Request, Response};
 use kontiki_proto::error;
+use kontiki_types::CallError;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 
+pub(super) use self::calls::{Arrival, Calls, Undecoded};
 pub(super) use self::download::{Download, WhenFull};
+use self::lists::{Checked, SCHEMA};
 pub(super) use self::upload::Upload;
 use crate::state::buffers::Buffers;
 use crate::state::origin::Origin;
+
+/// The size of the compression flag and the length that precede a gRPC message.
+const PREFIX_BYTES: usize = 5;
+
+fn status(error: CallError) -> Status {
+    error::to_status(&error)
+}
 
 /// A service whose calls are counted, if the node has a budget.
 #[derive(Clone)]
@@ -46,6 +65,7 @@ impl<S: NamedService> NamedService for Metered<S> {
 impl<S> Service<Request<Body>> for Metered<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = BoxFuture<Response<Body>, Infallible>>,
+    S: NamedService,
 {
     type Response = Response<Body>;
     type Error = Infallible;
@@ -56,17 +76,29 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let Some(buffers) = &self.buffers else { return self.service.call(request) };
-        let responses = match request.uri().path().rsplit('/').next() {
-            // A stream counts each of its calls itself. A step's coordinator has already been admitted, and must be able to
-            // finish.
-            Some("Stream" | "Step") => return self.service.call(request),
-            Some("Get" | "BatchGet" | "Scan" | "Changes") => Some(buffers.responses.clone()),
-            _ => None,
-        };
-        let account = request.extensions().get::<Origin>().map_or(0, Origin::account);
-        let upload = Upload::new(buffers.requests.clone(), account);
-        let response = self.service.call(request.map(|body| upload.count(body, true, |error| error::to_status(&error))));
+        let (mut head, mut body) = request.into_parts();
+        let name = head.uri.path().trim_start_matches('/');
+        if name == "kontiki.v1.Kv/Stream" {
+            head.extensions.insert(Undecoded::new(body));
+            return self.service.call(Request::from_parts(head, Body::empty()));
+        }
+        let account = head.extensions.get::<Origin>().map_or(0, Origin::account);
+        // A step's coordinator has already been admitted, and must be able to finish.
+        let buffers = self.buffers.as_ref().filter(|_| name != "kontiki.v1.Kv/Step");
+        let is_data = matches!(S::NAME, "kontiki.v1.Kv" | "kontiki.v1.Pinned");
+        let upload =
+            buffers.map(|buffers| Upload::new(if is_data { &buffers.requests } else { &buffers.control }.clone(), account));
+        if let Some(upload) = &upload {
+            let is_stream = name == "kontiki.v1.Watch/Stream";
+            body = if is_stream { upload.count_stream(body, true, status) } else { upload.count(body, true, status) };
+        }
+        if let Some(lists) = SCHEMA.lists(name) {
+            body = Checked::wrap(body, lists, upload.clone());
+        }
+        let is_read = matches!(name.strip_prefix("kontiki.v1.Kv/"), Some("Get" | "BatchGet" | "Scan" | "Changes"));
+        let responses = buffers.filter(|_| is_read).map(|buffers| buffers.responses.clone());
+        let response = self.service.call(Request::from_parts(head, body));
+        let Some(upload) = upload else { return response };
         Box::pin(async move {
             let response = response.await?;
             drop(upload);

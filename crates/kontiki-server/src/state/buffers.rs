@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 /// A request up to this size is not counted. The limits on the number of calls bound such requests, and they must get
 /// through while large ones fill the pool.
-const SMALL_REQUEST_BYTES_MAX: usize = 4096;
+pub(crate) const SMALL_REQUEST_BYTES_MAX: usize = 4096;
 /// A transfer that has made no progress for this long is aborted when another account needs the room.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
 /// The longer limit that applies when the transfer's own account needs the room. The transfers of one slow connection take
@@ -33,8 +33,11 @@ pub(crate) type Account = usize;
 
 /// The pools of a node.
 pub(crate) struct Buffers {
-    /// Requests, from their first byte until they are answered.
+    /// Reads and writes, from their first byte until they are answered.
     pub(crate) requests: Arc<Pool>,
+    /// Lease renewals, watch requests and administrative calls. They have their own pool, so that leases do not expire while
+    /// writes fill `requests`.
+    pub(crate) control: Arc<Pool>,
     /// The write requests that this node routes for its callers. This smaller pool leaves room in `requests` for the writes
     /// that other nodes forward. Otherwise two full nodes would wait for each other.
     pub(crate) forwarded: Arc<Pool>,
@@ -46,6 +49,7 @@ impl Buffers {
     pub(crate) fn new(request_bytes: usize, response_bytes: usize) -> Self {
         Self {
             requests: Pool::new("bytes of requests in memory", request_bytes),
+            control: Pool::new("bytes of control requests in memory", request_bytes / 4),
             forwarded: Pool::new("bytes of writes being forwarded", request_bytes / 4 * 3),
             responses: Pool::new("bytes of responses in memory", response_bytes),
         }

@@ -6,14 +6,16 @@ use std::task::{Context, Poll};
 
 use bytes::{BufMut as _, Bytes};
 use futures::future::{join_all, poll_fn};
-use futures::stream;
+use futures::{StreamExt as _, stream};
 use http_body::Frame;
 use kontiki_proto::v1::kv_client::KvClient;
+use kontiki_proto::v1::leases_client::LeasesClient;
 use kontiki_proto::v1::stream_answer::Response as Answer;
 use kontiki_proto::v1::stream_call::Request as Question;
+use kontiki_proto::v1::watch_client::WatchClient;
 use kontiki_proto::{error, v1};
 use kontiki_server::Node;
-use kontiki_types::limits::{MEMORY_BYTES_MIN, VALUE_BYTES_MAX};
+use kontiki_types::limits::{MEMORY_BYTES_MIN, REQUEST_ITEMS_MAX, VALUE_BYTES_MAX};
 use kontiki_types::{CallError, ErrorKind, Retry};
 use tokio::task::JoinHandle;
 use tonic::body::Body;
@@ -159,5 +161,60 @@ async fn paused_scans_keep_their_room_only_until_another_caller_needs_it() {
         }
     }
     assert!(broken > 0);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn huge_lists_are_rejected_before_they_are_decoded_even_without_a_budget() {
+    let root = tempfile::tempdir().expect("a folder");
+    let node = Node::builder(root.path().join("node")).start().await.expect("starts");
+    node.ready(PATIENCE).await.expect("ready");
+    let (channel, items) = (channel(node.addr()).await, REQUEST_ITEMS_MAX + 1);
+    let expected = format!("list items of one request is {items}, the limit is {REQUEST_ITEMS_MAX}; split it or make it smaller");
+    let mut kv = KvClient::new(channel.clone());
+    let else_branch = Some(v1::ElseBranch { ops: vec![v1::Op::default(); items] });
+    let write = v1::WriteRequest { else_branch, ..Default::default() };
+    assert_eq!(kv.write(write.clone()).await.expect_err("too many").message(), expected);
+    let renew = v1::RenewRequest { leases: vec![v1::LeaseRef::default(); items], ..Default::default() };
+    assert_eq!(LeasesClient::new(channel).renew(renew).await.expect_err("too many").message(), expected);
+
+    // The limit applies to each call of a stream, not to the number of calls in a message.
+    let get = Question::Get(v1::GetRequest { key: "k".into(), ..Default::default() });
+    let questions = [Question::Write(write)].into_iter().chain(std::iter::repeat_n(get, items));
+    let calls = (1..).zip(questions).map(|(id, request)| v1::StreamCall { id, request: Some(request), ..Default::default() });
+    let requests = stream::iter([v1::StreamRequest { calls: calls.collect() }]);
+    let mut messages = kv.stream(requests).await.expect("a stream").into_inner();
+    let (mut served, mut failed) = (0, Vec::new());
+    while let Some(message) = messages.message().await.expect("taken") {
+        for answer in message.answers {
+            match answer.response {
+                Some(Answer::Failure(failure)) => failed.push((answer.id, failure.message)),
+                _ => served += 1,
+            }
+        }
+    }
+    assert_eq!((served, failed), (items, vec![(1, expected)]));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_stream_keeps_the_room_of_a_large_request_only_until_another_caller_needs_it() {
+    let root = tempfile::tempdir().expect("a folder");
+    let node = start(root.path()).await;
+    let create = v1::CreateWatch { caller: vec![7; 1500 << 10].into(), ..Default::default() };
+    let request = v1::WatchRequest { id: 1, request: Some(v1::watch_request::Request::Create(create)), stamp_ms: 0 };
+    let mut watch = WatchClient::new(channel(node.addr()).await);
+    let mut responses = watch.stream(stream::iter([request]).chain(stream::pending())).await.expect("a stream").into_inner();
+    assert!(responses.message().await.expect("taken").expect("a response").failure.is_some(), "the caller is too long");
+
+    // Together, the two requests exceed the 2 MiB for control requests.
+    let mut leases = LeasesClient::new(channel(node.addr()).await);
+    let renew = v1::RenewRequest { namespace: "n".repeat(1 << 20), namespace_id: 1, ..Default::default() };
+    eventually("a renewal takes the room", async || {
+        leases.renew(renew.clone()).await.expect_err("it is invalid").code() == Code::InvalidArgument
+    })
+    .await;
+    let ended = tokio::time::timeout(PATIENCE, responses.message()).await.expect("the stream ends");
+    assert!(!has_room(ended, "bytes of control requests"));
     node.stop().await;
 }

@@ -2,8 +2,8 @@
 //! that are ready together are sent together.
 //!
 //! ```text
-//!   requests ──> waiting ──> in flight ──> ready ──> one message ──> the connection
-//!                  │ while there is room      │ no timer: all responses that are ready
+//!   requests ──> one call at a time ──> in flight ──> ready ──> one message ──> the connection
+//!                  │ while there is room                 │ no timer: all responses that are ready
 //! ```
 //!
 //! The loop runs in its own task and does not wait for the connection. A call may hold something that other calls wait for,
@@ -19,7 +19,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use std::vec;
 
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -35,9 +34,10 @@ use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::{PollSender, WaitForCancellationFutureOwned};
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::{KvService, refused};
+use crate::services::metered::{Arrival, Calls};
 use crate::services::time_within;
 
 /// The maximum size of one response: that of a message, less the framing.
@@ -63,7 +63,7 @@ pub(crate) struct Answers {
 
 impl Answers {
     /// Starts the loop that serves `requests`.
-    pub(super) fn new(service: KvService, requests: Streaming<v1::StreamRequest>) -> Self {
+    pub(super) fn new(service: KvService, requests: Calls) -> Self {
         // One message is ready when the connection polls. Later responses accumulate for the next message.
         let (sender, messages) = mpsc::channel(1);
         let mut work = Work::new(service, requests, PollSender::new(sender));
@@ -83,15 +83,12 @@ impl Stream for Answers {
 /// The loop of one stream.
 struct Work {
     service: Arc<KvService>,
-    requests: Streaming<v1::StreamRequest>,
+    requests: Calls,
     /// Whether there may be more to read.
     reading: bool,
     /// The status that ends the stream, once reading has stopped and all calls have responses.
     end: Option<Status>,
     stopping: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// The calls of the latest message that have not started yet. Their timeouts count from `read_at`.
-    waiting: vec::IntoIter<v1::StreamCall>,
-    read_at: Instant,
     under_way: FuturesUnordered<BoxFuture<'static, Answered>>,
     /// The ids of the calls in flight. `bytes` is the total size of their requests.
     numbers: HashSet<u64>,
@@ -113,7 +110,7 @@ struct Answered {
 }
 
 impl Work {
-    fn new(service: KvService, requests: Streaming<v1::StreamRequest>, messages: PollSender<Message>) -> Self {
+    fn new(service: KvService, requests: Calls, messages: PollSender<Message>) -> Self {
         let stopping = Box::pin(service.local.this().stopping().clone().cancelled_owned());
         Self {
             service: Arc::new(service),
@@ -121,8 +118,6 @@ impl Work {
             reading: true,
             end: None,
             stopping,
-            waiting: Vec::new().into_iter(),
-            read_at: Instant::now(),
             under_way: FuturesUnordered::new(),
             numbers: HashSet::new(),
             bytes: 0,
@@ -154,33 +149,21 @@ impl Work {
         self.under_way.len() + self.ready.len() < STREAM_CALLS_MAX && self.bytes + self.ready_bytes < STREAM_BYTES_MAX
     }
 
-    /// Starts calls and reads further messages while there is room.
+    /// Reads and starts calls while there is room.
     fn take_on(&mut self, cx: &mut Context<'_>) {
         if self.reading && self.stopping.as_mut().poll(cx).is_ready() {
             let why = format!("{} is stopping; ask another node", self.service.local.this().node());
             self.read_no_more(Some(error::to_status(&CallError::unavailable(why))));
         }
-        while self.has_room() {
-            if let Some(call) = self.waiting.next() {
-                self.begin(call);
-                continue;
-            }
-            if !self.reading {
-                return;
-            }
-            match self.requests.poll_next_unpin(cx) {
-                Poll::Ready(Some(Ok(message))) if message.calls.is_empty() => {
-                    self.refuse("the message holds no call; give it at least one".to_owned());
-                }
-                Poll::Ready(Some(Ok(message))) => {
-                    self.waiting = message.calls.into_iter();
-                    self.read_at = Instant::now();
-                }
-                Poll::Ready(Some(Err(status))) => {
-                    let why = format!("a message of the stream cannot be read: {}", status.message());
+        while self.reading && (self.has_room() || self.requests.is_within_call()) {
+            match self.requests.poll_next(cx) {
+                Poll::Ready(Ok(Some(arrival))) => self.begin(arrival),
+                Poll::Ready(Ok(None)) => self.read_no_more(None),
+                Poll::Ready(Err(Reject::Invalid { reason })) => {
+                    let why = format!("a message of the stream cannot be read: {reason}");
                     self.read_no_more(Some(refused(Reject::invalid(why))));
                 }
-                Poll::Ready(None) => self.read_no_more(None),
+                Poll::Ready(Err(reject)) => self.read_no_more(Some(refused(reject))),
                 Poll::Pending => return,
             }
         }
@@ -191,8 +174,13 @@ impl Work {
         self.end = end;
     }
 
-    fn begin(&mut self, call: v1::StreamCall) {
+    fn begin(&mut self, Arrival { call, admitted }: Arrival) {
         let v1::StreamCall { id, timeout_ms, request, on_behalf } = call;
+        let counted = match admitted {
+            Ok(counted) => counted,
+            // An error under the id of a call in flight would claim that this other call was not applied.
+            Err(error) => return self.keep(if self.numbers.contains(&id) { 0 } else { id }, Err(error::to_status(&error))),
+        };
         if id == 0 {
             return self.refuse("a call has no number; number them from 1".to_owned());
         }
@@ -210,18 +198,9 @@ impl Work {
             ));
         }
         let bytes = request.as_ref().map_or(0, Question::encoded_len);
-        // A step's coordinator has already been admitted, and must be able to finish.
-        let buffers = service.local.this().buffers().filter(|_| !matches!(request, Some(Question::Step(_))));
-        let counted = match buffers.map(|buffers| buffers.requests.admit(service.local.origin().account(), bytes)).transpose() {
-            Ok(counted) => counted,
-            Err(full) => {
-                self.numbers.remove(&id);
-                return self.keep(id, Err(error::to_status(&full.into())));
-            }
-        };
         self.bytes += bytes;
         let stated = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
-        let time = time_within(stated).saturating_sub(self.read_at.elapsed());
+        let time = time_within(stated).saturating_sub(self.requests.read_at().elapsed());
 
         self.under_way.push(Box::pin(async move {
             let result = service.answer(request, time).await;
@@ -280,7 +259,7 @@ impl Work {
     /// the caller has left.
     fn hand_over(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         if self.ready.is_empty() {
-            if self.reading || !self.waiting.as_slice().is_empty() || !self.under_way.is_empty() {
+            if self.reading || !self.under_way.is_empty() {
                 return Poll::Pending;
             }
             if self.end.is_none() {

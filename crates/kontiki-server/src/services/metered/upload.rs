@@ -14,10 +14,8 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::PREFIX_BYTES;
 use crate::state::buffers::{Account, Hold, Pool, Transfer};
-
-/// The compression flag and the length that precede a gRPC message.
-const PREFIX_BYTES: usize = 5;
 
 /// The memory reserved for one request. It is released when both this value and the counted body have been dropped.
 pub(crate) struct Upload {
@@ -45,32 +43,37 @@ impl Upload {
         Body::new(Counted { body, upload: self.clone(), is_grpc, status, announced, received: 0, is_refused: false })
     }
 
-    /// Grows the request's reservation to `bytes`. Returns `false` if there is no room.
-    fn grow_to(self: &Arc<Self>, bytes: usize) -> bool {
+    /// Records progress, and grows the reservation to at least `bytes`. Fails if there is no room, or if the request has been
+    /// aborted.
+    pub(crate) fn charge(self: &Arc<Self>, bytes: usize) -> Result<(), CallError> {
         let mut state = self.state.lock();
         state.waiting = None;
         if state.is_aborted {
-            return false;
+            return Err(self.pool.full().into());
         }
         if let Some(hold) = &mut state.hold {
-            return hold.try_grow_to(bytes).is_ok();
+            return Ok(hold.try_grow_to(bytes)?);
         }
-        let Ok(hold) = self.pool.admit(self.account, bytes) else { return false };
-        state.hold = hold.map(|mut hold| {
+        state.hold = self.pool.admit(self.account, bytes)?.map(|mut hold| {
             hold.belongs_to(Arc::<Self>::downgrade(self));
             hold
         });
-        true
+        Ok(())
     }
 
-    /// Records that the request is waiting for its caller. Returns `false` if it has been aborted.
-    fn wait(&self, waker: &Waker) -> bool {
+    /// Records that the request is waiting for its caller. Fails if it has been aborted.
+    pub(super) fn wait(&self, waker: &Waker) -> Result<(), CallError> {
         let mut state = self.state.lock();
         if state.hold.is_some() {
             let since = state.waiting.take().map_or_else(Instant::now, |(since, _)| since);
             state.waiting = Some((since, waker.clone()));
         }
-        !state.is_aborted
+        if state.is_aborted { Err(self.pool.full().into()) } else { Ok(()) }
+    }
+
+    /// Takes the reservation of a request that has arrived completely.
+    pub(super) fn take_hold(&self) -> Option<Hold> {
+        self.state.lock().hold.take()
     }
 }
 
@@ -107,7 +110,7 @@ impl Counted {
         self.received += data.len();
         // The decoder refuses a message above the limit, and its error tells the caller not to retry.
         let announced = if self.announced > PREFIX_BYTES + MESSAGE_BYTES_MAX { 0 } else { self.announced };
-        self.upload.grow_to(announced.max(self.received))
+        self.upload.charge(announced.max(self.received)).is_ok()
     }
 
     fn overloaded(&self) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
@@ -123,7 +126,7 @@ impl HttpBody for Counted {
         let this = &mut *self;
         if !this.is_refused {
             match Pin::new(&mut this.body).poll_frame(cx) {
-                Poll::Pending if this.upload.wait(cx.waker()) => return Poll::Pending,
+                Poll::Pending if this.upload.wait(cx.waker()).is_ok() => return Poll::Pending,
                 Poll::Pending => return this.overloaded(),
                 Poll::Ready(Some(Ok(frame))) if frame.is_data() => {
                     let is_first = this.received == 0;

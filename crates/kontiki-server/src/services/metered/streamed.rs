@@ -1,0 +1,127 @@
+//! Counts the requests of a long-lived stream, such as a watch stream.
+//!
+//! The decoder's buffer stays as large as the largest message so far, and so does the reservation. Once that message has
+//! arrived, the stream counts as stalled: it ends if another caller needs the room, and its client opens a new one.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::{Buf as _, Bytes};
+use http_body::{Body as HttpBody, Frame};
+use kontiki_types::CallError;
+use kontiki_types::limits::MESSAGE_BYTES_MAX;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::{PREFIX_BYTES, Upload};
+
+/// A message up to this size is not counted. A watch of a range with the longest keys fits.
+const UNCOUNTED_BYTES_MAX: usize = 64 * 1024;
+
+impl Upload {
+    /// Wraps the body of a stream so that it is counted. If it does not fit, it ends with the `status` for `Overloaded`.
+    /// Without gRPC's framing, the reader must call [`Upload::charge_stream`].
+    pub(crate) fn count_stream(self: &Arc<Self>, body: Body, is_grpc: bool, status: fn(CallError) -> Status) -> Body {
+        Body::new(Streamed { body, upload: self.clone(), framing: is_grpc.then(Framing::default), status })
+    }
+
+    /// Records progress in a message of `bytes`.
+    pub(crate) fn charge_stream(self: &Arc<Self>, bytes: usize) -> Result<(), CallError> {
+        // The decoder refuses a message above the limit, and its error tells the caller not to retry.
+        if bytes <= UNCOUNTED_BYTES_MAX || bytes > MESSAGE_BYTES_MAX {
+            return Ok(());
+        }
+        self.charge(bytes)?;
+        // A stream whose caller does not read is not polled again, so its wait must begin here.
+        self.wait(Waker::noop())
+    }
+}
+
+/// Follows the message boundaries in a gRPC body.
+#[derive(Default)]
+struct Framing {
+    prefix: [u8; PREFIX_BYTES],
+    prefix_filled: usize,
+    /// The length of the current message, and how much of it has not arrived.
+    length: usize,
+    left: usize,
+}
+
+impl Framing {
+    /// Advances over `data`. Returns the length of the largest message whose prefix it completes, or that it continues.
+    fn advance(&mut self, mut data: &[u8]) -> usize {
+        let mut largest = 0;
+        while !data.is_empty() {
+            if self.left > 0 {
+                let taken = self.left.min(data.len());
+                (self.left, data) = (self.left - taken, &data[taken..]);
+            } else {
+                self.prefix[self.prefix_filled] = data.get_u8();
+                self.prefix_filled = (self.prefix_filled + 1) % PREFIX_BYTES;
+                if self.prefix_filled > 0 {
+                    continue;
+                }
+                self.length = (&self.prefix[1..]).get_u32() as usize;
+                self.left = self.length;
+            }
+            largest = largest.max(self.length);
+        }
+        largest
+    }
+}
+
+struct Streamed {
+    body: Body,
+    upload: Arc<Upload>,
+    framing: Option<Framing>,
+    status: fn(CallError) -> Status,
+}
+
+impl HttpBody for Streamed {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = &mut *self;
+        let polled = Pin::new(&mut this.body).poll_frame(cx);
+        let bytes = match (&polled, &mut this.framing) {
+            (Poll::Ready(Some(Ok(frame))), Some(framing)) => frame.data_ref().map_or(0, |data| framing.advance(data)),
+            _ => 0,
+        };
+        match this.upload.charge_stream(bytes).and_then(|()| this.upload.wait(cx.waker())) {
+            Ok(()) => polled,
+            Err(full) => Poll::Ready(Some(Err((this.status)(full)))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BufMut as _;
+    use rand::rngs::SmallRng;
+    use rand::{Rng as _, SeedableRng as _};
+
+    use super::*;
+
+    #[test]
+    fn each_piece_is_attributed_to_its_messages() {
+        for seed in 0..500 {
+            let mut random = SmallRng::seed_from_u64(seed);
+            // For each byte, the length of its message, if that is known by then.
+            let (mut body, mut lengths) = (Vec::<u8>::new(), Vec::<usize>::new());
+            for _ in 0..5 {
+                let length: usize = if random.random() { random.random_range(0..3) } else { random.random_range(0..600) };
+                body.put_u8(0);
+                body.put_u32(length as u32);
+                body.extend((0..length).map(|_| random.random::<u8>()));
+                lengths.resize(lengths.len() + PREFIX_BYTES - 1, 0);
+                lengths.resize(body.len(), length);
+            }
+            let (mut framing, piece) = (Framing::default(), 1_usize << random.random_range(0..10_u32));
+            for (data, lengths) in body.chunks(piece).zip(lengths.chunks(piece)) {
+                assert_eq!(Some(&framing.advance(data)), lengths.iter().max(), "seed {seed}");
+            }
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! Request bodies for the tests of this folder.
+
+use std::convert::Infallible;
+
+use bytes::{BufMut as _, Bytes};
+use futures::{Stream, StreamExt as _, stream};
+use rand::Rng as _;
+use rand::rngs::SmallRng;
+use tonic::body::Body;
+
+/// Encodes a message with its gRPC prefix.
+pub(super) fn framed(message: &impl prost::Message) -> Vec<u8> {
+    let mut bytes = vec![0];
+    bytes.put_u32(message.encoded_len() as u32);
+    bytes.extend(message.encode_to_vec());
+    bytes
+}
+
+pub(super) fn body_of(frames: impl Stream<Item = Bytes> + Send + 'static) -> Body {
+    Body::new(axum::body::Body::from_stream(frames.map(Ok::<_, Infallible>)))
+}
+
+/// Returns a body with frames of random sizes, many of them tiny.
+pub(super) fn in_pieces(bytes: &[u8], random: &mut SmallRng) -> Body {
+    let (mut rest, mut frames) = (Bytes::copy_from_slice(bytes), Vec::new());
+    while !rest.is_empty() {
+        let most = [2_usize, 2, 16, 16, 16, 200, 16_384][random.random_range(0..7)];
+        frames.push(rest.split_to(random.random_range(0..=most).min(rest.len())));
+    }
+    body_of(stream::iter(frames))
+}
