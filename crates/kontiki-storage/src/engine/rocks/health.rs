@@ -38,7 +38,8 @@ impl Store {
     /// the flush needs.
     pub(super) fn flush_progress(&self) -> Option<u64> {
         let is = |name| self.property(name) > 0;
-        let waits_for_compaction = || is("rocksdb.is-write-stopped") && is("rocksdb.num-running-compactions");
+        let waits_for_compaction =
+            || (is("rocksdb.is-write-stopped") || self.throttle.is_severe()) && is("rocksdb.num-running-compactions");
         if !(is("rocksdb.num-running-flushes") || waits_for_compaction() || self.level0.is_installing()) {
             return None;
         }

@@ -1,20 +1,19 @@
 //! Prevents the installation of staged tables from causing a write stall.
 //!
-//! Tables that replace existing data must be placed above it, often in level 0. RocksDB slows writes at 20 tables in level
-//! 0 and stops them at 36, because it assumes that compaction is not keeping up with flushes. Installed tables say nothing
-//! about the write rate, and do not overlap each other. Both thresholds are therefore raised until compaction has moved the
-//! tables down.
+//! Tables that replace existing data must be placed above it, often in level 0. Many tables in level 0 slow writes down
+//! (see `throttle`) and finally stop them, because they suggest that compaction is not keeping up with flushes. Installed
+//! tables say nothing about the write rate, and do not overlap each other. Both thresholds are therefore raised until
+//! compaction has moved the tables down.
 //!
 //! **Invariant:** only thresholds change. No data is touched, and a failure costs nothing but speed.
 
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::DB;
 
-/// RocksDB's default thresholds.
-const SLOWDOWN_TABLES: u64 = 20;
-const STOP_TABLES: u64 = 36;
+/// The number of tables at which RocksDB stops writes.
+pub(super) const STOP_TABLES: u32 = 64;
 /// With fewer tables than this, the default thresholds leave writers enough room.
-const FEW_TABLES: u64 = SLOWDOWN_TABLES / 2;
+const FEW_TABLES: u64 = 10;
 
 /// The number of tables by which the thresholds are currently raised.
 #[derive(Default)]
@@ -23,7 +22,7 @@ pub(super) struct Level0(Mutex<u64>);
 impl Level0 {
     /// Sets the thresholds of a newly opened database. A restart may have interrupted the compaction of installed tables.
     pub(super) fn of(db: &DB) -> Self {
-        let extra = Some(tables(db)).filter(|tables| *tables >= SLOWDOWN_TABLES).inspect(|tables| raise(db, *tables));
+        let extra = Some(tables(db)).filter(|tables| *tables >= 2 * FEW_TABLES).inspect(|tables| raise(db, *tables));
         Self(Mutex::new(extra.unwrap_or(0)))
     }
 
@@ -51,9 +50,9 @@ impl Level0 {
         }
     }
 
-    #[cfg(test)]
-    pub(super) fn extra(&self) -> u64 {
-        *self.0.lock()
+    /// Returns the number of tables by which the thresholds are raised, or `None` during an installation.
+    pub(super) fn extra(&self) -> Option<u64> {
+        self.0.try_lock().map(|extra| *extra)
     }
 }
 
@@ -62,7 +61,7 @@ fn tables(db: &DB) -> u64 {
 }
 
 fn raise(db: &DB, extra: u64) {
-    let (slowdown, stop) = ((SLOWDOWN_TABLES + extra).to_string(), (STOP_TABLES + extra).to_string());
+    let stop = (u64::from(STOP_TABLES) + extra).to_string();
     // This fails if RocksDB cannot write its options file, which is never read. The next write reports the disk error.
-    let _ = db.set_options(&[("level0_slowdown_writes_trigger", &slowdown), ("level0_stop_writes_trigger", &stop)]);
+    let _ = db.set_options(&[("level0_slowdown_writes_trigger", &stop), ("level0_stop_writes_trigger", &stop)]);
 }

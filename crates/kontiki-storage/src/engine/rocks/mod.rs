@@ -19,6 +19,7 @@ mod level0;
 mod options;
 mod pace;
 mod stage;
+mod throttle;
 mod throttled_deletion;
 mod view;
 
@@ -39,6 +40,7 @@ use self::iterator_pool::IteratorPool;
 use self::level0::Level0;
 use self::pace::Pace;
 use self::stage::RocksStage;
+use self::throttle::Throttle;
 use self::throttled_deletion::ThrottledDeletion;
 use self::view::{ClosedView, RocksCursor, RocksView, StoreCursor, Watched};
 pub use super::RocksOptions;
@@ -83,6 +85,8 @@ struct Store {
     memtable_bytes: u64,
     /// The compaction throttle.
     pace: Arc<Pace>,
+    /// The write throttle.
+    throttle: Throttle,
     /// Deletes compacted table files gradually.
     deletion: ThrottledDeletion,
     info_log: InfoLog,
@@ -154,6 +158,7 @@ impl Store {
     fn open(path: &Path, options: &RocksOptions, horizons: &Arc<Horizons>) -> Result<Arc<Self>, Fault> {
         refuse_headless(path)?;
         let (action, memtable_bytes) = (|| format!("opening the data in {}", path.display()), options.memtable_bytes as u64);
+        let throttle = Throttle::new(options::compaction_threads(options));
         let mut options = options::database(options).map_err(|error| fault(action(), path, error))?;
         let (horizons, pace) = (Arc::clone(horizons), Arc::new(Pace::in_process()));
         options.set_compaction_filter_factory(filter::Filters { horizons: Arc::clone(&horizons), pace: Arc::clone(&pace) });
@@ -175,6 +180,7 @@ impl Store {
             horizons,
             memtable_bytes,
             pace,
+            throttle,
             deletion,
             info_log,
             level0,
@@ -209,9 +215,13 @@ impl Store {
         flushed.map_err(|error| Fault::io(format!("syncing {}", self.path.display()), error))
     }
 
-    /// Sets the pace of compactions from the number of level 0 tables.
+    /// Sets the pace of compactions and of writes from the number of level 0 tables.
     fn set_pace(&self) {
-        self.pace.set(self.property("rocksdb.num-files-at-level0"));
+        let tables = self.property("rocksdb.num-files-at-level0");
+        self.pace.set(tables);
+        if let Some(installed) = self.level0.extra() {
+            self.throttle.set(tables.saturating_sub(installed));
+        }
         let is_due = self.property("rocksdb.compaction-pending") > 0;
         self.pace.set_queued(is_due && self.property("rocksdb.num-running-compactions") == 0);
     }
@@ -281,18 +291,26 @@ fn refuse_headless(path: &Path) -> Result<(), Fault> {
 
 impl Engine for RocksEngine {
     fn write(&self, batch: &Batch) -> Result<(), Fault> {
-        self.with(|store| store.write(batch, &store.write_options).map_err(|error| store.fault("writing a batch", error)))
+        self.with(|store| {
+            store.throttle.admit(batch.size_bytes());
+            store.write(batch, &store.write_options).map_err(|error| store.fault("writing a batch", error))
+        })
     }
 
     fn write_now(&self, batch: &Batch) -> Result<bool, Fault> {
         // Even this write blocks while a stage is being installed.
         let _writing = self.writes.begin();
-        self.with(|store| match store.write(batch, &store.write_now_options) {
-            Ok(()) => Ok(true),
-            // RocksDB also returns this when a background error has stopped writes. The blocking write then returns that
-            // error.
-            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(false),
-            Err(error) => Err(store.fault("writing a batch", error)),
+        self.with(|store| {
+            if !store.throttle.try_admit(batch.size_bytes()) {
+                return Ok(false);
+            }
+            match store.write(batch, &store.write_now_options) {
+                Ok(()) => Ok(true),
+                // RocksDB also returns this when a background error has stopped writes. The blocking write then returns that
+                // error.
+                Err(error) if error.kind() == ErrorKind::Incomplete => Ok(false),
+                Err(error) => Err(store.fault("writing a batch", error)),
+            }
         })
     }
 
@@ -458,7 +476,9 @@ impl Engine for RocksEngine {
             data_bytes: store.property("rocksdb.total-sst-files-size"),
             unflushed_bytes: store.property("rocksdb.cur-size-all-mem-tables"),
             compaction_debt_bytes: store.property("rocksdb.estimate-pending-compaction-bytes"),
-            stalled: store.property("rocksdb.is-write-stopped") > 0 || store.property("rocksdb.actual-delayed-write-rate") > 0,
+            stalled: store.throttle.is_delaying()
+                || store.property("rocksdb.is-write-stopped") > 0
+                || store.property("rocksdb.actual-delayed-write-rate") > 0,
         };
         self.with(|store| Ok(stats(store))).unwrap_or_default()
     }

@@ -3,6 +3,7 @@
 
 use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, LruCacheOptions, Options, SliceTransform};
 
+use super::level0::STOP_TABLES;
 use crate::engine::RocksOptions;
 use crate::{open_files, schema};
 
@@ -37,7 +38,10 @@ pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error
     rocks.set_max_write_buffer_number(int(options.memtables_max.max(2)));
     rocks.set_max_background_jobs(int(options.background_jobs_max.max(2)));
     // Only one compaction of level 0 runs at a time, and writers wait for it.
-    rocks.set_max_subcompactions((options.background_jobs_max / 2).max(1));
+    rocks.set_max_subcompactions(compaction_threads(options));
+    // Equal thresholds turn RocksDB's own slowdown off. The `throttle` module takes its place.
+    rocks.set_level_zero_slowdown_writes_trigger(int(STOP_TABLES));
+    rocks.set_level_zero_stop_writes_trigger(int(STOP_TABLES));
     rocks.set_max_open_files(int(options.open_files_max.max(64).min(open_files::tables_max())));
     // Upper levels are rewritten often, so they use cheap compression. The last level holds nine tenths of the data, so it
     // uses dense compression, but at the cheapest level. At the default level, compression takes most of a compaction's
@@ -53,6 +57,11 @@ pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error
     rocks.set_delete_obsolete_files_period_micros(u64::MAX / 2);
     rocks.set_stats_dump_period_sec(0);
     Ok(rocks)
+}
+
+/// Returns the number of threads among which one compaction is divided.
+pub(super) fn compaction_threads(options: &RocksOptions) -> u32 {
+    (options.background_jobs_max / 2).max(1)
 }
 
 /// Returns the options for table files that are written externally and then ingested. They use cheap compression

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 
 /// The bytes written between two checks of the number of level 0 tables.
 const WRITTEN_BYTES: u64 = 4 * 1024 * 1024;
-/// The number of level 0 tables at which RocksDB starts to compact them. It slows writes at 20 and stops them at 36.
+/// The number of level 0 tables at which RocksDB starts to compact them.
 const TABLES_USUAL: u64 = 4;
 /// How long a compaction works between two sleeps.
 const WORK: Duration = Duration::from_millis(5);

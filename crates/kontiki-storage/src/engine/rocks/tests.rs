@@ -144,6 +144,25 @@ fn who_must_not_wait_is_told_that_writers_are_held_back() {
 }
 
 #[test]
+fn writes_are_throttled_while_compaction_is_behind() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = RocksEngine::open(dir.path(), RocksOptions::default()).expect("opens");
+    engine.store().db.set_options(&[("disable_auto_compactions", "true")]).expect("an option of a running database");
+    let batch = |bytes: usize| {
+        let mut batch = Batch::new();
+        batch.put(b"key", &vec![0; bytes]);
+        batch
+    };
+    for _ in 0..48 {
+        engine.write(&batch(1)).and_then(|()| engine.flush()).expect("a table");
+    }
+    engine.write(&batch(2 << 20)).expect("two seconds' worth");
+    assert!(!engine.write_now(&batch(1)).expect("no fault") && engine.stats().stalled);
+    engine.compact(b"", b"").and_then(|()| engine.free_obsolete()).expect("compacts");
+    assert!((0..2).all(|_| engine.write_now(&batch(2 << 20)).expect("no fault")));
+}
+
+#[test]
 fn an_engine_that_is_opened_anew_has_what_was_flushed_and_waits_for_readers() {
     let dir = tempfile::tempdir().expect("a directory");
     let engine = RocksEngine::open(dir.path(), RocksOptions::default()).expect("opens");

@@ -234,10 +234,11 @@ fn many_installed_tables_do_not_hold_writers_back() {
     put(&mut stage, &rows(true));
     assert!(stage.files.len() > 50, "{} tables", stage.files.len());
     stage.install().expect("installs");
+    assert!((0..2).all(|_| engine.store().throttle.try_admit(1 << 30)), "writes are not throttled");
     engine.free_obsolete().expect("frees");
     engine.compact(b"", b"").expect("compacts");
     engine.free_obsolete().expect("frees");
-    assert_eq!(engine.store().level0.extra(), 0, "the thresholds are the usual ones again");
+    assert_eq!(engine.store().level0.extra(), Some(0), "the thresholds are the usual ones again");
 
     drop(engine);
     let said = std::fs::read_to_string(dir.path().join("LOG")).expect("RocksDB's own log");
