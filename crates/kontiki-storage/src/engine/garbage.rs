@@ -7,6 +7,11 @@ use kontiki_types::Fault;
 use super::Cursor;
 use super::horizons::Sieve;
 
+/// A sample ends once it has this many bytes and [`RECORDS_MIN`] records. Without this limit, the samples of large values
+/// would read all data.
+const SAMPLE_BYTES: u64 = 256 * 1024;
+const RECORDS_MIN: usize = 16;
+
 /// A part of a range: the keys in `[from, to)` and their approximate size on disk. An empty `to` means no upper bound.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
@@ -28,12 +33,12 @@ pub struct Sample {
 }
 
 impl Sample {
-    /// Samples up to `records_max` records, starting at `from`.
+    /// Samples up to `records_max` records, starting at `from`. Takes fewer if they are large.
     pub(super) fn take(cursor: &mut dyn Cursor, from: &[u8], sieve: &mut Sieve, records_max: usize) -> Result<Self, Fault> {
         let mut sample = Self::default();
         cursor.seek(from)?;
-        for _ in 0..records_max {
-            if !cursor.valid() {
+        for records in 0..records_max {
+            if !cursor.valid() || (records >= RECORDS_MIN && sample.read_bytes >= SAMPLE_BYTES) {
                 break;
             }
             let bytes = (cursor.key().len() + cursor.value().len()) as u64;
@@ -93,6 +98,15 @@ mod tests {
         );
         // Many versions of one key can fill several files that all start with that key. No part may be empty.
         assert_eq!(shown(&cut(b"a", b"z", &files(&[("a", 20), ("a", 20), ("b", 1)]), 10)), "a-b:40 b-z:1");
+    }
+
+    #[test]
+    fn a_sample_of_large_values_takes_few_of_them() {
+        use crate::engine::{Batch, Engine as _, MemoryEngine};
+        let (engine, mut batch) = (MemoryEngine::new(), Batch::new());
+        (0..=u8::MAX).for_each(|number| batch.put(&[b'k', number], &[0; 32 * 1024]));
+        engine.write(&batch).expect("writes");
+        assert_eq!(engine.sample(b"k", b"l", 512).expect("reads").read_bytes, RECORDS_MIN as u64 * (2 + 32 * 1024));
     }
 
     #[test]

@@ -140,7 +140,7 @@ pub trait Engine: Send + Sync + 'static {
     fn parts(&self, from: &[u8], to: &[u8], part_bytes: u64) -> Result<Vec<Part>, Fault>;
 
     /// Reads the first `records_max` records of `[from, to)`, and reports how much of them a compaction starting now would
-    /// drop.
+    /// drop. Reads fewer records if they are large.
     fn sample(&self, from: &[u8], to: &[u8], records_max: usize) -> Result<Sample, Fault>;
 
     /// Returns the bytes that `[from, to)` occupies in table files, accurate to one block per table. Reads only their
