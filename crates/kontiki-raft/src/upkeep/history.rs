@@ -51,6 +51,9 @@ const PARTS_PER_ROUND: usize = 256;
 /// A part is compacted when at least one byte in this many is garbage. Each rewritten byte then reclaims at least a third
 /// of a byte.
 const DEAD_FRACTION: u64 = 4;
+/// The tables of a part may belong mostly to other partitions, so its own garbage must be at least the minimum divided by
+/// this. Otherwise a few old versions in the system partition would cause gigabytes to be rewritten.
+const OWN_FRACTION: u64 = 16;
 /// The number of keys per part that are searched for a record older than the retention period.
 const SEARCHED_KEYS: usize = 16;
 
@@ -211,13 +214,19 @@ async fn advance(group: &Group, target: Version) {
     }
 }
 
+/// Returns the estimated garbage in the tables of a part, if they are worth rewriting.
+fn reclaimable(engine: &dyn Engine, part: &Part, least: u64) -> Result<Option<u64>, Fault> {
+    let sample = engine.sample(&part.from, &part.to, SAMPLE_RECORDS)?;
+    let dead = sample.dead_of(part.bytes);
+    let is_worth_it = dead >= least.max(part.bytes / DEAD_FRACTION)
+        && sample.dead_of(engine.stored_bytes(&part.from, &part.to)?) >= least / OWN_FRACTION;
+    Ok(is_worth_it.then_some(dead))
+}
+
 async fn reclaim_part(groups: &Groups, part: Part, least: u64) -> Result<(), Fault> {
     let engine = groups.engine().clone();
     let rewritten = try_blocking(groups.exec(), REMOVING, move || {
-        let dead = engine.sample(&part.from, &part.to, SAMPLE_RECORDS)?.dead_of(part.bytes);
-        if dead < least.max(part.bytes / DEAD_FRACTION) {
-            return Ok(None);
-        }
+        let Some(dead) = reclaimable(&*engine, &part, least)? else { return Ok(None) };
         engine.compact(&part.from, &part.to)?;
         Ok(Some((part.bytes, dead)))
     });
@@ -322,6 +331,28 @@ mod tests {
         groups.engine().write(&batch).expect("writes");
         Keeper::default().round(groups).await;
         assert_eq!(leader.reader().horizon(), retention_limit(groups));
+    }
+
+    #[test]
+    fn a_little_garbage_does_not_cause_the_tables_of_a_large_neighbour_to_be_rewritten() {
+        use kontiki_storage::engine::{Batch, RocksEngine, RocksOptions};
+        let folder = tempfile::tempdir().expect("a folder");
+        let (engine, mut batch) = (RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens"), Batch::new());
+        for (namespace, versions) in [(NamespaceId::DEFAULT, 10), (OTHER, 200_000)] {
+            for version in 1..=versions {
+                let record = schema::Key::Data { key: key::internal(namespace, b"k"), version: Version(version) };
+                batch.put_with(|out| record.encode_into(out), |out| kontiki_storage::mvcc::put_into(b"v", out));
+            }
+            let (from, to) = schema::data(&KeyRange::namespace(namespace));
+            engine.horizons().announce(&from, &to, Version(versions));
+        }
+        engine.write(&batch).and_then(|()| engine.flush()).expect("one table");
+        let is_rewritten = |namespace| {
+            let (from, to) = schema::data(&KeyRange::namespace(namespace));
+            let parts = engine.parts(&from, &to, PART_BYTES).expect("lists");
+            reclaimable(&*engine, &parts[0], 256 * 1024).expect("samples").is_some()
+        };
+        assert_eq!([NamespaceId::DEFAULT, OTHER].map(is_rewritten), [false, true]);
     }
 
     #[test]
