@@ -105,6 +105,19 @@ impl GroupLog {
         self.state.lock().vote.get_or_insert(Vote { leader_id: born_at.leader_id, committed: false });
     }
 
+    /// Empties a log that ends before `applied`, as after a crash between the installation of a snapshot and the purge.
+    /// openraft does this only if the log's last entry is also the older one, but an entry that was never committed can have
+    /// a newer term than the snapshot.
+    pub(crate) async fn resume_after(&self, applied: LogId) -> Result<(), Fault> {
+        if self.last_index() < Some(applied.index) { self.purge_through(applied).await } else { Ok(()) }
+    }
+
+    async fn purge_through(&self, last: LogId) -> Result<(), Fault> {
+        self.state.lock().purge(last);
+        let record = Record::Purge { group: self.group, upto: last.index, state: codec::encode_log_id(&last) };
+        self.queue.push(vec![record], Completion::Ignore).await.map(drop)
+    }
+
     /// Queues a write of the commit index, which is at least `applied`. The record precedes all later records of any group.
     /// Does not wait for the disk.
     pub(crate) async fn push_committed(&self, applied: LogId) -> Result<(), Fault> {
@@ -414,9 +427,6 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        self.state.lock().purge(log_id);
-        let record = Record::Purge { group: self.group, upto: log_id.index, state: codec::encode_log_id(&log_id) };
-        self.queue.push(vec![record], Completion::Ignore).await?;
-        Ok(())
+        Ok(self.purge_through(log_id).await?)
     }
 }

@@ -18,13 +18,15 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kontiki_storage::disk::SimulatedDisk;
 use kontiki_storage::engine::{Engine as _, MemoryEngine};
-use kontiki_storage::log::{Log, LogOptions};
+use kontiki_storage::log::{Log, LogOptions, Record};
 use kontiki_storage::machine::Machine;
 use kontiki_types::read::ReadData;
 use kontiki_types::{Descriptor, KeyRange, NamespaceId, NodeId, Op, PartitionId, Read, ReadLevel, Write, key};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use crate::base::codec;
+use crate::base::type_config::{Entry, LeaderId, LogId, Vote};
 use crate::testing::Wires;
 use crate::testing::cluster::{Cluster, PARTITION, TestNode, WAIT, config, descriptor, eventually, user};
 use crate::{Exec, Groups, GroupsConfig, LogRetention, LogWriter, SnapshotOptions};
@@ -227,6 +229,17 @@ fn examine(cluster: &Cluster, survivors: &Disks, lacks: u64, case: &str) -> Left
     }
 }
 
+/// Appends an entry at `index` from a leader that was elected after the snapshot's last entry, and never committed anything.
+fn append_uncommitted(cluster: &Cluster, survivors: &Disks, index: u64) {
+    let leader_id = LeaderId { term: 1000, node_id: 1 };
+    let (head, body) = codec::encode_entry(&Entry { log_id: LogId { leader_id, index }, payload: openraft::EntryPayload::Blank });
+    let vote = codec::encode_vote(&Vote { leader_id, committed: true });
+    let (mut log, _) =
+        Log::open(Arc::new(survivors.log.clone()), cluster.groups(RECEIVER).store(), log_options()).expect("opens");
+    log.write(&[Record::Vote { group: PARTITION, vote }, Record::Entry { group: PARTITION, index, head, body }]).expect("writes");
+    log.sync().expect("syncs");
+}
+
 /// Cuts the receiver's power after `steps` steps, and checks that it recovers. Returns `None` if it has caught up in fewer.
 async fn cut_after(steps: u64, unsynced: Unsynced) -> Option<Left> {
     let case = format!("a power cut after {steps} steps, with unsynced writes {unsynced:?}");
@@ -247,7 +260,11 @@ async fn cut_after(steps: u64, unsynced: Unsynced) -> Option<Left> {
     let left = examine(&cluster, &survivors, lacks, &case);
 
     cluster.groups(RECEIVER).shutdown().await;
+    if left == Left::Installed && matches!(unsynced, Unsynced::Lost) {
+        append_uncommitted(&cluster, &survivors, lacks);
+    }
     open(&mut cluster, RECEIVER, survivors).await;
+    assert_eq!(cluster.group(RECEIVER).log().first_index() > lacks, left != Left::Old, "{case}");
     let (neighbour, read) = (cluster.groups(RECEIVER).get(NEIGHBOUR).expect("open"), Read::Get { keys: neighbour_rows() });
     eventually(&case, async || neighbour.read(&ReadLevel::Linearizable, &read, WAIT).await.is_ok()).await;
     let found = neighbour.read(&ReadLevel::Linearizable, &read, WAIT).await.expect("reads");

@@ -196,6 +196,9 @@ impl Groups {
         if applied_state.0 == Some(birth_position()) {
             log.assume_vote(birth_position());
         }
+        if let Some(applied) = applied_state.0 {
+            log.resume_after(applied).await?;
+        }
         let progress = ReplicaProgress::new(applied_state);
         let outgoing = Arc::new(Outgoing::default());
         let (state_machine, applied) = StateMachine::new(state_machine::Parts {
