@@ -3,13 +3,14 @@
 use kontiki_types::CallError;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::metrics::WaitError;
 use tokio::time::Duration;
 
 use crate::base::type_config::TypeConfig;
 use crate::replica::group::Group;
 
-/// The timeout for openraft to confirm a trimming step. A running replica confirms immediately, but a stopped one never
-/// does.
+/// The timeout for openraft to confirm a trimming step. A replica confirms once it has applied the entries that were
+/// committed before, and a stopped one never does.
 const TRIMMED_WITHIN: Duration = Duration::from_secs(5);
 
 impl Group {
@@ -22,7 +23,12 @@ impl Group {
         // openraft never purges beyond the snapshot that it knows of, so wait until it has registered this one.
         let waiting = raft.wait(Some(TRIMMED_WITHIN));
         let known = waiting.metrics(|metrics| metrics.snapshot.is_some_and(|at| at.index >= last), "a snapshot").await;
-        known.map_err(|error| self.stopped(&error))?;
+        known.map_err(|error| match error {
+            WaitError::Timeout(..) => {
+                CallError::unavailable(format!("the replica of {} is still applying earlier entries", self.partition()))
+            }
+            WaitError::ShuttingDown => self.stopped(&error),
+        })?;
         self.acknowledged().purges_before(last + 1);
         raft.trigger().purge_log(last).await.map_err(|fatal| self.stopped(&fatal))
     }
