@@ -13,8 +13,9 @@
 
 use std::collections::BTreeMap;
 
-use kontiki_storage::schema;
-use kontiki_types::{Fault, NodeId, PartitionId, ReplicaId, limits};
+use kontiki_storage::engine::Engine;
+use kontiki_storage::{schema, size};
+use kontiki_types::{Fault, KeyRange, NodeId, PartitionId, ReplicaId, limits};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Duration, Instant};
 
@@ -25,6 +26,8 @@ use crate::replica::group::Group;
 
 /// The log's budget is the space that it could grow to, divided by this number.
 const DISK_SHARE: u64 = 4;
+/// How long the estimated size of a snapshot is used. An estimate reads a few MiB.
+const ESTIMATE_LASTS: Duration = Duration::from_secs(10);
 
 /// A planned trim of one group's log. The entries before `upto` may be purged.
 pub(super) struct Trim {
@@ -44,6 +47,8 @@ pub(super) struct Holds {
 #[derive(Default)]
 pub(super) struct CatchUp {
     lagging: BTreeMap<(PartitionId, ReplicaId), Lagging>,
+    /// The estimated size of each partition's snapshot, and the time of the estimate.
+    snapshot_bytes: BTreeMap<PartitionId, (u64, Instant)>,
 }
 
 #[derive(Clone, Copy)]
@@ -76,14 +81,19 @@ impl CatchUp {
             return None;
         }
         let (disk, engine) = (groups.config().disk.clone(), groups.engine().clone());
-        let ranges: Vec<_> = needs.iter().map(|need| schema::data(&need.group.descriptor().range)).collect();
+        self.snapshot_bytes.retain(|_, (_, at)| at.elapsed() < ESTIMATE_LASTS);
+        let unknown =
+            needs.iter().filter(|need| !need.is_progressing && !self.snapshot_bytes.contains_key(&need.group.partition()));
+        let ranges: BTreeMap<_, _> =
+            unknown.map(|need| (need.group.partition(), need.group.descriptor().range.clone())).collect();
         let measured = try_blocking(groups.exec(), "measuring the disk", move || {
             let free = disk.free_bytes().map_err(|error| Fault::io("asking how much room the disk has", error))?;
-            let stored: Result<Vec<_>, _> = ranges.iter().map(|(from, to)| engine.stored_bytes(from, to)).collect();
-            Ok((free, stored?))
+            let estimates = ranges.into_iter().map(|(partition, range)| Ok((partition, snapshot_bytes(&*engine, &range)?)));
+            Ok((free, estimates.collect::<Result<Vec<_>, Fault>>()?))
         });
         let measured = measured.await.inspect_err(|fault| tracing::warn!(%fault, "the log is not kept for replicas that lag"));
-        let (free, stored) = measured.ok()?;
+        let (free, estimates) = measured.ok()?;
+        self.snapshot_bytes.extend(estimates.into_iter().map(|(partition, bytes)| (partition, (bytes, Instant::now()))));
 
         let (config, log) = (groups.config(), groups.log_reader());
         let (retention, size) = (&config.retention, log.size_bytes());
@@ -92,10 +102,11 @@ impl CatchUp {
             return None;
         }
         let mut floors = BTreeMap::new();
-        for (Need { group, next, is_progressing }, stored) in needs.into_iter().zip(stored) {
+        for Need { group, next, is_progressing } in needs {
             // A small partition is quick to send as a snapshot, and must not pin the segments that all groups share.
             let is_cheaper = || {
-                stored > retention.bytes_per_group && log.tail_start(group.partition(), stored).is_some_and(|start| start <= next)
+                let bytes = self.snapshot_bytes.get(&group.partition()).map_or(0, |(bytes, _)| *bytes);
+                bytes > retention.bytes_per_group && log.tail_start(group.partition(), bytes).is_some_and(|start| start <= next)
             };
             if is_progressing || is_cheaper() {
                 let floor = floors.entry(group.partition()).or_insert(next);
@@ -143,6 +154,13 @@ impl CatchUp {
     }
 }
 
+/// Estimates the size of a range's snapshot, which contains old versions and is not compressed. The size on disk counts
+/// old versions, and the live size is uncompressed, so the larger one is the better estimate.
+fn snapshot_bytes(engine: &dyn Engine, range: &KeyRange) -> Result<u64, Fault> {
+    let (from, to) = schema::data(range);
+    Ok(engine.stored_bytes(&from, &to)?.max(size::estimate(engine, range)?.live_bytes))
+}
+
 /// Returns the size up to which a log of `size` bytes may be kept, on a disk with `free` free bytes.
 fn budget(free: u64, size: u64, reserve: u64) -> u64 {
     (free.saturating_add(size).saturating_sub(reserve) / DISK_SHARE).min(limits::CATCH_UP_LOG_BYTES_MAX)
@@ -151,6 +169,22 @@ fn budget(free: u64, size: u64, reserve: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_snapshot_of_compressible_rows_is_larger_than_their_tables() {
+        use kontiki_storage::engine::{Batch, RocksEngine, RocksOptions};
+        use kontiki_types::{NamespaceId, Version, key};
+        const ROWS: u64 = 1000;
+        let folder = tempfile::tempdir().expect("a folder");
+        let (engine, mut batch) = (RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens"), Batch::new());
+        for row in 0..ROWS {
+            let record = schema::Key::Data { key: key::internal(NamespaceId::DEFAULT, &row.to_be_bytes()), version: Version(1) };
+            batch.put_with(|out| record.encode_into(out), |out| kontiki_storage::mvcc::put_into(&[7; 4096], out));
+        }
+        engine.write(&batch).and_then(|()| engine.flush()).expect("one table");
+        let bytes = snapshot_bytes(&*engine, &KeyRange::namespace(NamespaceId::DEFAULT)).expect("estimates");
+        assert!((ROWS * 4096..ROWS * 4200).contains(&bytes), "{bytes}");
+    }
 
     #[test]
     fn the_budget_is_a_share_of_the_disk_without_its_reserve() {

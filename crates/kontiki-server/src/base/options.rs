@@ -80,7 +80,8 @@ pub struct NodeOptions {
     /// How the Raft log is divided into segments.
     pub log: LogOptions,
     /// How much of the Raft log is kept. Each node trims at its own threshold, between 50% and 100% of `bytes_per_group`
-    /// and `node_bytes`, so that the nodes do not all trim at once.
+    /// and `node_bytes`, so that the nodes do not all trim at once. Only the default keeps a longer log for a node that is
+    /// away.
     pub log_retention: LogRetention,
     /// How long old versions of the keys can be read.
     pub history: HistoryOptions,
