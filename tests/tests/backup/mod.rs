@@ -220,6 +220,8 @@ async fn a_backup_under_load_is_of_one_version_and_restores_into_another_cluster
     assert_eq!(new.map().partitions.len(), 8, "7 and the system's");
     let row = new.get("seq/00000000").await.expect("get").expect("there");
     assert!(row.version > second, "{} follows {second}", row.version);
+    let error = new.get_with("seq/00000000", ReadLevel::Snapshot(Version(second.0 - 1))).await.expect_err("not restored");
+    assert_eq!(error.kind(), ErrorKind::Version, "{error}");
 
     let error = client.get("seq/00000000").await.expect_err("a client of the old cluster");
     assert_eq!(error.kind(), ErrorKind::HistoryChanged, "{error}");

@@ -240,7 +240,7 @@ async fn reclaim_part(groups: &Groups, part: Part, least: u64) -> Result<(), Fau
 impl Group {
     /// Raises the partition's horizon, at most to its clock, and returns it. From then on, every replica refuses reads
     /// below the horizon.
-    pub(crate) async fn advance_horizon(&self, to: Version) -> Result<Version, CallError> {
+    pub async fn advance_horizon(&self, to: Version) -> Result<Version, CallError> {
         self.check_leads()?;
         match self.propose(Command::AdvanceHorizon { to }).await? {
             Reply::Horizon(horizon) => Ok(horizon),
