@@ -24,6 +24,7 @@ use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::convert::{self, Answerer, Space, header_with_token};
 use kontiki_proto::v1::kv_server::Kv;
 use kontiki_proto::v1::pinned_server::Pinned;
+use kontiki_proto::wire::ITEM_BYTES;
 use kontiki_proto::{error, v1};
 use kontiki_types::access::Caller;
 use kontiki_types::command::Route;
@@ -37,8 +38,11 @@ use super::metered::{Calls, Undecoded};
 use super::{names_caller, origin, space_of, time_for};
 use crate::local::Local;
 use crate::state::admission::ForwardPlace;
-use crate::state::buffers::Hold;
+use crate::state::buffers::{Hold, SMALL_REQUEST_BYTES_MAX};
 use crate::state::origin::Origin;
+
+/// The least that the tags and lengths of an operation add to an encoded request.
+const ITEM_FRAMING_BYTES: usize = 6;
 
 /// `kontiki.v1.Kv`. Cheap to clone.
 #[derive(Clone)]
@@ -132,7 +136,11 @@ impl KvService {
     /// writes may wait for a quota.
     fn count_forwarded(&self, txn: &Txn) -> Result<Option<Hold>, Status> {
         let Some(buffers) = self.local.this().buffers() else { return Ok(None) };
-        buffers.forwarded.admit(txn.namespace().0 as usize, txn.size_bytes()).map_err(|retry| failed(retry.into()))
+        // List items are charged as in the pool of requests, which must not fill up before this one.
+        let items = txn.write.conditions.len() + txn.write.ops.len() + txn.otherwise.as_ref().map_or(0, Vec::len);
+        let encoded = txn.size_bytes() + items * ITEM_FRAMING_BYTES;
+        let bytes = if encoded > SMALL_REQUEST_BYTES_MAX { encoded + items * ITEM_BYTES } else { encoded };
+        buffers.forwarded.admit(txn.namespace().0 as usize, bytes).map_err(|retry| failed(retry.into()))
     }
 
     /// Returns the reader of the caller's multiplexed stream.

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! A request that does not fit is rejected rather than queued, because HTTP/2 would buffer the bytes of all waiting
-//! requests. Messages between replicas and transaction steps are never counted. The limit on list items applies even
-//! without a budget.
+//! requests. Messages between replicas, transaction steps and lease renewals are never counted. The limit on list items
+//! applies even without a budget.
 
 mod calls;
 mod download;
@@ -83,8 +83,9 @@ where
             return self.service.call(Request::from_parts(head, Body::empty()));
         }
         let account = head.extensions.get::<Origin>().map_or(0, Origin::account);
-        // A step's coordinator has already been admitted, and must be able to finish.
-        let buffers = self.buffers.as_ref().filter(|_| name != "kontiki.v1.Kv/Step");
+        // A step's coordinator has already been admitted, and must be able to finish. A refused renewal would let leases
+        // expire.
+        let buffers = self.buffers.as_ref().filter(|_| !matches!(name, "kontiki.v1.Kv/Step" | "kontiki.v1.Leases/Renew"));
         let is_data = matches!(S::NAME, "kontiki.v1.Kv" | "kontiki.v1.Pinned");
         let upload =
             buffers.map(|buffers| Upload::new(if is_data { &buffers.requests } else { &buffers.control }.clone(), account));

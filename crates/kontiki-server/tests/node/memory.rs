@@ -207,11 +207,13 @@ async fn a_watch_stream_keeps_the_room_of_a_large_request_only_until_another_cal
     let mut responses = watch.stream(stream::iter([request]).chain(stream::pending())).await.expect("a stream").into_inner();
     assert!(responses.message().await.expect("taken").expect("a response").failure.is_some(), "the caller is too long");
 
-    // Together, the two requests exceed the 2 MiB for control requests.
+    // Together with the watch request, each of these exceeds the 2 MiB for control requests.
     let mut leases = LeasesClient::new(channel(node.addr()).await);
     let renew = v1::RenewRequest { namespace: "n".repeat(1 << 20), namespace_id: 1, ..Default::default() };
-    eventually("a renewal takes the room", async || {
-        leases.renew(renew.clone()).await.expect_err("it is invalid").code() == Code::InvalidArgument
+    assert_eq!(leases.renew(renew).await.expect_err("it is invalid").code(), Code::InvalidArgument, "a renewal needs no room");
+    let list = v1::ListLeasesRequest { namespace: "n".repeat(1 << 20), namespace_id: 1, ..Default::default() };
+    eventually("another request takes the room", async || {
+        leases.list(list.clone()).await.expect_err("it is invalid").code() == Code::InvalidArgument
     })
     .await;
     let ended = tokio::time::timeout(PATIENCE, responses.message()).await.expect("the stream ends");
