@@ -3,12 +3,13 @@
 use std::path::Path;
 
 use kontiki::limits::MEMORY_BYTES_MIN;
+use tikv_jemalloc_ctl::{Access as _, AsName as _, arenas};
 
 use crate::settings::Budget;
 
-/// Below this budget the process uses no huge pages: their unused parts would take about 100 MB of it.
-#[cfg(target_os = "linux")]
-const HUGE_PAGES_FROM_BYTES: usize = 512 << 20;
+/// A budget below this has no room for the unused parts of huge pages, or for freed memory that the allocator keeps. Each
+/// can take about 100 MB.
+const SMALL_BELOW_BYTES: usize = 512 << 20;
 
 /// Half of the memory that the process may use. The rest is for the page cache, through which the engine reads its files.
 /// `None` on a system that has neither control groups nor `/proc/meminfo`.
@@ -58,7 +59,7 @@ pub(super) fn default_background_jobs() -> u32 {
 /// Switches huge pages off for a process with a small budget.
 #[cfg(target_os = "linux")]
 pub(super) fn fit_pages_to(budget: &Budget) {
-    if budget.bytes < HUGE_PAGES_FROM_BYTES
+    if budget.bytes < SMALL_BELOW_BYTES
         && let Err(error) = nix::sys::prctl::set_thp_disable(true)
     {
         tracing::warn!(%error, "huge pages could not be switched off; the process may exceed its memory budget");
@@ -69,9 +70,33 @@ pub(super) fn fit_pages_to(budget: &Budget) {
 #[cfg(not(target_os = "linux"))]
 pub(super) fn fit_pages_to(_: &Budget) {}
 
+/// Makes the allocator of a process with a small budget return freed memory at once.
+pub(super) fn fit_allocator_to(budget: &Budget) {
+    if budget.bytes >= SMALL_BELOW_BYTES {
+        return;
+    }
+    if let Err(error) = "arenas.dirty_decay_ms\0".name().write(0_isize) {
+        tracing::warn!(%error, "the allocator could not be configured; the process may exceed its memory budget");
+    }
+    for arena in 0..arenas::narenas::read().unwrap_or(0) {
+        // This fails for an arena that does not exist yet. It will take the setting above.
+        let _ = format!("arena.{arena}.dirty_decay_ms\0").name().write(0_isize);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_small_budget_makes_the_allocator_return_memory_at_once() {
+        let decay_ms = |bytes| -> [isize; 2] {
+            fit_allocator_to(&Budget { bytes, source: String::new() });
+            ["arenas.dirty_decay_ms\0", "arena.0.dirty_decay_ms\0"].map(|name| name.name().read().expect("known"))
+        };
+        assert!(decay_ms(SMALL_BELOW_BYTES).iter().all(|ms| *ms > 0));
+        assert_eq!(decay_ms(SMALL_BELOW_BYTES - 1), [0, 0]);
+    }
 
     fn budget(files: &[(&str, &str)]) -> (usize, String) {
         let files = [&[("/proc/meminfo", "MemTotal:        8388608 kB\nMemFree: 1 kB\n")], files].concat();

@@ -59,6 +59,7 @@ fn budgeted(settings: &ServerSettings) -> NodeBuilder {
     if let Some(budget) = settings.memory.clone().or_else(machine::default_budget) {
         tracing::info!("the memory budget is {} MiB, {}", budget.bytes >> 20, budget.source);
         machine::fit_pages_to(&budget);
+        machine::fit_allocator_to(&budget);
         builder = builder.memory(budget.bytes);
     } else {
         tracing::info!("there is no memory budget, because the machine's memory is not known; --memory sets one");

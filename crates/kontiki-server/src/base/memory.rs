@@ -8,8 +8,9 @@ use kontiki_types::{Error, ErrorKind};
 use crate::base::options::{AdmissionOptions, NodeOptions};
 
 const MIB: usize = 1024 * 1024;
-/// The part of a budget that is not divided: code, stacks, connections, replicas, and the buffers of compactions.
-const RESERVED_BYTES: usize = 64 * MIB;
+/// The part of a budget that is not divided: code, stacks, connections, replicas, the buffers of compactions, and freed
+/// memory that the allocator has not returned yet. `bench size --part budget` checks that it is enough.
+const RESERVED_BYTES: usize = 112 * MIB;
 /// The row cache is cleared rather than trimmed, so beyond this size the block cache uses memory better.
 const ROW_CACHE_BYTES_MAX: usize = 64 * MIB;
 /// The budget allows one small call in flight per this many bytes. Each call uses about a tenth of that.
@@ -43,7 +44,7 @@ impl MemorySettings {
             let why = format!("memory is {budget} bytes, too little for a node; give at least {} MiB", MEMORY_BYTES_MIN / MIB);
             return Err(Error::new(ErrorKind::Config, why));
         }
-        let divided = budget - RESERVED_BYTES;
+        let divided = budget - reserved(budget);
         // Most other shares stop growing at their defaults, so the cache gets up to half of a large budget.
         let cache_share = (divided / 4).max((budget / 2).saturating_sub(256 * MIB));
         let shares = Shares {
@@ -72,6 +73,11 @@ impl MemorySettings {
         lower(&mut admission.forwards_max, usual.forwards_max, divided / BYTES_PER_CALL);
         Ok(Some(shares))
     }
+}
+
+/// Returns the part of a budget that is not divided. The smallest budgets need half for their shares.
+fn reserved(budget: usize) -> usize {
+    RESERVED_BYTES.min(budget / 2)
 }
 
 /// Lowers an option to its share, unless it was changed from its default.
@@ -103,7 +109,7 @@ mod tests {
             let caches = shares.row_cache_bytes + shares.log_cache_bytes + shares.tail_bytes;
             // Control requests get a quarter on top of the other requests. A response exists in up to three forms while it is sent.
             let calls = options.admission.write_bytes_max / 4 * 5 + 3 * shares.response_bytes;
-            assert!(RESERVED_BYTES + engine + caches + calls <= budget, "{budget}: {options:?} {shares:?}");
+            assert!(reserved(budget) + engine + caches + calls <= budget, "{budget}: {options:?} {shares:?}");
         }
     }
 
@@ -120,10 +126,10 @@ mod tests {
         options.admission.write_bytes_max = 100 * MIB;
         MemorySettings { cache_bytes: Some(128 * MIB), ..within(256 * MIB) }.apply(&mut options).expect("valid");
         let sizes = [options.engine.block_cache_bytes, options.engine.memtable_bytes, options.admission.write_bytes_max];
-        assert_eq!(sizes, [128 * MIB, 16 * MIB, 100 * MIB]);
+        assert_eq!(sizes, [128 * MIB, 12 * MIB, 100 * MIB]);
 
         let mut options = lone();
         MemorySettings { is_engine_given: true, ..within(256 * MIB) }.apply(&mut options).expect("valid");
-        assert_eq!((options.engine, options.admission.write_bytes_max), (RocksOptions::default(), 24 * MIB));
+        assert_eq!((options.engine, options.admission.write_bytes_max), (RocksOptions::default(), 18 * MIB));
     }
 }

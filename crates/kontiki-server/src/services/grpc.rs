@@ -45,6 +45,8 @@ const RESET_STREAMS_MAX: usize = 16 * 1024;
 /// The maximum size of a health or reflection request, which holds just one name. Unauthenticated callers may send them,
 /// and each is buffered whole.
 const PUBLIC_REQUEST_BYTES_MAX: usize = 4096;
+/// The smallest window of a connection, which gives each stream 1 MiB. It applies to the smallest memory budgets.
+const WINDOW_BYTES_MIN: u32 = 8 * 1024 * 1024;
 /// The services that report their health by name; the empty name is the node as a whole.
 const NAMED: [&str; 3] = ["", "kontiki.v1.Kv", "kontiki.v1.Cluster"];
 
@@ -52,6 +54,8 @@ const NAMED: [&str; 3] = ["", "kontiki.v1.Kv", "kontiki.v1.Cluster"];
 pub(crate) struct Services {
     gate: Gate,
     health: HealthReporter,
+    /// The flow control window of each connection.
+    window_bytes: u32,
 }
 
 impl Services {
@@ -107,7 +111,9 @@ impl Services {
             .add_service(
                 peer.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX).max_encoding_message_size(PEER_MESSAGE_BYTES_MAX),
             );
-        Ok(Self { gate: Gate::new(this, routes), health })
+        let share = this.buffers().and_then(|buffers| u32::try_from(buffers.window_bytes).ok());
+        let window_bytes = share.map_or(CONNECTION_WINDOW_BYTES, |share| share.clamp(WINDOW_BYTES_MIN, CONNECTION_WINDOW_BYTES));
+        Ok(Self { gate: Gate::new(this, routes), health, window_bytes })
     }
 
     /// Returns the handle for reporting the services' health.
@@ -123,8 +129,8 @@ impl Services {
         let server = Server::builder()
             .http2_keepalive_interval(Some(keep_alive.interval))
             .http2_keepalive_timeout(Some(KeepAlive::LIBRARY_TIMEOUT))
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .initial_stream_window_size(self.window_bytes / (CONNECTION_WINDOW_BYTES / STREAM_WINDOW_BYTES))
+            .initial_connection_window_size(self.window_bytes)
             .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
             .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX));
         let serving = server.serve_with_incoming_shutdown(self.gate, connections, stopped.cancelled_owned());

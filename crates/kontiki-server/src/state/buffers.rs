@@ -35,14 +35,16 @@ pub(crate) type Account = usize;
 pub(crate) struct Buffers {
     /// Reads and writes, from their first byte until they are answered.
     pub(crate) requests: Arc<Pool>,
-    /// Lease renewals, watch requests and administrative calls. They have their own pool, so that leases do not expire while
-    /// writes fill `requests`.
+    /// Lease, watch and administrative calls. They have their own pool, so that they get through while writes fill
+    /// `requests`.
     pub(crate) control: Arc<Pool>,
     /// The write requests that this node routes for its callers. This smaller pool leaves room in `requests` for the writes
     /// that other nodes forward. Otherwise two full nodes would wait for each other.
     pub(crate) forwarded: Arc<Pool>,
     /// Responses, until the connection has taken them.
     pub(crate) responses: Arc<Pool>,
+    /// The bytes that a connection may send ahead. HTTP/2 holds them before any pool can count or reject them.
+    pub(crate) window_bytes: usize,
 }
 
 impl Buffers {
@@ -52,6 +54,7 @@ impl Buffers {
             control: Pool::new("bytes of control requests in memory", request_bytes / 4),
             forwarded: Pool::new("bytes of writes being forwarded", request_bytes / 4 * 3),
             responses: Pool::new("bytes of responses in memory", response_bytes),
+            window_bytes: request_bytes / 2,
         }
     }
 }
