@@ -34,8 +34,8 @@ pub struct Cluster {
     shared: Arc<Shared>,
     /// The nodes whose disks were lost, rolled back or damaged.
     pub lost: Lost,
-    /// The indexes of the hosts whose syncs hang.
-    hanging_syncs: BTreeSet<usize>,
+    /// The disk calls that hang, with the index of their host.
+    hanging: BTreeSet<(usize, Hang)>,
 }
 
 impl Deref for Cluster {
@@ -64,7 +64,7 @@ impl Cluster {
         let operated = Arc::clone(shared);
         machines.add(OPERATOR, false, move || workload::operator::run(Arc::clone(&operated)));
         (plan.nodes..plan.machines()).for_each(|spare| machines.kill(spare, Death::Killed, false));
-        Self { machines, plan: plan.clone(), shared: Arc::clone(shared), lost: Lost::default(), hanging_syncs: BTreeSet::new() }
+        Self { machines, plan: plan.clone(), shared: Arc::clone(shared), lost: Lost::default(), hanging: BTreeSet::new() }
     }
 
     /// The plan.
@@ -91,15 +91,13 @@ impl Cluster {
     /// Makes disk calls of one kind hang on a host, or lets them return.
     pub fn set_hang(&mut self, host: usize, hang: Hang, is_on: bool) {
         self.hosts()[host].set_hang(hang, is_on);
-        if hang == Hang::Sync {
-            self.hanging_syncs.retain(|other| *other != host);
-            self.hanging_syncs.extend(is_on.then_some(host));
-        }
+        self.hanging.remove(&(host, hang));
+        self.hanging.extend(is_on.then_some((host, hang)));
     }
 
-    /// The nodes that cannot acknowledge entries, because their syncs hang.
-    pub fn nodes_with_hanging_syncs(&self) -> BTreeSet<NodeId> {
-        self.hanging_syncs.iter().map(|host| self.hosts()[*host].who().node).collect()
+    /// The nodes on which some disk calls hang. They may refuse Raft's messages.
+    pub fn nodes_with_hanging_disks(&self) -> BTreeSet<NodeId> {
+        self.hanging.iter().map(|(host, _)| self.hosts()[*host].who().node).collect()
     }
 
     /// Crashes a client machine, abandoning its calls in flight.

@@ -36,8 +36,8 @@ pub struct Seen {
     pub lost: Lost,
     /// Whether links between machines are cut or slow.
     pub has_link_trouble: bool,
-    /// The nodes that cannot acknowledge entries, because their syncs hang.
-    pub hanging_syncs: BTreeSet<NodeId>,
+    /// The nodes on which some disk calls hang. They may refuse Raft's messages.
+    pub hanging_disks: BTreeSet<NodeId>,
     /// The replicas in the engine of each node, in the order of the nodes.
     shapes: Vec<Vec<Shape>>,
 }
@@ -47,7 +47,7 @@ impl Seen {
     pub fn look(cluster: &Cluster) -> Self {
         Self {
             has_link_trouble: cluster.has_link_trouble(),
-            hanging_syncs: cluster.nodes_with_hanging_syncs(),
+            hanging_disks: cluster.nodes_with_hanging_disks(),
             ..Self::of(look::Seen::look(cluster), cluster.lost.clone())
         }
     }
@@ -55,7 +55,7 @@ impl Seen {
     pub(crate) fn of(all: look::Seen, lost: Lost) -> Self {
         let shapes =
             all.nodes.iter().map(|node| shapes::of(&node.engine).expect("invariant: an engine in memory can be read")).collect();
-        Self { all, lost, has_link_trouble: false, hanging_syncs: BTreeSet::new(), shapes }
+        Self { all, lost, has_link_trouble: false, hanging_disks: BTreeSet::new(), shapes }
     }
 
     /// Each node with the replicas in its engine.

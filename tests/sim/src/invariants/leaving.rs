@@ -2,7 +2,7 @@
 //! would be deleted with its replica.
 //!
 //! An unresponsive voter may be removed at any time. This invariant therefore checks only replicas that ran without a
-//! fault, with a complete log, working syncs and healthy links, until they left.
+//! fault, with a complete log, a working disk and healthy links, until they left.
 //!
 //! Source: `docs/design/partitions.md`.
 
@@ -46,7 +46,7 @@ impl Invariant for Leaving {
                 (group.partition, group.term, &group.fault) == (partition, leader.term, &None)
                     && group.last_next + ON_THE_WAY_MAX >= leader.last_next
             };
-            let is_healthy = |node: NodeId| !seen.lost.has(node) && !seen.hanging_syncs.contains(&node);
+            let is_healthy = |node: NodeId| !seen.lost.has(node) && !seen.hanging_disks.contains(&node);
             for (node, _) in seen.replicas().filter(|(node, group)| follows(group) && is_healthy(node.node)) {
                 let life = (node.node, node.start, partition, leader.term);
                 if leader.caught_up.contains(&node.node) || before.contains_key(&life) {
