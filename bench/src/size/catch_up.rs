@@ -47,8 +47,8 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
         let (took, writes) = tokio::try_join!(absence, write_until(run, &library, &keyspace, &is_done))?;
         let received = watch::gauge(&http(&cluster, node), "snapshots_received_bytes").await? as f64 / 1e9;
         let of = |name: &str, value, unit, limit| figure("catch-up", format!("{what}: {name}"), value, unit, limit);
-        // A transfer also holds the old versions of the last minute, which is the retention.
-        let one_transfer = run.plan.gigabytes * 1.05 + 60.0 * WRITTEN_BYTES_PER_SECOND / 1e9;
+        // A transfer also holds old versions: those of the retention, a minute, and those that the horizon has yet to pass.
+        let one_transfer = run.plan.gigabytes * 1.05 + 90.0 * WRITTEN_BYTES_PER_SECOND / 1e9;
         figures.extend([
             of("from its start until it has caught up", took.as_secs_f64(), "s", Limit::None),
             of("snapshots received", received, "GB", Limit::AtMost(if is_wiped { one_transfer } else { 0.0 })),
