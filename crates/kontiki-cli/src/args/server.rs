@@ -84,7 +84,7 @@ pub struct ServerArgs {
     /// Memory budget, at least 128MiB: the sizes of caches, memtables and buffers derive from it [default: half of the cgroup's limit, or of the machine's memory]
     #[arg(long, env = "KONTIKI_MEMORY", hide_env_values = true, value_name = "BYTES")]
     pub memory: Option<String>,
-    /// Size of the storage engine's block cache [default: a fifth to a half of --memory]
+    /// Size of the storage engine's block cache [default: an eighth to a half of --memory]
     #[arg(long, env = "KONTIKI_CACHE_SIZE", hide_env_values = true, value_name = "BYTES")]
     pub cache_size: Option<String>,
     /// Threads that flush and compact the storage engine's files [default: half of the cores, from 2 to 16]
