@@ -5,7 +5,7 @@
 //!   in joint consensus ── finish it              (a former leader began it)
 //!   a desired replica is not in the group ── add it as a learner, and wait until it has caught up
 //!   the leader is leaving ── transfer leadership to a replica that stays
-//!   the voters are not as desired ── one joint change that adds all joining and removes all leaving replicas
+//!   the voters are not as desired ── one voter change that adds all joining and removes all leaving replicas
 //!   learners that are not desired ── remove them
 //!   done ── write the settled descriptor
 //! ```

@@ -7,7 +7,7 @@ use std::sync::Once;
 
 /// Debug assertions in dependencies that do not always hold, and are ignored.
 ///
-/// In openraft 0.10.0-alpha.37, the replication stream of a replaced leader asserts that the range of log ids that it reads
+/// In openraft 0.10.2, the replication stream of a replaced leader asserts that the range of log ids that it reads
 /// is not reversed. The new leader's ids are greater even where its log is shorter, so the range may be reversed. The
 /// stream then notices the new leader, and ends.
 const KNOWN: &[&str] = &["read_log_entries received reversed range"];

@@ -7,10 +7,9 @@
 //! each follower's highest acknowledged entry and hides contradicting replies from openraft. openraft treats the follower
 //! as unreachable, and the group's status reports the reason.
 //!
-//! openraft (0.10.0-alpha.37) also miscalculates when a follower last replied. It records when it sent each append, but
-//! credits a reply to every append that ends at the same entry, including an empty append that was sent later. A reply that
-//! was in flight while the other replicas elected a new leader could then be mistaken for a recent one. This module matches
-//! each reply to its own request.
+//! Each reply is credited with the send time of its own request. A reply that was in flight while the other replicas elected
+//! a new leader is therefore never mistaken for a recent one. This includes the replies to leadership checks and to the
+//! heartbeats of quiescent groups, which openraft does not see.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -335,7 +335,7 @@ impl RaftLogReader<TypeConfig> for GroupLog {
         Ok(if gap { Vec::new() } else { entries })
     }
 
-    /// Reads in chunks, so that a long backlog is never in memory at once.
+    /// Reads in chunks, so that a long backlog does not occupy the log's reader for long.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl futures::Stream<Item = Result<Entry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,

@@ -1,7 +1,7 @@
 //! openraft's network layer: turns its requests to other replicas into envelopes for the [`Transport`]. Appends go through
 //! a `pipeline`. Heartbeats, votes and leadership transfers are unary calls, so they never wait behind entries.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use kontiki_types::{NodeId, ReplicaId};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::RPCOption;
-use openraft::raft::{AppendEntriesResponse, SnapshotResponse, StreamAppendError};
+use openraft::raft::{AppendError, SnapshotResponse};
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 
 use tokio::time::Instant;
@@ -29,7 +29,6 @@ use crate::base::transport::{Address, Envelope, Transport, TransportError};
 use crate::base::type_config::{AppendReply, AppendRequest, ReplicaNode, TypeConfig, Vote, VoteReply, VoteRequest};
 
 /// Creates one client per target replica.
-#[derive(Clone)]
 pub(crate) struct Factory {
     from: ReplicaIdentity,
     transport: Arc<dyn Transport>,
@@ -37,6 +36,8 @@ pub(crate) struct Factory {
     snapshots: SnapshotSending,
     log: GroupLog,
     links: Arc<Links>,
+    /// The Raft core owns the factory, so this is dropped when the replica stops.
+    running: Arc<()>,
 }
 
 /// The connection to one replica.
@@ -51,6 +52,7 @@ pub(crate) struct Peer {
     pub(super) log: GroupLog,
     pub(super) links: Arc<Links>,
     for_heartbeats: bool,
+    running: Weak<()>,
 }
 
 type AppendReplies<'s> = BoxStream<'s, Result<AppendReply, RPCError<TypeConfig>>>;
@@ -65,7 +67,7 @@ impl Factory {
         log: GroupLog,
         links: Arc<Links>,
     ) -> Self {
-        Self { from, transport, acknowledged: Arc::default(), snapshots, log, links }
+        Self { from, transport, acknowledged: Arc::default(), snapshots, log, links, running: Arc::default() }
     }
 
     /// Returns what the followers have acknowledged, for the group's status.
@@ -85,6 +87,7 @@ impl Factory {
             log: self.log.clone(),
             links: self.links.clone(),
             for_heartbeats: false,
+            running: Arc::downgrade(&self.running),
         }
     }
 }
@@ -108,6 +111,11 @@ impl Peer {
 
     pub(super) fn address(&self) -> Address {
         self.from.address(self.to_replica)
+    }
+
+    /// Returns whether the replica that owns this connection has stopped.
+    pub(super) fn has_stopped(&self) -> bool {
+        self.running.strong_count() == 0
     }
 
     /// Sends an append as a unary call.
@@ -137,10 +145,10 @@ impl Peer {
         let to = (self.to_replica, self.to_node);
         match &reply {
             Ok(matched) => self.acknowledged.matched(to, vote, *matched),
-            Err(StreamAppendError::Conflict(id)) => {
-                self.acknowledged.conflicted(to, vote, id).map_err(TransportError::Unreachable)?
+            Err(AppendError::Conflict { log_id, .. }) => {
+                self.acknowledged.conflicted(to, vote, log_id).map_err(TransportError::Unreachable)?
             }
-            Err(StreamAppendError::HigherVote(_)) => return Ok(reply),
+            Err(AppendError::HigherVote(_)) => return Ok(reply),
         }
         self.acknowledged.heard(to, vote, sent_at);
         Ok(reply)
@@ -164,23 +172,11 @@ impl Peer {
     }
 }
 
-fn append_response(reply: AppendReply) -> AppendEntriesResponse<TypeConfig> {
-    match reply {
-        Ok(matched) => AppendEntriesResponse::PartialSuccess(matched),
-        Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-        Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-    }
-}
-
 impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = SnapshotData;
 
-    async fn append_entries(
-        &mut self,
-        rpc: AppendRequest,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.append(rpc, option.hard_ttl()).await.map(append_response)
+    async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> Result<AppendReply, RPCError<TypeConfig>> {
+        self.append(rpc, option.hard_ttl()).await
     }
 
     fn stream_append<'s, S>(

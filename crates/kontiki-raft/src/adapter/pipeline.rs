@@ -30,7 +30,8 @@ const COMMIT_WAITS_MAX: Duration = Duration::from_millis(20);
 /// How often a pipeline that is waiting for a reply checks whether it blocks log trimming.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// The stream of replies to the appends of `requests`. It must be dropped after its first error.
+/// The stream of replies to the appends of `requests`. openraft polls it to its end even after it has closed the
+/// replication, so it ends after its first error, and when the replica stops.
 pub(super) struct Pipeline<'p, S> {
     peer: &'p Peer,
     requests: Fuse<S>,
@@ -47,6 +48,7 @@ pub(super) struct Pipeline<'p, S> {
     unanswered_bytes: usize,
     answered_at: Instant,
     next_check: Pin<Box<Sleep>>,
+    has_failed: bool,
 }
 
 struct Sent {
@@ -73,6 +75,7 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
             unanswered_bytes: 0,
             answered_at: Instant::now(),
             next_check: Box::pin(sleep(CHECK_EVERY)),
+            has_failed: false,
         }
     }
 
@@ -181,12 +184,9 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
             self.next_check.as_mut().reset(Instant::now() + CHECK_EVERY);
         }
     }
-}
 
-impl<S: Stream<Item = AppendRequest> + Unpin> Stream for Pipeline<'_, S> {
-    type Item = Answer;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Answer>> {
+    /// Sends the appends that are due, and polls for the next reply or error.
+    fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<Option<Answer>> {
         // Check for replies first. Polling openraft for requests costs more, and the next poll will do it.
         if let answered @ Poll::Ready(Some(_)) = self.poll_answer(context) {
             return answered;
@@ -197,5 +197,20 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Stream for Pipeline<'_, S> {
             Poll::Pending => self.poll_given_up(context).map(|error| Some(Err(error))),
             answered => answered,
         }
+    }
+}
+
+impl<S: Stream<Item = AppendRequest> + Unpin> Stream for Pipeline<'_, S> {
+    type Item = Answer;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Answer>> {
+        // A replica that stops closes its replications, which wakes this task. If this one was closed before, `next_check`
+        // wakes it.
+        if self.has_failed || self.peer.has_stopped() {
+            return Poll::Ready(None);
+        }
+        let reply = ready!(self.poll_reply(context));
+        self.has_failed = matches!(reply, Some(Err(_)));
+        Poll::Ready(reply)
     }
 }

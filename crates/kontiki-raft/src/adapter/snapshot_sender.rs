@@ -42,14 +42,10 @@ pub(crate) async fn send(
     cancel: impl Future<Output = ReplicationClosed>,
 ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
     let attempt = Attempt { peer, vote, pin };
+    let mut transfer = Transfer { attempt: &attempt, may_resume: false };
     let result = tokio::select! {
         biased;
-        closed = cancel => {
-            // This replica is no longer the leader, or the target was removed, so no later attempt will resume the
-            // transfer.
-            peer.snapshots.outgoing.finish(&attempt.pin, peer.to_replica);
-            return Err(closed.into());
-        }
+        closed = cancel => return Err(closed.into()),
         result = attempt.run() => result,
     };
     match result {
@@ -59,12 +55,28 @@ pub(crate) async fn send(
             if theirs.leader_id <= vote.leader_id {
                 peer.acknowledged.matched((peer.to_replica, peer.to_node), &vote, Some(attempt.pin.last));
             }
-            peer.snapshots.outgoing.finish(&attempt.pin, peer.to_replica);
             Ok(SnapshotResponse::new(theirs))
         }
         Err(error) => {
+            transfer.may_resume = true;
             count(&peer.snapshots.shared.counts.failed, 1);
             Err(StreamingError::Unreachable(Unreachable::new(&error)))
+        }
+    }
+}
+
+/// Finishes a transfer when it is dropped, unless a later attempt may resume it. openraft drops an attempt without notice
+/// when this replica is no longer the leader, or the target was removed.
+struct Transfer<'a> {
+    attempt: &'a Attempt<'a>,
+    may_resume: bool,
+}
+
+impl Drop for Transfer<'_> {
+    fn drop(&mut self) {
+        let Attempt { peer, pin, .. } = self.attempt;
+        if !self.may_resume {
+            peer.snapshots.outgoing.finish(pin, peer.to_replica);
         }
     }
 }

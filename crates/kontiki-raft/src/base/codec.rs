@@ -13,7 +13,7 @@ use kontiki_types::Fault;
 use kontiki_types::encoding::{self, DecodeError};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
-use openraft::raft::StreamAppendError;
+use openraft::raft::AppendError;
 use serde::{Deserialize, Serialize};
 
 use crate::base::transport::{Envelope, Refusal, TransportError};
@@ -153,6 +153,9 @@ impl TryFrom<WireMembership> for Membership {
     type Error = DecodeError;
 
     fn try_from(wire: WireMembership) -> Result<Self, DecodeError> {
+        if wire.configs.iter().any(Vec::is_empty) {
+            return Err(DecodeError::Malformed("membership: a set of voters is empty".to_owned()));
+        }
         let configs = wire.configs.into_iter().map(|config| config.into_iter().collect()).collect();
         let nodes: std::collections::BTreeMap<_, _> =
             wire.nodes.into_iter().map(|(id, node)| (id, ReplicaNode { node })).collect();
@@ -302,8 +305,9 @@ impl From<&AppendReply> for WireAppendReply {
     fn from(reply: &AppendReply) -> Self {
         match reply {
             Ok(matched) => Self::Success(matched.as_ref().map(WireLogId::from)),
-            Err(StreamAppendError::Conflict(id)) => Self::Conflict(id.into()),
-            Err(StreamAppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
+            // The wire format has no room for the hint. Without it, the leader finds the common entry by bisection.
+            Err(AppendError::Conflict { log_id, hint: _ }) => Self::Conflict(log_id.into()),
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }
     }
 }
@@ -312,8 +316,8 @@ impl From<WireAppendReply> for AppendReply {
     fn from(wire: WireAppendReply) -> Self {
         match wire {
             WireAppendReply::Success(matched) => Ok(matched.map(LogId::from)),
-            WireAppendReply::Conflict(id) => Err(StreamAppendError::Conflict(id.into())),
-            WireAppendReply::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
+            WireAppendReply::Conflict(id) => Err(AppendError::Conflict { log_id: id.into(), hint: None }),
+            WireAppendReply::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
         }
     }
 }
@@ -333,16 +337,15 @@ pub(crate) fn encode_vote_request(request: &VoteRequest) -> Bytes {
     bytes(&WireVoteRequest {
         vote: (&request.vote).into(),
         last: request.last_log_id.as_ref().map(WireLogId::from),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
     })
 }
 
-/// Decodes a vote or pre-vote request.
-pub(crate) fn decode_vote_request(payload: &[u8]) -> Result<VoteRequest, TransportError> {
+/// Decodes a vote or pre-vote request, and whether it is part of a leadership transfer. The wire format does not name the
+/// leader that has started the transfer.
+pub(crate) fn decode_vote_request(payload: &[u8]) -> Result<(VoteRequest, bool), TransportError> {
     let wire: WireVoteRequest = encoding::decode(payload).map_err(|error| refused("vote request", error))?;
-    let mut request = VoteRequest::new(wire.vote.into(), wire.last.map(LogId::from));
-    request.leadership_transfer = wire.leadership_transfer;
-    Ok(request)
+    Ok((VoteRequest::new(wire.vote.into(), wire.last.map(LogId::from)), wire.leadership_transfer))
 }
 
 /// Encodes the reply to a vote or pre-vote request.

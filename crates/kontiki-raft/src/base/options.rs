@@ -43,7 +43,7 @@ impl RaftOptions {
     pub(crate) fn config(&self, cluster_name: String) -> Result<Config, Error> {
         let config = Config {
             cluster_name,
-            heartbeat_interval: self.heartbeat_ms,
+            heartbeat_interval: self.heartbeat_ms.max(1),
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
             heartbeat_min_interval: Some(self.heartbeat_ms / 2),
@@ -56,7 +56,7 @@ impl RaftOptions {
             max_payload_entries: 300,
             max_append_entries: Some(4096),
             api_channel_size: Some(4096),
-            backoff: "100ms 200ms 400ms 800ms 1s".to_owned(),
+            backoff: Some("100ms 200ms 400ms 800ms 1s".to_owned()),
             ..Config::default()
         };
         config.validate().map_err(|error| {
@@ -68,8 +68,8 @@ impl RaftOptions {
         })
     }
 
-    /// Returns how often the groups of a node check their timers. This is a little over half the heartbeat interval, so
-    /// that a heartbeat is due at every second tick. By itself, openraft ticks five times per heartbeat.
+    /// Returns the interval to which the heartbeat and election deadlines of a node's groups are aligned. This is a little
+    /// over half the heartbeat interval, so that a heartbeat is due at every second tick.
     pub(crate) fn tick(&self) -> Duration {
         (Duration::from_millis(self.heartbeat_ms) * 13 / 25).min(self.lease() / 10)
     }

@@ -4,9 +4,9 @@
 //! openraft coalesces the log's write completions that arrive within one microsecond. Tokio's timer rounds up to
 //! milliseconds, so that sleep would take one or two milliseconds in the path of every write of a busy group.
 //!
-//! However, openraft's tick loop sleeps again until its deadline has really passed. If the clock is paused between steps,
-//! as in a simulation, that would never happen. After many such sleeps at the same instant, the timer is therefore used
-//! after all.
+//! However, a removed leader that waits to step down sleeps again until its deadline has really passed. If the clock is
+//! paused between steps, as in a simulation, that would never happen. After many such sleeps at the same instant, the timer
+//! is therefore used after all.
 
 mod mpsc;
 mod watch;
@@ -95,16 +95,12 @@ impl AsyncRuntime for Runtime {
         if duration < TOO_SHORT { Either::Left(ready(())) } else { Either::Right(TokioRuntime::sleep(duration)) }
     }
 
-    /// openraft uses this to wait for its ticks. Deadlines are aligned to the worker's ticks, so that all groups tick in
-    /// the same iteration.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         let now = Self::Instant::now();
         if deadline < now + TOO_SHORT && (deadline <= now || passes(now)) {
             Either::Left(ready(()))
-        } else if deadline < now + TOO_SHORT {
-            Either::Right(TokioRuntime::sleep_until(deadline))
         } else {
-            Either::Right(tokio::time::sleep_until(worker::tick_for(tokio::time::Instant::now() + (deadline - now))))
+            Either::Right(TokioRuntime::sleep_until(deadline))
         }
     }
 
@@ -112,8 +108,14 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::timeout(duration, future)
     }
 
+    /// openraft uses this to wait for its heartbeat and election deadlines. They are aligned to the worker's ticks, so that
+    /// the heartbeats of all groups are sent in the same iteration.
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout_at(deadline, future)
+        let left = deadline.saturating_duration_since(Self::Instant::now());
+        if left.is_zero() {
+            return TokioRuntime::timeout_at(deadline, future);
+        }
+        tokio::time::timeout_at(worker::tick_for(tokio::time::Instant::now() + left), future)
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {
@@ -158,7 +160,17 @@ mod tests {
         assert!(begun.elapsed() >= Duration::from_millis(5));
     }
 
-    /// Sleeps repeatedly until a deadline, as openraft's tick loop does.
+    #[tokio::test(start_paused = true)]
+    async fn deadlines_expire_at_the_ticks_of_the_worker() {
+        let (worker, begun) = (worker::Worker::start(Duration::from_millis(50)), tokio::time::Instant::now());
+        for (wait_ms, expires_ms) in [(1, 50), (60, 150)] {
+            let deadline = <Runtime as AsyncRuntime>::Instant::now() + Duration::from_millis(wait_ms);
+            assert!(worker.enter(async { Runtime::timeout_at(deadline, std::future::pending::<()>()).await }).await.is_err());
+            assert_eq!(begun.elapsed(), Duration::from_millis(expires_ms));
+        }
+    }
+
+    /// Sleeps repeatedly until a deadline, as a removed leader does.
     #[tokio::test(start_paused = true)]
     async fn a_moment_that_is_asked_for_again_and_again_comes() {
         let moment = <Runtime as AsyncRuntime>::Instant::now() + Duration::from_micros(1);

@@ -6,7 +6,8 @@
 //! majority applies.
 //!
 //! **Invariant:** a reply waits only until its own replica has applied entries that are already committed, so the wait
-//! never depends on another message or another group. Heartbeats, votes and the system partition never wait.
+//! never depends on another message or another group. Heartbeats, votes and the system partition never wait for
+//! the backlog.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -16,7 +17,6 @@ use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{FutureExt, StreamExt};
 use kontiki_types::{NodeId, PartitionId, limits};
 use openraft::EntryPayload;
-use openraft::raft::{AppendEntriesResponse, StreamAppendError};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::base::codec::batched::{self, Answer, Append};
@@ -119,9 +119,6 @@ impl Groups {
             () = self.stopping().cancelled() => Ok(()),
         };
         let _ = fed.map_err(|refusal| end.send(refusal));
-        drop((answers, messages));
-        // Calls into openraft must run to completion, or later calls may panic (see `adapter/raft.rs`).
-        under_way.count().await;
     }
 
     async fn append(&self, from: NodeId, append: Append) -> Result<AppendReply, TransportError> {
@@ -133,9 +130,9 @@ impl Groups {
 
     /// Handles an append that arrived in its own message.
     pub(super) async fn append_single(&self, group: &Group, message: &Envelope) -> Result<Bytes, TransportError> {
-        let (this, request) = (group.clone(), codec::decode_append(message)?);
+        let request = codec::decode_append(message)?;
         let committed_next = committed_next(&request);
-        let reply = group.call_raft(move |_| async move { this.append(request).await }).await?;
+        let reply = group.append(request).await?;
         self.pace(group, committed_next, &reply).await;
         Ok(codec::encode_append_reply(&reply))
     }
@@ -176,16 +173,17 @@ impl Group {
             return Err(TransportError::Unreachable(hang.to_string()));
         }
         self.check_may_replay(&request)?;
-        let previous = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-        let reply = match self.raft().append_entries(request).await.map_err(|error| super::inbound::stopped(&error))? {
-            AppendEntriesResponse::Success => Ok(last),
-            AppendEntriesResponse::PartialSuccess(matched) => Ok(matched),
-            // Without a previous log id there is nothing that could conflict.
-            AppendEntriesResponse::Conflict => previous.map_or(Ok(None), |id| Err(StreamAppendError::Conflict(id))),
-            AppendEntriesResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote)),
-        };
-        Ok(reply.inspect(|_| self.note_accepted()))
+        let is_empty = request.entries.is_empty();
+        let reply = self.raft().append_entries(request).await.map_err(|error| super::inbound::stopped(&error))?;
+        if reply.is_ok() {
+            self.note_accepted();
+            // openraft answers a heartbeat while earlier entries are still being written. The leader would take the reply as
+            // a sign that this disk works (`replica/step_down.rs`).
+            if is_empty && let Some(last) = self.log().last_index() {
+                self.log().wait_durable(last).await.map_err(|fault| super::inbound::stopped(&fault))?;
+            }
+        }
+        Ok(reply)
     }
 
     /// An empty replica accepts the group's first entry only if it is a founding member and its range epoch is still the

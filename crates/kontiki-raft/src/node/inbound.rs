@@ -29,34 +29,24 @@ impl Groups {
         let (kind, payload) = match message.kind {
             kind::APPEND => (kind::APPEND_REPLY, self.append_single(&group, &message).await?),
             kind::VOTE => {
-                let request = codec::decode_vote_request(&message.payload)?;
-                let reply = match group.refuses_to_elect(&self.config().options).filter(|_| !request.leadership_transfer) {
+                let (request, is_transfer) = codec::decode_vote_request(&message.payload)?;
+                let reply = match group.refuses_to_elect(&self.config().options).filter(|_| !is_transfer) {
                     Some(refusal) => refusal,
-                    None => {
-                        let reply = group.call_raft(move |raft| async move { raft.vote(request).await }).await;
-                        group.quiescence().note_heard();
-                        reply.map_err(|error| stopped(&error))?
-                    }
+                    None => group.vote(request, is_transfer).await.map_err(|error| stopped(&error))?,
                 };
                 (kind::VOTE_REPLY, codec::encode_vote_reply(&reply))
             }
             kind::PRE_VOTE => {
-                let request = codec::decode_vote_request(&message.payload)?;
+                let (request, _) = codec::decode_vote_request(&message.payload)?;
                 let reply = match group.refuses_to_elect(&self.config().options) {
                     Some(refusal) => refusal,
-                    None => group
-                        .call_raft(move |raft| async move { raft.pre_vote(request).await })
-                        .await
-                        .map_err(|error| stopped(&error))?,
+                    None => group.raft().pre_vote(request).await.map_err(|error| stopped(&error))?,
                 };
                 (kind::VOTE_REPLY, codec::encode_vote_reply(&reply))
             }
             kind::TRANSFER_LEADER => {
                 let request = codec::decode_transfer(&message.payload)?;
-                let reply = group
-                    .call_raft(move |raft| async move { raft.handle_transfer_leader(request).await })
-                    .await
-                    .map_err(|error| stopped(&error))?;
+                let reply = group.raft().handle_transfer_leader(request).await.map_err(|error| stopped(&error))?;
                 group.quiescence().note_heard();
                 (kind::TRANSFER_LEADER_REPLY, codec::encode_transfer_reply(&reply))
             }

@@ -4,11 +4,12 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::RaftError;
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 
 use crate::base::options::RaftOptions;
-use crate::base::type_config::VoteReply;
+use crate::base::type_config::{TypeConfig, VoteReply, VoteRequest};
 use crate::replica::group::Group;
 
 /// The lease of a leader that this replica has presumed dead. Once a lease is revoked, openraft does not honour it again in
@@ -41,6 +42,19 @@ impl Lease {
 }
 
 impl Group {
+    /// Passes a vote request to openraft. A request that is part of a leadership transfer overrides the leader lease.
+    pub(crate) async fn vote(&self, mut request: VoteRequest, is_transfer: bool) -> Result<VoteReply, RaftError<TypeConfig>> {
+        if is_transfer {
+            // openraft overrides only the lease of the leader that the request names, and the wire format names none.
+            // A transfer comes from the leader of the term before, so a delayed request deposes no later leader.
+            let own = self.raft().with_raft_state(|state| *state.vote_ref()).await?;
+            request.leadership_transfer_from = (own.leader_id.term < request.vote.leader_id.term).then_some(own);
+        }
+        let reply = self.raft().vote(request).await;
+        self.quiescence().note_heard();
+        reply
+    }
+
     /// Returns a vote rejection if this replica knows that its leader is alive but openraft does not. That happens while
     /// the replica is quiescent, or after it has presumed the leader dead. A quiescent leader also wakes, so that the
     /// candidate gets its heartbeats.

@@ -27,7 +27,7 @@ use tokio::time::{Duration, Instant};
 use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
 
-use crate::adapter::raft::{Raft, run_to_completion};
+use crate::adapter::raft::Raft;
 use crate::base::type_config::{ReplicaNode, TypeConfig};
 use crate::log::disk_watch::DiskWatch;
 use crate::log::flush::{FlushBarrier, ReplicaProgress};
@@ -220,14 +220,6 @@ impl Group {
         &self.inner.raft
     }
 
-    /// Calls openraft. If the replica has stopped, the call runs to completion even if its caller is cancelled.
-    pub(crate) async fn call_raft<T: Send + 'static, F>(&self, call: impl FnOnce(Raft) -> F) -> T
-    where
-        F: Future<Output = T> + Send + 'static,
-    {
-        run_to_completion(self.raft(), call).await
-    }
-
     /// The hang detector for the node's disk.
     pub(crate) fn disk(&self) -> &Arc<DiskWatch> {
         &self.inner.disk
@@ -313,7 +305,7 @@ impl Group {
         }
         let voters = descriptor.replicas.iter().filter(|replica| replica.votes());
         let members: BTreeMap<u64, ReplicaNode> = voters.map(|voter| (voter.id.0, ReplicaNode { node: voter.node.0 })).collect();
-        match self.call_raft(move |raft| async move { raft.initialize(members).await }).await {
+        match self.raft().initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(CallError::unavailable(format!("{} cannot be initialised: {error}", self.inner.partition))),
         }
@@ -322,7 +314,7 @@ impl Group {
     /// Starts an election now.
     pub async fn elect(&self) -> Result<(), CallError> {
         self.quiescence().ensure_active().await;
-        self.call_raft(move |raft| async move { raft.trigger().elect(true).await }).await.map_err(|fatal| self.stopped(&fatal))
+        self.raft().trigger().elect(true).await.map_err(|fatal| self.stopped(&fatal))
     }
 
     /// Opens a session.

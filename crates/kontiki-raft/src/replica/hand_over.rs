@@ -7,8 +7,8 @@
 //!   writes are released  with "not the leader, n2 is", which is true by now
 //! ```
 //!
-//! openraft refuses writes from the moment a transfer starts and never resumes them. The new leader accepts no writes until
-//! a majority has confirmed it. The transfer therefore starts only when the target has every entry, and callers are
+//! openraft refuses writes from the moment a transfer starts until the end of the term. The new leader accepts no writes
+//! until a majority has confirmed it. The transfer therefore starts only when the target has every entry, and callers are
 //! redirected only once the target can serve them. A caller waits for the entry in flight, the vote, the new leader's first
 //! entry and one redirect. That is at most three round trips with their fsyncs.
 //!
@@ -71,24 +71,24 @@ impl Group {
         self.quiescence().ensure_active().await;
         // Send a heartbeat to idle followers, so that a voter that is down is not chosen.
         let asked = Instant::now();
-        self.call_raft(move |raft| async move { raft.trigger().heartbeat().await })
-            .await
-            .map_err(|fatal| self.stopped(&fatal))?;
+        self.raft().trigger().heartbeat().await.map_err(|fatal| self.stopped(&fatal))?;
         let close = self.close_target((&fit, turn), asked);
         self.within(CLOSE_WITHIN, "no other voter that has caught up was heard", close).await??;
         let held = self.within(QUIET_WITHIN, "what is under way was not committed", self.hold_proposals()).await?;
         let complete = self.target((&fit, turn), asked, |now| length(now.last_log_index));
         let (to, term) = self.within(COMPLETE_WITHIN, "no other voter had the last entry", complete).await??;
         self.begin_hand_over(term);
-        self.call_raft(move |raft| async move { raft.trigger().transfer_leader(to).await })
-            .await
-            .map_err(|fatal| self.stopped(&fatal))?;
+        self.raft().trigger().transfer_leader(to).await.map_err(|fatal| self.stopped(&fatal))?;
         let taken = self.within(TAKEN_OVER_WITHIN, "the new leader did not take over", self.taken_over(term)).await;
         // Wait until the new leader is known, so that redirects can name it.
         self.settled().await;
         drop(held);
         match taken? {
             Some(leader) if leader == to => Ok(()),
+            Some(leader) if leader == self.replica().0 => Err(CallError::unavailable(format!(
+                "the chosen voter did not take over {}, and this replica was elected again",
+                self.partition()
+            ))),
             Some(_) => Err(self.check_leads().err().unwrap_or_else(|| self.stopped(&"another voter was elected"))),
             None => Err(self.stopped(&"it was shut down")),
         }

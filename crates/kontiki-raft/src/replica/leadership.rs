@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::adapter::raft::Raft;
+use crate::base::worker;
 
 /// How long a call waits for a leader. This is long enough for a leadership transfer on a busy machine. It is far shorter
 /// than the election after a leader fails, during which the caller may try another node.
@@ -30,8 +31,8 @@ pub(crate) const SETTLED_WITHIN: Duration = Duration::from_millis(400);
 /// The leader of a group.
 pub(crate) struct Leadership {
     known: watch::Receiver<Option<NodeId>>,
-    /// The term in which this replica has begun to transfer its leadership. openraft never resumes a leadership once its
-    /// transfer has begun.
+    /// The term in which this replica has begun to transfer its leadership. openraft never resumes a leadership in the
+    /// term in which its transfer has begun.
     handed_over: watch::Sender<Option<u64>>,
 }
 
@@ -39,7 +40,8 @@ impl Leadership {
     /// Tracks the leader until the replica stops. `own` is this replica's id.
     pub(crate) fn follow(raft: &Raft, own: ReplicaId) -> Self {
         let ((tell, known), (handed_over, hands_over)) = (watch::channel(None), watch::channel(None));
-        tokio::spawn(follow(raft.clone(), own, tell, hands_over));
+        // On a follower, the server metrics change with every append. Waking a task of the same worker costs the least.
+        worker::spawn(follow(raft.clone(), own, tell, hands_over));
         Self { known, handed_over }
     }
 
@@ -101,6 +103,7 @@ async fn follow(raft: Raft, own: ReplicaId, tell: watch::Sender<Option<NodeId>>,
         let serves = if confirmed && !handed_over { leader } else { None };
         tell.send_if_modified(|known| std::mem::replace(known, serves) != serves);
         tokio::select! {
+            biased;
             // The Raft core has exited, so its last state is no longer valid.
             changed = server.changed() => if changed.is_err() {
                 tell.send_replace(None);

@@ -7,6 +7,8 @@
 //!                                        └─ if interrupted here, the next leader calls finish_joint
 //! ```
 //!
+//! A change skips the joint step if every quorum of the old voters overlaps every quorum of the new ones.
+//!
 //! The partition's descriptor states the desired membership, and the server chooses the next step.
 //!
 //! **Invariant:** only a leader changes the membership. It never removes its own vote while another voter could lead, but
@@ -120,9 +122,9 @@ impl Group {
         self.change(ChangeMembers::AddNodes(nodes), true, seen).await
     }
 
-    /// Promotes the learners in `add` to voters and removes the voters in `remove` from the group, in one joint change. If
-    /// this replica is to be removed, it transfers leadership instead and returns `NotLeader`, and the next leader makes
-    /// the change.
+    /// Promotes the learners in `add` to voters and removes the voters in `remove` from the group, in one change. The change
+    /// is joint unless every old quorum overlaps every new one. If this replica is to be removed, it transfers leadership
+    /// instead and returns `NotLeader`, and the next leader makes the change.
     pub async fn change_voters(
         &self,
         add: &BTreeSet<ReplicaId>,

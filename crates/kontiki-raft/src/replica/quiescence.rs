@@ -1,6 +1,6 @@
-//! Quiescence of one replica: openraft's ticks are turned off while the group is idle. The code calls a quiescent replica
-//! "resting". openraft wakes the core of every replica twenty times a second, busy or not. These ticks, rather than
-//! heartbeats, are the main cost of hundreds of idle groups.
+//! Quiescence of one replica: openraft's heartbeat and election timers are turned off while the group is idle. The code
+//! calls a quiescent replica "resting". These timers and the messages that they cause would be the main cost of hundreds of
+//! idle groups.
 //!
 //! ```text
 //!             the leader and its followers are idle              a write, a membership change, a silent leader
@@ -22,28 +22,29 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use kontiki_types::ReplicaId;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
-use tokio::time::{Duration, Instant, timeout};
+use tokio::time::{Duration, Instant, sleep, timeout};
 
-use crate::adapter::raft::{Raft, run_to_completion};
+use crate::adapter::raft::Raft;
+use crate::base::options::RaftOptions;
 use crate::base::type_config::LogId;
 
 /// How long a waking leader waits for a majority. Without one, its writes are refused with that reason.
 const AWAKE_WITHIN: Duration = Duration::from_secs(1);
 
-/// Whether openraft's ticks are on. The diagram in the module documentation shows the transitions.
+/// Whether openraft's timers are on. The diagram in the module documentation shows the transitions.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// The ticks are on.
+    /// The timers are on.
     Active,
-    /// The ticks are off.
+    /// The timers are off.
     Resting,
-    /// The ticks are on again, but a leader is still waiting for replies from a majority. openraft accepts no write before
+    /// The timers are on again, but a leader is still waiting for replies from a majority. openraft accepts no write before
     /// that.
     Waking,
 }
 
 impl State {
-    fn ticks(self) -> bool {
+    fn has_timers(self) -> bool {
         self != Self::Resting
     }
 }
@@ -53,11 +54,13 @@ pub(crate) struct Quiescence {
     raft: Raft,
     /// A leader accepts no writes if no majority has replied to it for this long.
     lease: Duration,
-    /// Locked while openraft's ticks are switched on or off.
+    /// How long a replica that wakes waits before it may start an election by itself.
+    elects_after: Duration,
+    /// Locked while openraft's timers are switched on or off.
     state: Mutex<State>,
     /// Whether the state is not `Active`. It lets writes and appends check the state without a lock.
     is_resting: AtomicBool,
-    /// Whether ticks have been needed since the last call of `idle_for`.
+    /// Whether timers have been needed since the last call of `idle_for`.
     was_needed: AtomicBool,
     /// Held by the task that wakes a leader. Other tasks wait for the same majority.
     waking: tokio::sync::Mutex<()>,
@@ -78,10 +81,11 @@ struct Seen {
 
 impl Quiescence {
     /// Creates the state of a replica that has just started and is active.
-    pub(crate) fn new(raft: Raft, lease: Duration) -> Arc<Self> {
+    pub(crate) fn new(raft: Raft, options: &RaftOptions) -> Arc<Self> {
         Arc::new(Self {
             raft,
-            lease,
+            lease: options.lease(),
+            elects_after: options.tick(),
             state: Mutex::new(State::Active),
             is_resting: AtomicBool::new(false),
             was_needed: AtomicBool::new(true),
@@ -97,7 +101,7 @@ impl Quiescence {
 
     /// Wakes the replica if it is quiescent. On a leader, waits for a majority to reply, because openraft accepts no write
     /// before that.
-    pub(crate) async fn ensure_active(&self) {
+    pub(crate) async fn ensure_active(self: &Arc<Self>) {
         self.was_needed.store(true, Ordering::Relaxed);
         if !self.is_resting() {
             return;
@@ -122,7 +126,7 @@ impl Quiescence {
         tokio::spawn(async move { this.ensure_active().await });
     }
 
-    /// Records that openraft received a message from another replica, and therefore needs its ticks.
+    /// Records that openraft received a message from another replica, and therefore needs its timers.
     pub(crate) fn note_heard(self: &Arc<Self>) {
         match self.is_resting() {
             true if self.leads() => self.wake(),
@@ -163,7 +167,7 @@ impl Quiescence {
     }
 
     /// On a follower: quiesces, because the leader has just reported that the group is idle.
-    pub(crate) fn rest(&self) {
+    pub(crate) fn rest(self: &Arc<Self>) {
         self.seen.lock().heard = Some(Instant::now());
         self.enter(State::Resting);
     }
@@ -206,9 +210,7 @@ impl Quiescence {
                     return;
                 }
             }
-            if !std::mem::replace(&mut was_asked, true)
-                && run_to_completion(&self.raft, |raft| async move { raft.trigger().heartbeat().await }).await.is_err()
-            {
+            if !std::mem::replace(&mut was_asked, true) && self.raft.trigger().heartbeat().await.is_err() {
                 return;
             }
             if metrics.changed().await.is_err() {
@@ -217,20 +219,41 @@ impl Quiescence {
         }
     }
 
-    fn begin_waking(&self) {
+    fn begin_waking(self: &Arc<Self>) {
         let mut state = self.state.lock();
         if *state == State::Resting {
             *state = State::Waking;
-            self.raft.runtime_config().tick(true);
+            self.start_timers();
         }
     }
 
-    fn enter(&self, next: State) {
+    fn enter(self: &Arc<Self>, next: State) {
         let mut state = self.state.lock();
         self.is_resting.store(next != State::Active, Ordering::Release);
-        if state.ticks() != next.ticks() {
-            self.raft.runtime_config().tick(next.ticks());
+        match (state.has_timers(), next.has_timers()) {
+            (false, true) => self.start_timers(),
+            (true, false) => {
+                self.raft.runtime_config().tick(false);
+                self.raft.runtime_config().elect(false);
+            }
+            _ => {}
         }
         *state = next;
+    }
+
+    /// Turns on the heartbeat timer now, and the election timer after `elects_after`. openraft does not see the heartbeats
+    /// of a quiescent group, so its election deadline has usually passed. It would campaign at once, against the target of
+    /// a leadership transfer or the replica whose turn it is in a fast failover.
+    fn start_timers(self: &Arc<Self>) {
+        self.raft.runtime_config().tick(true);
+        let (this, elects_after) = (Arc::downgrade(self), self.elects_after);
+        tokio::spawn(async move {
+            sleep(elects_after).await;
+            let Some(this) = this.upgrade() else { return };
+            let state = this.state.lock();
+            if state.has_timers() {
+                this.raft.runtime_config().elect(true);
+            }
+        });
     }
 }

@@ -33,7 +33,7 @@ impl Group {
         self.begin_hand_over(term);
         let this = self.clone();
         // An error means that the replica has stopped.
-        tokio::spawn(async move { this.call_raft(move |raft| async move { raft.trigger().transfer_leader(to).await }).await });
+        tokio::spawn(async move { this.raft().trigger().transfer_leader(to).await });
     }
 
     /// Returns the replica that should take over, and the current term.

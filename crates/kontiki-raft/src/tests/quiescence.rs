@@ -1,7 +1,9 @@
 //! Tests that groups without writes quiesce, and that callers do not notice.
 
+use futures::future::join_all;
 use kontiki_types::{Read, ReadLevel};
-use tokio::time::{Duration, Instant};
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{Duration, Instant, timeout};
 
 use crate::testing::cluster::{Cluster, PARTITION, eventually, get, put};
 use crate::{Group, LogRetention};
@@ -51,6 +53,25 @@ async fn an_idle_group_rests_and_answers_as_ever() {
     assert_eq!(term(&leader), before, "there was no election meanwhile");
     all_rest(&cluster).await;
     assert!(leader.membership().answers.len() == 3, "all count as present while they rest");
+}
+
+/// A Raft core publishes its metrics each time it runs, so unchanged metrics show that nothing has woken it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_cores_of_a_resting_group_do_not_run() {
+    let cluster = Cluster::start().await;
+    cluster.write("k", "v").await;
+    // This is longer than any election timeout.
+    let quiet = Duration::from_millis(1500);
+    let stays_quiet = async |group: Group| {
+        let mut metrics = group.raft().metrics();
+        drop(metrics.borrow_and_update());
+        timeout(quiet, metrics.changed()).await.is_err()
+    };
+    eventually("no core runs", async || {
+        all_rest(&cluster).await;
+        join_all(cluster.running().map(&stays_quiet)).await.into_iter().all(|is_quiet| is_quiet)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -71,7 +71,8 @@ impl Group {
             let no_lease = TransferRequest::new(vote, leader, None);
             // Stagger the campaigns, or the replicas would compete with each other.
             let is_next = tried >= self.election_turn();
-            let told = self.call_raft(move |raft| async move {
+            let raft = self.raft();
+            let told = async move {
                 let _ = raft.handle_transfer_leader(no_lease).await?;
                 // Read the vote from the core itself, which may still be saving it. A replica that has just voted for
                 // another candidate must not campaign against it.
@@ -81,7 +82,7 @@ impl Group {
                     raft.trigger().elect(true).await?;
                 }
                 Ok::<_, Fatal<TypeConfig>>(now)
-            });
+            };
             match told.await {
                 Ok(now) => before = now,
                 // The replica was shut down.

@@ -3,10 +3,10 @@
 //!
 //! ```text
 //!   leader's node                                                          follower's node
-//!     idle, all followers up to date ── Heartbeat: group, vote, last entry ──> if they match, the replica quiesces: ticks off
-//!     all are quiescent: ticks off   <── which replicas are active ───────────
-//!     a write or membership change: ticks on, heartbeat, await a majority ───> ticks on, with the first entry or heartbeat
-//!                                       (silence for an election timeout) ───> ticks on: openraft holds an election
+//!     idle, all followers up to date ── Heartbeat: group, vote, last entry ──> if they match, it quiesces: timers off
+//!     all are quiescent: timers off  <── which replicas are active ───────────
+//!     a write or membership change: timers on, heartbeat, await a majority ──> timers on, with the first entry or heartbeat
+//!                                       (silence for an election timeout) ───> timers on: openraft holds an election
 //! ```
 //!
 //! Each heartbeat repeats the whole state, so neither side has to remember an agreement. If a follower's state differs or
@@ -204,6 +204,10 @@ impl Group {
             .quiescence()
             .alone_for(is_alone)
             .map(|alone| (alone + options.lease()).as_millis() / (2 * options.lease()).as_millis().max(1));
-        self.raft().runtime_config().heartbeat(turn.is_none_or(|turn| turn % 2 == 0));
+        let (sends, switches) = (turn.is_none_or(|turn| turn % 2 == 0), self.raft().runtime_config());
+        // Setting the switch wakes the Raft core, even if its value stays the same.
+        if switches.is_heartbeat_enabled() != sends {
+            switches.heartbeat(sends);
+        }
     }
 }

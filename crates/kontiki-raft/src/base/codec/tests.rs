@@ -85,16 +85,25 @@ fn messages_round_trip() {
     for reply in [
         Ok(Some(log_id(1, 2, 3))),
         Ok(None),
-        Err(StreamAppendError::Conflict(log_id(1, 2, 3))),
-        Err(StreamAppendError::HigherVote(request.vote)),
+        Err(AppendError::Conflict { log_id: log_id(1, 2, 3), hint: None }),
+        Err(AppendError::HigherVote(request.vote)),
     ] {
         assert_eq!(decode_append_reply(&encode_append_reply(&reply)).expect("decodes"), reply);
     }
     let transfer = TransferRequest::new(request.vote, 7, Some(log_id(1, 2, 3)));
     assert_eq!(decode_transfer(&encode_transfer(&transfer)).expect("decodes"), transfer);
-    let mut vote = VoteRequest::new(request.vote, Some(log_id(1, 2, 3)));
-    vote.leadership_transfer = true;
-    assert_eq!(decode_vote_request(&encode_vote_request(&vote)).expect("decodes"), vote);
+    let vote = VoteRequest::new(request.vote, Some(log_id(1, 2, 3)));
+    for from in [None, Some(request.vote)] {
+        let mut sent = vote.clone();
+        sent.leadership_transfer_from = from;
+        assert_eq!(decode_vote_request(&encode_vote_request(&sent)).expect("decodes"), (vote.clone(), from.is_some()));
+    }
+}
+
+#[test]
+fn a_membership_with_an_empty_set_of_voters_is_refused() {
+    assert!(Membership::try_from(WireMembership { configs: vec![vec![1]], nodes: vec![(1, 10)] }).is_ok());
+    assert!(Membership::try_from(WireMembership { configs: vec![vec![1], vec![]], nodes: vec![(1, 10)] }).is_err());
 }
 
 #[test]

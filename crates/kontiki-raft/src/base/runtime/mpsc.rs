@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
@@ -35,6 +36,10 @@ impl Mpsc for Queue {
             State { messages: VecDeque::new(), capacity, senders: 1, has_receiver: true, receiving: None, sending: Vec::new() };
         let state = Arc::new(Mutex::new(state));
         (Sender(state.clone()), Receiver(state))
+    }
+
+    fn buffer_size_range() -> RangeInclusive<usize> {
+        1..=usize::MAX
     }
 }
 

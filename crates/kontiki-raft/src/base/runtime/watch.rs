@@ -11,6 +11,9 @@ use openraft::{OptionalSend, OptionalSync};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use slab::Slab;
 
+/// A channel keeps this many slots for waiting receivers, because openraft clones and drops a receiver for each append.
+const SLOTS_KEPT: usize = 8;
+
 pub(crate) struct Watched;
 
 struct Shared<T> {
@@ -148,7 +151,7 @@ impl<T> Drop for Receiver<T> {
             let mut waiting = self.shared.waiting.lock();
             waiting.remove(place);
             // Shrink the slab, because a sender iterates over vacant slots too.
-            if waiting.len().is_power_of_two() || waiting.is_empty() {
+            if waiting.capacity() > SLOTS_KEPT && (waiting.len().is_power_of_two() || waiting.is_empty()) {
                 waiting.shrink_to_fit();
             }
         }

@@ -224,7 +224,7 @@ impl Groups {
         let acknowledged = factory.acknowledged();
         let raft = Raft::new(replica.0, self.raft_config.clone(), factory, log.clone(), state_machine).await;
         let raft = raft.map_err(|fatal| Fault::Invariant(format!("{partition} cannot start: {fatal}")))?;
-        let (wall_ms, quiescence) = (self.config.wall_ms.clone(), Quiescence::new(raft.clone(), self.config.options.lease()));
+        let (wall_ms, quiescence) = (self.config.wall_ms.clone(), Quiescence::new(raft.clone(), &self.config.options));
         let group = Group::start(group::Parts {
             node: self.config.node,
             partition,
