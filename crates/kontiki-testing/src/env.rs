@@ -141,6 +141,10 @@ impl Exec for Inline {
         };
         self.0.applies.is_stalled(partition).then(|| stall.boxed())
     }
+
+    fn keys_per_survey_step(&self) -> usize {
+        4
+    }
 }
 
 struct Dirs(Arc<Host>);

@@ -139,8 +139,8 @@ pub const SWEEP_TOMBSTONES_MIN: usize = 1024;
 /// The maximum number of ranges with that many tombstones that one node remembers. A reader reports a forgotten range
 /// again.
 pub const SWEEP_RANGES_MAX: usize = 256;
-/// The maximum number of runs of deleted keys that one replica remembers, so that its applies can skip them. Each run keeps
-/// two keys in memory.
+/// The maximum number of short runs of deleted keys that one replica remembers, so that its applies can skip them. Runs of 256
+/// keys or more are always remembered. Each run keeps two keys in memory.
 pub const GAPS_MAX: usize = 64;
 /// The maximum number of bytes that the proposer batches into one log entry. It is large enough to amortise the cost of an
 /// entry (about 10 us), and small enough for entries to pipeline.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kontiki_storage::machine::{self, Applied, Held, Machine};
+use kontiki_storage::machine::{self, Applied, Held, Machine, Survey};
 use kontiki_storage::mvcc::{Prefetch, Prefetcher};
 use kontiki_types::{Fault, limits};
 use openraft::EntryPayload;
@@ -25,12 +25,17 @@ pub(super) struct Lent {
     pub(super) _applied: watch::Sender<u64>,
 }
 
-type Outcome = (Lent, Result<Result<Applied, Held>, Fault>);
+/// What became of a job's entries.
+pub(super) enum Outcome {
+    Applied(Result<Result<Applied, Held>, Fault>),
+    /// Their survey needs another step. See [`Applier::resume`].
+    Postponed(Vec<Prepared>),
+}
 
 struct Job {
     lent: Lent,
     entries: Vec<Prepared>,
-    done: oneshot::Sender<Outcome>,
+    done: oneshot::Sender<(Lent, Outcome)>,
 }
 
 /// The applier of one node.
@@ -66,7 +71,7 @@ impl Applier {
 
     /// Applies entries and sends the machine back. A held-back batch is finished here, unless it [is
     /// exclusive](Held::is_exclusive), in which case the caller must finish it.
-    pub(super) fn apply(self: &Arc<Self>, lent: Lent, entries: Vec<Prepared>) -> oneshot::Receiver<Outcome> {
+    pub(super) fn apply(self: &Arc<Self>, lent: Lent, entries: Vec<Prepared>) -> oneshot::Receiver<(Lent, Outcome)> {
         let bytes: usize = entries.iter().filter_map(|entry| entry.command.as_ref()).map(Bytes::len).sum();
         let (done, outcome) = oneshot::channel();
         let job = Job { lent, entries, done };
@@ -89,19 +94,39 @@ impl Applier {
         outcome
     }
 
+    /// Continues with postponed entries. They run alone, so that other groups do not wait for their survey.
+    pub(super) fn resume(&self, lent: Lent, entries: Vec<Prepared>) -> oneshot::Receiver<(Lent, Outcome)> {
+        let (done, outcome) = oneshot::channel();
+        self.start(vec![Job { lent, entries, done }]);
+        outcome
+    }
+
+    /// Runs one step of a survey, and sends the machine back with what remains of the survey.
+    pub(super) fn survey(&self, mut lent: Lent, mut survey: Survey) -> oneshot::Receiver<(Lent, Option<Survey>)> {
+        let (done, outcome) = oneshot::channel();
+        self.spawn(move |disk| {
+            let is_over = lent.machine.survey(&mut survey, disk.keys_per_survey_step());
+            let _ = done.send((lent, (!is_over).then_some(survey)));
+        });
+        outcome
+    }
+
     fn start_gathered(&self) {
         let (jobs, _) = std::mem::take(&mut *self.gathered.lock());
         self.start(jobs);
     }
 
     fn start(&self, jobs: Vec<Job>) {
-        if jobs.is_empty() {
-            return;
+        if !jobs.is_empty() {
+            self.spawn(move |disk| run(jobs, disk));
         }
+    }
+
+    fn spawn(&self, work: impl FnOnce(&DiskWatch) + Send + 'static) {
         let (disk, places) = (self.disk.clone(), self.places.clone());
         tokio::spawn(async move {
             let (_place, watched) = (places.acquire().await, disk.clone());
-            disk.blocking_apply(Box::new(move || run(jobs, &watched))).await;
+            disk.blocking_apply(Box::new(move || work(&watched))).await;
         });
     }
 }
@@ -109,16 +134,17 @@ impl Applier {
 /// Applies the entries of all jobs in one batch. Blocks the thread.
 fn run(mut jobs: Vec<Job>, disk: &DiskWatch) {
     let mut work: Vec<_> = jobs.iter_mut().map(|job| (&mut *job.lent.machine, as_entries(&job.entries))).collect();
-    let results = Machine::apply_together(&mut work);
+    let results = Machine::apply_bounded(&mut work, disk.keys_per_survey_step());
     for (mut job, result) in jobs.into_iter().zip(results) {
-        let result = match result {
-            Ok(Err(held)) if !held.is_exclusive() => {
+        let outcome = match result {
+            Some(Ok(Err(held))) if !held.is_exclusive() => {
                 let _waiting = disk.held_back.begin();
-                job.lent.machine.finish(held).map(Ok)
+                Outcome::Applied(job.lent.machine.finish(held).map(Ok))
             }
-            result => result,
+            Some(result) => Outcome::Applied(result),
+            None => Outcome::Postponed(job.entries),
         };
-        let _ = job.done.send((job.lent, result));
+        let _ = job.done.send((job.lent, outcome));
     }
 }
 

@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
 use kontiki_storage::engine::Engine;
-use kontiki_storage::machine::{self, Import, Machine};
+use kontiki_storage::machine::{self, Import, Machine, Survey};
 use kontiki_types::{Effect, Fault, PartitionId, ReplicaId, limits};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::adapter::applier::{Applier, Lent, Prepared, membership_of};
+use crate::adapter::applier::{Applier, Lent, Outcome, Prepared, membership_of};
 use crate::adapter::log_store::GroupLog;
 use crate::base::codec;
 use crate::base::type_config::{Entry, LogId, StoredMembership, TypeConfig, entry_bytes};
@@ -244,12 +244,28 @@ impl StateMachine {
         Ok(Lent { machine: self.machine.take().ok_or_else(in_use)?, _applied: self.applied.clone() })
     }
 
+    fn lost(&self) -> Fault {
+        Fault::Invariant(format!("the task that applied entries of {} has ended; see the node's log", self.partition))
+    }
+
+    /// Runs one step of a survey between two applies, and returns what remains of it.
+    pub(crate) async fn survey(&mut self, survey: Survey) -> Option<Survey> {
+        let lent = self.take().ok()?;
+        let (lent, rest) = self.applier.survey(lent, survey).await.ok()?;
+        self.machine = Some(lent.machine);
+        rest
+    }
+
     /// Applies entries together with those of the other groups.
     async fn apply_prepared(&mut self, prepared: Vec<Prepared>) -> Result<machine::Applied, Fault> {
         let lent = self.take()?;
-        let lost =
-            |_| Fault::Invariant(format!("the task that applied entries of {} has ended; see the node's log", self.partition));
-        let (lent, applied) = self.applier.apply(lent, prepared).await.map_err(lost)?;
+        let mut running = self.applier.apply(lent, prepared);
+        let (lent, applied) = loop {
+            match running.await.map_err(|_| self.lost())? {
+                (lent, Outcome::Applied(applied)) => break (lent, applied),
+                (lent, Outcome::Postponed(prepared)) => running = self.applier.resume(lent, prepared),
+            }
+        };
         self.machine = Some(lent.machine);
         let held = match applied? {
             Ok(applied) => return Ok(applied),

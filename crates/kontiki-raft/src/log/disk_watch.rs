@@ -267,6 +267,10 @@ impl Exec for DiskWatch {
     fn before_apply(&self, partition: PartitionId) -> Option<BoxFuture<'static, ()>> {
         self.exec.before_apply(partition)
     }
+
+    fn keys_per_survey_step(&self) -> usize {
+        self.exec.keys_per_survey_step()
+    }
 }
 
 #[cfg(test)]

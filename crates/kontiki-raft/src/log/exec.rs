@@ -31,6 +31,12 @@ pub trait Exec: Send + Sync + 'static {
     fn before_apply(&self, _partition: PartitionId) -> Option<BoxFuture<'static, ()>> {
         None
     }
+
+    /// Returns the number of keys that one step of a [survey](kontiki_storage::machine::Survey) may visit. The default takes a
+    /// few milliseconds. A simulation lowers it, so that its few keys need several steps.
+    fn keys_per_survey_step(&self) -> usize {
+        8192
+    }
 }
 
 /// Runs `work` on `exec` and returns its result. Returns `None` if the executor has stopped because the node is shutting

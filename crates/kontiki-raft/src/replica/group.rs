@@ -6,6 +6,7 @@ mod pinned;
 mod read;
 mod reshape;
 mod sessions;
+mod survey;
 mod write;
 
 use std::collections::BTreeMap;

@@ -15,4 +15,5 @@ mod reopen;
 mod snapshot;
 mod snapshot_crash;
 mod snapshot_offer;
+mod survey;
 mod turns;

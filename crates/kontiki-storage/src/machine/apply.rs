@@ -12,7 +12,7 @@ use kontiki_types::{
 };
 
 use super::overlay::Overlay;
-use super::{Applied, Entry, Machine, State, point_keys};
+use super::{Applied, Entry, Machine, State, Survey, point_keys};
 use crate::engine::{Batch, Engine};
 use crate::mvcc::PointReads;
 use crate::pinned::Pending;
@@ -118,7 +118,11 @@ impl Machine {
     /// Like [`Machine::apply`], for a thread that must not block. If the engine is stalling writes, or the batch [is
     /// exclusive](Held::is_exclusive), the write is left to [`Machine::finish`].
     pub fn apply_now(&mut self, entries: &[Entry<'_>]) -> Result<Result<Applied, Held>, Fault> {
-        let done = self.run_next(entries)?;
+        let done = self.run_next(entries, None)?;
+        self.write_alone(done.unwrap_or_default())
+    }
+
+    fn write_alone(&mut self, done: Done) -> Result<Result<Applied, Held>, Fault> {
         let written = if done.batch.is_empty() || done.is_exclusive() { Ok(true) } else { self.engine.write_now(&done.batch) };
         self.settle(done, written)
     }
@@ -126,28 +130,47 @@ impl Machine {
     /// Like [`Machine::apply_now`] for several machines of one engine, in a single engine batch. Returns one result per
     /// machine, in order. A fault in one machine's entries stops only that machine.
     pub fn apply_together(work: &mut [(&mut Self, Vec<Entry<'_>>)]) -> Vec<Result<Result<Applied, Held>, Fault>> {
+        Self::apply_all(work, None).into_iter().flatten().collect()
+    }
+
+    /// Like [`Machine::apply_together`], but first runs one step of each machine's [`Survey`], which visits at most `keys_max`
+    /// keys. If the survey is not over, the machine's result is `None`: it has applied nothing, and must be given the same
+    /// entries again.
+    pub fn apply_bounded(
+        work: &mut [(&mut Self, Vec<Entry<'_>>)],
+        keys_max: usize,
+    ) -> Vec<Option<Result<Result<Applied, Held>, Fault>>> {
+        Self::apply_all(work, Some(keys_max))
+    }
+
+    fn apply_all(
+        work: &mut [(&mut Self, Vec<Entry<'_>>)],
+        keys_max: Option<usize>,
+    ) -> Vec<Option<Result<Result<Applied, Held>, Fault>>> {
         let engine = match work {
             [] => return Vec::new(),
-            [(machine, entries)] => return vec![machine.apply_now(entries)],
+            [(machine, entries)] => {
+                return vec![machine.run_next(entries, keys_max).transpose().map(|done| machine.write_alone(done?))];
+            }
             [(first, _), ..] => Arc::clone(&first.engine),
         };
         debug_assert!(work.iter().all(|(machine, _)| Arc::ptr_eq(&machine.engine, &engine)), "the machines share an engine");
-        let done: Vec<_> = work.iter_mut().map(|(machine, entries)| machine.run_next(entries)).collect();
+        let done: Vec<_> = work.iter_mut().map(|(machine, entries)| machine.run_next(entries, keys_max).transpose()).collect();
         let mut batch = Batch::new();
-        done.iter().flatten().filter(|done| !done.is_exclusive()).for_each(|done| batch.extend(&done.batch));
+        done.iter().flatten().flatten().filter(|done| !done.is_exclusive()).for_each(|done| batch.extend(&done.batch));
         let written = engine.write_now(&batch);
-        work.iter_mut().zip(done).map(|((machine, _), done)| machine.settle(done?, written.clone())).collect()
+        work.iter_mut().zip(done).map(|((machine, _), done)| done.map(|done| machine.settle(done?, written.clone()))).collect()
     }
 
-    /// Runs entries, unless a fault has stopped the machine.
-    fn run_next(&mut self, entries: &[Entry<'_>]) -> Result<Done, Fault> {
+    /// Runs entries, unless a fault has stopped the machine. With `keys_max`, returns `None` until their survey is over.
+    fn run_next(&mut self, entries: &[Entry<'_>], keys_max: Option<usize>) -> Result<Option<Done>, Fault> {
         if let Some(fault) = &self.fault {
             return Err(fault.clone());
         }
-        let Some(last) = entries.last() else { return Ok(Done::default()) };
+        let Some(last) = entries.last() else { return Ok(Some(Done::default())) };
         // A panic must not affect the other machines of the batch. Recording a fault keeps the half-updated state from
         // being used.
-        let done = catch_unwind(AssertUnwindSafe(|| self.run(entries, last)));
+        let done = catch_unwind(AssertUnwindSafe(|| self.survey_and_run(entries, last, keys_max)));
         let panicked =
             |_| Err(Fault::Invariant(format!("{} has panicked before entry {} was applied", self.partition(), last.index)));
         done.unwrap_or_else(panicked).inspect_err(|fault| self.fault = Some(fault.clone()))
@@ -174,10 +197,27 @@ impl Machine {
         written.map(|()| self.publish(held.0))
     }
 
-    /// Updates the in-memory state, and builds the batch that persists the changes.
-    fn run(&mut self, entries: &[Entry<'_>], last: &Entry<'_>) -> Result<Done, Fault> {
+    fn survey_and_run(
+        &mut self,
+        entries: &[Entry<'_>],
+        last: &Entry<'_>,
+        keys_max: Option<usize>,
+    ) -> Result<Option<Done>, Fault> {
         self.check_order(entries)?;
         let commands = entries.iter().map(|entry| self.decode(entry)).collect::<Result<Vec<_>, _>>()?;
+        let begun = self.survey.take();
+        if let Some(keys_max) = keys_max
+            && let Some(mut survey) = begun.or_else(|| Survey::of_commands(&self.state.descriptor, commands.iter().flatten()))
+            && !self.survey(&mut survey, keys_max)
+        {
+            self.survey = Some(survey);
+            return Ok(None);
+        }
+        self.run(entries, &commands, last).map(Some)
+    }
+
+    /// Updates the in-memory state, and builds the batch that persists the changes.
+    fn run(&mut self, entries: &[Entry<'_>], commands: &[Option<Command<&[u8]>>], last: &Entry<'_>) -> Result<Done, Fault> {
         // Blind writes read nothing, so they need no overlay.
         let overlay = Overlay::new(commands.iter().flatten().any(reads));
         let was_sealed = self.state.seal.is_some();
@@ -195,7 +235,7 @@ impl Machine {
             changed: Changed::default(),
         };
         let mut replies = Vec::with_capacity(commands.len());
-        for (entry, command) in entries.iter().zip(&commands) {
+        for (entry, command) in entries.iter().zip(commands) {
             replies.push(command.as_ref().map_or(Ok(Reply::None), |command| context.command(entry.index, command))?);
         }
         let ApplyContext { mut batch, changed, .. } = context;

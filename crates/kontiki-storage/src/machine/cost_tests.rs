@@ -213,12 +213,71 @@ fn a_pinned_range_delete_is_skipped_and_swept_after_a_compaction() {
     assert!(steps(|| assert_eq!(pinned_page(&machine, pinned_range(0, KEYS + 2)).count, 1)) < 20);
 }
 
-/// One replica keeps its gaps and is compacted now and then. The other forgets its gaps before each command.
-fn compare_replicas(make: impl Fn(Arc<MemoryEngine>) -> Machine, mut command: impl FnMut(Version) -> Command<Bytes>) {
+/// Applies commands as a node does. Returns their replies, and the most cursor steps that one call took.
+fn apply_bounded(machine: &mut Machine, commands: &[Command<Bytes>], keys_max: usize) -> (Vec<Reply>, u64) {
+    let encoded: Vec<_> = commands.iter().map(encoding::encode).collect();
+    let entry = |(index, command)| Entry { index, position: b"p", membership: None, command: Some(command) };
+    let (next, mut most) = (machine.applied_index() + 1, 0);
+    loop {
+        let entries = (next..).zip(encoded.iter().map(Vec::as_slice)).map(entry).collect();
+        let (mut work, mut result) = ([(&mut *machine, entries)], None);
+        most = most.max(steps(|| result = Machine::apply_bounded(&mut work, keys_max).remove(0)));
+        if let Some(result) = result {
+            return (result.expect("applies").expect("is written").replies, most);
+        }
+    }
+}
+
+#[test]
+fn no_step_of_an_apply_passes_many_tombstones() {
+    let (_folder, engine) = rocks();
+    let mut machine = machine(&engine);
+    fill(&mut machine, 3 * KEYS);
+    // There are more runs than `GAPS_MAX`.
+    apply(&mut machine, &[deletes((0..3 * KEYS).filter(|number| number % 300 != 0))]);
+    let now = machine.reader().clock();
+    for command in [write(vec![unchanged(0, 3 * KEYS, now)], vec![]), write(vec![], vec![delete_range(0, 3 * KEYS)])] {
+        machine.state.gaps = Gaps::default();
+        let (replies, most) = apply_bounded(&mut machine, &[command], 500);
+        assert!(matches!(&replies[0], Reply::Writes(outcomes) if outcomes[0].is_ok()), "{replies:?}");
+        assert!(most < 2000, "{most} steps");
+    }
+    // The first key that has changed since `stale` is the last of a long run.
+    fill(&mut machine, KEYS);
+    apply(&mut machine, &[deletes(0..KEYS - 1)]);
+    let stale = machine.reader().clock();
+    apply(&mut machine, &[deletes([KEYS - 1].into_iter())]);
+    let since = |since| [write(vec![unchanged(0, KEYS, since)], vec![])];
+    let now = machine.reader().clock();
+    apply_bounded(&mut machine, &since(now), 500);
+    let mut replies = Vec::new();
+    let cost = steps(|| replies = apply(&mut machine, &since(stale)).replies);
+    assert!(format!("{replies:?}").contains("k09999"), "{replies:?}");
+    assert!(cost < 4 * 2100, "{cost} steps, and each key has four records");
+}
+
+#[test]
+fn no_step_of_a_pinned_apply_passes_many_tombstones() {
+    let (_folder, engine) = rocks();
+    let mut machine = pinned_machine(engine);
+    pinned_fill(&mut machine, KEYS);
+    apply(&mut machine, &[pinned_txn(vec![pinned_delete(0, KEYS - 1)])]);
+    machine.state.gaps = Gaps::default();
+    let (_, most) = apply_bounded(&mut machine, &[pinned_txn(vec![pinned_delete(0, KEYS)])], 500);
+    assert!(most < 2000, "{most} steps");
+    assert_eq!(pinned_page(&machine, pinned_range(0, KEYS)).count, 0);
+}
+
+/// One replica surveys, keeps its gaps and is compacted now and then. The other forgets its gaps before each command.
+fn compare_replicas(
+    rounds: usize,
+    make: impl Fn(Arc<MemoryEngine>) -> Machine,
+    mut command: impl FnMut(Version) -> Command<Bytes>,
+) {
     let (mut skipping, mut plain) = (make(MemoryEngine::new()), make(MemoryEngine::new()));
-    for round in 0..600 {
+    for round in 0..rounds {
         let commands: Vec<_> = (0..=round % 3).map(|_| command(plain.reader().clock())).collect();
-        for (at, reply) in apply(&mut skipping, &commands).replies.into_iter().enumerate() {
+        for (at, reply) in apply_bounded(&mut skipping, &commands, 1 + round * 37 % 3000).0.into_iter().enumerate() {
             plain.state.gaps = Gaps::default();
             assert_eq!(reply, apply(&mut plain, &commands[at..=at]).replies[0], "round {round}: {:?}", commands[at]);
             let is_refused = |step: &StepReply| !matches!(step, StepReply::Pinned(answer) if answer.body.is_ok());
@@ -232,19 +291,30 @@ fn compare_replicas(make: impl Fn(Arc<MemoryEngine>) -> Machine, mut command: im
 
 #[test]
 fn gaps_change_no_reply() {
+    compare_replicas_at_scale(600, 1);
+}
+
+#[test]
+fn chains_of_gaps_change_no_reply() {
+    compare_replicas_at_scale(150, 40);
+}
+
+fn compare_replicas_at_scale(rounds: usize, scale: u64) {
     let mut roll = dice(1);
     compare_replicas(
+        rounds,
         |engine| machine(&engine),
         |clock| {
-            let (from, length, since) = (roll(200), roll(120), Version(clock.0.saturating_sub(roll(6))));
+            let (from, length, since) = (roll(200 * scale), roll(120 * scale), Version(clock.0.saturating_sub(roll(6))));
             match roll(40) {
                 0 => Command::AdvanceHorizon { to: Version(clock.0.saturating_sub(8)) },
                 1..=3 => write(vec![], (from..from + length).map(|number| put(name(number), "v")).collect()),
                 4..=12 => write(vec![], vec![put(name(from), "v")]),
                 13..=17 => deletes(from..from + length),
-                18..=26 => {
-                    write(vec![], vec![put(name(roll(200)), "v"), delete_range(from, from + length), put(name(roll(200)), "v")])
-                }
+                18..=26 => write(
+                    vec![],
+                    vec![put(name(roll(200 * scale)), "v"), delete_range(from, from + length), put(name(roll(200 * scale)), "v")],
+                ),
                 _ => write(vec![unchanged(from, from + length, since)], vec![]),
             }
         },
@@ -255,6 +325,7 @@ fn gaps_change_no_reply() {
 fn gaps_change_no_reply_of_a_pinned_namespace() {
     let mut roll = dice(2);
     compare_replicas(
+        600,
         |engine| pinned_machine(engine),
         |clock| {
             let (from, length) = (roll(200), roll(100) + 1);

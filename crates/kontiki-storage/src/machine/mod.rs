@@ -15,6 +15,7 @@
 //! - `export` and `import` transfer a whole replica to another node, and `destroy` removes one.
 //! - `read` reads at a version. New records are in the engine briefly before they are published, but no reader sees them,
 //!   because readers read at the published clock. So reads need neither an engine snapshot nor apply's lock.
+//! - `survey` finds the deleted keys in the ranges that an apply will read, so that the apply can skip them.
 //! - `tail` is the event buffer, which keeps the newest rows for watchers.
 //!
 //! **Invariant:** nothing here reads a clock, a random number or a setting. The limits that decide a reply are part of the
@@ -37,6 +38,7 @@ mod read;
 mod reshape;
 mod row_cache;
 mod sessions;
+mod survey;
 mod tail;
 mod txn;
 mod update;
@@ -63,6 +65,7 @@ pub use header::Header;
 pub use import::Import;
 use read::Published;
 pub use read::{Hidden, MachineReader};
+pub use survey::Survey;
 
 /// One log entry, decoded as far as the storage layer needs.
 #[derive(Clone, Copy, Debug)]
@@ -129,6 +132,8 @@ pub struct Machine {
     /// The first fault. After it, the in-memory state may be ahead of the engine, so nothing more is applied.
     fault: Option<Fault>,
     prefetcher: Option<Prefetcher>,
+    /// What remains to be surveyed for the entries that [`Machine::apply_bounded`] has postponed.
+    survey: Option<Survey>,
 }
 
 impl std::fmt::Debug for Machine {
@@ -247,7 +252,7 @@ impl Machine {
         let Opened { replica, state } = opened;
         let published = Arc::new(Published::new(&state, Arc::clone(&engine)));
         state.announce_horizon(&*engine);
-        Self { engine, replica, state, published, fault: None, prefetcher: None }
+        Self { engine, replica, state, published, fault: None, prefetcher: None, survey: None }
     }
 
     /// Sets the prefetcher, which loads the keys of an apply after a cache miss. Without one, an apply reads its keys one

@@ -277,7 +277,7 @@ impl MachineReader {
 
     /// Runs a read on the engine's cached data. Returns `None` after a fault, so that the caller repeats the read with disk
     /// access, which distinguishes a cache miss from a real fault.
-    fn in_cache<T>(&self, read: impl FnOnce(&dyn Engine) -> Result<T, CallError>) -> Option<Result<T, CallError>> {
+    pub(super) fn in_cache<T>(&self, read: impl FnOnce(&dyn Engine) -> Result<T, CallError>) -> Option<Result<T, CallError>> {
         let result = match self.open() {
             Ok(engine) => read(engine.cached()?),
             Err(retry) => Err(retry.into()),

@@ -1,12 +1,13 @@
 //! Gaps are key ranges of a replica in which all keys are deleted. Scans within an apply skip a gap with one seek.
 //!
-//! Range deletes and range conditions cannot stop after a fixed number of tombstones, because replicas sweep tombstones at
-//! different times and must still give the same answer. So apply remembers the deleted ranges that it has scanned or
-//! emptied, and does not scan them again.
+//! A replica learns its gaps from surveys, and from the ranges that its applies have scanned or emptied. A long run of deleted
+//! keys is stored as a chain of adjacent gaps, each with its own version. A range condition must find the first key that was
+//! deleted after its version, and so iterates over only one gap of the chain.
 //!
 //! **Invariant:** from the version [`Gap::newest`] on, no key of a gap has a value or a change in the engine. So no result
 //! depends on which gaps a replica knows, and any of them may be forgotten.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -19,6 +20,10 @@ use crate::{record, schema};
 
 /// The minimum number of tombstones for a gap to be worth a seek and its bookkeeping.
 const TOMBSTONES_MIN: usize = 16;
+/// A gap with this many tombstones is kept however many gaps there are. Its two keys are small beside those tombstones.
+const TOMBSTONES_KEPT: usize = 256;
+/// The number of tombstones at which a gap stops growing: about a millisecond of iteration.
+const TOMBSTONES_MAX: usize = 2048;
 
 /// A range `[from, to)` of engine keys in which all keys are deleted. Neither bound falls between two versions of a key.
 #[derive(Clone, Debug)]
@@ -31,6 +36,17 @@ pub(crate) struct Gap {
     pub(crate) tombstones: usize,
 }
 
+impl Gap {
+    /// Returns a gap without keys, which a scan then extends.
+    pub(super) fn empty_at(bound: Vec<u8>) -> Self {
+        Self { from: bound.clone(), to: bound, newest: Version::ZERO, tombstones: 0 }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.tombstones >= TOMBSTONES_MAX
+    }
+}
+
 /// The gaps of one replica.
 #[derive(Debug, Default)]
 pub(crate) struct Gaps {
@@ -38,18 +54,30 @@ pub(crate) struct Gaps {
     known: Mutex<BTreeMap<Vec<u8>, Gap>>,
     /// The ranges that the running apply has emptied. They become gaps when its batch is written.
     emptied: Vec<Gap>,
+    /// The number of gaps after they were last trimmed.
+    trimmed_len: usize,
 }
 
 impl Gaps {
-    /// Returns the gap that contains a key prefix, if none of its tombstones is newer than `upto`.
-    pub(super) fn around(&self, part: &[u8], upto: Version) -> Option<Gap> {
-        holder(&mut self.known.lock(), part).filter(|gap| gap.newest <= upto).cloned()
+    /// Returns the start of the gap that contains a key prefix, and the end of its chain. Considers only the gaps that have no
+    /// tombstone newer than `upto`.
+    pub(super) fn around(&self, part: &[u8], upto: Version) -> Option<(Vec<u8>, Vec<u8>)> {
+        let known = self.known.lock();
+        let later = known.range::<[u8], _>((Bound::Excluded(part), Bound::Unbounded));
+        let mut chain = later.map(|(_, gap)| gap).take_while(|gap| gap.newest <= upto);
+        let first = chain.next().filter(|gap| gap.from.as_slice() <= part)?;
+        let mut end = &first.to;
+        while let Some(next) = chain.next().filter(|next| next.from == *end) {
+            end = &next.to;
+        }
+        Some((first.from.clone(), end.clone()))
     }
 
-    /// Remembers a gap that a scan has found in the engine.
+    /// Remembers a gap that a scan has found in the engine, if it is large enough or continues another gap.
     pub(super) fn add(&self, gap: Gap) {
-        if gap.tombstones >= TOMBSTONES_MIN {
-            insert(&mut self.known.lock(), gap);
+        let mut known = self.known.lock();
+        if gap.tombstones >= TOMBSTONES_MIN || known.contains_key(&gap.from) {
+            insert(&mut known, gap);
         }
     }
 
@@ -85,8 +113,15 @@ impl Gaps {
                 let end = gap.to.clone();
                 known.remove(&end);
             }
-            insert(known, before);
+            if before.from < before.to {
+                known.insert(before.to.clone(), before);
+            }
         }
+        // Trimming only after an apply lets that apply use everything that its survey has found.
+        if known.len() > self.trimmed_len.max(GAPS_MAX) {
+            trim(known);
+        }
+        self.trimmed_len = known.len();
     }
 
     /// Forgets the gaps whose tombstones are all at or below a version.
@@ -100,25 +135,40 @@ fn holder<'g>(known: &'g mut BTreeMap<Vec<u8>, Gap>, part: &[u8]) -> Option<&'g 
     (gap.from.as_slice() <= part).then_some(gap)
 }
 
-/// Inserts a gap, merging it with those that it touches.
+/// Inserts a gap. It replaces the parts of other gaps that it overlaps, because it may know an older version for them.
 fn insert(known: &mut BTreeMap<Vec<u8>, Gap>, mut gap: Gap) {
     if gap.from >= gap.to {
         return;
     }
     let later = known.range::<[u8], _>((Bound::Included(gap.from.as_slice()), Bound::Unbounded));
     let touched: Vec<_> = later.take_while(|(_, other)| other.from <= gap.to).map(|(end, _)| end.clone()).collect();
+    let mut neighbours = Vec::new();
     for other in touched.iter().filter_map(|end| known.remove(end)) {
-        gap = Gap {
-            from: gap.from.min(other.from),
-            to: gap.to.max(other.to),
-            newest: gap.newest.max(other.newest),
-            tombstones: gap.tombstones.saturating_add(other.tombstones),
-        };
+        let (starts_before, ends_after) = (other.from < gap.from, other.to > gap.to);
+        let tombstones = other.tombstones / if starts_before && ends_after { 2 } else { 1 };
+        neighbours.extend(starts_before.then(|| Gap { to: gap.from.clone(), tombstones, ..other.clone() }));
+        neighbours.extend(ends_after.then(|| Gap { from: gap.to.clone(), tombstones, ..other }));
+    }
+    for other in neighbours {
+        let tombstones = gap.tombstones.saturating_add(other.tombstones);
+        if tombstones > TOMBSTONES_MAX {
+            known.insert(other.to.clone(), other);
+        } else {
+            gap = Gap {
+                from: gap.from.min(other.from),
+                to: gap.to.max(other.to),
+                newest: gap.newest.max(other.newest),
+                tombstones,
+            };
+        }
     }
     known.insert(gap.to.clone(), gap);
-    if known.len() > GAPS_MAX
-        && let Some(smallest) = known.values().min_by_key(|gap| gap.tombstones).map(|gap| gap.to.clone())
-    {
-        known.remove(&smallest);
-    }
+}
+
+/// Forgets the smallest gaps, until at most `GAPS_MAX` small ones remain.
+fn trim(known: &mut BTreeMap<Vec<u8>, Gap>) {
+    let mut small: Vec<_> = known.values().filter(|gap| gap.tombstones < TOMBSTONES_KEPT).collect();
+    small.sort_by_key(|gap| Reverse(gap.tombstones));
+    let surplus: Vec<_> = small.into_iter().skip(GAPS_MAX).map(|gap| gap.to.clone()).collect();
+    surplus.iter().for_each(|end| drop(known.remove(end)));
 }

@@ -38,19 +38,26 @@ struct Skipping<'a> {
     gaps: &'a Gaps,
     /// Tombstones at or below this version may be skipped.
     upto: Version,
-    /// The current run of consecutive deleted keys.
+    /// The deleted keys that the scan has passed since the last live key or gap.
     passed: Option<Gap>,
 }
 
 impl Skipping<'_> {
-    /// Records a key whose newest record is a tombstone. Returns the end of its gap, if the gap may be skipped.
+    /// Records a key whose newest record is a tombstone. Returns the end of the gaps that may be skipped from there.
     fn deleted(&mut self, part: &[u8], newest: Version) -> Option<&[u8]> {
-        let passed = self.passed.get_or_insert_with(|| Gap { from: part.to_vec(), to: Vec::new(), newest, tombstones: 0 });
-        let known = self.gaps.around(part, self.upto);
-        let is_known = known.is_some();
-        let (to, newest, steps) = known.map_or_else(|| (past(part), newest, 1), |gap| (gap.to, gap.newest, STEPS_MAX));
-        (passed.to, passed.newest, passed.tombstones) = (to, passed.newest.max(newest), passed.tombstones + steps);
-        is_known.then_some(passed.to.as_slice())
+        if let Some((from, to)) = self.gaps.around(part, self.upto) {
+            if let Some(passed) = self.passed.take() {
+                self.gaps.add(Gap { to: from, ..passed });
+            }
+            return Some(self.passed.insert(Gap::empty_at(to)).to.as_slice());
+        }
+        let passed = self.passed.get_or_insert_with(|| Gap::empty_at(part.to_vec()));
+        (passed.to, passed.newest, passed.tombstones) = (past(part), passed.newest.max(newest), passed.tombstones + 1);
+        if passed.is_full() {
+            let next = Gap::empty_at(passed.to.clone());
+            self.gaps.add(std::mem::replace(passed, next));
+        }
+        None
     }
 
     fn end_gap(&mut self) {
@@ -75,7 +82,7 @@ impl<'a> Forward<'a> {
         Ok(Self { cursor, at, part: Vec::new(), steps: 0, tally: Tally::new(engine), skipping: None })
     }
 
-    /// Lets the iterator skip keys that were deleted at or below `upto`. Only for scans within an apply.
+    /// Lets the iterator skip keys that were deleted at or below `upto`. Only for applies and surveys.
     pub(crate) fn skipping(mut self, gaps: Option<&'a Gaps>, upto: Version) -> Self {
         let upto = upto.min(self.at);
         self.skipping = gaps.map(|gaps| Skipping { gaps, upto, passed: None });
@@ -147,7 +154,7 @@ impl<'a> Forward<'a> {
         Ok(true)
     }
 
-    pub(super) fn resume(&self) -> Result<Option<Bytes>, Fault> {
+    pub(crate) fn resume(&self) -> Result<Option<Bytes>, Fault> {
         if !self.cursor.valid() {
             return Ok(None);
         }

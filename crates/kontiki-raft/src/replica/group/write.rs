@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use kontiki_storage::locks::Locks;
+use kontiki_storage::machine::Survey;
 use kontiki_types::txn::{Step, StepReply, TxnStep};
 use kontiki_types::{CallError, Epoch, Op, PartitionId, Reply, Retry, Version, Write, WriteReply, limits};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -89,7 +90,10 @@ impl Group {
         if step.grants() {
             Box::pin(self.track_grants()).await;
         }
-        let patience = patience.filter(|_| self.partition() != PartitionId::SYSTEM);
+        let mut patience = patience.filter(|_| self.partition() != PartitionId::SYSTEM);
+        if let Some(survey) = Survey::of(&self.inner.reader.descriptor(), &step) {
+            patience = Box::pin(self.survey(survey, patience)).await?;
+        }
         let mut waiting = None;
         loop {
             if let Step::Txn(_, step) = &step {
@@ -130,7 +134,7 @@ impl Group {
 
     /// Returns the reason why the proposal queue is stuck, unless the reason is load. A caller that gets `Overloaded`
     /// retries on the same node, and would never find the successor of an isolated leader.
-    fn outage(&self) -> Option<CallError> {
+    pub(super) fn outage(&self) -> Option<CallError> {
         if let Some(hang) = self.disk().hang() {
             return Some(CallError::unavailable(hang.to_string()));
         }

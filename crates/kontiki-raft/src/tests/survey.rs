@@ -1,0 +1,58 @@
+//! Tests that a write over many deleted keys delays only itself.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kontiki_types::command::OwnedWrite;
+use kontiki_types::{CallError, Op, OpResult, ReadLevel, Retry, Version};
+
+use crate::Group;
+use crate::testing::cluster::{Cluster, eventually, get, put, user};
+
+fn write_of(ops: Vec<Op<Bytes>>) -> OwnedWrite {
+    OwnedWrite { ops, ..put("unused", "", None) }
+}
+
+/// Leaves one key behind enough deleted keys for several steps of a survey. Returns the write that deletes their range.
+async fn delete_one_by_one(leader: &Group) -> OwnedWrite {
+    for thousand in 0..20 {
+        let keys = || (0..1000).map(|number| user(&format!("k{thousand:02}{number:03}")));
+        leader.write(write_of(keys().map(|key| Op::Put { key, value: "v".into() }).collect())).await.expect("puts");
+        leader.write(write_of(keys().map(|key| Op::Delete { key }).collect())).await.expect("deletes");
+    }
+    leader.write(put("kz", "v", None)).await.expect("puts");
+    write_of(vec![Op::DeleteRange { start: user("k"), end: user("l") }])
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_put_overtakes_a_range_delete_over_many_deleted_keys() {
+    let cluster = Cluster::start_patient().await;
+    let leader = cluster.leader().await;
+    let delete = delete_one_by_one(&leader).await;
+    let (deleted, other) = tokio::join!(biased; leader.write(delete), leader.write(put("other", "v", None)));
+    let (deleted, other) = (deleted.expect("deletes"), other.expect("puts"));
+    assert!(other.version < deleted.version, "the put has waited for the range delete");
+    assert_eq!(deleted.results, [OpResult::DeletedRange { count: 1, resume: None }]);
+    eventually("the followers survey and apply it", async || {
+        cluster.running().all(|group| group.reader().clock() >= deleted.version)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_whose_survey_outlasts_its_caller_is_refused() {
+    let cluster = Cluster::start_patient().await;
+    let leader = cluster.leader().await;
+    let delete = delete_one_by_one(&leader).await;
+    let (held_back, applied) = (&cluster.nodes[cluster.place_of(&leader)].held_back, leader.reader().applied_index());
+    held_back.store(true, Ordering::SeqCst);
+    tokio::select! {
+        early = leader.write(put("other", "v", None)) => panic!("the leader does not apply, but replied {early:?}"),
+        () = eventually("the put is committed", async || leader.status().committed_next > applied + 1) => {}
+    }
+    let error = leader.write_after(delete, Version::ZERO, Duration::from_millis(100)).await.expect_err("is refused");
+    assert!(matches!(&error, CallError::Retry(Retry::Overloaded { what, .. }) if what.contains("deleted keys")), "{error}");
+    held_back.store(false, Ordering::SeqCst);
+    assert!(get(&leader, &ReadLevel::Linearizable, "kz").await.expect("reads").is_some());
+}

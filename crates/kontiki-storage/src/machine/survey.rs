@@ -1,0 +1,178 @@
+//! A survey iterates over the ranges that commands will read, in steps of bounded size, and records the runs of deleted keys
+//! as [gaps](crate::mvcc::Gaps). The apply that follows skips those runs.
+//!
+//! An apply cannot itself stop after a fixed number of tombstones, because replicas remove tombstones at different times and
+//! must still compute the same result.
+//!
+//! ```text
+//!   leader          survey step ─ other applies ─ survey step ─ … ─ propose
+//!   every replica   survey step ─ survey step ─ … ─ apply               (on the leader, one step over known gaps)
+//! ```
+//!
+//! **Invariant:** a survey only fills a cache. It may be cut short, repeated or omitted without changing any result.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kontiki_types::limits::{CONDITION_RANGE_KEYS_MAX, DELETE_RANGE_KEYS_MAX};
+use kontiki_types::reshape::Reshape;
+use kontiki_types::txn::Step;
+use kontiki_types::{Command, Condition, Descriptor, Fault, KeyRange, Op, Version, key, pinned};
+
+use super::{Machine, MachineReader};
+use crate::engine::Engine;
+use crate::mvcc::{Forward, Gaps};
+use crate::record::is_tombstone;
+
+/// The parts of ranges that remain to be surveyed before some commands are applied.
+#[derive(Clone, Debug, Default)]
+pub struct Survey {
+    /// For each range and version, the number of live keys after which apply stops. Apply also stops at the first key that
+    /// has changed since that version.
+    ranges: BTreeMap<(Bytes, Bytes, Version), usize>,
+}
+
+impl Survey {
+    /// Returns the survey for a step of this partition, or `None` if the step reads no range.
+    pub fn of<B: AsRef<[u8]>>(descriptor: &Descriptor, step: &Step<B>) -> Option<Self> {
+        let mut survey = Self::default();
+        survey.add_step(descriptor, step);
+        (!survey.ranges.is_empty()).then_some(survey)
+    }
+
+    pub(super) fn of_commands<'c, 'e: 'c>(
+        descriptor: &Descriptor,
+        commands: impl Iterator<Item = &'c Command<&'e [u8]>>,
+    ) -> Option<Self> {
+        let mut survey = Self::default();
+        for command in commands {
+            match command {
+                Command::Writes { writes, .. } => {
+                    writes.iter().for_each(|write| survey.add_reads(write.conditions.iter(), write.ops.iter()))
+                }
+                Command::Steps { steps, .. } | Command::Led { steps, .. } => {
+                    steps.iter().for_each(|step| survey.add_step(descriptor, step))
+                }
+                Command::Reshape(reshape) => survey.add_reshape(descriptor, reshape),
+                _ => {}
+            }
+        }
+        (!survey.ranges.is_empty()).then_some(survey)
+    }
+
+    fn add_reshape(&mut self, descriptor: &Descriptor, reshape: &Reshape) {
+        if let Reshape::Pin { split, .. } = reshape
+            && let Ok((_, child)) = split.pinned_halves(descriptor)
+        {
+            self.add(child.range, Version::MAX, 0);
+        }
+    }
+
+    fn add_step<B: AsRef<[u8]>>(&mut self, descriptor: &Descriptor, step: &Step<B>) {
+        match step {
+            Step::Write(write) => self.add_reads(write.conditions.iter(), write.ops.iter()),
+            Step::Txn(_, step) => step.part().into_iter().for_each(|part| self.add_reads(part.conditions(), part.ops())),
+            Step::Ends(..) => {}
+            Step::Pinned(step) if descriptor.is_pinned() => self.add_pinned(descriptor, &step.change),
+            Step::Pinned(_) => {}
+        }
+    }
+
+    fn add_reads<'a, B: AsRef<[u8]> + 'a>(
+        &mut self,
+        conditions: impl Iterator<Item = &'a Condition<B>>,
+        ops: impl Iterator<Item = &'a Op<B>>,
+    ) {
+        for condition in conditions {
+            // A transaction has such a condition for each key that it has read. Those are not worth copying.
+            if let Condition::Unchanged { start, end, since } = condition
+                && end.as_ref().strip_suffix(&[0]) != Some(start.as_ref())
+            {
+                self.add(condition.span(), *since, CONDITION_RANGE_KEYS_MAX);
+            }
+        }
+        ops.filter(|op| matches!(op, Op::DeleteRange { .. }))
+            .for_each(|op| self.add(op.span(), Version::MAX, DELETE_RANGE_KEYS_MAX));
+    }
+
+    fn add_pinned(&mut self, descriptor: &Descriptor, change: &pinned::Change) {
+        let namespace = key::namespace_of(&descriptor.range.start);
+        let mut add = |range: &KeyRange| {
+            if !range.is_one_key() {
+                self.add(KeyRange::in_namespace(namespace, &range.start, &range.end), Version::MAX, usize::MAX);
+            }
+        };
+        match change {
+            pinned::Change::Import(pinned::Import::Copy { range, .. }) => add(range),
+            pinned::Change::Txn(txn) => {
+                for block in &txn.blocks {
+                    block.compares.iter().for_each(|compare| add(&compare.range));
+                    for op in block.success.iter().chain(&block.failure) {
+                        match op {
+                            pinned::Op::Range(asked) => add(&asked.range),
+                            pinned::Op::Delete(delete) => add(&delete.range),
+                            pinned::Op::Put(_) | pinned::Op::Block(_) => {}
+                        }
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Adds a range. The limits of a repeated range add up, because a range delete continues where the previous one stopped.
+    fn add(&mut self, range: KeyRange, since: Version, live_max: usize) {
+        if !range.is_empty() && !range.is_one_key() {
+            let known = self.ranges.entry((range.start, range.end, since)).or_default();
+            *known = known.saturating_add(live_max);
+        }
+    }
+
+    /// Visits at most `keys_left` keys, and returns whether the survey is complete.
+    fn advance(&mut self, engine: &dyn Engine, own: &KeyRange, gaps: Option<&Gaps>, mut keys_left: usize) -> Result<bool, Fault> {
+        while let Some(((start, end, since), mut live_left)) = self.ranges.pop_first() {
+            let range = KeyRange { start, end };
+            // The commands have not been validated yet, and the partition may have been split. A gap among another
+            // replica's keys would not follow their changes.
+            if !own.contains_range(&range) {
+                continue;
+            }
+            let mut keys = Forward::open(engine, &range, Version::MAX)?.skipping(gaps, since);
+            let mut goes_on = true;
+            while goes_on && keys_left > 0 {
+                keys_left -= 1;
+                let mut stops = false;
+                let is_there = keys.pass(|cursor, _, version| {
+                    let left = live_left.checked_sub(usize::from(!is_tombstone(cursor.value())));
+                    (stops, live_left) = (version > since || left.is_none(), left.unwrap_or(0));
+                    Ok(())
+                })?;
+                goes_on = is_there && !stops;
+            }
+            if goes_on && let Some(start) = keys.resume()? {
+                self.add(KeyRange { start, end: range.end }, since, live_left);
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+impl Machine {
+    /// Runs one step of a survey, which visits at most `keys_max` keys. Returns whether the survey is over. Blocks.
+    pub fn survey(&mut self, survey: &mut Survey, keys_max: usize) -> bool {
+        let state = &self.state;
+        // A fault ends the survey. If it concerns what the commands read, their apply reports it.
+        self.fault.is_some()
+            || state.seal.is_some()
+            || survey.advance(&*self.engine, &state.descriptor.range, Some(&state.gaps), keys_max.max(1)).unwrap_or(true)
+    }
+}
+
+impl MachineReader {
+    /// Returns whether the survey would visit at most `keys_max` keys, all of them cached. Does not block.
+    pub fn is_short(&self, survey: &Survey, keys_max: usize) -> bool {
+        let own = &self.descriptor().range;
+        matches!(self.in_cache(|engine| Ok(survey.clone().advance(engine, own, None, keys_max)?)), Some(Ok(true)))
+    }
+}
