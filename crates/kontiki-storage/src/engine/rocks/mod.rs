@@ -18,6 +18,7 @@ mod iterator_pool;
 mod level0;
 mod options;
 mod pace;
+mod priority;
 mod stage;
 mod throttle;
 mod throttled_deletion;
@@ -39,6 +40,7 @@ use self::info_log::InfoLog;
 use self::iterator_pool::IteratorPool;
 use self::level0::Level0;
 use self::pace::Pace;
+use self::priority::Priority;
 use self::stage::RocksStage;
 use self::throttle::Throttle;
 use self::throttled_deletion::ThrottledDeletion;
@@ -91,6 +93,7 @@ struct Store {
     deletion: ThrottledDeletion,
     info_log: InfoLog,
     level0: Level0,
+    priority: Priority,
 }
 
 impl std::fmt::Debug for RocksEngine {
@@ -184,6 +187,7 @@ impl Store {
             deletion,
             info_log,
             level0,
+            priority: Priority::default(),
         });
         store.set_pace();
         Ok(store)
@@ -348,6 +352,9 @@ impl Engine for RocksEngine {
             // extra hard links must exist until then.
             store.iterators.clear();
             store.level0.restore(&store.db);
+            if let Some(installed) = store.level0.extra() {
+                store.priority.adjust(&store.db, store.property("rocksdb.num-files-at-level0").saturating_sub(installed));
+            }
             has_more
         })
     }

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 /// The bytes written between two checks of the number of level 0 tables.
 const WRITTEN_BYTES: u64 = 4 * 1024 * 1024;
 /// The number of level 0 tables at which RocksDB starts to compact them.
-const TABLES_USUAL: u64 = 4;
+pub(super) const TABLES_USUAL: u64 = 4;
 /// How long a compaction works between two sleeps.
 const WORK: Duration = Duration::from_millis(5);
 /// The most work time that counts towards a sleep. Time spent waiting for a CPU must not lengthen the sleep.

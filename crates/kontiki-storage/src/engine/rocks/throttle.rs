@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// The number of level 0 tables from which writes are limited. Compactions no longer pause at this point (see `pace`).
-const TABLES_MIN: u64 = 12;
+pub(super) const TABLES_MIN: u64 = 12;
 /// The limit at that number, for each compaction thread.
 const FIRST_BYTES_PER_SECOND: f64 = 64.0 * 1024.0 * 1024.0;
 /// The number of further tables that halve the limit.
