@@ -23,6 +23,8 @@ const LEADER_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// The size limit of etcd's database. By default it rejects writes beyond 2 GiB.
 const QUOTA_BYTES: u64 = 8 * 1024 * 1024 * 1024;
+/// The most operations in a transaction. The default of 128 makes loading millions of keys slow.
+pub(crate) const TXN_OPS_MAX: u64 = 1024;
 
 /// The message shown when etcd is not installed.
 pub const HOW_TO_INSTALL: &str = "etcd is not installed, so there is nothing to compare with. `apt-get install etcd-server` installs it (its \
@@ -84,7 +86,7 @@ impl EtcdServers {
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
         command.args(["--initial-cluster", &all.join(","), "--initial-cluster-state", "new"]);
-        command.args(["--quota-backend-bytes", &QUOTA_BYTES.to_string()]);
+        command.args(["--quota-backend-bytes", &QUOTA_BYTES.to_string(), "--max-txn-ops", &TXN_OPS_MAX.to_string()]);
         command.args(["--logger", "zap", "--log-outputs", "stderr", "--log-level", "warn"]);
         self.children.spawn(node, &mut command, self.directory.join(format!("{name}.log")))
     }
@@ -92,6 +94,11 @@ impl EtcdServers {
     /// The nodes with their addresses for clients.
     pub fn members(&self) -> &Members {
         &self.clients
+    }
+
+    /// The directories of the nodes' database files.
+    pub(crate) fn databases(&self) -> Vec<PathBuf> {
+        (1..=NODES).map(|node| self.directory.join(format!("n{node}/member/snap"))).collect()
     }
 
     /// The process ids.

@@ -1,4 +1,5 @@
-//! `bench size`: measures the store with much more data than its caches hold. Each part starts its own clusters.
+//! `bench size`: measures the store with much more data than its caches hold. Each part starts its own cluster,
+//! except that `catch-up` takes over the filled cluster of `budget` if both run.
 //!
 //! ```text
 //!   keys       millions of small keys, alternating with etcd; then ten times as many
@@ -13,6 +14,7 @@ mod catch_up;
 mod embedded;
 mod fill;
 mod keys;
+mod page_cache;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -102,14 +104,14 @@ pub struct Run<'a> {
 impl Run<'_> {
     /// Measures the parts of the plan. Each figure is also reported as progress, so a later failure does not lose it.
     pub async fn measure(&self) -> Result<Vec<Figure>, Failure> {
-        let mut figures = Vec::new();
+        let (mut figures, mut filled) = (Vec::new(), None);
         for part in Part::value_variants().iter().filter(|part| self.plan.part.is_empty() || self.plan.part.contains(part)) {
             let measured = match part {
                 Part::Keys => keys::measure(self).await.map_err(Failure::doing("measuring many keys")),
                 Part::Embedded => embedded::measure(self).await.map_err(Failure::doing("measuring an embedded node")),
                 Part::Steady => keys::steady(self).await.map_err(Failure::doing("measuring a steady load")),
-                Part::Budget => budget::measure(self).await.map_err(Failure::doing("measuring the memory budget")),
-                Part::CatchUp => catch_up::measure(self).await.map_err(Failure::doing("measuring catch-up")),
+                Part::Budget => budget::measure(self, &mut filled).await.map_err(Failure::doing("measuring the memory budget")),
+                Part::CatchUp => catch_up::measure(self, filled.take()).await.map_err(Failure::doing("measuring catch-up")),
             }?;
             measured.iter().for_each(|figure| (self.say)(&figure.line()));
             figures.extend(measured);
@@ -181,6 +183,11 @@ struct Cluster {
 impl Cluster {
     fn library(&self) -> [Connection; 1] {
         [Connection::Library(self.client.clone())]
+    }
+
+    /// The directories of the nodes' tables.
+    fn tables(&self) -> Vec<PathBuf> {
+        (1..=NODES).map(|node| page_cache::tables_of(&self.servers.settings().data_dir(node))).collect()
     }
 }
 

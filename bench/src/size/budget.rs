@@ -16,10 +16,11 @@ const BUDGET_MIB: u64 = 256;
 const LARGE_PUTS: usize = 1600;
 const LARGE_PUT_BYTES: usize = 512 * 1024;
 
-pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
+/// Leaves its cluster in `kept`, for a later part.
+pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result<Vec<Figure>, Failure> {
     let cluster = run.start(&["--memory", &format!("{BUDGET_MIB}MiB"), "--retention", "1m"]).await?;
     let (keyspace, library) = (run.large_rows(), cluster.library());
-    let filled = fill(run, &library[0], &keyspace).await?;
+    let filled = fill(run, &library[0], &keyspace, 0).await?;
     let mut figures = vec![
         figure("budget", "import", filled.megabytes_per_second, "MB/s", Limit::None),
         figure("budget", "failed calls of the import", filled.failed_calls as f64, "calls", Limit::AtMost(0.0)),
@@ -27,7 +28,9 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     ];
     for operation in [Operation::Get, Operation::Put] {
         let tally = run.turn(&library, &keyspace, operation, 1).run().await?;
-        figures.push(figure("budget", operation.name(), super::rate(&tally)?, "per second", Limit::None));
+        figures.push(figure("budget", operation.name(), tally.per_second(), "per second", Limit::None));
+        let name = format!("failed calls of {}", operation.name());
+        figures.push(figure("budget", name, tally.errors as f64, "calls", Limit::AtMost(0.0)));
     }
     figures.push(peak_memory(&cluster, "gets and puts")?);
 
@@ -40,6 +43,7 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     let tally = Load { callers: LARGE_PUTS, ..run.turn(&plain, &few_keys, Operation::Put, 2) }.run().await?;
     figures.push(figure("budget", "large puts", tally.per_second(), "per second", Limit::None));
     figures.push(peak_memory(&cluster, "large puts")?);
+    *kept = Some(cluster);
     Ok(figures)
 }
 

@@ -15,8 +15,9 @@ use crate::keys::Keyspace;
 use crate::load::Load;
 use crate::nodes::watch;
 use crate::operation::Operation;
-use crate::{Failure, leaders};
+use crate::{Failure, leaders, processes};
 
+const FLAGS: [&str; 4] = ["--memory", "512MiB", "--retention", "1m"];
 const WRITTEN_BYTES_PER_SECOND: f64 = 10e6;
 /// The time limit for a node to catch up.
 const BACK_WITHIN: Duration = Duration::from_secs(3600);
@@ -29,10 +30,18 @@ struct Writes {
     longest_pause: Duration,
 }
 
-pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
-    let mut cluster = run.start(&["--memory", "512MiB", "--retention", "1m"]).await?;
-    let (keyspace, library) = (run.large_rows(), cluster.library());
-    fill(run, &library[0], &keyspace).await?;
+/// `filled` is a cluster that already holds the large rows.
+pub(super) async fn measure(run: &Run<'_>, filled: Option<Cluster>) -> Result<Vec<Figure>, Failure> {
+    let keyspace = run.large_rows();
+    let mut cluster = match filled {
+        Some(cluster) => restarted(run, cluster).await?,
+        None => {
+            let cluster = run.start(&FLAGS).await?;
+            fill(run, &cluster.library()[0], &keyspace, 0).await?;
+            cluster
+        }
+    };
+    let library = cluster.library();
     let mut figures = Vec::new();
     for (what, is_wiped) in [("a node that was away", false), ("a wiped node", true)] {
         let leaders = leaders::of_user_partitions(&cluster.client).await?;
@@ -59,11 +68,23 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     Ok(figures)
 }
 
+/// Kills and restarts one node after the other with this part's flags.
+async fn restarted(run: &Run<'_>, mut cluster: Cluster) -> Result<Cluster, Failure> {
+    cluster.servers.set_flags(&FLAGS);
+    for node in 1..=NODES {
+        (run.say)(&format!("restarting node {node} with {}", FLAGS.join(" ")));
+        cluster.servers.kill(node)?;
+        start_and_catch_up(&mut cluster, node, false).await?;
+    }
+    processes::wait_until_served(&mut cluster.servers, &cluster.client, NODES as usize).await?;
+    Ok(cluster)
+}
+
 fn http(cluster: &Cluster, node: u64) -> String {
     cluster.servers.settings().http.as_ref().and_then(|http| http.addr(node)).unwrap_or_default().to_owned()
 }
 
-/// Returns the time from the node's start until it is ready and every partition has three voters.
+/// Stops a node, wipes it or leaves it down for a while, and returns how long it then takes to catch up.
 async fn stop_and_return(run: &Run<'_>, cluster: &mut Cluster, node: u64, is_wiped: bool) -> Result<Duration, Failure> {
     cluster.servers.stop_node(node).await?;
     if is_wiped {
@@ -73,6 +94,11 @@ async fn stop_and_return(run: &Run<'_>, cluster: &mut Cluster, node: u64, is_wip
     } else {
         sleep(Duration::from_secs(run.plan.away_for)).await;
     }
+    start_and_catch_up(cluster, node, is_wiped).await
+}
+
+/// Returns the time from the node's start until it is ready and every partition has three voters.
+async fn start_and_catch_up(cluster: &mut Cluster, node: u64, is_wiped: bool) -> Result<Duration, Failure> {
     let (start, http) = (Instant::now(), http(cluster, node));
     cluster.servers.start_node(node)?;
     while start.elapsed() < BACK_WITHIN {

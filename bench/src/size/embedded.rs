@@ -1,17 +1,17 @@
 //! Compares gets from one embedded node with gets of the same keys directly from RocksDB.
 //!
 //! RocksDB has the node's cache size, block size and bloom filter, and one reader thread per core. Both use their default
-//! durability while they are filled, and both are read in the state that the fill left them in.
+//! durability while they are filled, and RocksDB finishes its compactions before the first turn.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kontiki::{Node, RocksOptions};
-use rocksdb::{BlockBasedOptions, Cache, DB, Options, WriteBatch};
+use rocksdb::{BlockBasedOptions, Cache, DB, Options, WaitForCompactOptions, WriteBatch};
 
 use super::fill::fill;
-use super::{Run, SMALL_VALUE_BYTES, figure, rate};
+use super::{Run, SMALL_VALUE_BYTES, figure, page_cache, rate};
 use crate::Failure;
 use crate::connection::Connection;
 use crate::figure::{Figure, Limit, Spread};
@@ -20,25 +20,31 @@ use crate::operation::Operation;
 use crate::workload::{self, Source};
 
 const BATCH_ROWS: usize = 1024;
+/// The name of the node's directory.
+const NODE: &str = "node";
 
 pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     let directory = run.scratch()?;
-    let started = Node::builder(directory.path().join("node")).listen("127.0.0.1:0").start().await;
+    let started = Node::builder(directory.path().join(NODE)).listen("127.0.0.1:0").start().await;
     let node = started.map_err(Failure::doing("starting an embedded node"))?;
-    let figures = in_turns(run, &node, &directory.path().join("rocksdb")).await;
+    let figures = in_turns(run, &node, directory.path()).await;
     node.stop().await;
     figures
 }
 
-async fn in_turns(run: &Run<'_>, node: &Node, path: &Path) -> Result<Vec<Figure>, Failure> {
+async fn in_turns(run: &Run<'_>, node: &Node, directory: &Path) -> Result<Vec<Figure>, Failure> {
+    let (our_tables, their_tables) = ([page_cache::tables_of(&directory.join(NODE))], [directory.join("rocksdb")]);
     let (keys, seed, window) = (run.plan.keys, run.plan.seed, Duration::from_millis(run.plan.window));
     let (keyspace, library) = (Arc::new(Keyspace::new(keys, SMALL_VALUE_BYTES)), [Connection::Library(node.client())]);
     (run.say)(&format!("writing {keys} keys to an embedded node and to RocksDB"));
-    fill(run, &library[0], &keyspace).await?;
-    let db = tokio::task::block_in_place(|| filled_database(path, keys, seed)).map_err(Failure::doing("filling RocksDB"))?;
+    fill(run, &library[0], &keyspace, 0).await?;
+    let db = tokio::task::block_in_place(|| filled_database(&their_tables[0], keys, seed))
+        .map_err(Failure::doing("filling RocksDB"))?;
     let (mut rates, mut ratios) = (Vec::new(), Vec::new());
     for round in 1..=run.plan.rounds {
+        page_cache::load(&our_tables)?;
         let ours = rate(&run.turn(&library, &keyspace, Operation::Get, round).run().await?)?;
+        page_cache::load(&their_tables)?;
         let theirs = tokio::task::block_in_place(|| direct_gets(&db, keys, seed.wrapping_add(round << 16), window))?;
         rates.push(ours);
         ratios.push(ours / theirs);
@@ -63,6 +69,7 @@ fn filled_database(path: &Path, keys: u64, seed: u64) -> Result<DB, rocksdb::Err
         (first..keys).take(BATCH_ROWS).for_each(|n| batch.put(workload::key(n), source.bytes(SMALL_VALUE_BYTES)));
         db.write(batch)?;
     }
+    db.wait_for_compact(&WaitForCompactOptions::default())?;
     Ok(db)
 }
 

@@ -1,4 +1,4 @@
-//! Writes all keys of a keyspace in batches, in random key order.
+//! Writes the keys of a keyspace in batches, in random key order.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -6,16 +6,15 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use tokio::time::Instant;
 
-use super::Run;
-use crate::Failure;
+use super::{Run, SMALL_VALUE_BYTES};
 use crate::connection::Connection;
 use crate::keys::Keyspace;
 use crate::workload::{self, Source};
+use crate::{Failure, etcd};
 
-/// etcd accepts at most this many operations in a transaction.
-const BATCH_ROWS: u64 = 128;
-/// Batches in flight.
-const LOADERS: u64 = 16;
+/// The rows of a batch and the batches in flight, for small values and for large ones.
+const SMALL_BATCHES: (u64, u64) = (etcd::TXN_OPS_MAX, 4);
+const LARGE_BATCHES: (u64, u64) = (128, 16);
 /// A batch that has failed this often ends the run.
 const ATTEMPTS_MAX: u32 = 10;
 const SAY_EVERY: Duration = Duration::from_secs(10);
@@ -27,15 +26,17 @@ pub(super) struct Filled {
     pub(super) failed_calls: u64,
 }
 
-pub(super) async fn fill(run: &Run<'_>, connection: &Connection, keyspace: &Keyspace) -> Result<Filled, Failure> {
+/// Writes the keys from number `from` on.
+pub(super) async fn fill(run: &Run<'_>, connection: &Connection, keyspace: &Keyspace, from: u64) -> Result<Filled, Failure> {
     let (count, value_bytes, pool) = (keyspace.loaded(), keyspace.value_bytes(), Source::pool(run.plan.seed));
+    let (batch_rows, loaders) = if value_bytes <= SMALL_VALUE_BYTES { SMALL_BATCHES } else { LARGE_BATCHES };
     let start = Instant::now();
-    let (next, failed_calls, said) = (Cell::new(0), Cell::new(0), Cell::new(start));
+    let (next, failed_calls, said) = (Cell::new(from), Cell::new(0), Cell::new(start));
     let load = async |loader: u64| {
         let (mut connection, mut source) = (connection.clone(), Source::new(run.plan.seed.wrapping_add(loader), &pool));
         while next.get() < count {
-            let first = next.replace(next.get() + BATCH_ROWS);
-            let numbers = first..count.min(first + BATCH_ROWS);
+            let first = next.replace(next.get() + batch_rows);
+            let numbers = first..count.min(first + batch_rows);
             let rows: Vec<_> = numbers.map(|n| (workload::key(n), source.bytes(value_bytes))).collect();
             let mut attempts = 1;
             while let Err(error) = connection.put_all(&rows).await {
@@ -53,7 +54,7 @@ pub(super) async fn fill(run: &Run<'_>, connection: &Connection, keyspace: &Keys
         }
         Ok(())
     };
-    try_join_all((0..LOADERS).map(&load)).await?;
-    let megabytes = count as f64 * (workload::KEY_BYTES + value_bytes) as f64 / 1e6;
+    try_join_all((0..loaders).map(&load)).await?;
+    let megabytes = (count - from) as f64 * (workload::KEY_BYTES + value_bytes) as f64 / 1e6;
     Ok(Filled { megabytes_per_second: megabytes / start.elapsed().as_secs_f64(), failed_calls: failed_calls.get() })
 }

@@ -1,11 +1,12 @@
 //! Measures gets, puts and memory with millions of small keys against etcd, then with more keys, and under a long steady
 //! load.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::fill::fill;
-use super::{Cluster, Run, SMALL_VALUE_BYTES, figure, rate};
+use super::{Cluster, Run, SMALL_VALUE_BYTES, figure, page_cache, rate};
 use crate::connection::Connection;
 use crate::figure::{Figure, Limit, Spread};
 use crate::keys::Keyspace;
@@ -21,6 +22,13 @@ const CONNECTIONS: usize = 12;
 const STEADY_SHARE: f64 = 0.7;
 /// The callers of the steady load. They must be enough to keep its rate through a stall.
 const STEADY_CALLERS: usize = 1024;
+
+/// An access path to a store.
+struct Way<'a> {
+    connections: &'a [Connection],
+    /// The directories of the store's data files.
+    data: Vec<PathBuf>,
+}
 
 /// The throughput of one access path in each round.
 struct Rates(Vec<f64>);
@@ -39,7 +47,7 @@ impl Rates {
 /// Measures each access path once per round.
 async fn in_turns(
     run: &Run<'_>,
-    ways: &[&[Connection]],
+    ways: &[Way<'_>],
     keyspace: &Arc<Keyspace>,
     operation: Operation,
 ) -> Result<Vec<Rates>, Failure> {
@@ -47,18 +55,27 @@ async fn in_turns(
     let mut turn = 0;
     for round in 1..=run.plan.rounds {
         (run.say)(&format!("{}, round {round}", operation.name()));
-        for (connections, rates) in ways.iter().zip(&mut rates) {
+        for (way, rates) in ways.iter().zip(&mut rates) {
             turn += 1;
-            rates.0.push(rate(&run.turn(connections, keyspace, operation, turn).run().await?)?);
+            page_cache::load(&way.data)?;
+            rates.0.push(rate(&run.turn(way.connections, keyspace, operation, turn).run().await?)?);
         }
     }
     Ok(rates)
 }
 
-async fn filled_cluster(run: &Run<'_>, keys: u64) -> Result<(Cluster, Arc<Keyspace>), Failure> {
+/// Returns the median rate of the client library.
+async fn library_rate(run: &Run<'_>, cluster: &Cluster, keyspace: &Arc<Keyspace>, operation: Operation) -> Result<f64, Failure> {
+    let library = cluster.library();
+    let rates = in_turns(run, &[Way { connections: &library, data: cluster.tables() }], keyspace, operation).await?;
+    Ok(rates[0].median())
+}
+
+async fn filled_cluster(run: &Run<'_>) -> Result<(Cluster, Arc<Keyspace>), Failure> {
+    let keys = run.plan.keys;
     (run.say)(&format!("writing {keys} keys to Kontiki"));
     let (cluster, keyspace) = (run.start(&FLAGS).await?, Arc::new(Keyspace::new(keys, SMALL_VALUE_BYTES)));
-    fill(run, &cluster.library()[0], &keyspace).await?;
+    fill(run, &cluster.library()[0], &keyspace, 0).await?;
     Ok((cluster, keyspace))
 }
 
@@ -67,12 +84,15 @@ async fn connections(connect: impl AsyncFn() -> Result<Connection, Failure>) -> 
 }
 
 pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
-    let (mut figures, gets, puts) = beside_etcd(run).await?;
+    let (cluster, keyspace) = filled_cluster(run).await?;
+    let (mut figures, gets, puts) = beside_etcd(run, &cluster, &keyspace).await?;
     if run.plan.growth > 1 {
         let keys = run.plan.keys * run.plan.growth;
-        let (cluster, keyspace) = filled_cluster(run, keys).await?;
+        (run.say)(&format!("growing to {keys} keys"));
+        let keyspace = Arc::new(Keyspace::new(keys, SMALL_VALUE_BYTES));
+        fill(run, &cluster.library()[0], &keyspace, run.plan.keys).await?;
         for (operation, before) in [(Operation::Get, gets), (Operation::Put, puts)] {
-            let now = in_turns(run, &[&cluster.library()], &keyspace, operation).await?[0].median();
+            let now = library_rate(run, &cluster, &keyspace, operation).await?;
             let name = format!("{} with {keys} keys, of the rate with {}", operation.name(), run.plan.keys);
             figures.push(figure("keys", name, now / before, "times", Limit::AtLeast(0.6)));
         }
@@ -81,8 +101,7 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
 }
 
 /// Compares Kontiki with etcd. Also returns the client library's rates of gets and of puts.
-async fn beside_etcd(run: &Run<'_>) -> Result<(Vec<Figure>, f64, f64), Failure> {
-    let (cluster, keyspace) = filled_cluster(run, run.plan.keys).await?;
+async fn beside_etcd(run: &Run<'_>, cluster: &Cluster, keyspace: &Arc<Keyspace>) -> Result<(Vec<Figure>, f64, f64), Failure> {
     let directory = run.scratch()?;
     let mut etcd = run.etcd.as_ref().map(|etcd| etcd.start(directory.path())).transpose()?;
     let mut theirs = Vec::new();
@@ -90,16 +109,18 @@ async fn beside_etcd(run: &Run<'_>) -> Result<(Vec<Figure>, f64, f64), Failure> 
         (run.say)(&format!("writing {} keys to etcd", run.plan.keys));
         let leader = etcd.leader().await?;
         theirs = connections(async || Connection::etcd(etcd.members().addr(leader).unwrap_or_default()).await).await?;
-        fill(run, &theirs[0], &keyspace).await?;
+        fill(run, &theirs[0], keyspace, 0).await?;
     }
     let leader = leaders::of_user_partitions(&cluster.client).await?.first().copied();
     let leader = leader.and_then(|node| cluster.servers.settings().members.addr(node));
     let leader = leader.ok_or_else(|| Failure::new("the partition has no leader"))?;
     let (library, plain) = (cluster.library(), connections(async || Connection::grpc(leader).await).await?);
-    let ways: Vec<&[Connection]> = [&library[..], &plain, &theirs].into_iter().filter(|way| !way.is_empty()).collect();
+    let mut ways =
+        vec![Way { connections: &library, data: cluster.tables() }, Way { connections: &plain, data: cluster.tables() }];
+    ways.extend(etcd.as_ref().map(|etcd| Way { connections: &theirs, data: etcd.databases() }));
 
-    let gets = in_turns(run, &ways, &keyspace, Operation::Get).await?;
-    let puts = in_turns(run, &ways, &keyspace, Operation::Put).await?;
+    let gets = in_turns(run, &ways, keyspace, Operation::Get).await?;
+    let puts = in_turns(run, &ways, keyspace, Operation::Put).await?;
     let mut figures = Vec::new();
     let rows = [
         ("get, client library", &gets, 0, Limit::AtLeast(3.0)),
@@ -123,9 +144,9 @@ async fn beside_etcd(run: &Run<'_>) -> Result<(Vec<Figure>, f64, f64), Failure> 
 }
 
 pub(super) async fn steady(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
-    let (cluster, keyspace) = filled_cluster(run, run.plan.keys).await?;
+    let (cluster, keyspace) = filled_cluster(run).await?;
     let library = cluster.library();
-    let asked = STEADY_SHARE * in_turns(run, &[&library], &keyspace, Operation::Put).await?[0].median();
+    let asked = STEADY_SHARE * library_rate(run, &cluster, &keyspace, Operation::Put).await?;
     (run.say)(&format!("{asked:.0} puts per second for {} s", run.plan.steady_for));
     let window = Duration::from_secs(run.plan.steady_for);
     let load = Load { callers: STEADY_CALLERS, rate: Some(asked), window, ..run.turn(&library, &keyspace, Operation::Put, 0) };
