@@ -65,8 +65,8 @@ pub(crate) type EffectSink = Arc<dyn Fn(PartitionId, Effect) + Send + Sync>;
 /// The effect of a split or merge on another replica of this node.
 pub(crate) enum Reshaped {
     /// A split created `child` in the engine at the time `at`. `is_logged` says whether the log has the commit index that
-    /// makes recovery replay the split after a crash.
-    Born { child: PartitionId, at: Instant, is_logged: bool },
+    /// makes recovery replay the split after a crash. The parent keeps its log while `unopened` exists.
+    Born { child: PartitionId, at: Instant, is_logged: bool, unopened: Arc<()> },
     /// A merge removed the replica from the engine.
     Absorbed(PartitionId, ReplicaId),
 }
@@ -208,7 +208,10 @@ impl StateMachine {
         for effect in effects {
             // The node drops the receiver when it stops.
             let _ = match &effect {
-                Effect::Born(child) => self.reshaped.send(Reshaped::Born { child: child.id, at: Instant::now(), is_logged }),
+                Effect::Born(child) => {
+                    let unopened = self.progress.unopened_child();
+                    self.reshaped.send(Reshaped::Born { child: child.id, at: Instant::now(), is_logged, unopened })
+                }
                 Effect::Absorbed(partition, replica) => self.reshaped.send(Reshaped::Absorbed(*partition, *replica)),
                 Effect::MapChanged | Effect::DescriptorChanged(_) => Ok(()),
             };
@@ -290,9 +293,10 @@ impl StateMachine {
         let prepared: Vec<Prepared> = chunk.iter().map(|(entry, _)| Prepared::new(entry)).collect();
         let outcome = self.apply_prepared(prepared).await?;
         let membership = chunk.iter().rev().find_map(|(entry, _)| membership_of(entry));
+        let bears = outcome.effects.iter().any(|effect| matches!(effect, Effect::Born(_)));
+        let _unopened = bears.then(|| self.progress.unopened_child());
         self.progress.set_applied(last_id, membership);
         self.publish_applied(last_index + 1);
-        let bears = outcome.effects.iter().any(|effect| matches!(effect, Effect::Born(_)));
         let logged = if bears { self.log.push_committed(last_id).await } else { Ok(()) };
         self.tell(outcome.effects, logged.is_ok());
         for ((_, responder), reply) in chunk.into_iter().zip(outcome.replies) {

@@ -76,12 +76,24 @@ pub(crate) struct ReplicaProgress {
     applied: Mutex<AppliedState>,
     durable: Mutex<AppliedState>,
     stopped_by: Mutex<Option<Fault>>,
+    /// Has one extra reference for each child that this replica has split off, until the child is open.
+    unopened_children: Arc<()>,
 }
 
 impl ReplicaProgress {
     /// Creates the progress of a replica that was just opened, whose whole state is durable.
     pub(crate) fn new(at: AppliedState) -> Arc<Self> {
-        Arc::new(Self { durable: Mutex::new(at.clone()), applied: Mutex::new(at), stopped_by: Mutex::new(None) })
+        let (durable, applied) = (Mutex::new(at.clone()), Mutex::new(at));
+        Arc::new(Self { durable, applied, stopped_by: Mutex::new(None), unopened_children: Arc::default() })
+    }
+
+    /// Records that a split has created a child that is not open, until the returned token is dropped.
+    pub(crate) fn unopened_child(&self) -> Arc<()> {
+        self.unopened_children.clone()
+    }
+
+    pub(crate) fn has_unopened_child(&self) -> bool {
+        Arc::strong_count(&self.unopened_children) > 1
     }
 
     /// Records that the state machine has applied and published the entries up to `at`.

@@ -171,21 +171,27 @@ async fn a_parent_keeps_its_log_until_its_child_has_committed() {
     let leader = cluster.leader().await;
     let (child, epoch) = (PartitionId(3), leader.descriptor().epoch);
     cluster.wires.silence(Some(child));
-    leader.split(Split { epoch, at: user("m"), child_is_left: false, child, first: leader.node() }).await.expect("splits");
     let groups = cluster.groups(cluster.place_of(&leader));
-    groups.await_open(child, WAIT).await.expect("born");
+    let unopened = groups.hold_opening(child).await;
+    leader.split(Split { epoch, at: user("m"), child_is_left: false, child, first: leader.node() }).await.expect("splits");
     let split_at = leader.status().last_next - 1;
 
     // A group that is not adjacent to the child shows that the node keeps trimming in the meantime.
     let elsewhere = KeyRange::new(key::internal(NamespaceId(9), b""), key::internal(NamespaceId(10), b""));
     let other = groups.create(Descriptor::new(PartitionId(9), elsewhere, &[leader.node()])).await.expect("creates");
     other.initialize().await.expect("initialises");
-    for _ in 0..2 {
-        eventually("it takes an entry", async || other.open_session().await.is_ok()).await;
-        let last = other.status().last_next - 1;
-        eventually("it trims", async || purged(&other) >= last).await;
-    }
-    assert!(purged(&leader) < split_at, "the parent has trimmed its split away");
+    let keeps_its_split = async || {
+        for _ in 0..2 {
+            eventually("it takes an entry", async || other.open_session().await.is_ok()).await;
+            let last = other.status().last_next - 1;
+            eventually("it trims", async || purged(&other) >= last).await;
+        }
+        purged(&leader) < split_at
+    };
+    assert!(keeps_its_split().await, "the parent has trimmed its split away before its child was open");
+    drop(unopened);
+    groups.await_open(child, WAIT).await.expect("born");
+    assert!(keeps_its_split().await, "the parent has trimmed its split away");
     cluster.wires.silence(None);
     eventually("the parent trims", async || purged(&leader) >= split_at).await;
 }

@@ -115,8 +115,7 @@ async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp) {
 fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTreeMap<PartitionId, u64>) -> Vec<Trim> {
     let log = groups.log_reader();
     let pressure = Pressure { size_bytes: log.size_bytes(), segments: log.segment_range().unwrap_or_default() };
-    let mut trims = Vec::new();
-    let unconfirmed = if pressure.size_bytes > retention.node_bytes { Vec::new() } else { unconfirmed_children(groups) };
+    let mut due = Vec::new();
     for Kept { group, footprint: kept, old } in logs {
         let partition = group.partition();
         let tail = || log.tail_start(partition, retention.bytes_per_group / KEEP_FRACTION).unwrap_or(kept.first);
@@ -133,11 +132,16 @@ fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTree
         if wanted.max(least) <= kept.first {
             continue;
         }
-        let transfer = groups.transfer_floor(partition);
+        let upto = wanted.min(needed_from(group, retention, pressure, groups.transfer_floor(partition)));
+        // The order of these checks matters: a split is applied, then its child is opened, and then the child commits.
+        due.push((group, kept, upto, least, group.progress().has_unopened_child()));
+    }
+    let (unconfirmed, mut trims) = (unconfirmed_children(groups), Vec::new());
+    for (group, kept, upto, least, has_unopened_child) in due {
         let own = &group.descriptor().range;
         let is_beside = |child: &KeyRange| child.start == own.end || child.end == own.start;
-        let may_be_parent = group.descriptor().epoch.bounds > 1 && unconfirmed.iter().any(is_beside);
-        let upto = if may_be_parent { 0 } else { wanted.min(needed_from(group, retention, pressure, transfer)) }.max(least);
+        let may_be_parent = has_unopened_child || (group.descriptor().epoch.bounds > 1 && unconfirmed.iter().any(is_beside));
+        let upto = if may_be_parent && pressure.size_bytes <= retention.node_bytes { 0 } else { upto }.max(least);
         if upto > kept.first {
             trims.push(Trim { group: group.clone(), upto });
         }

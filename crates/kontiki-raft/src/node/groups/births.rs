@@ -63,14 +63,14 @@ impl Groups {
             let Some(groups) = groups.upgrade() else { return };
             tokio::spawn(async move {
                 match reshaped {
-                    Reshaped::Born { child, at, is_logged } => groups.bring_up(child, at, is_logged).await,
+                    Reshaped::Born { child, at, is_logged, unopened } => groups.bring_up(child, at, is_logged, unopened).await,
                     Reshaped::Absorbed(partition, replica) => groups.bury(partition, replica).await,
                 }
             });
         }
     }
 
-    async fn bring_up(&self, child: PartitionId, since: Instant, is_logged: bool) {
+    async fn bring_up(&self, child: PartitionId, since: Instant, is_logged: bool, unopened: Arc<()>) {
         let waiting = self.births.waiting.clone();
         let group = loop {
             match self.open_born(child, is_logged).await {
@@ -82,7 +82,7 @@ impl Groups {
                 return;
             }
         };
-        drop(waiting);
+        drop((waiting, unopened));
         if let Some(Ok(())) = self.stopping.run_until_cancelled(timeout(STANDS_FOR, group.stand_until_led())).await {
             let mut times = self.births.times.lock();
             if times.len() < limits::PARTITIONS_MAX as usize {
@@ -106,6 +106,12 @@ impl Groups {
         }
         let Some(machine) = self.open_machine(child).await? else { return Ok(None) };
         self.start(machine).await.map(Some)
+    }
+
+    /// Keeps a partition's replica from being opened, until the returned guard is dropped.
+    #[cfg(test)]
+    pub(crate) async fn hold_opening(&self, partition: PartitionId) -> impl Sized {
+        self.creating.lock(partition).await
     }
 
     async fn bury(&self, partition: PartitionId, replica: ReplicaId) {
