@@ -46,6 +46,7 @@ impl Priority {
 #[cfg(test)]
 mod tests {
     use std::sync::{Arc, mpsc};
+    use std::time::Duration;
 
     use rocksdb::{CompactionDecision, WaitForCompactOptions};
 
@@ -73,8 +74,9 @@ mod tests {
         };
 
         let closed = gate.lock();
-        flush(TABLES_USUAL);
-        has_begun.recv().expect("a compaction begins");
+        // The first table is moved down without being read.
+        flush(TABLES_USUAL + 1);
+        has_begun.recv_timeout(Duration::from_secs(60)).expect("a compaction begins");
         priority.adjust(&db, tables());
         assert!(!*priority.0.lock(), "a compaction of few tables is not behind");
         flush(TABLES_MIN);
