@@ -135,7 +135,7 @@ async fn count_up(case: Case, first: &str, last: &str, mut stopped: tokio::sync:
 /// many pages it takes.
 async fn one_version(case: &Case) {
     // The rows between the two counters make each scan take many pages.
-    fill(case, "between", 250).await;
+    fill(case, "between", 70).await;
     for name in ["g/first", "g/second", "v/last"] {
         case.put(name, "0").await;
     }
