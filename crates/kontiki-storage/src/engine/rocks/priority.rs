@@ -67,15 +67,16 @@ mod tests {
         });
         let (db, priority) = (DB::open(&options, dir.path()).expect("opens"), Priority::default());
         let tables = || db.property_int_value("rocksdb.num-files-at-level0").expect("answers").expect("a property");
-        let flush = |count: u64| (0..count).for_each(|_| db.put(b"key", b"value").and_then(|()| db.flush()).expect("a table"));
+        // Tables of a single key would not overlap, and RocksDB would move them down without reading them.
+        let table = || db.put(b"first", b"").and_then(|()| db.put(b"last", b"")).and_then(|()| db.flush());
+        let flush = |count: u64| (0..count).for_each(|_| table().expect("a table"));
         let tables_at_rest = || {
             db.wait_for_compact(&WaitForCompactOptions::default()).expect("compactions end");
             tables()
         };
 
         let closed = gate.lock();
-        // The first table is moved down without being read.
-        flush(TABLES_USUAL + 1);
+        flush(TABLES_USUAL);
         has_begun.recv_timeout(Duration::from_secs(60)).expect("a compaction begins");
         priority.adjust(&db, tables());
         assert!(!*priority.0.lock(), "a compaction of few tables is not behind");
