@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::{Instant, sleep};
+
 use super::fill::fill;
 use super::{Cluster, Run, SMALL_VALUE_BYTES, figure, page_cache, rate};
 use crate::connection::Connection;
@@ -22,6 +24,11 @@ const CONNECTIONS: usize = 12;
 const STEADY_SHARE: f64 = 0.7;
 /// The callers of the steady load. They must be enough to keep its rate through a stall.
 const STEADY_CALLERS: usize = 1024;
+
+/// Servers have finished the compactions of a fill once they use less than a tenth of a processor for this long.
+const QUIET_FOR: Duration = Duration::from_secs(3);
+/// The longest wait for that.
+const QUIET_WITHIN: Duration = Duration::from_secs(600);
 
 /// An access path to a store.
 struct Way<'a> {
@@ -71,11 +78,27 @@ async fn library_rate(run: &Run<'_>, cluster: &Cluster, keyspace: &Arc<Keyspace>
     Ok(rates[0].median())
 }
 
+/// Writes the keys from number `from` on, and waits for the compactions that they cause. Those would otherwise take the
+/// processors from the next turns, whichever store they measure.
+async fn fill_and_settle(run: &Run<'_>, cluster: &Cluster, keyspace: &Keyspace, from: u64) -> Result<(), Failure> {
+    fill(run, &cluster.library()[0], keyspace, from).await?;
+    let (start, pids) = (Instant::now(), cluster.servers.pids());
+    while start.elapsed() < QUIET_WITHIN {
+        let before = Usage::of(&pids)?;
+        sleep(QUIET_FOR).await;
+        if Usage::of(&pids)?.since(before).cpu < QUIET_FOR / 10 {
+            break;
+        }
+    }
+    (run.say)(&format!("waited {} s for compactions", start.elapsed().as_secs()));
+    Ok(())
+}
+
 async fn filled_cluster(run: &Run<'_>) -> Result<(Cluster, Arc<Keyspace>), Failure> {
     let keys = run.plan.keys;
     (run.say)(&format!("writing {keys} keys to Kontiki"));
     let (cluster, keyspace) = (run.start(&FLAGS).await?, Arc::new(Keyspace::new(keys, SMALL_VALUE_BYTES)));
-    fill(run, &cluster.library()[0], &keyspace, 0).await?;
+    fill_and_settle(run, &cluster, &keyspace, 0).await?;
     Ok((cluster, keyspace))
 }
 
@@ -90,7 +113,7 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
         let keys = run.plan.keys * run.plan.growth;
         (run.say)(&format!("growing to {keys} keys"));
         let keyspace = Arc::new(Keyspace::new(keys, SMALL_VALUE_BYTES));
-        fill(run, &cluster.library()[0], &keyspace, run.plan.keys).await?;
+        fill_and_settle(run, &cluster, &keyspace, run.plan.keys).await?;
         for (operation, before) in [(Operation::Get, gets), (Operation::Put, puts)] {
             let now = library_rate(run, &cluster, &keyspace, operation).await?;
             let name = format!("{} with {keys} keys, of the rate with {}", operation.name(), run.plan.keys);
