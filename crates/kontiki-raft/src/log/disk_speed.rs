@@ -1,5 +1,6 @@
 //! Measures the fsync latency of the log. Leadership is moved away from a node whose disk is slow by this measure. It is
-//! the median of the most recent fsyncs, so a single fsync that waited for another program's writes has no effect.
+//! the median of the most recent fsyncs, so a single fsync that waited for another program's writes has no effect. A
+//! histogram of all fsyncs is kept for the metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,6 +14,10 @@ const REMEMBERED: usize = 16;
 /// slow.
 const PROBE_ABOVE_US: u64 = 10_000;
 
+/// The upper bound of the histogram's first bucket, in us. Each further bucket doubles it, up to 8 s, and the last has none.
+const FIRST_BUCKET_US: u64 = 125;
+const BUCKETS: usize = 18;
+
 /// The fsync latency of this node's disk, and the highest known latency of the other nodes. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct DiskSpeed(Arc<Speeds>);
@@ -21,12 +26,21 @@ pub(crate) struct DiskSpeed(Arc<Speeds>);
 struct Speeds {
     own_us: AtomicU64,
     others_us: AtomicU64,
+    total_us: AtomicU64,
+    buckets: [AtomicU64; BUCKETS],
 }
 
 impl DiskSpeed {
     /// Returns the median fsync latency in us, or 0 before the first fsync.
     pub(crate) fn fsync_us(&self) -> u64 {
         self.0.own_us.load(Ordering::Relaxed)
+    }
+
+    /// Returns the total duration of all fsyncs, and the upper bound and the count of each bucket.
+    pub(crate) fn histogram(&self) -> (Duration, Vec<(Duration, u64)>) {
+        let bound = |at: usize| if at + 1 < BUCKETS { Duration::from_micros(FIRST_BUCKET_US << at) } else { Duration::MAX };
+        let buckets = self.0.buckets.iter().enumerate().map(|(at, count)| (bound(at), count.load(Ordering::Relaxed)));
+        (Duration::from_micros(self.0.total_us.load(Ordering::Relaxed)), buckets.collect())
     }
 
     /// Records the fsync latency of the slowest other node.
@@ -54,7 +68,11 @@ impl Fsyncs {
     }
 
     pub(crate) fn note(&mut self, took: Duration) {
-        self.last[self.seen % REMEMBERED] = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
+        let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
+        let bucket = took_us.div_ceil(FIRST_BUCKET_US).next_power_of_two().ilog2() as usize;
+        self.speed.0.buckets[bucket.min(BUCKETS - 1)].fetch_add(1, Ordering::Relaxed);
+        self.speed.0.total_us.fetch_add(took_us, Ordering::Relaxed);
+        self.last[self.seen % REMEMBERED] = took_us;
         self.seen += 1;
         let mut known = self.last;
         let known = &mut known[..self.seen.min(REMEMBERED)];
@@ -84,5 +102,17 @@ mod tests {
         let slow = [900; 16].into_iter().chain([60_000; 9]);
         assert_eq!(after(slow.clone()), 60_000);
         assert_eq!(after(slow.chain([900; 8])), 900, "well again");
+    }
+
+    #[test]
+    fn each_fsync_is_counted_in_the_first_bucket_that_holds_it() {
+        let (mut fsyncs, us) = (Fsyncs::default(), Duration::from_micros);
+        for took in [1, 125, 126, 1000, 8_192_000, 8_192_001, 60_000_000] {
+            fsyncs.note(us(took));
+        }
+        let (total, mut buckets) = fsyncs.speed().histogram();
+        buckets.retain(|(_, count)| *count > 0);
+        assert_eq!(buckets, [(us(125), 2), (us(250), 1), (us(1000), 1), (us(8_192_000), 1), (Duration::MAX, 2)]);
+        assert_eq!(total, us(76_385_253));
     }
 }

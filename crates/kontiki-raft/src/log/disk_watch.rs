@@ -21,14 +21,14 @@ use std::{fmt, io};
 
 use futures::future::BoxFuture;
 use kontiki_storage::engine::{CallAges, CallSlot, Engine};
-use kontiki_types::{CallError, NodeId, PartitionId, limits};
+use kontiki_types::{CallError, NodeId, PartitionId};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::log::exec::{Exec, executor_gone};
 use crate::log::queue::LogWriter;
+use crate::log::read_queue::{ReadKind, ReadQueue};
 
 /// The interval between two checks.
 pub(crate) const CHECK_EVERY: Duration = Duration::from_millis(100);
@@ -107,7 +107,7 @@ impl fmt::Display for DiskHang {
 /// The executor of a node's groups. It forwards work to the real executor and tracks how long the work takes.
 pub(crate) struct DiskWatch {
     exec: Arc<dyn Exec>,
-    work: CallAges,
+    work: Arc<CallAges>,
     probes: CallAges,
     /// Measures how long the probes have seen no progress of a flush.
     flushes: CallAges,
@@ -117,7 +117,7 @@ pub(crate) struct DiskWatch {
     /// Batches that are waiting in a write stall of the engine.
     pub(crate) held_back: CallAges,
     probe_place: Arc<Semaphore>,
-    read_places: Arc<Semaphore>,
+    reads: Arc<ReadQueue>,
     /// The result of the last check.
     last: watch::Sender<DiskHang>,
     /// The other nodes whose disks are stalled.
@@ -127,16 +127,17 @@ pub(crate) struct DiskWatch {
 
 impl DiskWatch {
     pub(crate) fn new(exec: Arc<dyn Exec>) -> Arc<Self> {
+        let work = Arc::<CallAges>::default();
         Arc::new(Self {
+            reads: ReadQueue::new(exec.clone(), work.clone()),
             exec,
-            work: CallAges::default(),
+            work,
             probes: CallAges::default(),
             flushes: CallAges::default(),
             flush_progress: Mutex::default(),
             log: Arc::default(),
             held_back: CallAges::default(),
             probe_place: Arc::new(Semaphore::new(1)),
-            read_places: Arc::new(Semaphore::new(limits::DISK_READS_MAX)),
             last: watch::Sender::default(),
             stalled_peers: Mutex::default(),
             refuses_appends: AtomicBool::new(false),
@@ -214,18 +215,9 @@ impl DiskWatch {
     /// replica, and only the thread keeps waiting.
     pub(crate) async fn read<T: Send + 'static>(
         self: &Arc<Self>,
+        kind: ReadKind,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, CallError> {
-        let (this, (done, result)) = (self.clone(), oneshot::channel());
-        // Run in a separate task, so that a caller that stops polling does not hold a permit.
-        let _reading = AbortOnDropHandle::new(tokio::spawn(async move {
-            let place = this.read_places.clone().acquire_owned().await;
-            let work = move || {
-                let _ = done.send(read());
-                drop(place);
-            };
-            this.blocking_read(Box::new(work)).await;
-        }));
         let hangs = async {
             // Give this read some time, because it may succeed even though another call hangs.
             sleep(STALLED_AFTER).await;
@@ -233,7 +225,7 @@ impl DiskWatch {
         };
         tokio::select! {
             biased;
-            result = result => result.map_err(|_| CallError::unavailable(executor_gone("reading").to_string())),
+            result = self.reads.run(kind, read) => result.ok_or_else(|| CallError::unavailable(executor_gone("reading").to_string())),
             Ok(hang) = hangs => Err(CallError::unavailable(format!("{hang}; ask another node"))),
         }
     }

@@ -9,3 +9,4 @@ pub(crate) mod exec;
 pub(crate) mod flush;
 pub(crate) mod preallocation;
 pub(crate) mod queue;
+pub(crate) mod read_queue;

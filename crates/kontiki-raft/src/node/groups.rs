@@ -17,7 +17,7 @@ use kontiki_storage::machine::Machine;
 use kontiki_types::{CallError, ClusterId, ClusterLevel, Fault, Lineage, NodeId, PartitionId, StoreId};
 use openraft::Config;
 use parking_lot::{Mutex, RwLock};
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use self::births::Births;
@@ -33,6 +33,7 @@ use crate::log::disk_watch::{DiskHang, DiskWatch};
 use crate::log::exec::{Exec, try_blocking};
 use crate::log::flush::FlushBarrier;
 use crate::log::queue::{LogQueue, log_queue};
+use crate::log::read_queue::ReadKind;
 use crate::node::heartbeat::Heartbeats;
 use crate::node::laggards::Laggards;
 use crate::replica::group::Group;
@@ -136,6 +137,8 @@ pub struct Groups {
     disk: Arc<DiskWatch>,
     /// A cached copy of the engine's statistics, because fetching them may block.
     engine_stats: Mutex<EngineStats>,
+    /// The free space of the log's disk, cached for the same reason.
+    disk_free_bytes: Mutex<Option<u64>>,
     /// When the last attempt to reopen stopped replicas finished.
     reopening: tokio::sync::Mutex<Option<Instant>>,
     /// Why the engine could not be reopened. Cleared once reopening succeeds.
@@ -199,6 +202,7 @@ impl Groups {
             births: Births::new(),
             disk: watch,
             engine_stats: Mutex::new(engine_stats),
+            disk_free_bytes: Mutex::default(),
             reopening: tokio::sync::Mutex::default(),
             closed: Mutex::default(),
             config,
@@ -360,6 +364,15 @@ impl Groups {
         *self.engine_stats.lock() = stats;
     }
 
+    /// Returns the free space of the log's disk, if it is known. It is refreshed together with [`Groups::engine_stats`].
+    pub fn disk_free_bytes(&self) -> Option<u64> {
+        *self.disk_free_bytes.lock()
+    }
+
+    pub(crate) fn note_disk_free_bytes(&self, free: Option<u64>) {
+        *self.disk_free_bytes.lock() = free;
+    }
+
     /// Returns the current disk hang, if there is one. The node recovers by itself when the hung call returns.
     pub fn disk_hang(&self) -> Option<DiskHang> {
         self.disk.hang()
@@ -376,7 +389,7 @@ impl Groups {
 
     /// Runs a caller's read of the engine on a blocking thread. Returns `Unavailable` if the disk hangs in the meantime.
     pub async fn read_blocking<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> Result<T, CallError> {
-        self.disk.read(read).await
+        self.disk.read(ReadKind::Other, read).await
     }
 
     /// Returns the executor for other work on this node's disk. If such work takes long, the disk is probed.
@@ -447,6 +460,12 @@ impl Groups {
     /// Returns the log's fsync latency in us, as in [`Groups::log_stats`].
     pub fn fsync_us(&self) -> u64 {
         self.queue.disk().fsync_us().max(self.disk.stalled_us())
+    }
+
+    /// Returns the total duration of the log's fsyncs since the start, and a histogram of them: the upper bound of each
+    /// bucket, and the number of fsyncs above the previous bound. The last bound is [`Duration::MAX`].
+    pub fn fsync_histogram(&self) -> (Duration, Vec<(Duration, u64)>) {
+        self.queue.disk().histogram()
     }
 
     /// Records the fsync latency of the slowest other node, in us. If it is high, this node's disk is probed more often

@@ -7,6 +7,7 @@ use kontiki_storage::disk::{Disk, DiskFile, SimulatedDisk};
 use kontiki_storage::engine::MemoryEngine;
 use kontiki_storage::log::{Log, LogOptions, Record};
 use kontiki_types::StoreId;
+use tokio::sync::oneshot;
 
 use super::*;
 use crate::testing::Threads;

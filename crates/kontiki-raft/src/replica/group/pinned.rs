@@ -7,6 +7,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Duration;
 
 use super::{Group, unexpected};
+use crate::log::read_queue::ReadKind;
 use crate::replica::bypass::Bypass;
 
 /// How long an up-to-date watcher waits for the next revision. It then gets a reply with the current term and polls again.
@@ -60,7 +61,8 @@ impl Group {
             Some(answer) => answer?,
             None => {
                 let reader = reader.clone();
-                Box::pin(self.disk().read(move || reader.query(&query, led_ms))).await??
+                let kind = if matches!(&query, Query::Read(txn) if txn.is_small()) { ReadKind::OneKey } else { ReadKind::Other };
+                Box::pin(self.disk().read(kind, move || reader.query(&query, led_ms))).await??
             }
         };
         if let Ok(Body::Status(status)) = &mut answer.body {
