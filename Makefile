@@ -6,7 +6,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup check fix api proto build test test-quick upgrade sim sweep meta planted chaos chaos-all demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-size bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
+.PHONY: help setup check fix api proto build test test-quick upgrade sim sweep meta planted chaos chaos-all alerts alerts-drill demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-size bench-growth bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
 
 # ccache stands in for the C++ compiler by coming first in PATH; where it is not installed the folder is not there and nothing
 # changes. CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
@@ -108,6 +108,15 @@ chaos-all: setup ## Ten minutes of each nemesis, then thirty of all combined: mo
 	$(CALM_DISK)
 	scripts/chaos-all $(ARGS)
 
+alerts: ## Test the alerting rules in deploy/prometheus (needs promtool)
+	@command -v promtool >/dev/null || { echo "promtool is not installed: run 'apt install prometheus' as root, then 'make alerts' again."; exit 1; }
+	promtool check config deploy/prometheus/prometheus.yml
+	promtool test rules deploy/prometheus/alerts.test.yml
+
+alerts-drill: setup ## A real Prometheus scrapes three nodes with faults: alerts fire and clear, and the dashboard's queries return data (needs prometheus)
+	$(CARGO) build $(LOCKED) --workspace --all-targets # as for the tests
+	scripts/alerts_drill.py
+
 demo: setup ## Three nodes, a real import, a killed leader, and proof that nothing was lost
 	$(CARGO) build $(LOCKED) --workspace --bin kontiki --bin demo
 	$(CALM_DISK)
@@ -144,6 +153,11 @@ bench-watch: setup ## Watchers, leases and locks beside etcd, held against the t
 bench-size: setup ## Millions of keys beside etcd, 10 GB under a memory budget, catch-up of a large partition (dist profile; time, disk and more: bench size --help)
 	$(CARGO) build $(LOCKED) --profile dist -p kontiki-cli -p kontiki-bench --bins
 	"$${CARGO_TARGET_DIR:-target}/dist/bench" size $(ARGS)
+
+bench-growth: setup ## The parts of bench-size for a store that grows, a hot counter and gets on a follower; without ARGS also the stall at a split (ARGS="--gigabytes 0.2" to try)
+	$(CARGO) build $(LOCKED) --profile dist -p kontiki-cli -p kontiki-bench --bins
+	$(if $(ARGS),,"$${CARGO_TARGET_DIR:-target}/dist/bench" splits --part standstill --callers 64)
+	"$${CARGO_TARGET_DIR:-target}/dist/bench" size $(if $(findstring --part,$(ARGS)),,--part=counter --part=follower --part=grown --part=five-nodes) $(ARGS)
 
 bench-splits: setup ## Splits: standstill of the keys, an import of 10 GB without cuts, a Zipfian load (dist profile; time, disk and more: bench splits --help)
 	$(CARGO) build $(LOCKED) --profile dist -p kontiki-cli -p kontiki-bench --bins

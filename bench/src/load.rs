@@ -100,20 +100,25 @@ impl Load<'_> {
     pub async fn run(&self) -> Result<Tally, Failure> {
         let pool = Source::pool(self.seed);
         let chooser = Chooser::new(self.distribution, self.keyspace.loaded())?;
+        let caller = |number: usize| Caller {
+            connection: self.connections[number % self.connections.len()].clone(),
+            operation: self.operation,
+            keyspace: self.keyspace.clone(),
+            chooser: chooser.clone(),
+            source: Source::new(self.seed.wrapping_add(number as u64), &pool),
+        };
+        self.run_with(caller).await
+    }
+
+    /// Runs the load with other work in place of its operation. `work` gets the number of the caller.
+    pub(crate) async fn run_with<W: Work + 'static>(&self, work: impl Fn(usize) -> W) -> Result<Tally, Failure> {
         let begins = Instant::now();
         let times = Times { opens: begins + self.warm_up, closes: begins + self.warm_up + self.window };
         let schedule = self.rate.map(|rate| Schedule::start(begins, times.closes, rate, self.callers)).transpose()?;
         let answered = Arc::new(Answered::since(times.opens));
         let mut callers = JoinSet::new();
         for caller in 0..self.callers {
-            let caller = Caller {
-                connection: self.connections[caller % self.connections.len()].clone(),
-                operation: self.operation,
-                keyspace: self.keyspace.clone(),
-                chooser: chooser.clone(),
-                source: Source::new(self.seed.wrapping_add(caller as u64), &pool),
-            };
-            callers.spawn(call(caller, schedule.clone(), times, answered.clone()));
+            callers.spawn(call(work(caller), schedule.clone(), times, answered.clone()));
         }
         let own = [std::process::id()];
         sleep_until(times.opens).await;
@@ -198,7 +203,7 @@ impl Part {
 }
 
 /// A sequence of operations.
-trait Work: Send {
+pub(crate) trait Work: Send {
     /// Runs the next operation, and returns the number of bytes that it wrote.
     fn next(&mut self) -> impl Future<Output = Result<u64, String>> + Send;
 }

@@ -1,18 +1,26 @@
-//! `bench size`: measures the store with much more data than its caches hold. Each part starts its own cluster,
-//! except that `catch-up` takes over the filled cluster of `budget` if both run.
+//! `bench size`: measures the store with much more data than its caches hold. The last four parts share one
+//! filled cluster. Each of the others starts its own.
 //!
 //! ```text
 //!   keys       millions of small keys, alternating with etcd; then ten times as many
 //!   embedded   gets from one embedded node, compared with direct calls to RocksDB
 //!   steady     puts at 70 % of the peak rate, for a long time
+//!   counter    adds to one counter, compared with puts
+//!   follower   the leader's processor time for the gets of an embedded follower
 //!   budget     gigabytes of data under a small memory budget
+//!   grown      the same data with default settings: gets, puts and transfers
 //!   catch-up   a node that was down, and a node that was wiped, under write load
+//!   five-nodes balance and puts after two nodes have joined
 //! ```
 
 mod budget;
 mod catch_up;
+mod cluster;
+mod counter;
 mod embedded;
 mod fill;
+mod follower;
+mod grown;
 mod keys;
 mod page_cache;
 
@@ -21,9 +29,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use kontiki::{Client, ClientOptions, SettingsChange, SplitLimit};
 use tempfile::TempDir;
 
+use self::cluster::Cluster;
 use crate::Failure;
 use crate::connection::Connection;
 use crate::etcd::Etcd;
@@ -31,10 +39,11 @@ use crate::figure::{Figure, Limit};
 use crate::keys::{Distribution, Keyspace};
 use crate::load::{Load, Tally};
 use crate::operation::Operation;
-use crate::processes::{self, ClusterSettings, Members, Servers};
 use crate::workload::KEY_BYTES;
 
 const NODES: u64 = 3;
+/// The number of nodes after others have joined.
+const NODES_MAX: u64 = 5;
 const CALLERS: usize = 64;
 /// The size of a value in the parts that count keys, and in those that count gigabytes.
 const SMALL_VALUE_BYTES: usize = 16;
@@ -52,7 +61,7 @@ pub struct Plan {
     /// keys: Kontiki is measured again with this many times the keys; 1 leaves that out
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=100))]
     pub growth: u64,
-    /// budget, catch-up: gigabytes of rows; the disk needs five times as much
+    /// budget, grown, catch-up, five-nodes: gigabytes of rows; the disk needs five times as much
     #[arg(long, default_value_t = 10.0, value_parser = crate::splits::gigabytes)]
     pub gigabytes: f64,
     /// Turns of each measurement
@@ -67,6 +76,9 @@ pub struct Plan {
     /// catch-up: how long a node is away
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub away_for: u64,
+    /// five-nodes: the cluster has settled when nothing was split or moved for so many seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    pub settled_after: u64,
     /// Seed of keys and values
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
@@ -81,10 +93,18 @@ pub enum Part {
     Embedded,
     /// The latency of puts at 70 % of the peak rate
     Steady,
+    /// Adds to one hot counter, beside puts
+    Counter,
+    /// The leader's processor time for a get on an embedded follower, beside a forwarded get
+    Follower,
     /// Failed calls and peak memory of an import and heavy loads under a small budget; name a slow disk with --dir
     Budget,
+    /// Gets, puts and a service mix in a store that has grown by itself, beside one partition; transfers beside etcd
+    Grown,
     /// A node that was away and a node that was wiped, beside 10 MB/s of writes
     CatchUp,
+    /// Balance and puts after two nodes have joined that store
+    FiveNodes,
 }
 
 /// A run: its plan, where it takes place, and where its progress is reported.
@@ -95,14 +115,14 @@ pub struct Run<'a> {
     pub server: PathBuf,
     /// Where the data lies.
     pub directory: PathBuf,
-    /// The peer of the part `keys`. Without it, Kontiki is measured alone.
+    /// The peer of the parts `keys` and `grown`. Without it, Kontiki is measured alone.
     pub etcd: Option<Etcd>,
     /// Takes lines of progress.
     pub say: &'a dyn Fn(&str),
 }
 
 impl Run<'_> {
-    /// Measures the parts of the plan. Each figure is also reported as progress, so a later failure does not lose it.
+    /// Measures the parts of the plan.
     pub async fn measure(&self) -> Result<Vec<Figure>, Failure> {
         let (mut figures, mut filled) = (Vec::new(), None);
         for part in Part::value_variants().iter().filter(|part| self.plan.part.is_empty() || self.plan.part.contains(part)) {
@@ -110,40 +130,28 @@ impl Run<'_> {
                 Part::Keys => keys::measure(self).await.map_err(Failure::doing("measuring many keys")),
                 Part::Embedded => embedded::measure(self).await.map_err(Failure::doing("measuring an embedded node")),
                 Part::Steady => keys::steady(self).await.map_err(Failure::doing("measuring a steady load")),
+                Part::Counter => counter::measure(self).await.map_err(Failure::doing("measuring a counter")),
+                Part::Follower => follower::measure(self).await.map_err(Failure::doing("measuring gets on a follower")),
                 Part::Budget => budget::measure(self, &mut filled).await.map_err(Failure::doing("measuring the memory budget")),
-                Part::CatchUp => catch_up::measure(self, filled.take()).await.map_err(Failure::doing("measuring catch-up")),
+                Part::Grown => grown::on_three_nodes(self, &mut filled).await.map_err(Failure::doing("measuring a grown store")),
+                Part::CatchUp => catch_up::measure(self, &mut filled).await.map_err(Failure::doing("measuring catch-up")),
+                Part::FiveNodes => grown::on_five_nodes(self, &mut filled).await.map_err(Failure::doing("measuring five nodes")),
             }?;
-            measured.iter().for_each(|figure| (self.say)(&figure.line()));
             figures.extend(measured);
         }
         Ok(figures)
     }
 
+    /// Creates a figure and reports it as progress, so that a later failure does not lose it.
+    fn figure(&self, experiment: &'static str, name: impl Into<String>, value: f64, unit: &'static str, limit: Limit) -> Figure {
+        let figure = Figure { experiment, name: name.into(), value, unit, limit, note: String::new() };
+        (self.say)(&format!("{experiment}: {}", figure.line()));
+        figure
+    }
+
     fn scratch(&self) -> Result<TempDir, Failure> {
         let made = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(&self.directory);
         made.map_err(Failure::doing(format!("making a directory in {}", self.directory.display())))
-    }
-
-    /// Starts an empty cluster that keeps all its keys in one partition.
-    async fn start(&self, flags: &[&str]) -> Result<Cluster, Failure> {
-        let directory = self.scratch()?;
-        let (members, http) = Members::on_loopback(2 * NODES)?.halves();
-        let addrs = members.addrs();
-        let settings = ClusterSettings {
-            binary: self.server.clone(),
-            directory: directory.path().into(),
-            name: "size".to_owned(),
-            members,
-            partitions: 1,
-            http: Some(http),
-            flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
-        };
-        let mut servers = Servers::start(settings, &Vec::from_iter(1..=NODES))?;
-        let client = processes::connect(&mut servers, &addrs, &ClientOptions::default()).await?;
-        processes::wait_until_served(&mut servers, &client, addrs.len()).await?;
-        let whole = SettingsChange::default().split_size(SplitLimit::Off).split_load(SplitLimit::Off);
-        client.change_partition_settings(whole).await.map_err(Failure::doing("switching splits off"))?;
-        Ok(Cluster { client, servers, _directory: directory })
     }
 
     /// The keys of the parts that count gigabytes.
@@ -173,32 +181,10 @@ impl Run<'_> {
     }
 }
 
-/// Three servers. They are killed, and their data is removed, when this is dropped.
-struct Cluster {
-    client: Client,
-    servers: Servers,
-    _directory: TempDir,
-}
-
-impl Cluster {
-    fn library(&self) -> [Connection; 1] {
-        [Connection::Library(self.client.clone())]
-    }
-
-    /// The directories of the nodes' tables.
-    fn tables(&self) -> Vec<PathBuf> {
-        (1..=NODES).map(|node| page_cache::tables_of(&self.servers.settings().data_dir(node))).collect()
-    }
-}
-
 /// The operations per second of a turn. A turn with failed calls has no rate.
 fn rate(tally: &Tally) -> Result<f64, Failure> {
     match &tally.first_error {
         Some(error) => Err(Failure::new(format!("{} calls failed, the first with: {error}", tally.errors))),
         None => Ok(tally.per_second()),
     }
-}
-
-fn figure(experiment: &'static str, name: impl Into<String>, value: f64, unit: &'static str, limit: Limit) -> Figure {
-    Figure { experiment, name: name.into(), value, unit, limit, note: String::new() }
 }

@@ -102,7 +102,10 @@ impl Run<'_> {
                 Part::Import => import::measure(self).await.map_err(Failure::doing("measuring imports")),
                 Part::Zipf => zipf::measure(self).await.map_err(Failure::doing("measuring a Zipfian load")),
             }?;
-            measured.iter().for_each(|figure| (self.say)(&figure.line()));
+            // That part reports each of its two clusters as soon as it is measured.
+            if *part != Part::Standstill {
+                measured.iter().for_each(|figure| (self.say)(&figure.line()));
+            }
             figures.extend(measured);
         }
         Ok(figures)

@@ -4,19 +4,19 @@
 //! and a second compares their revisions and puts. On both stores, a scan checks the sum four times a second.
 
 use std::error::Error;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kontiki::{Bytes, Client, ClientOptions, ScanOptions, WriteBatch};
+use kontiki::{Bytes, Client, ClientOptions, ReadLevel, ScanOptions, WriteBatch};
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
 use crate::connection::etcd_v3::kv_client::KvClient;
 use crate::connection::etcd_v3::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use crate::connection::{Connection, channel};
-use crate::etcd::{Etcd, HOW_TO_INSTALL};
+use crate::etcd::{Etcd, EtcdServers, HOW_TO_INSTALL};
 use crate::figure::Spread;
 use crate::processes::{self, ClusterSettings, Members, Servers};
 use crate::workload::{key, mix};
@@ -52,6 +52,11 @@ enum Bank {
     Etcd(KvClient<Channel>),
 }
 
+/// Returns the key of an account. Accounts are spread over all partitions, between the keys of other workloads.
+fn account_key(account: u64) -> Bytes {
+    key(!account)
+}
+
 fn balance(value: &[u8]) -> i64 {
     value.try_into().map_or(0, i64::from_be_bytes)
 }
@@ -66,7 +71,8 @@ impl Bank {
             Self::Kontiki(client) => Connection::Library(client),
             Self::Etcd(etcd) => Connection::Etcd(etcd),
         };
-        let puts = stream::iter(0..ACCOUNTS).map(async |account| connection.clone().put(key(account), plus(&[], BALANCE)).await);
+        let puts =
+            stream::iter(0..ACCOUNTS).map(async |account| connection.clone().put(account_key(account), plus(&[], BALANCE)).await);
         Ok(puts.buffer_unordered(CALLERS as usize).try_collect().await?)
     }
 
@@ -107,11 +113,11 @@ impl Bank {
                 etcd.range(all).await?.into_inner().kvs.iter().map(|row| balance(&row.value)).collect()
             }
         };
-        let (sum, expected) = (balances.iter().sum::<i64>(), BALANCE * ACCOUNTS.cast_signed());
-        if sum == expected { Ok(()) } else { Err(format!("the accounts add up to {sum}, not {expected}").into()) }
+        check_total(balances.iter().sum())
     }
 
-    async fn transfers_per_second(&self, round: u64) -> Outcome<f64> {
+    /// With `scans`, the sum is checked during the transfers. The store must then hold no other keys.
+    async fn transfers_per_second(&self, round: u64, scans: bool) -> Outcome<f64> {
         let until = Instant::now() + WINDOW;
         let caller = |number: u64| {
             let mut bank = self.clone();
@@ -120,19 +126,64 @@ impl Bank {
                 while Instant::now() < until {
                     dice = mix(dice);
                     let (from, distance) = (dice % ACCOUNTS, 1 + (dice >> 32) % (ACCOUNTS - 1));
-                    bank.transfer([key(from), key((from + distance) % ACCOUNTS)]).await?;
+                    bank.transfer([from, (from + distance) % ACCOUNTS].map(account_key)).await?;
                     done += u32::from(Instant::now() < until);
                 }
                 Outcome::Ok(done)
             })
         };
         let callers: Vec<_> = (0..CALLERS).map(caller).collect();
-        while Instant::now() < until {
+        while scans && Instant::now() < until {
             tokio::join!(self.check_sum(), sleep(SCAN_EVERY)).0?;
         }
         let done = try_join_all(callers).await?.into_iter().sum::<Outcome<u32>>()?;
         Ok(f64::from(done) / WINDOW.as_secs_f64())
     }
+}
+
+fn check_total(sum: i64) -> Outcome<()> {
+    let expected = BALANCE * ACCOUNTS.cast_signed();
+    if sum == expected { Ok(()) } else { Err(format!("the accounts add up to {sum}, not {expected}").into()) }
+}
+
+/// Starts etcd and opens the accounts there.
+async fn etcd_bank(etcd: &Etcd, directory: &Path) -> Outcome<(EtcdServers, Bank)> {
+    let mut nodes = etcd.start(directory)?;
+    let leader = nodes.leader().await?;
+    let bank = Bank::Etcd(KvClient::new(channel(&nodes.members().addrs()[leader as usize - 1]).await?));
+    bank.fill().await?;
+    Ok((nodes, bank))
+}
+
+/// Measures transfers in a store that also holds other keys, in turns with an etcd that holds only the accounts. Returns
+/// the transfers per second, and their ratio to etcd's. The sum is checked at the end, and the accounts are deleted.
+pub(crate) async fn among_other_keys(
+    client: &Client,
+    etcd: Option<&Etcd>,
+    directory: &Path,
+    rounds: u64,
+) -> Outcome<(f64, Option<f64>)> {
+    let (ours, mut theirs) = (Bank::Kontiki(client.clone()), None);
+    ours.fill().await?;
+    if let Some(etcd) = etcd {
+        theirs = Some(etcd_bank(etcd, directory).await?);
+    }
+    let (mut rates, mut ratios) = (Vec::new(), Vec::new());
+    for round in 0..rounds {
+        let rate = ours.transfers_per_second(round, false).await?;
+        rates.push(rate);
+        if let Some((_, theirs)) = &theirs {
+            ratios.push(rate / theirs.transfers_per_second(round, false).await?);
+        }
+    }
+    let mut sum = 0;
+    for keys in (0..ACCOUNTS).map(account_key).collect::<Vec<_>>().chunks(1000) {
+        let rows = client.batch_get(keys.to_vec(), ReadLevel::Linearizable).await?;
+        sum += rows.iter().flatten().map(|row| balance(&row.value)).sum::<i64>();
+        client.write(keys.iter().cloned().fold(WriteBatch::new(), WriteBatch::delete)).await?;
+    }
+    check_total(sum)?;
+    Ok((Spread::of(&rates).median, theirs.map(|_| Spread::of(&ratios).median)))
 }
 
 /// The median latency of writes with one key under each of these first bytes, in us.
@@ -187,16 +238,13 @@ async fn measure(plan: &Plan, say: &dyn Fn(&str)) -> Outcome<()> {
     let ours = Bank::Kontiki(client);
     ours.fill().await?;
     let Some(etcd) = &plan.etcd else {
-        say(&format!("{:.0} transfers per second; {HOW_TO_INSTALL}", ours.transfers_per_second(0).await?));
+        say(&format!("{:.0} transfers per second; {HOW_TO_INSTALL}", ours.transfers_per_second(0, true).await?));
         return Ok(());
     };
-    let mut nodes = etcd.start(directory.path())?;
-    let leader = nodes.leader().await?;
-    let theirs = Bank::Etcd(KvClient::new(channel(&nodes.members().addrs()[leader as usize - 1]).await?));
-    theirs.fill().await?;
+    let (_nodes, theirs) = etcd_bank(etcd, directory.path()).await?;
     pairs.clear();
     for round in 0..plan.rounds {
-        pairs.push((ours.transfers_per_second(round).await?, theirs.transfers_per_second(round).await?));
+        pairs.push((ours.transfers_per_second(round, true).await?, theirs.transfers_per_second(round, true).await?));
     }
     let (ours, theirs, ratio) = compared(&pairs);
     say(&format!(

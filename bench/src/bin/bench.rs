@@ -67,7 +67,7 @@ enum Command {
         #[command(flatten)]
         common: Common,
     },
-    /// Millions of keys beside etcd, gigabytes under a memory budget, catch-up of a large partition. About ninety minutes, 50 GB
+    /// Millions of keys beside etcd, a hot counter, gets on a follower, and 10 GB: under a memory budget, with defaults, catch-up, five nodes. Over ninety minutes, 50 GB
     Size {
         #[command(flatten)]
         plan: size::Plan,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::fill::fill;
-use super::{Cluster, Run, figure};
+use super::{Cluster, Run};
 use crate::connection::Connection;
 use crate::figure::{Figure, Limit};
 use crate::keys::Keyspace;
@@ -22,17 +22,17 @@ pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result
     let (keyspace, library) = (run.large_rows(), cluster.library());
     let filled = fill(run, &library[0], &keyspace, 0).await?;
     let mut figures = vec![
-        figure("budget", "import", filled.megabytes_per_second, "MB/s", Limit::None),
-        figure("budget", "failed calls of the import", filled.failed_calls as f64, "calls", Limit::AtMost(0.0)),
-        peak_memory(&cluster, "the import")?,
+        run.figure("budget", "import", filled.megabytes_per_second, "MB/s", Limit::None),
+        run.figure("budget", "failed calls of the import", filled.failed_calls as f64, "calls", Limit::AtMost(0.0)),
+        peak_memory(run, &cluster, "the import")?,
     ];
     for operation in [Operation::Get, Operation::Put] {
         let tally = run.turn(&library, &keyspace, operation, 1).run().await?;
-        figures.push(figure("budget", operation.name(), tally.per_second(), "per second", Limit::None));
+        figures.push(run.figure("budget", operation.name(), tally.per_second(), "per second", Limit::None));
         let name = format!("failed calls of {}", operation.name());
-        figures.push(figure("budget", name, tally.errors as f64, "calls", Limit::AtMost(0.0)));
+        figures.push(run.figure("budget", name, tally.errors as f64, "calls", Limit::AtMost(0.0)));
     }
-    figures.push(peak_memory(&cluster, "gets and puts")?);
+    figures.push(peak_memory(run, &cluster, "gets and puts")?);
 
     // The puts go to all nodes, so some are forwarded. Rejecting a put is a valid response to this load.
     let mut plain = Vec::new();
@@ -41,15 +41,15 @@ pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result
     }
     let few_keys = Arc::new(Keyspace::new(16, LARGE_PUT_BYTES));
     let tally = Load { callers: LARGE_PUTS, ..run.turn(&plain, &few_keys, Operation::Put, 2) }.run().await?;
-    figures.push(figure("budget", "large puts", tally.per_second(), "per second", Limit::None));
-    figures.push(peak_memory(&cluster, "large puts")?);
+    figures.push(run.figure("budget", "large puts", tally.per_second(), "per second", Limit::None));
+    figures.push(peak_memory(run, &cluster, "large puts")?);
     *kept = Some(cluster);
     Ok(figures)
 }
 
 /// Returns the highest peak resident memory of any node.
-fn peak_memory(cluster: &Cluster, after: &str) -> Result<Figure, Failure> {
+fn peak_memory(run: &Run<'_>, cluster: &Cluster, after: &str) -> Result<Figure, Failure> {
     let peaks: Vec<u64> = cluster.servers.pids().into_iter().map(usage::peak_resident_bytes).collect::<Result<_, _>>()?;
     let mib = peaks.into_iter().max().unwrap_or(0) as f64 / f64::from(1 << 20);
-    Ok(figure("budget", format!("peak memory of a node after {after}"), mib, "MiB", Limit::AtMost(BUDGET_MIB as f64)))
+    Ok(run.figure("budget", format!("peak memory of a node after {after}"), mib, "MiB", Limit::AtMost(BUDGET_MIB as f64)))
 }

@@ -4,24 +4,19 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki::NodeId;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use super::fill::fill;
-use super::{Cluster, LARGE_VALUE_BYTES, NODES, Run, figure};
+use super::{Cluster, LARGE_VALUE_BYTES, NODES, Run};
 use crate::connection::Connection;
 use crate::figure::{Figure, Limit};
 use crate::keys::Keyspace;
 use crate::load::Load;
 use crate::nodes::watch;
 use crate::operation::Operation;
-use crate::{Failure, leaders, processes};
+use crate::{Failure, leaders};
 
 const FLAGS: [&str; 4] = ["--memory", "512MiB", "--retention", "1m"];
 const WRITTEN_BYTES_PER_SECOND: f64 = 10e6;
-/// The time limit for a node to catch up.
-const BACK_WITHIN: Duration = Duration::from_secs(3600);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// What the writers saw.
 #[derive(Default)]
@@ -30,17 +25,9 @@ struct Writes {
     longest_pause: Duration,
 }
 
-/// `filled` is a cluster that already holds the large rows.
-pub(super) async fn measure(run: &Run<'_>, filled: Option<Cluster>) -> Result<Vec<Figure>, Failure> {
-    let keyspace = run.large_rows();
-    let mut cluster = match filled {
-        Some(cluster) => restarted(run, cluster).await?,
-        None => {
-            let cluster = run.start(&FLAGS).await?;
-            fill(run, &cluster.library()[0], &keyspace, 0).await?;
-            cluster
-        }
-    };
+pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result<Vec<Figure>, Failure> {
+    let (cluster, keyspace) = (run.filled(kept, &FLAGS).await?, run.large_rows());
+    cluster.make_one_partition(run).await?;
     let library = cluster.library();
     let mut figures = Vec::new();
     for (what, is_wiped) in [("a node that was away", false), ("a wiped node", true)] {
@@ -49,13 +36,13 @@ pub(super) async fn measure(run: &Run<'_>, filled: Option<Cluster>) -> Result<Ve
         (run.say)(&format!("{what}: node {node}"));
         let is_done = Cell::new(false);
         let absence = async {
-            let took = stop_and_return(run, &mut cluster, node, is_wiped).await;
+            let took = stop_and_return(run, cluster, node, is_wiped).await;
             is_done.set(true);
             took
         };
         let (took, writes) = tokio::try_join!(absence, write_until(run, &library, &keyspace, &is_done))?;
-        let received = watch::gauge(&http(&cluster, node), "snapshots_received_bytes").await? as f64 / 1e9;
-        let of = |name: &str, value, unit, limit| figure("catch-up", format!("{what}: {name}"), value, unit, limit);
+        let received = watch::gauge(&cluster.http(node), "snapshots_received_bytes").await? as f64 / 1e9;
+        let of = |name: &str, value, unit, limit| run.figure("catch-up", format!("{what}: {name}"), value, unit, limit);
         // A transfer also holds old versions: those of the retention, a minute, and those that the horizon has yet to pass.
         let one_transfer = run.plan.gigabytes * 1.05 + 90.0 * WRITTEN_BYTES_PER_SECOND / 1e9;
         figures.extend([
@@ -68,22 +55,6 @@ pub(super) async fn measure(run: &Run<'_>, filled: Option<Cluster>) -> Result<Ve
     Ok(figures)
 }
 
-/// Kills and restarts one node after the other with this part's flags.
-async fn restarted(run: &Run<'_>, mut cluster: Cluster) -> Result<Cluster, Failure> {
-    cluster.servers.set_flags(&FLAGS);
-    for node in 1..=NODES {
-        (run.say)(&format!("restarting node {node} with {}", FLAGS.join(" ")));
-        cluster.servers.kill(node)?;
-        start_and_catch_up(&mut cluster, node, false).await?;
-    }
-    processes::wait_until_served(&mut cluster.servers, &cluster.client, NODES as usize).await?;
-    Ok(cluster)
-}
-
-fn http(cluster: &Cluster, node: u64) -> String {
-    cluster.servers.settings().http.as_ref().and_then(|http| http.addr(node)).unwrap_or_default().to_owned()
-}
-
 /// Stops a node, wipes it or leaves it down for a while, and returns how long it then takes to catch up.
 async fn stop_and_return(run: &Run<'_>, cluster: &mut Cluster, node: u64, is_wiped: bool) -> Result<Duration, Failure> {
     cluster.servers.stop_node(node).await?;
@@ -94,25 +65,7 @@ async fn stop_and_return(run: &Run<'_>, cluster: &mut Cluster, node: u64, is_wip
     } else {
         sleep(Duration::from_secs(run.plan.away_for)).await;
     }
-    start_and_catch_up(cluster, node, is_wiped).await
-}
-
-/// Returns the time from the node's start until it is ready and every partition has three voters.
-async fn start_and_catch_up(cluster: &mut Cluster, node: u64, is_wiped: bool) -> Result<Duration, Failure> {
-    let (start, http) = (Instant::now(), http(cluster, node));
-    cluster.servers.start_node(node)?;
-    while start.elapsed() < BACK_WITHIN {
-        cluster.servers.check()?;
-        if let (Ok((200, _)), Ok(map)) = (watch::http(&http, "/readyz").await, cluster.client.refresh_map().await)
-            && watch::is_settled(&map, NODES as usize)
-            // A wiped node joins under a new id.
-            && (!is_wiped || watch::holds(&map, NodeId(node)) == 0)
-        {
-            return Ok(start.elapsed());
-        }
-        sleep(LOOK_EVERY).await;
-    }
-    Err(Failure::new(format!("node {node} had not caught up after {BACK_WITHIN:?}")))
+    cluster.start_and_catch_up(node, is_wiped).await
 }
 
 async fn write_until(

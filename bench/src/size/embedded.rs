@@ -11,7 +11,7 @@ use kontiki::{Node, RocksOptions};
 use rocksdb::{BlockBasedOptions, Cache, DB, Options, WaitForCompactOptions, WriteBatch};
 
 use super::fill::fill;
-use super::{Run, SMALL_VALUE_BYTES, figure, page_cache, rate};
+use super::{Run, SMALL_VALUE_BYTES, page_cache, rate};
 use crate::Failure;
 use crate::connection::Connection;
 use crate::figure::{Figure, Limit, Spread};
@@ -50,8 +50,8 @@ async fn in_turns(run: &Run<'_>, node: &Node, directory: &Path) -> Result<Vec<Fi
         ratios.push(ours / theirs);
     }
     Ok(vec![
-        figure("embedded", "get", Spread::of(&rates).median, "per second", Limit::None),
-        figure("embedded", "get, times RocksDB", Spread::of(&ratios).median, "times", Limit::AtLeast(0.5)),
+        run.figure("embedded", "get", Spread::of(&rates).median, "per second", Limit::None),
+        run.figure("embedded", "get, times RocksDB", Spread::of(&ratios).median, "times", Limit::AtLeast(0.5)),
     ])
 }
 

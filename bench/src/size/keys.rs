@@ -5,10 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
 use super::fill::fill;
-use super::{Cluster, Run, SMALL_VALUE_BYTES, figure, page_cache, rate};
+use super::{Cluster, Run, SMALL_VALUE_BYTES, page_cache, rate};
 use crate::connection::Connection;
 use crate::figure::{Figure, Limit, Spread};
 use crate::keys::Keyspace;
@@ -24,11 +22,6 @@ const CONNECTIONS: usize = 12;
 const STEADY_SHARE: f64 = 0.7;
 /// The callers of the steady load. They must be enough to keep its rate through a stall.
 const STEADY_CALLERS: usize = 1024;
-
-/// Servers have finished the compactions of a fill once they use less than a tenth of a processor for this long.
-const QUIET_FOR: Duration = Duration::from_secs(3);
-/// The longest wait for that.
-const QUIET_WITHIN: Duration = Duration::from_secs(600);
 
 /// An access path to a store.
 struct Way<'a> {
@@ -82,22 +75,14 @@ async fn library_rate(run: &Run<'_>, cluster: &Cluster, keyspace: &Arc<Keyspace>
 /// processors from the next turns, whichever store they measure.
 async fn fill_and_settle(run: &Run<'_>, cluster: &Cluster, keyspace: &Keyspace, from: u64) -> Result<(), Failure> {
     fill(run, &cluster.library()[0], keyspace, from).await?;
-    let (start, pids) = (Instant::now(), cluster.servers.pids());
-    while start.elapsed() < QUIET_WITHIN {
-        let before = Usage::of(&pids)?;
-        sleep(QUIET_FOR).await;
-        if Usage::of(&pids)?.since(before).cpu < QUIET_FOR / 10 {
-            break;
-        }
-    }
-    (run.say)(&format!("waited {} s for compactions", start.elapsed().as_secs()));
-    Ok(())
+    cluster.await_compactions(run).await
 }
 
 async fn filled_cluster(run: &Run<'_>) -> Result<(Cluster, Arc<Keyspace>), Failure> {
     let keys = run.plan.keys;
     (run.say)(&format!("writing {keys} keys to Kontiki"));
     let (cluster, keyspace) = (run.start(&FLAGS).await?, Arc::new(Keyspace::new(keys, SMALL_VALUE_BYTES)));
+    cluster.make_one_partition(run).await?;
     fill_and_settle(run, &cluster, &keyspace, 0).await?;
     Ok((cluster, keyspace))
 }
@@ -117,7 +102,7 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
         for (operation, before) in [(Operation::Get, gets), (Operation::Put, puts)] {
             let now = library_rate(run, &cluster, &keyspace, operation).await?;
             let name = format!("{} with {keys} keys, of the rate with {}", operation.name(), run.plan.keys);
-            figures.push(figure("keys", name, now / before, "times", Limit::AtLeast(0.6)));
+            figures.push(run.figure("keys", name, now / before, "times", Limit::AtLeast(0.6)));
         }
     }
     Ok(figures)
@@ -152,16 +137,16 @@ async fn beside_etcd(run: &Run<'_>, cluster: &Cluster, keyspace: &Arc<Keyspace>)
         ("put, plain gRPC", &puts, 1, Limit::None),
     ];
     for (name, rates, way, target) in rows {
-        figures.push(figure("keys", name, rates[way].median(), "per second", Limit::None));
+        figures.push(run.figure("keys", name, rates[way].median(), "per second", Limit::None));
         if let Some(etcd) = rates.get(2) {
-            figures.push(figure("keys", format!("{name}, times etcd"), rates[way].times(etcd), "times", target));
+            figures.push(run.figure("keys", format!("{name}, times etcd"), rates[way].times(etcd), "times", target));
         }
     }
     let megabytes = |pids: Vec<u32>| Usage::of(&pids).map(|usage| usage.resident_bytes as f64 / 1e6);
     let memory = megabytes(cluster.servers.pids())?;
-    figures.push(figure("keys", "memory of three nodes", memory, "MB", Limit::None));
+    figures.push(run.figure("keys", "memory of three nodes", memory, "MB", Limit::None));
     if let Some(etcd) = &etcd {
-        figures.push(figure("keys", "memory, times etcd", memory / megabytes(etcd.pids())?, "times", Limit::AtMost(0.25)));
+        figures.push(run.figure("keys", "memory, times etcd", memory / megabytes(etcd.pids())?, "times", Limit::AtMost(0.25)));
     }
     Ok((figures, gets[0].median(), puts[0].median()))
 }
@@ -175,8 +160,8 @@ pub(super) async fn steady(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     let load = Load { callers: STEADY_CALLERS, rate: Some(asked), window, ..run.turn(&library, &keyspace, Operation::Put, 0) };
     let tally = load.run().await?;
     Ok(vec![
-        figure("steady", "puts", tally.per_second(), "per second", Limit::Beside(asked)),
-        figure("steady", "99.9th percentile", tally.latency_us(0.999) / 1000.0, "ms", Limit::AtMost(50.0)),
-        figure("steady", "failed calls", tally.errors as f64, "calls", Limit::AtMost(0.0)),
+        run.figure("steady", "puts", tally.per_second(), "per second", Limit::Beside(asked)),
+        run.figure("steady", "99.9th percentile", tally.latency_us(0.999) / 1000.0, "ms", Limit::AtMost(50.0)),
+        run.figure("steady", "failed calls", tally.errors as f64, "calls", Limit::AtMost(0.0)),
     ])
 }

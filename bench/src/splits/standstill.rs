@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use kontiki::{Client, SettingsChange, SplitLimit};
+use kontiki::{Client, SettingsChange};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -30,8 +30,7 @@ pub(super) async fn measure(run: &Run<'_>) -> Outcome<Vec<Figure>> {
     let mut figures = Vec::new();
     for (experiment, callers, target_ms) in [("split, idle", 0, 10.0), ("split, busy", run.plan.callers, 50.0)] {
         (run.say)(&format!("{experiment}: {} splits", run.plan.splits));
-        let by_hand = SettingsChange::default().split_size(SplitLimit::Off).split_load(SplitLimit::Off);
-        let mut cluster = run.start(Members::on_loopback(NODES)?, by_hand).await?;
+        let mut cluster = run.start(Members::on_own_hosts(NODES)?, SettingsChange::default()).await?;
         let mut longest = Longest::default();
         for round in 0..run.plan.splits {
             cluster.servers.check()?;
@@ -42,8 +41,10 @@ pub(super) async fn measure(run: &Run<'_>) -> Outcome<Vec<Figure>> {
                 figure(experiment, format!("longest put {name}, p{percent}"), percentile(took, percent), "ms", limit)
             };
             let target = if percent == 99 { Limit::AtMost(target_ms) } else { Limit::None };
-            figures.push(of("to the child", &longest.child, target));
-            figures.push(of("to the parent", &longest.parent, Limit::Beside(percentile(&longest.undisturbed, percent))));
+            let undisturbed = Limit::Beside(percentile(&longest.undisturbed, percent));
+            let both = [of("to the child", &longest.child, target), of("to the parent", &longest.parent, undisturbed)];
+            both.iter().for_each(|figure| (run.say)(&figure.line()));
+            figures.extend(both);
         }
     }
     Ok(figures)

@@ -1,0 +1,54 @@
+//! Measures the leader's processor time for the gets of an embedded node that is a follower. For comparison, the node is
+//! held at the last cluster level at which it forwards every get to the leader.
+
+use std::sync::Arc;
+
+use kontiki::Level;
+
+use super::{NODES, Run, rate};
+use crate::connection::Connection;
+use crate::embedded::EmbeddedLeader;
+use crate::figure::{Figure, Limit, Spread};
+use crate::keys::Keyspace;
+use crate::load::{self, Load};
+use crate::operation::Operation;
+use crate::processes::Members;
+use crate::workload::{KEYS_LOADED, VALUE_BYTES};
+use crate::{Failure, leaders};
+
+/// The server process that leads the partition.
+const LEADER: u64 = 2;
+
+pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
+    let (mut figures, mut costs) = (Vec::new(), Vec::new());
+    for (name, level) in [("forwarded get", Level::COUNTERS), ("get on a follower", Level::NEWEST)] {
+        let directory = run.scratch()?;
+        let settings = run.settings(&directory, Members::on_own_hosts(NODES)?);
+        let nodes = EmbeddedLeader::start_led_by(settings, LEADER, Some(level)).await?;
+        let measured = gets(run, &nodes).await;
+        nodes.stop().await;
+        let (per_second, cpu_us) = measured?;
+        figures.push(run.figure("follower", name, per_second, "per second", Limit::None));
+        figures.push(run.figure("follower", format!("{name}, processor time of the leader"), cpu_us, "us", Limit::None));
+        costs.push(cpu_us);
+    }
+    let name = "processor time of the leader, times a forwarded get's";
+    figures.push(run.figure("follower", name, costs[1] / costs[0], "times", Limit::AtMost(0.25)));
+    Ok(figures)
+}
+
+/// Returns the medians of the gets per second, and of the leader's processor time for one get, in us.
+async fn gets(run: &Run<'_>, nodes: &EmbeddedLeader) -> Result<(f64, f64), Failure> {
+    let (library, keyspace) = ([Connection::Library(nodes.client())], Arc::new(Keyspace::new(KEYS_LOADED, VALUE_BYTES)));
+    load::fill(&library, &keyspace, run.plan.seed).await?;
+    let (leader, mut rates, mut costs) = ([nodes.pid(LEADER)?], Vec::new(), Vec::new());
+    for round in 1..=run.plan.rounds {
+        let tally = Load { servers: &leader, ..run.turn(&library, &keyspace, Operation::Get, round) }.run().await?;
+        if leaders::of_user_partitions(&nodes.client()).await? != [LEADER] {
+            return Err(Failure::new(format!("node {LEADER} has lost the leadership during a turn")));
+        }
+        rates.push(rate(&tally)?);
+        costs.extend(tally.cpu_us(tally.servers));
+    }
+    Ok((Spread::of(&rates).median, Spread::of(&costs).median))
+}
