@@ -290,6 +290,13 @@ pub trait Endpoint: Send + Sync + 'static {
         None
     }
 
+    /// Returns an endpoint for the same node that serves linearizable reads although its replica is a follower, or `None`
+    /// if that is not supported. It is used for no other request, and after any error the caller asks the leader.
+    #[doc(hidden)]
+    fn as_follower(&self) -> Option<Arc<dyn Endpoint>> {
+        None
+    }
+
     /// Returns the time of the last bulk transfer on the connection to the node.
     #[doc(hidden)]
     fn last_transfer(&self) -> Option<Instant> {

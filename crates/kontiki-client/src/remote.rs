@@ -106,6 +106,8 @@ pub struct Remote {
     on_behalf: Bytes,
     /// The limit up to which data transfers may extend a call beyond its timeout. With `None`, calls are not extended.
     deadline: Option<Instant>,
+    /// Whether a follower may serve linearizable gets.
+    allows_follower: bool,
 }
 
 /// The state that all calls to the node share.
@@ -254,7 +256,8 @@ impl Remote {
         let silence = Silence::new(activity, options.keep_alive_interval + options.keep_alive_timeout);
         let breaker = Breaker::new(options.breaker_failures, options.breaker_open);
         let node = Node { greeting, ..Node::new(addr.into(), None, channel, breaker, silence, Home::here()) };
-        Ok(Self { node: Arc::new(node), known: KnownCluster::default(), on_behalf: Bytes::new(), deadline: None })
+        let (node, known) = (Arc::new(node), KnownCluster::default());
+        Ok(Self { node, known, on_behalf: Bytes::new(), deadline: None, allows_follower: false })
     }
 
     /// Makes this endpoint share the known cluster id with other endpoints.

@@ -16,6 +16,7 @@ mod lease;
 mod level;
 mod map_cache;
 mod namespace;
+mod nearest;
 mod partitioning;
 pub(crate) mod peers;
 mod pinned;
@@ -47,6 +48,7 @@ pub(crate) use watch::Follower;
 pub(crate) use write::Extent;
 
 use self::map_cache::{MapCache, View};
+use self::nearest::Nearest;
 use self::peers::Peers;
 use self::replaced::Replaced;
 use self::retry::{Action, Pace, decide, may_be_applied};
@@ -72,6 +74,7 @@ pub(crate) struct Router {
     pub(crate) peers: Peers,
     pub(crate) map: MapCache,
     pub(crate) sessions: Sessions,
+    nearest: Nearest,
     pace: Pace,
     attempt_timeout: Duration,
     /// The highest version in any reply. A snapshot at this version or a lower one is known to exist.
@@ -144,6 +147,8 @@ impl Failure {
 /// The destination of an attempt.
 struct Target {
     view: Arc<View>,
+    /// The partition's index in the view's map.
+    at: usize,
     partition: PartitionId,
     route: Route,
     node: NodeId,
@@ -156,6 +161,7 @@ impl Router {
             peers,
             map: MapCache::default(),
             sessions: Sessions::default(),
+            nearest: Nearest::default(),
             pace: Pace::new(options.backoff_min, options.backoff_max, options.retry_budget, options.seed_or_random()),
             attempt_timeout: options.attempt_timeout,
             newest: AtomicU64::new(0),
@@ -223,7 +229,7 @@ impl Router {
             };
             let endpoint = call.through(endpoint)?;
             let route = descriptor.route();
-            return Ok((Target { partition: descriptor.id, route, node, endpoint, view }, asked));
+            return Ok((Target { at, partition: descriptor.id, route, node, endpoint, view }, asked));
         }
     }
 
@@ -316,7 +322,11 @@ impl Router {
         let free = call.redirects < REDIRECTS_MAX;
         call.redirects += 1;
         let learned = match &error {
-            CallError::Reject(Reject::StaleEpoch { descriptors, .. }) => self.map.learn(descriptors),
+            // A split rejects many calls at once. All but the first find that the map already has the new route.
+            CallError::Reject(Reject::StaleEpoch { descriptors, .. }) => {
+                self.map.learn(descriptors)
+                    || self.map.view().map.get(target.partition).is_none_or(|now| now.route() != target.route)
+            }
             CallError::Retry(Retry::UnknownPartition { .. }) => {
                 // The replica has moved, or another node has taken over the address. If the node stayed cached as the
                 // leader, every second attempt would go to it.

@@ -9,6 +9,7 @@
 //! Every request is validated before it has any effect, and every call returns a response or an error by its deadline.
 
 mod access;
+mod follower;
 mod idle;
 mod lease;
 mod namespace;
@@ -58,17 +59,19 @@ pub(crate) struct Local {
     this: ThisNode,
     /// The caller on whose behalf all calls are made.
     origin: Origin,
+    /// Whether linearizable reads are served by a follower (`local/follower.rs`). Such an endpoint gets no other calls.
+    on_follower: bool,
 }
 
 impl Local {
     /// An endpoint for this process.
     pub(crate) fn new(this: ThisNode) -> Self {
-        Self { this, origin: Origin::EMBEDDED }
+        Self { this, origin: Origin::EMBEDDED, on_follower: false }
     }
 
     /// Returns an endpoint for the same node and a different caller.
     pub(crate) fn called_from(&self, origin: Origin) -> Self {
-        Self { this: self.this.clone(), origin }
+        Self { this: self.this.clone(), origin, on_follower: self.on_follower }
     }
 
     /// The caller.
@@ -77,6 +80,9 @@ impl Local {
     }
 
     fn judge(&self, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
+        if self.on_follower && !self.this.is_exempt(&self.origin) && !self.this.may(&self.origin, need) {
+            return Err(CallError::unavailable("only the leader refuses a read; ask it"));
+        }
         self.this.judge(&self.origin, method, need)
     }
 
@@ -87,6 +93,7 @@ impl Local {
 
     async fn read_now(&self, route: Route, level: &ReadLevel, read: &Read, wait: Duration) -> Result<ReadReply, CallError> {
         limits::check_read(read)?;
+        let follower_rules = self.follower_rules(route, *level == ReadLevel::Linearizable)?;
         let judged_by = (!self.this.is_exempt(&self.origin)).then(|| self.this.access().version());
         self.judge_read("read", route, read)?;
         if let ReadLevel::AtLeast(token) = level {
@@ -98,12 +105,19 @@ impl Local {
             _ => None,
         };
         let _admitted = self.this.admission().read(read)?;
+        let _in_flight = self.this.meters().begin_read(route.partition);
         let group =
             if namespace.is_some() { self.group(route).await } else { Box::pin(self.group_in_reach("read", route)).await }?;
         if let Some(version) = self.recent_version(&group, level, read) {
+            if self.on_follower {
+                return Err(self.redirect(route.partition));
+            }
             Box::pin(idle::move_clock(&group, version, wait)).await;
         }
-        let reply = group.read(level, read, wait).await;
+        let reply = match follower_rules {
+            Some(rules_version) => Box::pin(group.read_as_follower(read, rules_version, wait)).await,
+            None => group.read(level, read, wait).await,
+        };
         let reply =
             if *read == Read::Clock { self.of_whole(&group, route, reply) } else { self.with_heirs(&group, route, reply) }?;
         // Authorize again if the rules changed. A read may wait for minutes, and must not return data written after a
@@ -176,7 +190,13 @@ impl Local {
             },
             () = self.this.cut().cancelled() => Err(late(format!("{} was stopped meanwhile", self.this.node()))),
         };
-        self.this.metrics().operation(operation, since, &result);
+        if self.on_follower {
+            self.this.metrics().follower_read(result.is_ok());
+        }
+        // A read that a follower fails is repeated on the leader, and counts there.
+        if result.is_ok() || !self.on_follower {
+            self.this.metrics().operation(operation, since, &result);
+        }
         result
     }
 }
@@ -348,6 +368,10 @@ impl Endpoint for Local {
         Some(Arc::new(self.called_from(self.origin.naming(callers.clone()))))
     }
 
+    fn as_follower(&self) -> Option<Arc<dyn Endpoint>> {
+        Some(Arc::new(self.following()))
+    }
+
     fn users(&self, with_users: bool, timeout: Duration) -> Answer<Users> {
         let local = self.clone();
         async move { local.bounded("users", timeout, local.users_now(with_users), CallError::unavailable).await }.boxed()
@@ -426,7 +450,8 @@ impl Endpoint for Local {
     }
 
     fn reports(&self, settings: Option<PartitionSettings>, _: Duration) -> Answer<Vec<ReplicaReport>> {
-        std::future::ready(self.reports_now(settings)).boxed()
+        let local = self.clone();
+        async move { local.reports_now(settings).await }.boxed()
     }
 
     fn reshape_step(&self, partition: PartitionId, step: ReshapeStep, timeout: Duration) -> Answer<Reply> {

@@ -72,7 +72,7 @@ impl Level {
     /// Atomic adds, puts that keep a key's TTL or lease, and the call that reads a key's remaining TTL.
     pub const COUNTERS: Self = Self(12);
     /// The planner that splits only for a reason, which changes the meaning of the `auto` limits, and the system keys that
-    /// record why a partition boundary exists.
+    /// record why a partition boundary exists. The message with which followers request a read index.
     pub const FEW_PARTITIONS: Self = Self(13);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self::FEW_PARTITIONS;

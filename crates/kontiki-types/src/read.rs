@@ -15,8 +15,8 @@ use crate::version::Version;
 /// The consistency level of a read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadLevel {
-    /// Sees every write that was acknowledged before the read started. The leader serves it once a quorum has confirmed its
-    /// leadership.
+    /// Sees every write that was acknowledged before the read started. The leader or a nearby follower serves it, once a
+    /// quorum has confirmed the leader.
     #[default]
     Linearizable,
     /// Served by any replica once it has applied the versions in the token. This gives read-your-writes and monotonic reads

@@ -254,6 +254,9 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
     if plan.kinds.contains(&Kind::Automatic) {
         host.measure_over(PERIODS);
     }
+    if let Some(millicores) = plan.millicores() {
+        host.set_millicores(millicores);
+    }
     let reading = Arc::clone(shared);
     let watches = plan.extras.contains(&Extra::Watchers);
     let away_max = plan.seed.is_multiple_of(2).then(|| Duration::from_millis(plan.dead_after_ms));
@@ -265,6 +268,7 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
         if watches {
             tokio::spawn(workload::watchers::embedded(Arc::clone(&reading), node.client()));
         }
+        tokio::spawn(workload::followers::run(Arc::clone(&reading), node.client()));
         workload::stale::run(Arc::clone(&reading), node.client()).boxed()
     }));
     host

@@ -14,6 +14,7 @@ use crate::judge;
 use crate::plan::{AFTER_HEAL_MS, Plan, SERVE_WITHIN_MS, START_WITHIN_MS};
 use crate::story::Story;
 use crate::watch::{Seen, Watch};
+use crate::workload::followers::Served;
 use crate::workload::{Phase, Shared};
 
 /// Every outstanding client call must finish within this time.
@@ -40,6 +41,8 @@ pub struct Report {
     pub looks: u64,
     /// The numbers of splits and merges that were applied.
     pub reshapes: (usize, usize),
+    /// The number of linearizable reads that followers served, at least.
+    pub follower_reads: u64,
     /// How often the limits were reached, in a run with small budgets.
     pub reached: Option<Reached>,
     /// A summary of what the checkers examined.
@@ -55,6 +58,7 @@ impl fmt::Display for Report {
         let Self { simulated_ms, faults, looks, .. } = self;
         writeln!(f, "{simulated_ms} ms simulated, {faults} faults, {looks} looks at the invariants")?;
         writeln!(f, "{} calls: {ok} answered, {failed} certainly without effect, {unknown} unknown", self.history.len())?;
+        writeln!(f, "{} linearizable reads on followers", self.follower_reads)?;
         if let (splits @ 1.., merges) | (splits, merges @ 1..) = self.reshapes {
             writeln!(f, "{splits} splits, {merges} merges")?;
         }
@@ -76,6 +80,7 @@ struct Run {
     faults: Faults,
     watch: Watch,
     pressure: Option<Pressure>,
+    by_followers: Served,
     shared: Arc<Shared>,
     /// The failure that ended the run early.
     broken: Option<String>,
@@ -90,7 +95,8 @@ pub fn run(plan: &Plan, story: Arc<Story>, panics: fn() -> Vec<String>) -> Repor
     let cluster = Cluster::new(plan, &shared);
     let faults = Faults::begin(plan, Vec::new());
     let pressure = plan.budgets.clone().map(Pressure::new);
-    let mut run = Run { cluster, faults, watch: Watch::default(), pressure, shared, broken: None, panics };
+    let (watch, by_followers) = (Watch::default(), Served::default());
+    let mut run = Run { cluster, faults, watch, pressure, by_followers, shared, broken: None, panics };
     let mut served_after_ms = None;
     if let Err(why) = run.phases(plan, &mut served_after_ms) {
         run.shared.story.tell(format!("FAILED {why}"));
@@ -144,6 +150,7 @@ impl Run {
         self.faults.step(&mut self.cluster);
         self.cluster.step()?;
         self.watch.step(&self.cluster);
+        self.by_followers.step(&self.cluster);
         if let Some(pressure) = &mut self.pressure {
             pressure.step(&self.cluster);
         }
@@ -189,6 +196,7 @@ impl Run {
             served_after_ms,
             looks: self.watch.looks,
             reshapes: self.watch.bounds.counts(),
+            follower_reads: self.by_followers.total(),
             reached: self.pressure.as_ref().map(Pressure::reached),
             judged: judgement.judged,
         }

@@ -8,7 +8,7 @@
 //!           ── Clients    ── caller   heirs: targets each split and merge, with stale maps
 //!                               └── Shared: the history, the phase
 //!           ── callers of the seed's extras: watchers, ends, recipes, etcd ── Ledger; namespaces, tenants, backups
-//!   node    ── its own Client ── caller   stale, watchers
+//!   node    ── its own Client ── caller   stale, followers, watchers
 //!   operator ── transfers leadership; at the heal writes to every partition; at the end reads every key
 //!            ── reshape  splits and merges
 //!            ── ends     observes when keys expire
@@ -22,6 +22,7 @@ mod access;
 mod backups;
 mod ends;
 pub(crate) mod etcd;
+pub(crate) mod followers;
 mod heirs;
 pub mod ledger;
 mod loops;

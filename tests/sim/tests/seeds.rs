@@ -26,6 +26,8 @@ fn sweep(from: u64, seeds: u64, more: &[&str]) {
     let output = sim(&[&["sweep", "--from", &from, "--seeds", &seeds, "--jobs", "2"][..], more].concat());
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
+    let on_followers = said.lines().find_map(|line| line.strip_suffix(" linearizable reads on followers")?.parse::<u64>().ok());
+    assert!(on_followers > Some(0), "no follower has served a read: {said}");
     println!("{said}");
 }
 

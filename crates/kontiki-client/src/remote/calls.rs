@@ -119,7 +119,7 @@ impl Endpoint for Remote {
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
         let this = self.clone();
         Box::pin(async move {
-            let question = match read {
+            let mut question = match read {
                 Read::Get { keys } if keys.len() == 1 => Question::Get(convert::get_request(route, &level, &keys[0])?),
                 Read::Get { keys } => Question::BatchGet(convert::batch_get_request(route, &level, &keys)?),
                 Read::Clock => Question::Clock(convert::clock_request(route, &level, Version::ZERO)),
@@ -148,6 +148,14 @@ impl Endpoint for Remote {
                     return convert::reply_of_changes(this.call(timeout, false, call).await?);
                 }
             };
+            if this.allows_follower
+                && level == ReadLevel::Linearizable
+                && let Question::Get(v1::GetRequest { level, .. }) | Question::BatchGet(v1::BatchGetRequest { level, .. }) =
+                    &mut question
+            {
+                let allowing = v1::read_level::Level::Linearizable(v1::Linearizable { allow_follower: true });
+                *level = Some(v1::ReadLevel { level: Some(allowing) });
+            }
             match this.ask(question, timeout, false).await? {
                 Answered::Get(response) => convert::reply_of_get(response),
                 Answered::BatchGet(response) => convert::reply_of_batch_get(response),
@@ -357,6 +365,10 @@ impl Endpoint for Remote {
 
     fn extensible_until(&self, deadline: Instant) -> Option<Arc<dyn Endpoint>> {
         Some(Arc::new(self.clone().yielding_until(deadline)))
+    }
+
+    fn as_follower(&self) -> Option<Arc<dyn Endpoint>> {
+        Some(Arc::new(Self { allows_follower: true, ..self.clone() }))
     }
 
     fn last_transfer(&self) -> Option<Instant> {

@@ -1,10 +1,11 @@
 //! Routes the calls of a pinned namespace to its single partition.
 
-use kontiki_types::pinned::{self, Answer, Change, Freshness, PinnedStep};
+use kontiki_types::pinned::{self, Answer, Change, Freshness, PinnedStep, Query};
 use kontiki_types::{CallError, KeyRange, NamespaceId, PartitionMap, limits};
 
 use super::session::Ticket;
-use super::{Aim, Call, Failure, Next, Place, Router, Target};
+use super::{Aim, Call, Failure, Next, Place, Router};
+use crate::endpoint::Endpoint;
 
 /// Locates the partition of a namespace, if the map shows it as pinned.
 fn place(map: &PartitionMap, namespace: NamespaceId) -> Place<()> {
@@ -21,8 +22,20 @@ impl Router {
             pinned::Call::Query(_, Freshness::AtLeast(_)) => Aim::Any,
             pinned::Call::Query(_, Freshness::Linearizable) | pinned::Call::Renew(_) => Aim::Leader,
         };
-        let send = |target: &Target, (), time| target.endpoint.pinned(target.route, asked.clone(), time);
-        Ok(self.perform(&mut call, aim, |map| place(map, namespace), send).await.map_err(Failure::into_call)?.1)
+        let mut may_try_follower = matches!(asked, pinned::Call::Query(Query::Read(_), Freshness::Linearizable));
+        loop {
+            let (target, ()) = self.target(&mut call, aim, |map| place(map, namespace)).await.map_err(Failure::into_call)?;
+            let send = |endpoint: &dyn Endpoint, time| endpoint.pinned(target.route, asked.clone(), time);
+            let answer = if may_try_follower && let Some(follower) = self.follower_for(&call, &target, None) {
+                may_try_follower = false;
+                Box::pin(self.ask_follower(&call, &target, follower, send)).await
+            } else {
+                self.attempt(&mut call, &target, aim, false, |time| send(target.endpoint.as_ref(), time)).await?.ok()
+            };
+            if let Some(answer) = answer {
+                return Ok(answer);
+            }
+        }
     }
 
     async fn change_pinned(&self, namespace: NamespaceId, change: Change, mut call: Call) -> Result<Answer, CallError> {

@@ -9,6 +9,7 @@ use kontiki_types::{CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLe
 use super::token::{level_for, suffices};
 use super::write::{place_of_key, place_of_partition};
 use super::{Aim, Call, Failure, Place, Router, Target};
+use crate::endpoint::Endpoint;
 
 /// How many times one read may advance a partition's clock. Once is enough unless the leader changes.
 const CLOCK_MOVES_MAX: u32 = 4;
@@ -184,9 +185,19 @@ impl Router {
         call: &mut Call,
         place: impl Fn(&PartitionMap) -> Place<Read>,
     ) -> Result<Served, Failure> {
-        let (mut aim, mut clock_moves) = (aim_of(level), 0);
+        let (mut aim, mut clock_moves, mut has_tried_follower) = (aim_of(level), 0, false);
         loop {
             let (target, read) = self.target(call, aim, &place).await?;
+            if aim == Aim::Leader
+                && !has_tried_follower
+                && let Some(follower) = self.follower_for(call, &target, Some(&read))
+            {
+                has_tried_follower = true;
+                let send = |endpoint: &dyn Endpoint, time| endpoint.read(target.route, ReadLevel::Linearizable, read, time);
+                let Some(reply) = Box::pin(self.ask_follower(call, &target, follower, send)).await else { continue };
+                self.named(reply.clock);
+                return Ok(Served { partition: target.partition, reply });
+            }
             if let ReadLevel::AtLeast(token) = level
                 && !suffices(token, &target.view, target.partition)
             {

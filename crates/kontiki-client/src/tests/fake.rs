@@ -67,6 +67,11 @@ pub(super) struct State {
     /// The clocks of lagging followers.
     pub(super) follower_clock: BTreeMap<(NodeId, PartitionId), u64>,
     pub(super) follower_age_ms: u64,
+    pub(super) level: Level,
+    /// Followers that serve no linearizable reads.
+    pub(super) redirecting: BTreeSet<NodeId>,
+    /// The extra time that a read takes at each node.
+    pub(super) read_latencies: BTreeMap<NodeId, Duration>,
     /// How long a write takes to reach a node.
     pub(super) upload: Duration,
     /// All requests received, in order.
@@ -153,18 +158,18 @@ impl Cluster {
 
     pub(super) fn client(&self, options: ClientOptions) -> Client {
         let cluster = self.clone();
-        let connect = move |addr: &str| -> Arc<dyn Endpoint> { Arc::new(Node { id: node_at(addr), cluster: cluster.clone() }) };
+        let connect = move |addr: &str| -> Arc<dyn Endpoint> { Arc::new(cluster.node(node_at(addr))) };
         Client::new(None, NODES.map(addr).into(), Box::new(connect), &options)
     }
 
     pub(super) fn node(&self, id: NodeId) -> Node {
-        Node { id, cluster: self.clone() }
+        Node { id, cluster: self.clone(), is_follower: false }
     }
 
     pub(super) fn embedded(&self, node: u64, options: ClientOptions) -> Client {
         let cluster = self.clone();
-        let connect = move |addr: &str| -> Arc<dyn Endpoint> { Arc::new(Node { id: node_at(addr), cluster: cluster.clone() }) };
-        let local = Arc::new(Node { id: NodeId(node), cluster: self.clone() });
+        let connect = move |addr: &str| -> Arc<dyn Endpoint> { Arc::new(cluster.node(node_at(addr))) };
+        let local = Arc::new(self.node(NodeId(node)));
         Client::new(Some((NodeId(node), local)), vec![], Box::new(connect), &options)
     }
 
@@ -340,7 +345,8 @@ impl Partition {
 impl State {
     fn map(&self) -> PartitionMap {
         let nodes = NODES.map(|id| NodeInfo { id, addr: addr(id), ..NodeInfo::default() });
-        PartitionMap::new(self.partitions.values().map(|partition| partition.descriptor.clone()).collect(), nodes.into())
+        let partitions = self.partitions.values().map(|partition| partition.descriptor.clone()).collect();
+        PartitionMap { level: self.level, ..PartitionMap::new(partitions, nodes.into()) }
     }
 
     /// Fails unless the node is reachable at its address.
@@ -454,6 +460,8 @@ impl State {
 pub(super) struct Node {
     id: NodeId,
     cluster: Cluster,
+    /// Whether it serves linearizable reads as a follower.
+    is_follower: bool,
 }
 
 impl Node {
@@ -532,11 +540,25 @@ impl Endpoint for Node {
     }
 
     fn read(&self, route: Route, level: ReadLevel, read: Read, _: Duration) -> Answer<ReadReply> {
-        self.answer(move |node, state| {
+        let (is_follower, latency) = (self.is_follower, self.cluster.state().read_latencies.get(&self.id).copied());
+        let answer = self.answer(move |node, state| {
             let asked = Asked::Read { node, partition: route.partition, level: level.clone() };
             state.asked.push(asked);
-            state.read(node, route, &level, &read)
-        })
+            let leader = state.partitions.get(&route.partition).and_then(|partition| partition.leader);
+            let like = leader.filter(|_| is_follower && !state.redirecting.contains(&node)).unwrap_or(node);
+            state.read(like, route, &level, &read)
+        });
+        match latency {
+            Some(latency) => Box::pin(async move {
+                tokio::time::sleep(latency).await;
+                answer.await
+            }),
+            None => answer,
+        }
+    }
+
+    fn as_follower(&self) -> Option<Arc<dyn Endpoint>> {
+        Some(Arc::new(Self { is_follower: true, ..self.cluster.node(self.id) }))
     }
 
     fn advance_clock(&self, route: Route, to: Version, _: Duration) -> Answer<Version> {

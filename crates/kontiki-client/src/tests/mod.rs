@@ -2,6 +2,7 @@
 
 mod chaos;
 mod fake;
+mod nearest;
 mod reads;
 mod reshapes;
 mod stopped;

@@ -13,7 +13,7 @@ use crate::v1;
 pub fn read_level(level: Option<v1::ReadLevel>) -> Result<ReadLevel, Reject> {
     use v1::read_level::Level;
     Ok(match level.and_then(|level| level.level) {
-        None | Some(Level::Linearizable(v1::Linearizable {})) => ReadLevel::Linearizable,
+        None | Some(Level::Linearizable(_)) => ReadLevel::Linearizable,
         Some(Level::AtLeast(seen)) => ReadLevel::AtLeast(token(seen)?),
         Some(Level::BoundedStaleMs(age_ms_max)) => ReadLevel::BoundedStale { age_ms_max },
         Some(Level::SnapshotVersion(version)) => ReadLevel::Snapshot(Version(version)),

@@ -38,9 +38,14 @@ pub mod read_level {
         SnapshotVersion(u64),
     }
 }
-/// The strongest read level; carries nothing.
+/// The strongest read level.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Linearizable {}
+pub struct Linearizable {
+    /// With a route, in Get and BatchGet: the node may serve the read although it is a follower. Whatever the error, ask the leader next.
+    /// A node that does not know this field answers NOT_LEADER. Without a route, it changes nothing.
+    #[prost(bool, tag = "1")]
+    pub allow_follower: bool,
+}
 /// What a caller has seen: for each partition (key) the highest version it read or wrote (value). Opaque to most callers: copy it
 /// from a response header into `ReadLevel.at_least`. At most 4096 partitions.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6104,13 +6109,13 @@ pub mod split_limit {
 /// When partitions split and merge by themselves.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PartitionSettings {
-    /// In bytes of the newest versions; at least 1 MiB.
+    /// An explicit limit is in bytes of the newest versions; at least 1 MiB.
     #[prost(message, optional, tag = "1")]
     pub split_size: ::core::option::Option<SplitLimit>,
     /// In ms of processor time per second; at least 1.
     #[prost(message, optional, tag = "2")]
     pub split_load: ::core::option::Option<SplitLimit>,
-    /// Whether small, cold neighbours are merged.
+    /// Whether neighbours are merged once there is no reason to keep them apart. On in clusters created at level 13 or later.
     #[prost(bool, optional, tag = "3")]
     pub merge: ::core::option::Option<bool>,
 }
@@ -6156,6 +6161,35 @@ pub struct ReplicaReport {
     /// Present on a leader that has measured them.
     #[prost(message, optional, tag = "5")]
     pub figures: ::core::option::Option<Figures>,
+    /// The resources of its node.
+    #[prost(message, optional, tag = "6")]
+    pub capacity: ::core::option::Option<Capacity>,
+    /// Why each user partition but the first begins where it does. Only the leader of the system partition reports this.
+    #[prost(message, repeated, tag = "7")]
+    pub boundaries: ::prost::alloc::vec::Vec<Boundary>,
+}
+/// The resources of a node. 0 means unknown.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Capacity {
+    /// The processor cores that the node may use, in thousandths.
+    #[prost(uint32, tag = "1")]
+    pub millicores: u32,
+    /// The size of the file system that holds its data directory.
+    #[prost(uint64, tag = "2")]
+    pub disk_bytes: u64,
+    /// The free bytes of that file system.
+    #[prost(uint64, tag = "3")]
+    pub disk_free_bytes: u64,
+}
+/// A boundary between two partitions.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Boundary {
+    /// The first internal key of the right partition.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// manual, pinned, namespace, size, balance, leases, load, apply or unknown. Later versions may add reasons.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// The state of the right partition in the middle of a merge.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6194,6 +6228,21 @@ pub struct Figures {
     /// Whether writes go to the end of the range.
     #[prost(bool, tag = "8")]
     pub writes_at_end: bool,
+    /// The bytes on disk, which include old versions, or `size_bytes` if that is more. 0 from an older node.
+    #[prost(uint64, tag = "9")]
+    pub stored_bytes: u64,
+    /// The time that each replica spends applying writes.
+    #[prost(uint64, tag = "10")]
+    pub apply_us: u64,
+    /// Its highest value of the last ten minutes, once the leader has watched for so long.
+    #[prost(uint64, optional, tag = "11")]
+    pub peak_apply_us: ::core::option::Option<u64>,
+    /// The use of the fullest of the partition's limits on leases, in percent.
+    #[prost(uint64, tag = "12")]
+    pub lease_percent: u64,
+    /// A key that divides what counts towards that limit, once more than half of it is used.
+    #[prost(bytes = "bytes", optional, tag = "13")]
+    pub lease_cut: ::core::option::Option<::prost::bytes::Bytes>,
     /// Where the load of a hot partition lies.
     #[prost(oneof = "figures::Hot", tags = "5, 6")]
     pub hot: ::core::option::Option<figures::Hot>,

@@ -5,6 +5,7 @@
 //!
 //! - Entries must be readable when `append` returns, before they are durable. They enter the cache first.
 //! - When `save_vote` returns, the vote and all earlier writes must be durable. All writes go through one FIFO queue.
+//!   Only the mark that a durable vote has won its election is written in the background.
 //! - An entry leaves the cache only once it is durable, so a reader never needs bytes that are still in the queue.
 
 use std::collections::VecDeque;
@@ -131,9 +132,14 @@ impl GroupLog {
         self.state.lock().last.map(|id| id.index)
     }
 
-    /// Returns the last durable vote. A vote is never sent to another replica before it is durable.
+    /// Returns the last vote whose leader id is durable. A vote is never sent to another replica before that.
     pub(crate) fn vote(&self) -> Option<Vote> {
         self.state.lock().vote
+    }
+
+    /// Returns the newest entry that is known to be committed. The Raft core records it before the entry is applied.
+    pub(crate) fn committed(&self) -> Option<LogId> {
+        self.state.lock().committed
     }
 
     /// Returns the index of the last purged entry, or `None` if nothing has been purged.
@@ -374,7 +380,13 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         let committed = self.state.lock().take_committed(self.group);
         let mut records = vec![Record::Vote { group: self.group, vote: codec::encode_vote(vote) }];
         records.extend(committed);
-        self.queue.push_and_wait(records).await?;
+        // Marking a durable vote as committed promises nothing new. A replica that loses the mark in a crash only forgets
+        // its leader's lease. So the mark shares the fsync of the leader's first entry.
+        if vote.committed && self.vote() == Some(Vote { committed: false, ..*vote }) {
+            self.queue.push(records, Completion::Ignore).await?;
+        } else {
+            self.queue.push_and_wait(records).await?;
+        }
         self.state.lock().vote = Some(*vote);
         Ok(())
     }

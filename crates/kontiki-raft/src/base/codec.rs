@@ -39,6 +39,8 @@ pub(crate) mod kind {
     pub(crate) const APPENDS_REPLY: u32 = 13;
     pub(crate) const VOTES: u32 = 14;
     pub(crate) const VOTES_REPLY: u32 = 15;
+    pub(crate) const READ_INDEXES: u32 = 16;
+    pub(crate) const READ_INDEXES_REPLY: u32 = 17;
 }
 
 const ENTRY_FORMAT: u8 = 1;

@@ -7,8 +7,8 @@ mod reopen;
 mod replicas;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use kontiki_storage::disk::Disk;
 use kontiki_storage::engine::{Engine, EngineStats};
@@ -116,6 +116,8 @@ pub struct Groups {
     worker: Worker,
     links: Arc<Links>,
     rounds: Rounds,
+    /// Watches the version of the access rules that this node enforces.
+    rules_version: OnceLock<tokio::sync::watch::Receiver<u64>>,
     applier: Arc<Applier>,
     queue: LogQueue,
     reader: LogReader,
@@ -137,8 +139,6 @@ pub struct Groups {
     disk: Arc<DiskWatch>,
     /// A cached copy of the engine's statistics, because fetching them may block.
     engine_stats: Mutex<EngineStats>,
-    /// The free space of the log's disk, cached for the same reason.
-    disk_free_bytes: Mutex<Option<u64>>,
     /// When the last attempt to reopen stopped replicas finished.
     reopening: tokio::sync::Mutex<Option<Instant>>,
     /// Why the engine could not be reopened. Cleared once reopening succeeds.
@@ -182,6 +182,7 @@ impl Groups {
             worker: Worker::start(config.options.tick()),
             links: Arc::new(Links::new(identity.clone(), config.transport.clone())),
             rounds: Rounds::start(identity.clone(), config.transport.clone()),
+            rules_version: OnceLock::new(),
             applier: Arc::new(Applier::new(watch.clone())),
             identity,
             raft_config: Arc::new(raft_config),
@@ -202,7 +203,6 @@ impl Groups {
             births: Births::new(),
             disk: watch,
             engine_stats: Mutex::new(engine_stats),
-            disk_free_bytes: Mutex::default(),
             reopening: tokio::sync::Mutex::default(),
             closed: Mutex::default(),
             config,
@@ -261,6 +261,16 @@ impl Groups {
     /// the first call has an effect.
     pub fn adopt_cluster(&self, cluster: ClusterId) {
         self.identity.founded.get_or_init(|| cluster);
+    }
+
+    /// Makes this node's leaders send the version of its access rules with each read index, so that no follower serves a
+    /// read under older rules. Only the first call has an effect.
+    pub fn report_rules_version(&self, version: tokio::sync::watch::Receiver<u64>) {
+        self.rules_version.get_or_init(|| version);
+    }
+
+    pub(crate) fn rules_version(&self) -> u64 {
+        self.rules_version.get().map_or(0, |version| *version.borrow())
     }
 
     /// Returns this node's id.
@@ -362,15 +372,6 @@ impl Groups {
 
     pub(crate) fn note_engine_stats(&self, stats: EngineStats) {
         *self.engine_stats.lock() = stats;
-    }
-
-    /// Returns the free space of the log's disk, if it is known. It is refreshed together with [`Groups::engine_stats`].
-    pub fn disk_free_bytes(&self) -> Option<u64> {
-        *self.disk_free_bytes.lock()
-    }
-
-    pub(crate) fn note_disk_free_bytes(&self, free: Option<u64>) {
-        *self.disk_free_bytes.lock() = free;
     }
 
     /// Returns the current disk hang, if there is one. The node recovers by itself when the hung call returns.

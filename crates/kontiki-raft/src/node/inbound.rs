@@ -2,6 +2,7 @@
 //! the group's openraft core. Streams of appends are handled in `appends`.
 
 use bytes::Bytes;
+use futures::future::join_all;
 use kontiki_storage::machine::Machine;
 use kontiki_types::NodeId;
 
@@ -19,6 +20,7 @@ impl Groups {
         let group = match message.kind {
             heartbeat::HEARTBEAT => return self.answer_heartbeat(&message),
             kind::VOTES => return self.answer_votes(&message),
+            kind::READ_INDEXES => return self.answer_read_indexes(&message).await,
             kind::VOTE | kind::PRE_VOTE => {
                 self.identity().check(&message)?;
                 self.await_birth(message.partition).await;
@@ -66,6 +68,17 @@ impl Groups {
         let vote = |address| self.replica_at(message.from_node, address).ok().map(|group| group.log().vote());
         let votes = batched::encode_votes(batched::decode_addresses(&message.payload)?.into_iter().map(vote));
         Ok(self.answer(message, kind::VOTES_REPLY, votes))
+    }
+
+    /// Sends a node the read indexes for its followers, without waking a Raft core.
+    async fn answer_read_indexes(&self, message: &Envelope) -> Result<Envelope, TransportError> {
+        self.identity().check(message)?;
+        let indexes = batched::decode_addresses(&message.payload)?.into_iter().map(|address| {
+            let group = self.replica_at(message.from_node, address).ok();
+            async move { group?.index_for(address.from).await }
+        });
+        let indexes = join_all(indexes).await;
+        Ok(self.answer(message, kind::READ_INDEXES_REPLY, batched::encode_indexes(&indexes, self.rules_version())))
     }
 
     /// Returns the replica that a message is addressed to. If there is none, looks up in the engine whether it was removed.

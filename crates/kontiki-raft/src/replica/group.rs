@@ -11,7 +11,7 @@ mod write;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use kontiki_storage::machine::MachineReader;
@@ -88,8 +88,6 @@ struct Inner {
     lock_waits: AtomicU64,
     claims: Claims,
     expiry_claims: Claims,
-    /// The number of splits that this leader has proposed but not applied.
-    splits_under_way: AtomicUsize,
     led_time: LedTime,
     opened_at: Instant,
 }
@@ -132,6 +130,7 @@ impl Group {
             rounds: parts.rounds,
             bypass: bypass.clone(),
             places: Semaphore::new(limits::READS_QUEUED_MAX),
+            relayed_next: AtomicU64::new(0),
         });
         let leadership = Leadership::follow(&raft, replica);
         let inner = Inner {
@@ -162,7 +161,6 @@ impl Group {
             lock_waits: AtomicU64::new(0),
             claims: Claims::default(),
             expiry_claims: Claims::default(),
-            splits_under_way: AtomicUsize::new(0),
         };
         Self { inner: Arc::new(inner) }
     }

@@ -1,5 +1,6 @@
 //! The read index of a group (Ongaro's dissertation, section 6.4): a linearizable read waits for a leadership check that
-//! starts after the read. `read_index/rounds.rs` batches the checks of all groups of a node.
+//! starts after the read. `read_index/rounds.rs` batches the checks of all groups of a node. `read_index/follower.rs`
+//! extends the protocol to reads on followers.
 //!
 //! ```text
 //!   reads ── wait ──> round ── request the current vote ──> the other voters
@@ -15,9 +16,12 @@
 //! openraft's read index is not used, because it wakes the core of each replica and mistakes old replies for new ones (see
 //! `adapter/acknowledged.rs`).
 
+mod follower;
+mod follower_rounds;
 pub(crate) mod rounds;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use kontiki_types::{CallError, NodeId, PartitionId, ReplicaId, Retry, limits};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -49,6 +53,8 @@ pub(crate) struct ReadIndex {
     pub(crate) bypass: Bypass,
     /// One permit per waiting read.
     pub(crate) places: Semaphore,
+    /// On a follower: one past the highest commit index that a read has passed to the Raft core.
+    pub(crate) relayed_next: AtomicU64,
 }
 
 impl ReadIndex {
@@ -134,10 +140,8 @@ impl Check {
         others.map(move |(id, node)| (NodeId(node.node), Address { partition, from, to: ReplicaId(*id) }))
     }
 
-    /// Returns whether these replicas and the leader form a majority of each voter set.
     fn is_quorum(&self, others: &[u64]) -> bool {
-        let counts = |voter: &&u64| **voter == self.index.replica.0 || others.contains(voter);
-        self.members.membership().get_joint_config().iter().all(|set| set.iter().filter(counts).count() > set.len() / 2)
+        is_quorum(&self.members, self.index.replica, others)
     }
 
     /// Records the vote that a replica held at some time after `since`.
@@ -168,6 +172,12 @@ impl Check {
         };
         answer(&mut self.reads, &Err(error));
     }
+}
+
+/// Returns whether these replicas and the leader form a majority of each voter set.
+fn is_quorum(members: &StoredMembership, leader: ReplicaId, others: &[u64]) -> bool {
+    let counts = |voter: &&u64| **voter == leader.0 || others.contains(voter);
+    members.membership().get_joint_config().iter().all(|set| set.iter().filter(counts).count() > set.len() / 2)
 }
 
 fn overloaded() -> CallError {

@@ -156,7 +156,8 @@ impl Cluster {
         }
     }
 
-    async fn filled(mut self, voters: u64) -> Self {
+    /// Starts `voters` nodes in an empty cluster, all voters.
+    pub(crate) async fn filled(mut self, voters: u64) -> Self {
         let cluster = &mut self;
         for id in 1..=voters {
             let at = cluster.add_node(id).await;

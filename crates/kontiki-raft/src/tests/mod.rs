@@ -5,6 +5,7 @@ mod catch_up;
 mod cluster;
 mod compaction;
 mod flow_control;
+mod follower_reads;
 mod hand_over;
 mod membership;
 mod offline;

@@ -21,7 +21,7 @@ const STILL_LEADS_EVERY: Duration = Duration::from_secs(2);
 impl Local {
     /// Queues an audit row for a kind of change that placement also makes, if a user requested it.
     pub(super) fn audit_later(&self, change: String) {
-        let Self { this, origin } = self;
+        let Self { this, origin, .. } = self;
         if this.level().allows(Level::ACCESS)
             && this.as_if_closed(origin, Need::Node).is_err()
             && let Ok(user) = this.as_if_closed(origin, Need::Known)
@@ -33,7 +33,7 @@ impl Local {
     /// Authorizes advancing a partition's clock. A user may advance it at most a minute into the future, or up to another
     /// partition's clock, which a scan requires.
     pub(super) async fn judge_advance(&self, partition: PartitionId, to: Version) -> Result<(), CallError> {
-        let Self { this, origin } = self;
+        let Self { this, origin, .. } = self;
         self.judge("advance_clock", Need::Partition(partition))?;
         let newest = Version::from_ms(this.now_ms().saturating_add(USER_CLOCK_AHEAD_MS_MAX));
         if to <= newest || this.may(origin, Need::Admin) || this.replicas().iter().any(|group| group.reader().clock() >= to) {
@@ -52,7 +52,7 @@ impl Local {
     }
 
     pub(super) async fn users_now(&self, with_users: bool) -> Result<Users, CallError> {
-        let Self { this, origin } = self;
+        let Self { this, origin, .. } = self;
         access_change::newest(this).await?;
         self.judge("Access/Users", Need::Known)?;
         let (policy, sees_all, own) = (this.access().policy(), this.may(origin, Need::Admin), this.caller_name(origin));

@@ -56,7 +56,7 @@ impl Local {
     }
 
     pub(super) async fn namespaces_now(&self, selection: Selection) -> Result<NamespaceList, CallError> {
-        let Self { this, origin } = self;
+        let Self { this, origin, .. } = self;
         access_change::newest(this).await?;
         self.judge("Namespaces/List", Need::Known)?;
         let only = if let Selection::Named(name) = &selection { Some(this.namespace_called(origin, name)?) } else { None };

@@ -30,6 +30,7 @@ fn returned(reply: &TxnReply) -> (usize, usize) {
 impl Local {
     pub(super) async fn pinned_now(&self, route: Route, call: Call, wait: Duration) -> Result<Answer, CallError> {
         self.this.level().check(Level::PINNED)?;
+        let follower_rules = self.follower_rules(route, matches!(call, Call::Query(Query::Read(_), Freshness::Linearizable)))?;
         self.judge("Pinned/Call", Need::Partition(route.partition))?;
         let group = self.group(route).await?;
         let own = group.descriptor();
@@ -52,7 +53,7 @@ impl Local {
             }
             Call::Query(query, freshness) => {
                 let again = (!self.this.is_exempt(&self.origin)).then(|| Call::Query(query.clone(), freshness));
-                let answer = self.query_pinned(&group, namespace, query, (freshness, is_small), wait).await?;
+                let answer = self.query_pinned(&group, namespace, query, (freshness, is_small), follower_rules, wait).await?;
                 // A query may wait, and must not return data written after a revocation.
                 if let Some(call) = again.filter(|_| judged_by != self.this.access().version()) {
                     self.judge_pinned(&group, namespace, &call)?;
@@ -107,7 +108,8 @@ impl Local {
         group: &Group,
         namespace: NamespaceId,
         query: Query,
-        how: (Freshness, bool),
+        mut how: (Freshness, bool),
+        follower_rules: Option<u64>,
         wait: Duration,
     ) -> Result<Answer, CallError> {
         // Watches and cluster queries count toward no quota. Other queries count as a get or a small page.
@@ -116,6 +118,10 @@ impl Local {
         let mut ticket = if is_counted { self.this.tenants().admit(namespace, Demand::of_read(&like)).await? } else { None };
         let is_waiting = matches!(&query, Query::History(asked) if asked.is_live);
         let _admitted = self.this.admission().read(if is_waiting { &Read::Clock } else { &like })?;
+        if let Some(rules_version) = follower_rules {
+            Box::pin(group.confirm_as_follower(rules_version, wait)).await?;
+            how.0 = Freshness::AtLeast(0);
+        }
         let mut answer = group.query_pinned(query, how, wait).await?;
         match &mut answer.body {
             Ok(Body::Txn(reply)) => {

@@ -89,6 +89,6 @@ impl Local {
     }
 }
 
-fn serves(group: &Group, route: Route) -> bool {
+pub(super) fn serves(group: &Group, route: Route) -> bool {
     group.reader().serving_bounds() == Some(route.epoch.bounds)
 }

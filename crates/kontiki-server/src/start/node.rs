@@ -65,6 +65,7 @@ pub struct Node {
     client: Client,
     addr: String,
     http_addr: Option<String>,
+    probes: Probes,
     etcd_addr: Option<String>,
     running: Mutex<Option<Running>>,
 }
@@ -171,6 +172,7 @@ impl Node {
             ground.engine().cache_budget().set_bytes_max(shares.row_cache_bytes);
             ground.groups.limit_log_cache(shares.log_cache_bytes);
         }
+        ground.groups.report_rules_version(access.adopted.subscribe());
         let tail_bytes = shares.map_or(TAIL_BYTES_MAX, |shares| shares.tail_bytes);
         let metrics = Metrics::new(access.tenants.clone());
         let admission = Arc::new(Admission::new(options.admission.clone()));
@@ -216,7 +218,7 @@ impl Node {
         running.tasks.push(tokio::spawn(audit::run(this.clone(), peers.clone(), audit_rows)));
         running.tasks.push(tokio::spawn(level::follow(this.clone(), env.clone(), dir.clone())));
         running.tasks.push(tokio::spawn(map_sync::keep_members(this.clone(), dir.clone(), last_members)));
-        running.tasks.push(tokio::spawn(measure::run(this.clone(), env.data_dirs.measuring())));
+        running.tasks.push(tokio::spawn(measure::run(this.clone(), env.data_dirs.clone(), dir.clone())));
         running.tasks.push(tokio::spawn(namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)));
         running.tasks.push(tokio::spawn(watchdog::run(this.clone(), dir.clone())));
         running.tasks.push(tokio::spawn(map_sync::run(this.clone())));
@@ -229,7 +231,7 @@ impl Node {
         match starting.run(sockets, changes, &mut running).await {
             Ok(addr) => {
                 tracing::info!(node = %this.node(), cluster = %this.identity().cluster, %addr, "the node has started");
-                Ok(Self { addr, http_addr, etcd_addr, running: Mutex::new(Some(running)), this, client })
+                Ok(Self { addr, http_addr, probes, etcd_addr, running: Mutex::new(Some(running)), this, client })
             }
             Err(error) => {
                 let _ = running.abandon().await;
@@ -287,6 +289,16 @@ impl Node {
         self.http_addr.as_deref()
     }
 
+    /// Lets `pages` answer the requests for `/` on the HTTP port, from callers that may read `/metrics`. Only the first call
+    /// has an effect. The program `kontiki` passes its console, so that this crate need not depend on it.
+    #[doc(hidden)]
+    pub fn serve_pages(
+        &self,
+        pages: impl Fn(&::http::Request<()>) -> BoxFuture<'static, ::http::Response<bytes::Bytes>> + Send + Sync + 'static,
+    ) {
+        let _ = self.probes.pages.set(Box::new(pages));
+    }
+
     /// Returns the address on which the node serves etcd clients, if any.
     pub fn etcd_addr(&self) -> Option<&str> {
         self.etcd_addr.as_deref()
@@ -305,8 +317,7 @@ impl Node {
     /// Returns the node's metrics in the Prometheus text format 0.0.4, as `/metrics` serves them. Use it to serve them from
     /// your own HTTP endpoint. It needs no port and checks no permission.
     pub fn metrics(&self) -> String {
-        let this = &self.this;
-        this.metrics().text(&this.now(), this.groups().as_deref(), this.wall_ms(), Form::Text)
+        self.this.metrics_text(Form::Text)
     }
 
     /// Why the node as a whole has failed, if it has. Single replicas that have stopped are reported by
@@ -340,6 +351,13 @@ impl Node {
             access_change::revoke_keys(&self.this, keys).await?;
         }
         Ok(())
+    }
+
+    /// Makes a new cluster forget that its initial split keys were requested, and switches merging off. For `restore` and
+    /// `recover`, which take over split keys of unknown origin. This node must lead the system partition.
+    #[doc(hidden)]
+    pub async fn forget_requested_cuts(&self) -> Result<(), Error> {
+        Ok(bootstrap::forget_requested_cuts(&self.this).await?)
     }
 
     /// This node as an endpoint, for tests and tools that do their own routing.

@@ -9,7 +9,7 @@ use kontiki_client::NodeStatus;
 use kontiki_raft::Groups;
 use kontiki_types::{CallError, Denial, Error};
 use prometheus_client::encoding::EncodeLabelSet;
-use prometheus_client::encoding::text::encode;
+use prometheus_client::encoding::text::{encode, encode_registry};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -18,6 +18,7 @@ use prometheus_client::registry::{Registry, Unit};
 use tokio::time::Instant;
 
 use self::access::AccessMetrics;
+pub(crate) use self::health::HealthMetrics;
 use self::leases::LeaseMetrics;
 use self::namespaces::NamespaceMetrics;
 use self::partitions::PartitionMetrics;
@@ -28,6 +29,7 @@ use self::watch::WatchMetrics;
 use crate::state::tenants::Tenants;
 
 mod access;
+mod health;
 mod leases;
 mod namespaces;
 mod partitions;
@@ -35,6 +37,9 @@ mod raft;
 mod text;
 mod txn;
 mod watch;
+
+/// The first word of every metric's name.
+const PREFIX: &str = "kontiki";
 
 /// The labels of an operation on this node's replicas, whether embedded or over gRPC.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -73,6 +78,8 @@ struct Inner {
     operations: Family<OperationLabels, Counter>,
     durations: Family<DurationLabels, Histogram>,
     grpc: Family<GrpcLabels, Counter>,
+    follower_reads: Counter,
+    follower_redirects: Counter,
     node: NodeGauges,
     partition: PartitionGauges,
     raft: RaftMetrics,
@@ -107,7 +114,7 @@ struct PartitionGauges {
 impl Metrics {
     /// Creates and registers all metrics.
     pub(crate) fn new(tenants: Arc<Tenants>) -> Self {
-        let mut registry = Registry::with_prefix("kontiki");
+        let mut registry = Registry::with_prefix(PREFIX);
         let (operations, grpc) = (Family::default(), Family::default());
         // 50 us to 26 s: a local read to a call at its deadline.
         let durations =
@@ -116,6 +123,10 @@ impl Metrics {
         let help = "Time from a request's admission to its answer";
         registry.register_with_unit("operation_duration", help, Unit::Seconds, Family::clone(&durations));
         registry.register("grpc_requests", "gRPC calls answered, by status code", Family::clone(&grpc));
+        let (follower_reads, follower_redirects) = (Counter::default(), Counter::default());
+        registry.register("follower_reads", "Linearizable reads served by followers", Counter::clone(&follower_reads));
+        let help = "Linearizable reads that followers left to the leader";
+        registry.register("follower_read_redirects", help, Counter::clone(&follower_redirects));
         let (node, partition, raft) = (NodeGauges::default(), PartitionGauges::default(), RaftMetrics::default());
         node.register(&mut registry);
         partition.register(&mut registry);
@@ -130,8 +141,22 @@ impl Metrics {
         watch.register(&mut registry);
         leases.register(&mut registry);
         registry.register_collector(Box::new(NamespaceMetrics(tenants)));
-        let inner =
-            Inner { registry, operations, durations, grpc, node, partition, raft, access, txn, partitions, watch, leases };
+        let inner = Inner {
+            registry,
+            operations,
+            durations,
+            grpc,
+            follower_reads,
+            follower_redirects,
+            node,
+            partition,
+            raft,
+            access,
+            txn,
+            partitions,
+            watch,
+            leases,
+        };
         Self { inner: Arc::new(inner) }
     }
 }
@@ -207,6 +232,12 @@ impl Metrics {
         self.inner.durations.get_or_create(&DurationLabels { operation }).observe(since.elapsed().as_secs_f64());
     }
 
+    /// Counts one linearizable read that a follower was asked to serve.
+    pub(crate) fn follower_read(&self, was_served: bool) {
+        let counter = if was_served { &self.inner.follower_reads } else { &self.inner.follower_redirects };
+        counter.inc();
+    }
+
     /// The metrics of transactions.
     pub(crate) fn txn(&self) -> &TxnMetrics {
         &self.inner.txn
@@ -229,15 +260,19 @@ impl Metrics {
     }
 
     /// Renders all metrics for Prometheus.
-    pub(crate) fn text(&self, status: &NodeStatus, groups: Option<&Groups>, now_ms: u64, form: Form) -> String {
+    pub(crate) fn text(&self, health: HealthMetrics, groups: Option<&Groups>, now_ms: u64, form: Form) -> String {
+        let status = &health.status;
         self.inner.access.set(&status.access, status.uptime_ms, now_ms);
         self.inner.node.set(status);
         self.inner.partition.set(status);
         if let Some(groups) = groups {
             self.inner.raft.set(groups);
         }
+        let mut of_scrape = Registry::with_prefix(PREFIX);
+        of_scrape.register_collector(Box::new(health));
         let mut text = String::new();
-        encode(&mut text, &self.inner.registry).expect("invariant: writing to a String does not fail");
+        let written = encode_registry(&mut text, &of_scrape).and_then(|()| encode(&mut text, &self.inner.registry));
+        written.expect("invariant: writing to a String does not fail");
         form.write(text)
     }
 }

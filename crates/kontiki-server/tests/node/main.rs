@@ -9,12 +9,14 @@
 mod alone;
 mod answers;
 mod disks;
+mod follower_reads;
 mod forgets;
 mod gate;
 mod hosts;
 mod measures;
 mod memory;
 mod metrics;
+mod monitoring;
 mod moved_map;
 mod paused;
 mod removal;

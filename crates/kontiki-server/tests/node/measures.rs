@@ -4,7 +4,7 @@ use futures::future::try_join_all;
 use kontiki_client::{Client, WriteBatch};
 use kontiki_server::{Node, NodeOptions};
 use kontiki_types::PartitionId;
-use kontiki_types::partitioning::{Figures, ReplicaReport, SPLIT_BYTES_MIN, SettingsChange, SplitLimit};
+use kontiki_types::partitioning::{BoundaryReason, Figures, ReplicaReport, SPLIT_BYTES_MIN, SettingsChange, SplitLimit};
 
 use crate::{PATIENCE, eventually, free_addrs, http_get, stop, three_options};
 
@@ -47,8 +47,17 @@ async fn a_cluster_without_cuts_splits_by_size_and_spreads_the_leaders() {
         measured.len() == 4 && measured.iter().all(is_a_quarter) && nodes.iter().all(leads_few)
     })
     .await;
+    eventually("each boundary has its reason, and stored bytes are reported", async || {
+        let reports = client.replica_reports().await.expect("reported");
+        let is_stored = |figures: &Figures| figures.stored_bytes >= figures.size_bytes;
+        reports.iter().flat_map(|report| report.boundaries.values()).eq(&[BoundaryReason::Size; 3])
+            && reports.iter().filter_map(|report| report.figures.as_ref()).all(is_stored)
+    })
+    .await;
+    // An embedded client may read a follower, which is no load for the leader.
+    let remote = Client::connect([nodes[0].addr()]).await.expect("connected");
     eventually("reads count as the load of their partition alone", async || {
-        try_join_all((0..200).map(|_| client.get(key(0)))).await.expect("read");
+        try_join_all((0..200).map(|_| remote.get(key(0)))).await.expect("read");
         let mut measured = measured(&client).await;
         measured.sort_by_key(|(report, _)| report.descriptor.range.start.clone());
         matches!(&measured[..], [(_, first), .., (_, last)] if first.load_us > 5000 && last.load_us < 1000)

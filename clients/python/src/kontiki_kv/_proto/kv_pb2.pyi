@@ -29,8 +29,10 @@ class ReadLevel(_message.Message):
     def __init__(self, linearizable: _Optional[_Union[Linearizable, _Mapping]] = ..., at_least: _Optional[_Union[Token, _Mapping]] = ..., bounded_stale_ms: _Optional[int] = ..., snapshot_version: _Optional[int] = ...) -> None: ...
 
 class Linearizable(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("allow_follower",)
+    ALLOW_FOLLOWER_FIELD_NUMBER: _ClassVar[int]
+    allow_follower: bool
+    def __init__(self, allow_follower: bool = ...) -> None: ...
 
 class Token(_message.Message):
     __slots__ = ("seen", "cluster_id")

@@ -7,13 +7,15 @@
 //! | `APPENDS_REPLY` | sequence numbers with their replies or errors, in any order | |
 //! | `VOTES` | addresses | |
 //! | `VOTES_REPLY` | for each address, in order: the replica's vote, if the node has the replica | |
+//! | `READ_INDEXES`, from `Level::FEW_PARTITIONS` on | addresses | |
+//! | `READ_INDEXES_REPLY` | for each address, in order: the read index, if the replica leads; the version of the access rules | |
 
 use bytes::Bytes;
 use kontiki_types::{encoding, limits};
 
-use super::{WireAppend, WireAppendReply, WireVote, bytes, check_bodies, refused};
+use super::{WireAppend, WireAppendReply, WireLogId, WireVote, bytes, check_bodies, refused};
 use crate::base::transport::{Address, Envelope, TransportError};
-use crate::base::type_config::{AppendReply, AppendRequest, Vote};
+use crate::base::type_config::{AppendReply, AppendRequest, LogId, Vote};
 
 /// An append, with the sequence number that its reply refers to.
 pub(crate) struct Append {
@@ -28,6 +30,16 @@ pub(crate) type Answer = (u64, Result<AppendReply, TransportError>);
 /// A node's reply about one replica: `None` if the node does not have the replica, otherwise the replica's vote, if it has
 /// voted.
 pub(crate) type Voted = Option<Option<Vote>>;
+
+/// A leader's reply to a follower that has linearizable reads waiting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LeaderIndex {
+    pub(crate) vote: Vote,
+    /// An entry that the leader has committed.
+    pub(crate) committed: LogId,
+    /// The follower must apply all entries below this index.
+    pub(crate) next: u64,
+}
 
 pub(crate) fn encode_appends(appends: &[Append]) -> (Bytes, Vec<Bytes>) {
     let mut bodies = Vec::with_capacity(appends.len());
@@ -75,4 +87,21 @@ pub(crate) fn decode_votes(payload: &[u8], asked: usize) -> Result<Vec<Voted>, T
         return Err(refused("votes", format!("{asked} replicas were asked, {} have answered", wire.len())));
     }
     Ok(wire.into_iter().map(|held| held.map(|vote| vote.map(Vote::from))).collect())
+}
+
+pub(crate) fn encode_indexes(indexes: &[Option<LeaderIndex>], rules_version: u64) -> Bytes {
+    let wire = |index: LeaderIndex| (WireVote::from(&index.vote), WireLogId::from(&index.committed), index.next);
+    bytes(&(indexes.iter().map(|index| index.map(wire)).collect::<Vec<_>>(), rules_version))
+}
+
+/// Decodes the read indexes of exactly `asked` replicas, and the version of the access rules on their node.
+pub(crate) fn decode_indexes(payload: &[u8], asked: usize) -> Result<(Vec<Option<LeaderIndex>>, u64), TransportError> {
+    type Wire = (WireVote, WireLogId, u64);
+    let (wire, rules_version): (Vec<Option<Wire>>, u64) =
+        encoding::decode(payload).map_err(|error| refused("read indexes", error))?;
+    if wire.len() != asked {
+        return Err(refused("read indexes", format!("{asked} replicas were asked, {} have answered", wire.len())));
+    }
+    let index = |(vote, committed, next): Wire| LeaderIndex { vote: vote.into(), committed: committed.into(), next };
+    Ok((wire.into_iter().map(|wire| wire.map(index)).collect(), rules_version))
 }

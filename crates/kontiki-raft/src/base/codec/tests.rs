@@ -125,4 +125,9 @@ fn golden_bytes_of_batched_messages() {
     assert_eq!(hex(&encoded), "01030001000101030201");
     assert_eq!(batched::decode_votes(&encoded, 3), Ok(votes.to_vec()));
     assert!(batched::decode_votes(&encoded, 2).is_err(), "more than were asked");
+    let indexes = [None, Some(batched::LeaderIndex { vote, committed: log_id(3, 2, 7), next: 9 })];
+    let encoded = batched::encode_indexes(&indexes, 5);
+    assert_eq!(hex(&encoded), "010200010302010302070905");
+    assert_eq!(batched::decode_indexes(&encoded, 2), Ok((indexes.to_vec(), 5)));
+    assert!(batched::decode_indexes(&encoded, 3).is_err(), "fewer than were asked");
 }

@@ -18,6 +18,7 @@ use kontiki_types::{CallError, Level, NodeId, limits};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Duration, Instant, sleep};
 
+use super::follower_rounds::FollowerRounds;
 use super::{Check, Outcome, ReadIndex, overloaded};
 use crate::base::codec::batched::{self, Voted};
 use crate::base::codec::{self, kind};
@@ -27,27 +28,31 @@ use crate::base::transport::{Address, Transport, TransportError};
 /// The timeout of a request to a peer. A peer that does not reply in time confirms nothing.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// A round that takes longer than this contacts all peers, and continues concurrently with the following rounds.
-const PATIENCE: Duration = Duration::from_millis(2);
+pub(super) const PATIENCE: Duration = Duration::from_millis(2);
 /// One in this many rounds contacts all peers at once, to find the fastest.
 const RACE_EVERY: u64 = 32;
 
 type Read = (Arc<ReadIndex>, oneshot::Sender<Outcome>);
 
-/// The queue in which reads wait for the next round. Cheap to clone. Its task exits when all clones are dropped.
+/// The queues in which reads wait for the next round. Cheap to clone. Their tasks exit when all clones are dropped.
 #[derive(Clone)]
-pub(crate) struct Rounds(mpsc::Sender<Read>);
+pub(crate) struct Rounds {
+    as_leader: mpsc::Sender<Read>,
+    pub(super) as_follower: FollowerRounds,
+}
 
 impl Rounds {
     pub(crate) fn start(identity: Identity, transport: Arc<dyn Transport>) -> Self {
-        let (sender, queue) = mpsc::channel(limits::READS_QUEUED_MAX);
-        tokio::spawn(run(Arc::new(Peers { identity, transport }), queue));
-        Self(sender)
+        let (as_leader, queue) = mpsc::channel(limits::READS_QUEUED_MAX);
+        let (level, peers) = (identity.level.clone(), Arc::new(Peers { identity, transport }));
+        tokio::spawn(run(peers.clone(), queue));
+        Self { as_leader, as_follower: FollowerRounds::start(peers, level) }
     }
 
     /// Adds a read to the next round.
     pub(super) fn join(&self, index: Arc<ReadIndex>) -> Result<oneshot::Receiver<Outcome>, CallError> {
         let (answer, outcome) = oneshot::channel();
-        if let Err(mpsc::error::TrySendError::Full(_)) = self.0.try_send((index, answer)) {
+        if let Err(mpsc::error::TrySendError::Full(_)) = self.as_leader.try_send((index, answer)) {
             return Err(overloaded());
         }
         Ok(outcome)
@@ -162,7 +167,7 @@ impl Round {
 }
 
 /// Sends requests to the other nodes.
-struct Peers {
+pub(super) struct Peers {
     identity: Identity,
     transport: Arc<dyn Transport>,
 }
@@ -180,9 +185,9 @@ impl Peers {
         answers.into_iter().map(|answer| codec::decode_voted(&answer.ok()?).ok()).collect()
     }
 
-    async fn call(&self, to: NodeId, address: Address, kind: u32, payload: Bytes) -> Result<Bytes, TransportError> {
+    pub(super) async fn call(&self, to: NodeId, address: Address, kind: u32, payload: Bytes) -> Result<Bytes, TransportError> {
         let answer = self.transport.call(to, self.identity.envelope(to, address, kind, payload, Vec::new()), ANSWER_WITHIN).await;
         let answer = self.identity.checked(to, address, answer);
-        Ok(answer.inspect_err(|error| tracing::debug!(%to, %error, "no answer to a leadership check"))?.payload)
+        Ok(answer.inspect_err(|error| tracing::debug!(%to, kind, %error, "no answer for linearizable reads"))?.payload)
     }
 }

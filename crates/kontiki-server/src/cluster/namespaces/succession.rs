@@ -74,6 +74,12 @@ async fn version_above(this: &ThisNode, former: NamespaceId) -> Version {
 /// Returns the version to which this replica must raise its clock, if it is the leader and its clock is too low.
 #[inline]
 pub(crate) fn due(this: &ThisNode, group: &Group) -> Option<Version> {
+    lacking(this, group).filter(|_| group.is_leader())
+}
+
+/// Returns the version that this replica's clock must reach before it serves a linearizable read, if it has not yet.
+#[inline]
+pub(crate) fn lacking(this: &ThisNode, group: &Group) -> Option<Version> {
     if !this.tenants().is_used() {
         return None;
     }
@@ -83,7 +89,7 @@ pub(crate) fn due(this: &ThisNode, group: &Group) -> Option<Version> {
         own.clock == ClockKind::Hybrid && own.range.overlaps(&KeyRange::namespace(id))
     };
     let (version, _) = policy.named_after(group.reader().clock()).find(|(_, id)| is_here(*id))?;
-    group.is_leader().then_some(version)
+    Some(version)
 }
 
 /// Raises a clock. A failure is ignored, because the partition may still be readable and the next call tries again.

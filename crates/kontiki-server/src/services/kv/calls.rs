@@ -11,11 +11,13 @@ use kontiki_proto::v1;
 use kontiki_proto::v1::stream_answer::Response as Answer;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_types::access::Need;
+use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{Bytes, Error, NamespaceId, Op, OpResult, PartitionMap, ReadLevel, Reject, Token, Version, encoding, key};
 use tonic::Status;
 
 use super::{KvService, client_failed, failed, refused, route_of};
+use crate::local::Local;
 
 /// Converts the result of one operation as the client returns it, which already has user keys.
 fn op_result(result: OpResult) -> v1::OpResult {
@@ -72,6 +74,14 @@ async fn lookups(
 }
 
 impl KvService {
+    /// Returns the endpoint for a routed get if its caller allows a follower to serve it, and this node is not the leader.
+    fn follower_for(&self, route: Route, level: Option<&v1::ReadLevel>) -> Option<Local> {
+        let Some(v1::read_level::Level::Linearizable(v1::Linearizable { allow_follower: true })) = level?.level else {
+            return None;
+        };
+        (!self.local.this().replica(route.partition)?.is_leader()).then(|| self.local.following())
+    }
+
     /// Serves one call of a stream. `question` is `None` for a kind of call that this version does not know.
     pub(super) async fn answer(&self, question: Option<Question>, time: Duration) -> Result<Answer, Status> {
         match question {
@@ -95,8 +105,9 @@ impl KvService {
             let space = self.space(&mut request)?;
             if request.route.is_some() {
                 let route = route_of(request.route)?;
-                let asked = convert::read_of_get(request).map_err(refused)?;
-                let reply = self.read_here(route, asked.body, time).await?;
+                let follower = self.follower_for(route, request.level.as_ref());
+                let (level, read) = convert::read_of_get(request).map_err(refused)?.body;
+                let reply = follower.as_ref().unwrap_or(&self.local).read(route, level, read, time).await.map_err(failed)?;
                 return convert::get_response(self.answerer(route), reply).map_err(refused);
             }
             let level = convert::read_level(request.level).map_err(refused)?;
@@ -117,8 +128,9 @@ impl KvService {
             let space = self.space(&mut request)?;
             if request.route.is_some() {
                 let route = route_of(request.route)?;
-                let asked = convert::read_of_batch_get(request).map_err(refused)?;
-                let reply = self.read_here(route, asked.body, time).await?;
+                let follower = self.follower_for(route, request.level.as_ref());
+                let (level, read) = convert::read_of_batch_get(request).map_err(refused)?.body;
+                let reply = follower.as_ref().unwrap_or(&self.local).read(route, level, read, time).await.map_err(failed)?;
                 return convert::batch_get_response(self.answerer(route), reply).map_err(refused);
             }
             let level = convert::read_level(request.level).map_err(refused)?;

@@ -29,6 +29,7 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
     let in_time = || sweep.within.is_none_or(|seconds| begun.elapsed() < Duration::from_secs(seconds));
     let (done, ended) = mpsc::channel();
     let (mut running, mut failed, mut count, mut simulated_ms) = (0, Vec::new(), 0_u64, 0);
+    let mut follower_reads = 0;
     loop {
         while running < jobs && (failed.is_empty() || sweep.all) && in_time() {
             let Some(seed) = waiting.next() else { break };
@@ -42,7 +43,8 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
         let Ok(Ended { seed, fine, output }) = ended.recv() else { break };
         running -= 1;
         count += 1;
-        simulated_ms += simulated(&output);
+        simulated_ms += figure(&output, " ms simulated");
+        follower_reads += figure(&output, " linearizable reads on followers");
         if !fine {
             println!("seed {seed} FAILED\n{}", output.trim_end());
             // A run that was killed or panicked could not print its own replay command.
@@ -62,6 +64,7 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
         simulated_s / wall_s / jobs as f64,
         count as f64 / wall_s * 3600.0
     );
+    println!("{follower_reads} linearizable reads on followers");
     if !failed.is_empty() {
         println!("failed: {failed:?}");
     }
@@ -112,8 +115,8 @@ fn wait(mut child: Child) -> Result<(bool, String), String> {
     }
 }
 
-/// Extracts the simulated time in ms from a report.
-fn simulated(output: &str) -> u64 {
-    let line = output.lines().find(|line| line.contains(" ms simulated"));
+/// Extracts the number at the start of a report's line about `what`.
+fn figure(output: &str, what: &str) -> u64 {
+    let line = output.lines().find(|line| line.contains(what));
     line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }

@@ -1,0 +1,94 @@
+//! The read index of a follower: it asks its leader how far it must apply before it may answer a linearizable read.
+//! `docs/design/raft.md` has the proof.
+//!
+//! ```text
+//!   follower ── request, sent after the read began ──> leader: runs a leadership check, unless the two are a quorum
+//!            <── the leader's vote and commit index ──         checks its own durable vote
+//!   checks its own durable vote ── passes the commit index to its Raft core ── waits until it has applied that index
+//! ```
+//!
+//! **Invariant:** neither side waits for long. If anything is amiss, the follower gives up and its caller asks the leader.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use kontiki_types::{NodeId, ReplicaId};
+use tokio::time::{Duration, timeout};
+
+use super::{ReadIndex, is_quorum};
+use crate::base::codec::batched::LeaderIndex;
+use crate::base::transport::Address;
+use crate::base::type_config::AppendRequest;
+
+/// How long a follower waits for its leader's reply.
+const REPLY_WITHIN: Duration = Duration::from_millis(500);
+/// How long a leader waits for a leadership check. The reply for all other groups of the request waits with it.
+const CHECK_WITHIN: Duration = Duration::from_millis(250);
+/// How long a follower waits to apply the leader's index. A quorum has those entries already, so a follower that needs
+/// longer is lagging.
+const APPLY_WITHIN: Duration = Duration::from_millis(20);
+
+impl ReadIndex {
+    /// On the leader: returns what a follower must apply for the reads that began before this call. Returns `None` if this
+    /// replica cannot prove that it is the leader, or has not applied an entry of its own term yet.
+    pub(crate) async fn index_for(self: &Arc<Self>, follower: ReplicaId) -> Option<LeaderIndex> {
+        let (vote, members) = self.leading().ok()??;
+        // A removed replica receives no more entries.
+        members.get_node(&follower.0)?;
+        // The leader's membership decides, because the follower's may be out of date.
+        if !is_quorum(&members, self.replica, &[follower.0]) {
+            let checked = timeout(CHECK_WITHIN, self.rounds.join(self.clone()).ok()?).await;
+            if !matches!(checked, Ok(Ok(Ok(Some(_))))) {
+                return None;
+            }
+        }
+        // The applied index would not do, because readers see an entry a moment before that index is published.
+        let committed = self.log.committed()?;
+        // The follower may now apply these entries before this leader does.
+        self.acknowledged.tells(Some(committed));
+        let next = self.acknowledged.told_next();
+        (self.log.vote() <= Some(vote)).then_some(LeaderIndex { vote, committed, next })
+    }
+
+    /// On a follower: returns when this replica may answer a linearizable read from its state machine, or the reason why
+    /// the leader must answer it. `rules_version` is the version of the access rules that admitted the read.
+    pub(crate) async fn wait_as_follower(
+        &self,
+        (leader, node): (ReplicaId, NodeId),
+        rules_version: u64,
+        wait: Duration,
+    ) -> Result<(), &'static str> {
+        let _place = self.places.try_acquire().map_err(|_| "too many reads are waiting")?;
+        let address = Address { partition: self.partition, from: self.replica, to: leader };
+        let reply = self.rounds.as_follower.join(node, address)?;
+        let Ok(Ok((index, leaders_rules_version))) = timeout(wait.min(REPLY_WITHIN), reply).await else {
+            return Err("the leader has sent no read index");
+        };
+        // This replica may count toward the leader's quorum.
+        if self.log.vote() > Some(index.vote) {
+            return Err("this replica has voted for a newer leader");
+        }
+        if rules_version < leaders_rules_version {
+            return Err("the leader has newer access rules");
+        }
+        if *self.applied.borrow() >= index.next {
+            return Ok(());
+        }
+        match Box::pin(timeout(APPLY_WITHIN, self.apply_through(index))).await {
+            Ok(true) => Ok(()),
+            Ok(false) | Err(_) => Err("this replica is behind the leader"),
+        }
+    }
+
+    /// Waits until the entries before the leader's index are applied. Returns `false` if the replica has stopped.
+    async fn apply_through(&self, LeaderIndex { vote, committed, next }: LeaderIndex) -> bool {
+        // The leader delays an append that carries only the commit index (`adapter/pipeline.rs`), so the reply takes its
+        // place, as a heartbeat. Each index is passed on once, because a heartbeat also postpones elections.
+        let is_news = self.log.vote() == Some(vote) && self.log.committed() < Some(committed);
+        if is_news && self.relayed_next.fetch_max(committed.index + 1, Ordering::Relaxed) <= committed.index {
+            let heartbeat = AppendRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: Some(committed) };
+            let _ = self.raft.append_entries(heartbeat).await;
+        }
+        self.applied.clone().wait_for(|applied_next| *applied_next >= next).await.is_ok()
+    }
+}

@@ -1,0 +1,46 @@
+//! Linearizable reads on this node's followers, for callers that ask for them.
+//!
+//! **Invariant:** a follower serves a read only if the leader would serve it in the same way, and without delay. In every
+//! other case it returns an error, and the caller asks the leader. So a follower never advances a clock, waits for a split or
+//! records a denial.
+
+use kontiki_raft::Group;
+use kontiki_types::command::Route;
+use kontiki_types::{CallError, Level, PartitionId, Retry};
+
+use super::Local;
+use super::route::serves;
+use crate::cluster::namespaces::succession;
+
+impl Local {
+    /// Returns an endpoint for the same node and caller that serves linearizable reads as a follower.
+    pub(crate) fn following(&self) -> Self {
+        Self { on_follower: true, ..self.clone() }
+    }
+
+    /// Returns the version of the access rules that will admit a read on a follower, or `None` for any other call. Fails
+    /// unless the route's replica is a follower that is likely to serve the read quickly.
+    #[inline]
+    pub(super) fn follower_rules(&self, route: Route, is_linearizable_read: bool) -> Result<Option<u64>, CallError> {
+        if !(self.on_follower && is_linearizable_read) {
+            return Ok(None);
+        }
+        let is_fit = |group: &Group| {
+            self.this.level().allows(Level::FEW_PARTITIONS)
+                && serves(group, route)
+                && group.is_following()
+                && succession::lacking(&self.this, group).is_none()
+        };
+        // The version is read first, so that the checks use these rules or newer ones.
+        let version = self.this.access().version();
+        match self.this.replica(route.partition) {
+            Some(group) if is_fit(&group) => Ok(Some(version)),
+            _ => Err(self.redirect(route.partition)),
+        }
+    }
+
+    /// Returns the error that sends the caller to the leader.
+    pub(super) fn redirect(&self, partition: PartitionId) -> CallError {
+        Retry::NotLeader { partition, leader: self.this.replica(partition).and_then(|group| group.leader()) }.into()
+    }
+}
