@@ -96,6 +96,9 @@ pub struct Plan {
     pub cluster_name: String,
     /// The initial partitioning.
     pub cut: Cut,
+    /// Whether `cut` comes from the old cluster, which may have chosen the split keys by itself. They then do not count as
+    /// requested, and merging is on only if `partitioning` says so.
+    pub inherits_cut: bool,
     /// The number of replicas per partition, once there are enough nodes.
     pub replicas: u32,
     /// The level of the new cluster. `None` selects the newest.
@@ -148,6 +151,9 @@ impl Rebuild {
 
     async fn set_partitioning(&self, targets: &Targets) -> Result<(), Failure> {
         let Partitioning { settings, cuts, .. } = &self.plan.partitioning;
+        if self.plan.inherits_cut {
+            self.node.forget_requested_cuts().await?;
+        }
         if let Some(settings) = settings {
             let limits = SettingsChange::default().split_size(settings.split_size).split_load(settings.split_load);
             self.client.change_partition_settings(limits).await?;

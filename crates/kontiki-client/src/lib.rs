@@ -86,7 +86,9 @@ pub use kontiki_types::counter::{AddRefusal, Increment, RefusedAdd};
 pub use kontiki_types::lease::Ttl;
 pub use kontiki_types::lease::{LeaseId, LeaseStatus, Lifetime};
 pub use kontiki_types::namespace::{NamespaceChange, QuotaChange, Quotas};
-pub use kontiki_types::partitioning::{Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit};
+pub use kontiki_types::partitioning::{
+    BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit,
+};
 pub use kontiki_types::reshape::{Reshaped, Seal};
 pub use kontiki_types::txn::{Branch, TxnStatus};
 pub use kontiki_types::watch::{Event, Mark};

@@ -6,16 +6,17 @@
 //!   Figures of one round ── Classifier::judge ──> View::classes ── plan
 //! ```
 //!
-//! Only the size limit is compared with the exact measurement. A fluctuating size cannot undo a split, because a merge
-//! requires the size to fall to an eighth of the limit.
+//! Only the limits on size and leases are compared with the exact measurement. A fluctuation cannot undo a split, because a
+//! merge requires both halves together to be below half of the limit.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kontiki_types::PartitionId;
-use kontiki_types::partitioning::{Figures, Hot};
+use kontiki_types::partitioning::{BoundaryReason, Capacity, Figures, Hot};
+use kontiki_types::{Descriptor, KeyRange, Level, NodeId, PartitionId};
 
-use crate::{View, limits};
+use crate::View;
+use crate::limits::{LEASE_PERCENT_MAX, Limits, Scale};
 
 /// The number of consecutive rounds for which a load must deviate before its smoothed value changes. A new leader's first
 /// measurements cover only a second or two.
@@ -37,13 +38,13 @@ pub type Classes = BTreeMap<PartitionId, Class>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Class {
-    /// The smoothed size.
+    /// The smoothed size: stored bytes if the size limit is adaptive, and otherwise live bytes.
     pub size_bytes: u64,
     /// The smoothed load in us per second, or 0 if it is too low to count.
     pub load_us: u64,
     /// The smoothed peak load of the last ten minutes, once the current range has been observed for that long.
     pub peak_load_us: Option<u64>,
-    /// The split key, if the partition is above the size limit.
+    /// The split key, if the partition is above the size limit or nears a limit on leases.
     pub size_cut: Option<Bytes>,
     /// The split key that divides the load, and the percentage of the load to its left.
     pub load_cut: Option<(Bytes, u64)>,
@@ -51,6 +52,16 @@ pub struct Class {
     pub writes_at_end: bool,
     /// Whether the partition was just split or merged and has not reported measurements yet. Balancing pauses until it has.
     pub is_awaited: bool,
+    /// Why there is a `size_cut`.
+    pub(crate) size_reason: BoundaryReason,
+    /// The smoothed time spent applying, in us per second.
+    pub(crate) apply_us: u64,
+    /// The smoothed peak of `apply_us`. It is meaningful once `peak_load_us` is known.
+    pub(crate) peak_apply_us: u64,
+    /// The use of the fullest limit on leases.
+    pub(crate) lease_percent: u64,
+    /// The thresholds that apply to the partition.
+    pub(crate) limits: Limits,
 }
 
 /// The smoothing state from which [`Classes`] are computed. The placement driver keeps one for as long as it leads the
@@ -58,11 +69,14 @@ pub struct Class {
 #[derive(Clone, Debug, Default)]
 pub struct Classifier {
     known: BTreeMap<PartitionId, Known>,
+    /// The resources that each member has last reported.
+    capacities: BTreeMap<NodeId, Capacity>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Known {
     bounds: u64,
+    range: KeyRange,
     class: Option<Class>,
     /// The number of consecutive rounds without measurements.
     silent: u32,
@@ -71,24 +85,38 @@ struct Known {
 }
 
 impl Classifier {
+    /// Records a node's resources. They count for as long as the node is a member.
+    pub fn note_capacity(&mut self, node: NodeId, capacity: Capacity) {
+        self.capacities.insert(node, capacity);
+    }
+
     /// Updates the smoothed values with one round of measurements. It reads the map and the settings from `view`. `figures`
     /// must have been measured for the ranges in that map.
     pub fn judge(&mut self, view: &View, figures: &BTreeMap<PartitionId, Figures>) -> Classes {
+        self.capacities.retain(|node, _| view.state(*node).is_member());
         let mut before = std::mem::take(&mut self.known);
         let is_first_look = before.is_empty();
-        let (holds, warm_us) = (view.holds(), limits::warm_load_us(&view.settings));
-        let mut has_new_load = false;
+        let stored_bytes = |descriptor: &Descriptor| {
+            let class = || before.get(&descriptor.id).filter(|known| known.bounds == descriptor.epoch.bounds)?.class.as_ref();
+            figures.get(&descriptor.id).map(stored_bytes).or_else(|| Some(class().filter(|class| !class.is_awaited)?.size_bytes))
+        };
+        let total_bytes = view.map.partitions.iter().try_fold(0_u64, |sum, one| Some(sum.saturating_add(stored_bytes(one)?)));
+        let scale = Scale::new(view, &self.capacities, total_bytes);
+        let (mut has_new_load, mut warm_us) = (false, 0);
         for descriptor in &view.map.partitions {
             let bounds = descriptor.epoch.bounds;
-            let mut known = before.remove(&descriptor.id).filter(|known| known.bounds == bounds).unwrap_or_else(|| {
-                let class = (!is_first_look).then(|| Class { is_awaited: true, ..Class::default() });
-                Known { bounds, class, ..Known::default() }
+            let is_known = before.get(&descriptor.id).is_some_and(|known| known.bounds == bounds);
+            let kept = if is_known { before.remove(&descriptor.id) } else { None };
+            let mut known = kept.unwrap_or_else(|| {
+                let class = (!is_first_look).then(|| awaited(view, descriptor, &before));
+                Known { bounds, range: descriptor.range.clone(), class, ..Known::default() }
             });
+            let limits = scale.limits(descriptor);
+            warm_us = limits.warm_us();
             match figures.get(&descriptor.id) {
                 Some(figures) => {
-                    let limit = limits::split_bytes(&view.settings, descriptor, |node| holds.get(&node).copied().unwrap_or(0));
                     let load_before = known.load_us();
-                    known.hear(figures, limit, warm_us);
+                    known.hear(figures, limits, view.has_adaptive_size());
                     has_new_load |= known.load_us() != load_before;
                 }
                 None => known.miss(),
@@ -119,22 +147,34 @@ impl Known {
         self.class.as_ref().map_or(0, |class| class.load_us)
     }
 
-    fn hear(&mut self, figures: &Figures, split_bytes: Option<u64>, warm_us: u64) {
+    fn hear(&mut self, figures: &Figures, limits: Limits, has_adaptive_size: bool) {
         self.silent = 0;
-        let before = self.class.take().filter(|class| !class.is_awaited);
-        let before = before.as_ref();
-        let peak_before = before.and_then(|class| class.peak_load_us);
+        let before = self.class.take();
+        let peak_before = before.as_ref().and_then(|class| class.peak_load_us);
+        let peak_apply_before = before.as_ref().map(|class| class.peak_apply_us);
+        let before = before.as_ref().filter(|class| !class.is_awaited);
         // A new leader has no peak yet, so the former leader's peak still counts. Otherwise, moving a replica for a merge
         // would cancel that merge.
         let peak = figures.peak_load_us.or(peak_before.map(|peak| peak.max(figures.load_us)));
+        let peak_apply = figures.peak_apply_us.unwrap_or(peak_apply_before.unwrap_or(0).max(figures.apply_us));
+        let (size_bytes, lease_percent) =
+            if has_adaptive_size { (stored_bytes(figures), figures.lease_percent) } else { (figures.size_bytes, 0) };
+        let too_large = limits.split_bytes.filter(|(limit, _)| size_bytes > *limit).map(|(_, reason)| reason);
+        let too_full = (lease_percent > LEASE_PERCENT_MAX).then_some(BoundaryReason::Leases);
+        let (size_cut, size_reason) = figures.size_cut.clone().zip(too_large).or(figures.lease_cut.clone().zip(too_full)).unzip();
         self.class = Some(Class {
-            size_bytes: steady(before.map(|class| class.size_bytes), figures.size_bytes),
-            load_us: self.load(before.map(|class| class.load_us), figures.load_us, warm_us),
+            size_bytes: steady(before.map(|class| class.size_bytes), size_bytes),
+            load_us: self.load(before.map(|class| class.load_us), figures.load_us, limits.warm_us()),
             peak_load_us: peak.map(|peak| steady(peak_before, peak)),
-            size_cut: figures.size_cut.clone().filter(|_| split_bytes.is_some_and(|limit| figures.size_bytes > limit)),
+            size_cut,
             load_cut: load_cut(before, figures),
             writes_at_end: figures.writes_at_end,
             is_awaited: false,
+            size_reason: size_reason.unwrap_or_default(),
+            apply_us: steady(before.map(|class| class.apply_us), figures.apply_us),
+            peak_apply_us: steady(peak_apply_before, peak_apply),
+            lease_percent,
+            limits,
         });
     }
 
@@ -157,6 +197,24 @@ impl Known {
         let is_kept = |class: &Class| self.silent <= if class.is_awaited { LOOKS_TO_AWAIT } else { LOOKS_TO_FORGET };
         self.class = self.class.take().filter(is_kept).map(|class| Class { size_cut: None, load_cut: None, ..class });
     }
+}
+
+/// Returns the class of a partition whose range has changed and has no measurements yet. The result of a merge inherits the
+/// peaks of its two parts, so that it can absorb its next neighbour without being observed for another ten minutes.
+fn awaited(view: &View, descriptor: &Descriptor, before: &BTreeMap<PartitionId, Known>) -> Class {
+    let inherited = || {
+        let left = before.get(&descriptor.id).filter(|left| left.range.start == descriptor.range.start)?;
+        let rest = KeyRange::new(left.range.end.clone(), descriptor.range.end.clone());
+        let right = before.values().find(|right| right.range == rest && left.range != descriptor.range)?;
+        let (left, right) = (left.class.as_ref()?, right.class.as_ref()?);
+        Some((left.peak_load_us?.saturating_add(right.peak_load_us?), left.peak_apply_us.saturating_add(right.peak_apply_us)))
+    };
+    let (peak_load_us, peak_apply_us) = inherited().filter(|_| view.map.level >= Level::FEW_PARTITIONS).unzip();
+    Class { is_awaited: true, peak_load_us, peak_apply_us: peak_apply_us.unwrap_or(0), ..Class::default() }
+}
+
+fn stored_bytes(figures: &Figures) -> u64 {
+    figures.stored_bytes.max(figures.size_bytes)
 }
 
 fn load_cut(before: Option<&Class>, figures: &Figures) -> Option<(Bytes, u64)> {

@@ -5,7 +5,7 @@
 //!   View (map, leaders; nodes that are alive, dead, slow, caught up)  ──  plan  ──>  one Step, or nothing to do
 //!                                                                          │
 //!        replicas: cancel ─ repair ─ grow ─ shrink ─ zones ─ balance          leaders: off bad nodes ─ by load ─ by count
-//!        ranges: split by size ─ split by load ─ merge
+//!        ranges: split by size ─ by load ─ by apply ─ merge
 //!
 //!   requests ── load::Gauge ──> Figures, on each leader ── Classifier ──> View::classes, on the driver
 //!   ChangeReplicas ── change ──> a descriptor with the desired replicas (Joining, Leaving)
@@ -35,7 +35,7 @@ mod view;
 
 pub use change::{change, settled};
 pub use class::{Class, Classes, Classifier};
-pub use limits::{AUTOMATIC_PARTITIONS_MAX, least_split_bytes};
+pub use limits::{AUTOMATIC_PARTITIONS_MAX, LEASE_PERCENT_MAX, adaptive_settings, least_split_bytes};
 pub use members::{MemberStep, Membership, Progress, next_step};
 pub use refusal::{Refusal, can_decommission, can_remove};
 pub use replicas::short_of_replicas;
@@ -117,12 +117,12 @@ impl Step {
     }
 }
 
-/// Why the planner splits a partition.
+/// Why the planner splits a partition. [`SplitReason::explain`] is more precise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SplitReason {
-    /// It is above the size limit.
+    /// It holds too much data, or too many leases.
     Size,
-    /// Another machine can take a part of its load.
+    /// Another machine or core can take a part of its load.
     Load,
 }
 
@@ -145,8 +145,9 @@ impl SplitReason {
 /// 3. Missing or surplus replicas.
 /// 4. Leaving or lost nodes that hold nothing and are not yet marked as gone.
 /// 5. Partitions led by nodes that are leaving or slow.
-/// 6. The sum of the squared sizes of partitions above the size limit, then the sum of the squared loads that may be split.
-/// 7. Pairs of small, cold neighbours, then the nodes that hold only one partition of such a pair.
+/// 6. The sums of the squares of what may be split: sizes above the size limit, leases near their limits, loads, and busy
+///    applies. A merge adds to none of them, because its result is at most half of what may be split.
+/// 7. Boundaries between neighbours that belong together, then the nodes that hold only one partition of such a pair.
 /// 8. Pairs of replicas of one partition in the same zone.
 /// 9. The sum of the squared replica weights per node.
 /// 10. The sum of the squared loads led per node.
@@ -163,6 +164,7 @@ pub fn plan(view: &View) -> Option<Step> {
         .or_else(|| leaders::escape(view))
         .or_else(|| splits::by_size(view))
         .or_else(|| splits::by_load(view))
+        .or_else(|| splits::by_apply(view))
         .or_else(|| replicas::balance(view))
         .or_else(|| leaders::by_load(view))
         .or_else(|| splits::to_even_out(view))

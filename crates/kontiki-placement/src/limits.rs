@@ -1,4 +1,18 @@
-//! Derives the thresholds for splits and merges from the cluster's settings. Loads are in us of processor time per second.
+//! Derives the thresholds for splits and merges from the cluster's settings and its machines. Loads are in us of processor
+//! time per second.
+//!
+//! From `Level::FEW_PARTITIONS` on, an `Auto` limit is *adaptive*: it follows the machines, because each further partition
+//! makes batches smaller and transactions more expensive. Neighbours are merged below half of every adaptive limit.
+//!
+//! ```text
+//!   size    stored bytes above 16 GiB, or above an eighth of the smallest disk
+//!           with more nodes than replicas: above 4 GiB and above half of a node's mean
+//!           more than half of a limit on leases
+//!   load    calls cost 60% of the cores of the leader's node, which makes the partition hot
+//!           applying takes 600 ms/s
+//! ```
+//!
+//! Any other limit is *fixed*. It counts live bytes, and its loads include the cost of log entries.
 //!
 //! ```text
 //!   load   0 ── merged ── counts for balancing ── may be split to even out nodes ── hot
@@ -7,18 +21,66 @@
 //!                1/8                                                                 1    (of the limit, 512 MiB)
 //! ```
 
-use kontiki_types::partitioning::{PartitionSettings, SplitLimit};
-use kontiki_types::{Descriptor, NodeId};
+use std::collections::BTreeMap;
 
-/// The `Auto` size limit while nodes hold few replicas. For balancing, this much data weighs as much as one more replica.
-pub(crate) const SIZE_BYTES: u64 = 512 * 1024 * 1024;
-/// The `Auto` load limit. Below about half a core, a second group costs more than it gains.
+use kontiki_types::partitioning::{BoundaryReason, Capacity, PartitionSettings, SplitLimit};
+use kontiki_types::{Descriptor, Level, NodeId, NodeState};
+
+use crate::View;
+
+const GIB: u64 = 1024 * 1024 * 1024;
+/// The fixed `Auto` size limit while nodes hold few replicas, and the lowest adaptive one. For balancing, this much data
+/// weighs as much as one more replica.
+pub(crate) const SIZE_BYTES: u64 = GIB / 2;
+/// The fixed `Auto` load limit.
 const LOAD_US: u64 = 400_000;
+/// The highest adaptive size limit. It bounds the time in which one sender rebuilds a replica.
+const CEILING_BYTES: u64 = 16 * GIB;
+/// A partition may fill one part in this many of the smallest disk, because a snapshot is staged beside the old copy.
+const DISK_PARTS: u64 = 8;
+/// The size up to which an uneven spread of data is cheaper than another partition.
+const BALANCE_BYTES_MIN: u64 = 4 * GIB;
+/// The use of a limit on leases above which a partition is split, in percent.
+pub const LEASE_PERCENT_MAX: u64 = 50;
+/// The share of its cores, in percent, at which a node is busy.
+const BUSY_PERCENT: u64 = 60;
+/// The time spent applying at which a partition is split.
+pub(crate) const APPLY_US: u64 = 600_000;
+/// The processor time of one core.
+pub(crate) const CORE_US: u64 = 1_000_000;
 /// The number of partitions at which the planner stops splitting. The room between this and the cluster's limit on
 /// partitions is left for manual splits.
 pub const AUTOMATIC_PARTITIONS_MAX: usize = 768;
 
-/// Returns the load at which a partition is hot. Even with splits by load turned off, it sets the scale for balancing.
+/// Returns whether a limit follows the machines at this cluster level.
+pub(crate) fn is_adaptive(limit: SplitLimit, level: Level) -> bool {
+    limit == SplitLimit::Auto && level >= Level::FEW_PARTITIONS
+}
+
+/// Returns the processor time of a node. A node that has not reported it counts as one core.
+fn processor_us(millicores: u32) -> u64 {
+    if millicores == 0 { CORE_US } else { u64::from(millicores) * 1000 }
+}
+
+/// Returns the settings by which a leader's [`Gauge`](crate::load::Gauge) looks for a split key if the load limit is
+/// adaptive, or `None` if it is fixed. `load_us` and `apply_us` are the partition's current figures.
+pub fn adaptive_settings(
+    mut settings: PartitionSettings,
+    level: Level,
+    millicores: u32,
+    (load_us, apply_us): (u64, u64),
+) -> Option<PartitionSettings> {
+    if !is_adaptive(settings.split_load, level) {
+        return None;
+    }
+    let hot_us = processor_us(millicores) * BUSY_PERCENT / 100;
+    // A partition whose apply is nearly busy needs a split key, however little its calls cost.
+    let hot_us = if apply_us >= APPLY_US / 4 * 3 { hot_us.min(load_us) } else { hot_us };
+    settings.split_load = SplitLimit::At((hot_us / 1000).max(1));
+    Some(settings)
+}
+
+/// Returns the fixed load at which a partition is hot. Even with splits by load turned off, it sets the scale for balancing.
 pub(crate) fn hot_load_us(settings: &PartitionSettings) -> u64 {
     match settings.split_load {
         SplitLimit::At(ms) => ms.saturating_mul(1000),
@@ -31,12 +93,7 @@ pub(crate) fn watched_load_us(settings: &PartitionSettings) -> u64 {
     hot_load_us(settings) / 4
 }
 
-/// Returns the load below which a partition is balanced by leader count only.
-pub(crate) fn warm_load_us(settings: &PartitionSettings) -> u64 {
-    hot_load_us(settings) / 16
-}
-
-/// The size below which no partition is split, however few replicas its nodes hold.
+/// The size below which no partition is split for its size, however small the disks are.
 pub fn least_split_bytes(settings: &PartitionSettings) -> u64 {
     match settings.split_size {
         SplitLimit::At(bytes) => bytes,
@@ -44,26 +101,101 @@ pub fn least_split_bytes(settings: &PartitionSettings) -> u64 {
     }
 }
 
-/// Returns the size above which a partition is split, given how many replicas each node holds. Returns `None` if splits by
-/// size are turned off.
-pub(crate) fn split_bytes(settings: &PartitionSettings, of: &Descriptor, holds: impl Fn(NodeId) -> usize) -> Option<u64> {
-    match settings.split_size {
-        SplitLimit::Off => None,
-        SplitLimit::At(bytes) => Some(bytes),
-        SplitLimit::Auto => Some(match of.replicas.iter().map(|replica| holds(replica.node)).max().unwrap_or(0) {
-            ..32 => SIZE_BYTES,
-            32..128 => 4 * SIZE_BYTES,
-            _ => 16 * SIZE_BYTES,
-        }),
+/// The thresholds that apply to one partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Limits {
+    /// The size above which the partition is split, and why. `None` if splits by size are turned off.
+    pub(crate) split_bytes: Option<(u64, BoundaryReason)>,
+    /// The maximum combined size of two partitions that may be merged.
+    pub(crate) merge_bytes: u64,
+    /// The processor time of the leader's node.
+    pub(crate) processor_us: u64,
+    /// The load at which the partition is hot on its leader's node.
+    pub(crate) hot_us: u64,
+    /// The load at which it would be hot on the smallest node.
+    pub(crate) least_hot_us: u64,
+}
+
+impl Limits {
+    /// Returns the load below which a partition is balanced by leader count only.
+    pub(crate) fn warm_us(&self) -> u64 {
+        self.least_hot_us / 16
     }
 }
 
-/// Returns the maximum combined size of two partitions that may be merged.
-pub(crate) fn merge_bytes(settings: &PartitionSettings) -> u64 {
-    least_split_bytes(settings) / 8
+/// What the limits of all partitions are derived from.
+pub(crate) struct Scale<'a> {
+    view: &'a View,
+    capacities: &'a BTreeMap<NodeId, Capacity>,
+    /// The number of replicas on each node.
+    holds: BTreeMap<NodeId, usize>,
+    /// The adaptive size limit and the adaptive limit for merges.
+    adaptive_bytes: ((u64, BoundaryReason), u64),
+    least_processor_us: u64,
 }
 
-/// Returns the maximum combined peak load of two partitions that may be merged.
-pub(crate) fn merge_load_us(settings: &PartitionSettings) -> u64 {
-    hot_load_us(settings) / 20
+impl<'a> Scale<'a> {
+    /// `total_bytes` is the sum of the stored bytes of all partitions, unless some are unknown.
+    pub(crate) fn new(view: &'a View, capacities: &'a BTreeMap<NodeId, Capacity>, total_bytes: Option<u64>) -> Self {
+        let least_processor_us = capacities.values().map(|node| processor_us(node.millicores)).min().unwrap_or(CORE_US);
+        let adaptive_bytes = adaptive_bytes(view, capacities, total_bytes);
+        Self { view, capacities, holds: view.holds(), adaptive_bytes, least_processor_us }
+    }
+
+    pub(crate) fn limits(&self, of: &Descriptor) -> Limits {
+        let (settings, level) = (&self.view.settings, self.view.map.level);
+        let (split_bytes, merge_bytes) = if is_adaptive(settings.split_size, level) {
+            (Some(self.adaptive_bytes.0), self.adaptive_bytes.1)
+        } else {
+            (self.fixed_bytes(of).map(|bytes| (bytes, BoundaryReason::Size)), least_split_bytes(settings) / 8)
+        };
+        let leader = self.view.leaders.get(&of.id).and_then(|leader| self.capacities.get(leader));
+        let processor_us = leader.map_or(self.least_processor_us, |node| processor_us(node.millicores));
+        let hot_on = |processor_us: u64| {
+            if is_adaptive(settings.split_load, level) { processor_us * BUSY_PERCENT / 100 } else { hot_load_us(settings) }
+        };
+        Limits {
+            split_bytes,
+            merge_bytes,
+            processor_us,
+            hot_us: hot_on(processor_us),
+            least_hot_us: hot_on(self.least_processor_us),
+        }
+    }
+
+    fn fixed_bytes(&self, of: &Descriptor) -> Option<u64> {
+        let most_replicas = || of.replicas.iter().filter_map(|replica| self.holds.get(&replica.node)).max().copied();
+        match self.view.settings.split_size {
+            SplitLimit::Off => None,
+            SplitLimit::At(bytes) => Some(bytes),
+            SplitLimit::Auto => Some(match most_replicas().unwrap_or(0) {
+                ..32 => SIZE_BYTES,
+                32..128 => 4 * SIZE_BYTES,
+                _ => 16 * SIZE_BYTES,
+            }),
+        }
+    }
+}
+
+/// Returns the adaptive size limit with its reason, and the maximum combined size for a merge.
+fn adaptive_bytes(
+    view: &View,
+    capacities: &BTreeMap<NodeId, Capacity>,
+    total_bytes: Option<u64>,
+) -> ((u64, BoundaryReason), u64) {
+    let disks = || capacities.values().filter(|node| node.disk_bytes > 0);
+    let ceiling = disks().map(|node| node.disk_bytes / DISK_PARTS).fold(CEILING_BYTES, u64::min).max(SIZE_BYTES);
+    let by_size = (ceiling, BoundaryReason::Size);
+    let (nodes, replicas) = (view.map.nodes.iter().filter(|node| node.state == NodeState::Active).count(), view.most());
+    if replicas == 0 || nodes <= replicas {
+        // Every node holds every key, so smaller partitions would balance nothing.
+        return (by_size, ceiling / 2);
+    }
+    let mean = total_bytes.map(|total| (total / nodes as u64).saturating_mul(replicas as u64));
+    let part_of_mean = |parts: u64| mean.map(|mean| (mean / parts).max(BALANCE_BYTES_MIN));
+    let is_half_full = disks().any(|node| node.disk_free_bytes < node.disk_bytes / 2);
+    let by_balance = part_of_mean(if is_half_full { 4 } else { 2 }).filter(|bytes| *bytes < ceiling);
+    // Merges always assume a half-full disk, so that a disk near that mark does not cause splits and merges in turn.
+    let finest = part_of_mean(4).unwrap_or(BALANCE_BYTES_MIN).min(ceiling);
+    (by_balance.map_or(by_size, |bytes| (bytes, BoundaryReason::Balance)), finest / 2)
 }

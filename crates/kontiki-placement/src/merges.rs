@@ -1,4 +1,5 @@
-//! Decides on merges. It merges small neighbours that have been cold for ten minutes, unless a user split them manually.
+//! Decides on merges. Neighbours are merged if together they are far below every limit at which `splits` would separate
+//! them again, and their load has been for ten minutes. A boundary that a user has asked for stays.
 //!
 //! ```text
 //!   left on n1 n2 n3, right on n1 n4 n5 ── one replica of the right at a time ──> both on n1 n2 n3 ── Merge
@@ -7,9 +8,10 @@
 //! Replica balancing skips the partitions in [`pairs`], so it cannot undo these moves.
 
 use kontiki_types::command::Route;
-use kontiki_types::{ClockKind, Descriptor, PartitionId};
+use kontiki_types::{ClockKind, Descriptor, Level, PartitionId};
 
-use crate::{CHANGES_MAX, Step, View, limits};
+use crate::limits::{APPLY_US, LEASE_PERCENT_MAX};
+use crate::{CHANGES_MAX, Class, Step, View};
 
 /// Returns the pairs of neighbours to merge, left and right. No partition is in two pairs. The result does not depend on
 /// transient conditions, such as a move in progress or a slow node.
@@ -18,32 +20,48 @@ pub(crate) fn pairs(view: &View) -> Vec<(&Descriptor, &Descriptor)> {
     if !view.settings.merge || !view.may_reshape {
         return pairs;
     }
+    let total_us = view.classes.values().map(peak_us).fold(0, u64::saturating_add);
     for (left, right) in view.map.partitions.iter().zip(view.map.partitions.iter().skip(1)) {
         let is_taken = pairs.last().is_some_and(|(_, taken)| taken.id == left.id);
-        if !is_taken && belong_together(view, left, right) {
+        if !is_taken && belong_together(view, left, right, total_us) {
             pairs.push((left, right));
         }
     }
     pairs
 }
 
-fn belong_together(view: &View, left: &Descriptor, right: &Descriptor) -> bool {
-    let figures = |descriptor: &Descriptor| {
+fn peak_us(class: &Class) -> u64 {
+    class.peak_load_us.unwrap_or(0).max(class.load_us)
+}
+
+/// `total_us` is the sum of the peak loads of all partitions.
+fn belong_together(view: &View, left: &Descriptor, right: &Descriptor, total_us: u64) -> bool {
+    let observed = |descriptor: &Descriptor| {
         let may_change = descriptor.id != PartitionId::SYSTEM && descriptor.clock == ClockKind::Hybrid;
-        let class = view.classes.get(&descriptor.id).filter(|_| may_change)?;
-        Some((class.size_bytes, class.peak_load_us?.max(class.load_us)))
+        view.classes.get(&descriptor.id).filter(|class| may_change && !class.is_awaited && class.peak_load_us.is_some())
     };
-    let (Some(of_left), Some(of_right)) = (figures(left), figures(right)) else { return false };
+    let (Some(of_left), Some(of_right)) = (observed(left), observed(right)) else { return false };
+    let joint = |figure: fn(&Class) -> u64| figure(of_left).saturating_add(figure(of_right));
+    let (limits, hot_us) = (of_left.limits, of_left.limits.least_hot_us);
+    let is_cold = if view.has_adaptive_load() {
+        // A split by load needs another host, a total load that is hot, and a quarter of that in the partition.
+        let keeps_its_leader = !view.has_several_hosts() || total_us <= hot_us / 2 || joint(peak_us) <= hot_us / 8;
+        keeps_its_leader && joint(|class| class.peak_apply_us.max(class.apply_us)) <= APPLY_US / 2
+    } else {
+        joint(peak_us) <= hot_us / 20
+    };
     left.range.end == right.range.start
         && !view.cuts.contains(&right.range.start)
-        && of_left.0.saturating_add(of_right.0) <= limits::merge_bytes(&view.settings)
-        && of_left.1.saturating_add(of_right.1) <= limits::merge_load_us(&view.settings)
+        && joint(|class| class.size_bytes) <= limits.merge_bytes
+        && joint(|class| class.lease_percent) <= LEASE_PERCENT_MAX / 2
+        && is_cold
 }
 
 /// Merges a pair that is on the same nodes. If there is none, moves a replica of a right partition to a node of its left
-/// partner.
+/// partner. Large partitions are merged one pair at a time, because a move copies all data of the right one.
 pub(crate) fn merge(view: &View) -> Option<Step> {
-    if !view.is_time_to_reshape() {
+    let is_one_at_a_time = view.map.level >= Level::FEW_PARTITIONS;
+    if !view.is_time_to_reshape() || (is_one_at_a_time && (view.awaits_figures() || !view.unsettled.is_empty())) {
         return None;
     }
     let is_ready = |descriptor: &Descriptor| {
@@ -57,7 +75,8 @@ pub(crate) fn merge(view: &View) -> Option<Step> {
         return Some(Step::Merge { left: route(left), right: route(right) });
     }
     let changing = view.map.partitions.iter().filter(|descriptor| descriptor.is_changing()).count();
-    pairs.first().filter(|_| changing < CHANGES_MAX).and_then(|(left, right)| move_towards(view, left, right))
+    let changes_max = if is_one_at_a_time { 1 } else { CHANGES_MAX };
+    pairs.first().filter(|_| changing < changes_max).and_then(|(left, right)| move_towards(view, left, right))
 }
 
 /// Moves one replica of `right` to a node of `left`. It prefers a move within a zone, and moves the leader's replica last.

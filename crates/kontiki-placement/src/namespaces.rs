@@ -1,12 +1,15 @@
-//! Decides which namespaces get their own partitions. Small namespaces share a partition, because each group costs memory
-//! and fsyncs. Eventually, a partition holds either several whole namespaces or a part of one.
+//! Decides which namespaces get their own partitions. From `Level::FEW_PARTITIONS` on, only pinned namespaces do: all others
+//! are split and merged like any keys, because quotas and fair shares act at admission and need no group.
+//!
+//! Below that level, only small namespaces share a partition. Eventually, a partition holds either several whole namespaces
+//! or a part of one.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kontiki_types::namespace::{Namespaces, Usage, Usages};
 use kontiki_types::partitioning::{PartitionSettings, SplitLimit};
-use kontiki_types::{KeyRange, NamespaceId, PartitionMap, key};
+use kontiki_types::{KeyRange, Level, NamespaceId, PartitionMap, key};
 
 use crate::limits::AUTOMATIC_PARTITIONS_MAX;
 
@@ -29,7 +32,7 @@ pub fn next_cut(
     usages: &Usages,
     stays_busy: impl Fn(NamespaceId) -> bool,
 ) -> Option<Bytes> {
-    if map.partitions.len() >= AUTOMATIC_PARTITIONS_MAX {
+    if map.level >= Level::FEW_PARTITIONS || map.partitions.len() >= AUTOMATIC_PARTITIONS_MAX {
         return None;
     }
     let starts = map.partitions.iter().filter_map(|partition| key::split_internal(&partition.range.start));
@@ -48,8 +51,8 @@ pub fn next_cut(
     table.all().map(|namespace| namespace.id).filter(stands_alone).flat_map(bounds_of).find(is_shared)
 }
 
-/// Returns the boundaries that automatic merges must keep. They are the namespace boundaries, which [`next_cut`] might
-/// otherwise create again, and the manual split keys `cuts` in namespaces that still exist.
+/// Returns the boundaries that automatic merges must keep below `Level::FEW_PARTITIONS`. They are the namespace boundaries,
+/// which [`next_cut`] might otherwise create again, and the manual split keys `cuts` in namespaces that still exist.
 pub fn kept_bounds(table: &Namespaces, cuts: &BTreeSet<Bytes>) -> BTreeSet<Bytes> {
     let own = table.all().filter(|_| table.is_used()).flat_map(|namespace| bounds_of(namespace.id));
     own.chain(cuts.iter().filter(|cut| !table.is_gone(key::namespace_of(cut))).cloned()).collect()

@@ -1,22 +1,22 @@
-//! Decides on splits. A partition is split if it is too large, if it is hot, or if its leader's node leads far more load
-//! than the others and no leader transfer can even that out.
+//! Decides on splits. A partition is split if it is too large, if it is hot, if its apply is busy, or if its leader's node
+//! leads far more load than the others and no leader transfer can even that out. `limits` has the thresholds.
 //!
 //! A split by load moves part of a leader's work elsewhere, so it needs a node on another machine to lead the child. Two
-//! groups on one processor only cost more than one group.
+//! groups on one processor only cost more than one group. Only a busy apply is also helped by another core.
 
 use std::cmp::Reverse;
 
 use bytes::Bytes;
 use kontiki_types::key::NAMESPACE_PREFIX_BYTES;
 use kontiki_types::limits::SPLIT_KEY_BYTES_MAX;
-use kontiki_types::partitioning::SplitLimit;
-use kontiki_types::{Descriptor, NodeId};
+use kontiki_types::partitioning::{BoundaryReason, SplitLimit};
+use kontiki_types::{Descriptor, NodeId, PartitionId};
 
-use crate::limits::{self, AUTOMATIC_PARTITIONS_MAX};
+use crate::limits::{APPLY_US, AUTOMATIC_PARTITIONS_MAX, CORE_US};
 use crate::{SplitReason, Step, View};
 
 /// The percentage of the mean load above which a node's partitions are split further. It exceeds the error of the smoothed
-/// loads, because a split is not undone.
+/// loads, because a split is not undone while the load lasts.
 const UNEVEN_PERCENT: u128 = 135;
 
 /// Splits the partition with the lowest id among those above the size limit. Choosing the largest would give a different
@@ -32,27 +32,60 @@ pub(crate) fn by_size(view: &View) -> Option<Step> {
 }
 
 /// Splits the hottest partition whose colder part can move to another machine, provided that the target then leads no more
-/// load than the source keeps.
+/// load than the source keeps. With an adaptive limit, the target must also be less than half as busy as a hot node.
 pub(crate) fn by_load(view: &View) -> Option<Step> {
-    let hot = limits::hot_load_us(&view.settings);
+    let has_room = |offer: &Offer<'_>| !view.has_adaptive_load() || offer.taker_us < offer.hot_us / 2;
     let helps = |offer: &Offer<'_>| offer.taker_us.saturating_add(offer.part_us) <= offer.giver_us - offer.part_us;
-    offers(view).into_iter().find(|offer| offer.load_us >= hot && helps(offer)).map(|offer| offer.step())
+    offers(view)
+        .into_iter()
+        .find(|offer| offer.load_us >= offer.hot_us && helps(offer) && has_room(offer))
+        .map(|offer| offer.step())
+}
+
+/// Splits a partition whose apply is busy, if its leader's node has an idle core for the second apply.
+pub(crate) fn by_apply(view: &View) -> Option<Step> {
+    if !view.has_adaptive_load() || view.awaits_figures() {
+        return None;
+    }
+    splittable(view).into_iter().find_map(|descriptor| {
+        let class = view.classes.get(&descriptor.id).filter(|class| class.apply_us >= APPLY_US)?;
+        let (at, left_percent) = class.load_cut.as_ref().filter(|(at, _)| is_inside(descriptor, at))?;
+        let leader = *view.leaders.get(&descriptor.id)?;
+        let held = view.map.partitions.iter().filter(|other| other.replica_on(leader).is_some());
+        let applies = held.filter_map(|other| view.classes.get(&other.id)).map(|class| class.apply_us);
+        let busy_us = applies.fold(*view.led_loads_us().get(&leader)?, u64::saturating_add);
+        (busy_us.saturating_add(CORE_US) <= class.limits.processor_us)
+            .then(|| step(descriptor, at, *left_percent < 50, first_leader(view, descriptor), SplitReason::Load))
+    })
+}
+
+impl SplitReason {
+    /// Returns the precise reason for a split of `partition` that was planned from `view`.
+    pub fn explain(self, view: &View, partition: PartitionId) -> BoundaryReason {
+        let Some(class) = view.classes.get(&partition) else { return BoundaryReason::Unknown };
+        match self {
+            Self::Size => class.size_reason,
+            Self::Load if view.has_adaptive_load() && class.apply_us >= APPLY_US => BoundaryReason::Apply,
+            Self::Load => BoundaryReason::Load,
+        }
+    }
 }
 
 /// Splits the hottest partition of a node that leads far more load than the mean, if the cluster's total load is at least
 /// that of one hot partition. It runs after leader balancing, so all of that node's partitions are too heavy to transfer
-/// whole. Halving alone would leave three nodes with loads of 2 : 1 : 1.
+/// whole. Halving alone would leave three nodes with loads of 2 : 1 : 1. With an adaptive limit, it also relieves a node
+/// whose partitions are hot together, if another node is less than half as busy.
 pub(crate) fn to_even_out(view: &View) -> Option<Step> {
     let loads = view.led_loads_us();
     let total: u128 = loads.values().map(|load| u128::from(*load)).sum();
     let fit = loads.keys().filter(|node| view.is_fit_to_lead(**node)).count() as u128;
-    if total < u128::from(limits::hot_load_us(&view.settings)) {
-        return None;
-    }
     let is_uneven = |offer: &Offer<'_>| {
         u128::from(offer.giver_us) * fit * 100 > total * UNEVEN_PERCENT && u128::from(offer.taker_us) * fit < total
     };
-    offers(view).into_iter().find(is_uneven).map(|offer| offer.step())
+    let is_busy =
+        |offer: &Offer<'_>| view.has_adaptive_load() && offer.giver_us >= offer.hot_us && offer.taker_us < offer.hot_us / 2;
+    let is_due = |offer: &Offer<'_>| total >= u128::from(offer.hot_us) && (is_uneven(offer) || is_busy(offer));
+    offers(view).into_iter().find(is_due).map(|offer| offer.step())
 }
 
 /// Returns the node that should lead the child of a split, so that no leader transfer has to follow. Of the voters that may
@@ -76,6 +109,8 @@ struct Offer<'a> {
     at: &'a Bytes,
     child_is_left: bool,
     load_us: u64,
+    /// The load at which the partition is hot.
+    hot_us: u64,
     /// The load of the child, which is the colder part.
     part_us: u64,
     /// The total load led by the node of the partition's leader.
@@ -105,11 +140,9 @@ fn offers<'a>(view: &'a View) -> Vec<Offer<'a>> {
         let taker = elsewhere.min_by_key(|node| (loads.get(node), heads.get(node)))?;
         let (giver_us, taker_us) = (*loads.get(leader)?, *loads.get(&taker)?);
         let (load_us, child_is_left) = (class.load_us, *left_percent < 50);
-        Some(Offer { descriptor, at, child_is_left, load_us, part_us, giver_us, taker, taker_us })
+        Some(Offer { descriptor, at, child_is_left, load_us, hot_us: class.limits.hot_us, part_us, giver_us, taker, taker_us })
     };
-    let is_worth_a_group = |offer: &Offer<'_>| {
-        offer.load_us >= limits::watched_load_us(&view.settings) && offer.part_us >= limits::warm_load_us(&view.settings)
-    };
+    let is_worth_a_group = |offer: &Offer<'_>| offer.load_us >= offer.hot_us / 4 && offer.part_us >= offer.hot_us / 16;
     let mut offers: Vec<_> = splittable(view).into_iter().filter_map(offer).filter(is_worth_a_group).collect();
     offers.sort_by_key(|offer| Reverse(offer.load_us));
     offers

@@ -80,6 +80,16 @@ impl View {
         self.classes.get(&partition).map_or(0, |class| class.load_us)
     }
 
+    /// Returns whether the size limit follows the machines.
+    pub(crate) fn has_adaptive_size(&self) -> bool {
+        limits::is_adaptive(self.settings.split_size, self.map.level)
+    }
+
+    /// Returns whether the load limit follows the machines.
+    pub(crate) fn has_adaptive_load(&self) -> bool {
+        limits::is_adaptive(self.settings.split_load, self.map.level)
+    }
+
     /// Returns the weight of a partition's replica, which is 1 plus 1 for each 512 MiB.
     pub(crate) fn weight(&self, partition: PartitionId) -> usize {
         1 + self.classes.get(&partition).map_or(0, |class| (class.size_bytes / limits::SIZE_BYTES) as usize)
@@ -144,6 +154,12 @@ impl View {
     /// Returns a node's machine, identified by the host in its address.
     pub(crate) fn host(&self, node: NodeId) -> Option<&str> {
         self.map.node(node).map(|info| info.addr.rsplit_once(':').map_or(info.addr.as_str(), |(host, _)| host))
+    }
+
+    /// Returns whether the members run on more than one machine.
+    pub(crate) fn has_several_hosts(&self) -> bool {
+        let mut hosts = self.map.nodes.iter().filter(|node| node.state.is_member()).map(|node| self.host(node.id));
+        hosts.next().is_some_and(|first| hosts.any(|host| host != first))
     }
 
     /// Returns a node's membership state. A node that is not in the map counts as lost.

@@ -53,6 +53,8 @@ const RECORD_EFFORT_BYTES: u64 = 256;
 pub struct Size {
     /// The bytes of the keys and values of the newest versions, with about 18 bytes of framing each.
     pub live_bytes: u64,
+    /// The bytes in table files, which include old versions but are compressed, or the live bytes if those are more.
+    pub stored_bytes: u64,
     /// An internal key with about half of the live bytes before it. `None` if the range has fewer than two keys.
     pub middle: Option<Bytes>,
     /// When the range last grew at its end: the oldest among the current versions of its last keys. `None` unless that is
@@ -75,7 +77,8 @@ pub fn estimate(engine: &dyn Engine, range: &KeyRange) -> Result<Size, Fault> {
         let stretches = survey.stretches(&from, &to, table_bytes)?;
         let live_bytes = stretches.iter().map(|stretch| stretch.bytes).sum();
         let middle = middle_of(&stretches, live_bytes).map(|middle| survey.shortened(middle)).transpose()?;
-        size = Size { live_bytes, middle, end_written: survey.end_written(&from, &to)?, effort_bytes: survey.effort_bytes };
+        let (stored_bytes, end_written) = (table_bytes.max(live_bytes), survey.end_written(&from, &to)?);
+        size = Size { live_bytes, stored_bytes, middle, end_written, effort_bytes: survey.effort_bytes };
         if engine.table_bytes(&from, &to)?.abs_diff(table_bytes) <= table_bytes / 32 {
             break;
         }

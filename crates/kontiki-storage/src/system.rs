@@ -13,6 +13,7 @@
 //!   next-partition the id of the next split's child; if absent, one above the highest (this and the next two: level 6)
 //!   partitioning   the settings for splits and merges; if absent, the defaults
 //!   cut/<key>      a split key that a user has requested, as an internal key; the value is empty
+//!   reason/<key>   why the cluster has split at this internal key, as the name of a `BoundaryReason` (level 13)
 //! ```
 
 pub mod access;

@@ -56,6 +56,7 @@ pub struct Builder {
     within: Duration,
     tune: Vec<Tune>,
     service: Option<Service>,
+    prepare: fn(&Host),
 }
 
 impl Default for Builder {
@@ -70,6 +71,7 @@ impl Default for Builder {
             within: Duration::from_secs(300),
             tune: Vec::new(),
             service: None,
+            prepare: |_| {},
         }
     }
 }
@@ -143,6 +145,13 @@ impl Builder {
         R: Future<Output = ()> + Send + 'static,
     {
         self.service = Some(Arc::new(move |node| service(node).boxed()));
+        self
+    }
+
+    /// Changes each simulated machine before its first start. For Kontiki's own tests.
+    #[doc(hidden)]
+    pub fn machines(mut self, prepare: fn(&Host)) -> Self {
+        self.prepare = prepare;
         self
     }
 }
@@ -263,6 +272,7 @@ impl Builder {
             ..options
         };
         let host = Host::new(self.seed, name(number), options, self.pace, Arc::clone(story));
+        (self.prepare)(&host);
         if let Some(service) = &self.service {
             host.serve(Arc::clone(service));
         }

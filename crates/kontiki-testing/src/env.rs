@@ -160,6 +160,10 @@ impl DataDirs for Dirs {
     fn measuring(&self) -> Periods {
         *self.0.periods.lock()
     }
+
+    fn millicores(&self) -> u32 {
+        *self.0.millicores.lock()
+    }
 }
 
 struct Dir {

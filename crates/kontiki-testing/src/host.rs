@@ -83,6 +83,7 @@ pub struct Host {
     pub applies: Applies,
     pub(crate) story: Arc<Story>,
     pub(crate) periods: Mutex<Periods>,
+    pub(crate) millicores: Mutex<u32>,
     options: NodeOptions,
     engine: Mutex<Arc<MemoryEngine>>,
     locked: AtomicBool,
@@ -144,6 +145,7 @@ impl Host {
             applies: Applies::default(),
             story,
             periods: Mutex::default(),
+            millicores: Mutex::new(4000),
             options,
             engine: Mutex::new(MemoryEngine::new()),
             locked: AtomicBool::new(false),
@@ -223,6 +225,12 @@ impl Host {
     /// Sets the periods over which the node measures sizes and loads, from its next start on.
     pub fn measure_over(&self, periods: Periods) {
         *self.periods.lock() = periods;
+    }
+
+    /// Sets the processor cores that the node reports, in thousandths, from its next start on. Default 4000. With few, the
+    /// calls of a short run make a node busy.
+    pub fn set_millicores(&self, millicores: u32) {
+        *self.millicores.lock() = millicores;
     }
 
     /// Returns the newest cluster level that the program supports in this start.

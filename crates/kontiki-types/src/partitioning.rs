@@ -1,5 +1,6 @@
 //! The inputs to automatic splits and merges: the cluster's settings, and the measurements that replicas report.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
@@ -25,15 +26,17 @@ pub enum SplitLimit {
     At(u64),
 }
 
-/// The settings for automatic splits and merges. They are stored in the system partition.
+/// The settings for automatic splits and merges. They are stored in the system partition. [`Default`] gives those of a
+/// cluster that has stored none. A new cluster also has `merge` on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PartitionSettings {
-    /// The size limit, in bytes of the newest versions. `Auto` is 512 MiB, or more when nodes hold many replicas.
+    /// The size limit, in bytes of the newest versions. `Auto` splits above 16 GiB of stored bytes, or earlier if a disk
+    /// is small, the nodes need finer pieces for balance, or the partition nears a limit on leases.
     pub split_size: SplitLimit,
-    /// The load limit, in ms of processor time per second. `Auto` is 400.
+    /// The load limit, in ms of processor time per second. `Auto` follows the cores of the leader's node.
     pub split_load: SplitLimit,
-    /// Whether small, cold neighbours are merged.
+    /// Whether neighbours are merged once there is no reason to keep them apart.
     pub merge: bool,
 }
 
@@ -114,12 +117,79 @@ pub struct ReplicaReport {
     pub seal: Option<Seal>,
     /// The size and load. Reported only by a leader that has measured them for the current range.
     pub figures: Option<Figures>,
+    /// The resources of the node. `None` if it runs an older program.
+    pub capacity: Option<Capacity>,
+    /// Why each user partition but the first begins where it does, by its first internal key. Only the leader of the system
+    /// partition reports this, in the report on that partition.
+    pub boundaries: BTreeMap<Bytes, BoundaryReason>,
 }
 
 impl ReplicaReport {
     /// Creates the report of a replica that has state, no seal and no measurements.
     pub fn new(node: NodeId, descriptor: Descriptor) -> Self {
-        Self { node, descriptor, has_state: true, seal: None, figures: None }
+        Self { node, descriptor, has_state: true, seal: None, figures: None, capacity: None, boundaries: BTreeMap::new() }
+    }
+}
+
+/// The resources of a node. 0 means unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Capacity {
+    /// The processor cores that the node may use, in thousandths.
+    pub millicores: u32,
+    /// The size of the file system that holds its data directory.
+    pub disk_bytes: u64,
+    /// The free bytes of that file system.
+    pub disk_free_bytes: u64,
+}
+
+/// Why there is a boundary between two partitions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum BoundaryReason {
+    /// No reason was recorded, because the boundary comes from a backup or from before cluster level 13.
+    #[default]
+    Unknown,
+    /// A user has asked for it. Automatic merges keep it.
+    Manual,
+    /// A pinned namespace begins or ends here. No merge removes it.
+    Pinned,
+    /// It was made to give a namespace its own partition.
+    Namespace,
+    /// The partition was above the size limit.
+    Size,
+    /// The partition was too large to spread the data evenly over the nodes.
+    Balance,
+    /// The partition had used more than half of a limit on leases.
+    Leases,
+    /// Another machine could take a part of the leader's load.
+    Load,
+    /// Another core could take a part of the work of applying writes.
+    Apply,
+}
+
+impl BoundaryReason {
+    const ALL: [Self; 8] =
+        [Self::Manual, Self::Pinned, Self::Namespace, Self::Size, Self::Balance, Self::Leases, Self::Load, Self::Apply];
+
+    /// Returns the name under which the reason is stored, sent and shown.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::Manual => "manual",
+            Self::Pinned => "pinned",
+            Self::Namespace => "namespace",
+            Self::Size => "size",
+            Self::Balance => "balance",
+            Self::Leases => "leases",
+            Self::Load => "load",
+            Self::Apply => "apply",
+        }
+    }
+
+    /// Returns the reason with this name. A name from a later version gives `Unknown`.
+    pub fn named(name: &str) -> Self {
+        Self::ALL.into_iter().find(|reason| reason.name() == name).unwrap_or_default()
     }
 }
 
@@ -140,6 +210,16 @@ pub struct Figures {
     pub hot: Option<Hot>,
     /// Whether writes go to the end of the range, so that the right half should stay with the parent.
     pub writes_at_end: bool,
+    /// The bytes on disk, which include old versions, or `size_bytes` if that is more. 0 if the leader runs an older program.
+    pub stored_bytes: u64,
+    /// The time that each replica spends applying writes, which one partition does on one core.
+    pub apply_us: u64,
+    /// The highest `apply_us` of the last ten minutes. `None` as long as `peak_load_us` is.
+    pub peak_apply_us: Option<u64>,
+    /// The use of the fullest of the partition's limits on leases, leased keys and their bytes, in percent.
+    pub lease_percent: u64,
+    /// An internal key that divides what counts towards that limit, once more than half of the limit is used.
+    pub lease_cut: Option<Bytes>,
 }
 
 /// Where the load of a hot partition is concentrated.

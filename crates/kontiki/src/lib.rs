@@ -45,6 +45,7 @@
 //! | store typed rows, take a lock or queue a job | the module `recipes`, with the feature of that name |
 //! | decide whether to repeat a call | [`Error::is_retryable`], [`Error::may_have_applied`] |
 //! | serve metrics from your own endpoint | [`Node::metrics`] |
+//! | look at the cluster and its keys in a browser | the module `console`, with the feature of that name |
 //!
 //! [`Node::open`] listens on no port.
 //! For a cluster of three, give each node its `node_id`, its `listen` address and the same `members` (see [`NodeBuilder`]).
@@ -70,7 +71,9 @@ pub use kontiki_types::counter::{AddRefusal, Increment, RefusedAdd};
 pub use kontiki_types::lease::Ttl;
 pub use kontiki_types::lease::{LeaseId, LeaseStatus, Lifetime};
 pub use kontiki_types::namespace::{NamespaceChange, QuotaChange, Quotas};
-pub use kontiki_types::partitioning::{Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit};
+pub use kontiki_types::partitioning::{
+    BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit,
+};
 pub use kontiki_types::reshape::{Reshaped, Seal};
 pub use kontiki_types::txn::{Branch, TxnStatus};
 pub use kontiki_types::watch::{Event, Mark};
@@ -80,6 +83,10 @@ pub use kontiki_types::{
     ReplicaId, RequestId, Retry, Role, Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits, namespace,
     pinned,
 };
+
+/// A read-only web console, for mounting in an application's HTTP server.
+#[cfg(feature = "console")]
+pub use kontiki_console as console;
 
 /// Tables, locks, elections, a service registry, watched configuration and a queue, built on [`Client`].
 #[cfg(feature = "recipes")]

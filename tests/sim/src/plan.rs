@@ -31,7 +31,7 @@ pub const AFTER_HEAL_MS: u64 = 1_000;
 pub const PERIODS: Periods =
     Periods { tick: Duration::from_millis(200), window: Duration::from_secs(1), peak: Duration::from_secs(3) };
 
-/// The first seed that may have small budgets. The fixed seeds and those that search for planted bugs are below it.
+/// The first seed that may have small budgets or small machines. The fixed seeds and those that search for planted bugs are below it.
 const SMALL_BUDGETS_FROM: u64 = 1_000;
 
 /// An optional workload or setting that some seeds have in addition to the standard clients.
@@ -363,6 +363,14 @@ impl Plan {
     /// Whether partitions split or merge.
     pub fn reshapes(&self) -> bool {
         self.kinds.iter().any(|kind| kind.reshapes())
+    }
+
+    /// Returns the processor cores of each node, in thousandths, if partitions split and merge with the default settings.
+    /// There are so few that the calls of a run make a node busy. Half of the later seeds with automatic splits have them.
+    pub fn millicores(&self) -> Option<u32> {
+        let mut dice = Dice::of(self.seed, "cores");
+        let has_defaults = self.kinds.contains(&Kind::Automatic) && self.seed >= SMALL_BUDGETS_FROM && dice.chance(1, 2);
+        has_defaults.then(|| *dice.pick(&[1, 2]))
     }
 
     /// Returns the minimum time before a new split key may be merged away automatically. It is zero if the plan has pauses,

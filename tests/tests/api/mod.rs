@@ -7,6 +7,7 @@
 //!   setups                                                        turns each case into tests, each with a new cluster
 //!   txn_faults                                                    transactions with dead nodes and wrong clocks, simulated
 //!   reshapes, reshape_faults                                      splits and merges, in their own clusters
+//!   planner                                                       automatic splits and merges with default settings, simulated
 //!   watches, leases, watch_faults, lease_faults, watch_wire       watches and expiring keys, in their own clusters
 //!   lease_seams                                                   leases with splits, merges, restarts and deletions
 //!   counters                                                      atomic adds, and reading and keeping a TTL
@@ -37,6 +38,7 @@ mod limits;
 mod namespace_limits;
 mod namespaces;
 mod other_languages;
+mod planner;
 mod raw;
 mod reshape_faults;
 mod reshapes;

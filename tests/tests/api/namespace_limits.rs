@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, ErrorKind, KeyRange, NamespaceChange, QuotaChange, Quotas, WriteBatch};
+use kontiki::{Client, ErrorKind, KeyRange, Level, NamespaceChange, QuotaChange, Quotas, WriteBatch};
 use tokio::time::{Instant, sleep};
 
 use super::case::refused;
@@ -121,8 +121,8 @@ fn a_busy_node_is_shared_by_weight_and_not_by_the_number_of_callers() {
 }
 
 #[test]
-fn a_busy_namespace_gets_a_partition_of_its_own_and_the_others_share() {
-    Cluster::builder().within(600 * SECOND).run(|cluster| async move {
+fn below_level_13_a_busy_namespace_gets_a_partition_of_its_own_and_the_others_share() {
+    Cluster::builder().options(|options| options.level_max = Level::COUNTERS).within(600 * SECOND).run(|cluster| async move {
         let (client, mut all) = (cluster.client().await?, Vec::new());
         for name in ["a", "busy", "c", "d"] {
             all.push(client.create_namespace(name, QuotaChange::default()).await?);

@@ -1,5 +1,6 @@
 //! Splits and merges with nodes that are cut off, down, restarted or older; mostly simulated.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
@@ -26,7 +27,7 @@ async fn values(client: &Client) -> Outcome<Vec<kontiki::Bytes>> {
 fn bounds_settings_and_answers_outlive_a_blackout() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?.with_timeout(PATIENCE);
-        let change = SettingsChange::default().split_size(SplitLimit::At(1 << 30)).split_load(SplitLimit::Off).merge(true);
+        let change = SettingsChange::default().split_size(SplitLimit::At(1 << 30)).split_load(SplitLimit::Off).merge(false);
         let settings = client.change_partition_settings(change).await?;
         let request = Some(RequestId { session: client.open_session("z").await?.value, sequence: 1, acknowledged_below: 0 });
         let once = || client.write_with(WriteBatch::new().put("z", "once"), request);
@@ -139,7 +140,7 @@ async fn one_older_node_holds_splits_back_until_it_is_upgraded() -> Outcome {
         sleep(Duration::from_millis(20)).await;
     }
     let run = async |line: &str| program::run_at(&[members[0].1.clone()], &line.split(' ').collect::<Vec<_>>()).await;
-    let lines = ["split --at m", "merge --at g", "settings --merge on"].map(|line| format!("--timeout 3s partition {line}"));
+    let lines = ["split --at m", "merge --at g", "settings --split-load off"].map(|line| format!("--timeout 3s partition {line}"));
     for said in join_all(lines.iter().map(|line| run(line))).await {
         said.expect_failure(3, &["cluster level 6, and the cluster is at 5: a node runs an older program"]);
     }
@@ -275,4 +276,49 @@ fn a_node_reports_the_cluster_level_right_after_a_blackout() {
         assert_eq!(cluster.client().await?.refresh_map().await?.level, level);
         Ok(())
     });
+}
+
+/// Splits 15 times beside callers that put on these sides of the split key. Returns the longest put to each child, sorted.
+async fn stalls_at_splits(cluster: Cluster, sides: &[&str]) -> Outcome<Vec<Duration>> {
+    let (client, mut stalls) = (cluster.client().await?, Vec::new());
+    for round in 0..15 {
+        let (is_over, longest) = (Cell::new(false), Cell::new(Duration::ZERO));
+        let caller = async |side: &&str| {
+            while !is_over.get() {
+                let since = Instant::now();
+                client.put(format!("{round:02}/{side}"), "").await?;
+                println!("TEMP {round} {side} {:?}", since.elapsed());
+                if *side == "right" {
+                    longest.set(longest.get().max(since.elapsed()));
+                }
+            }
+            Outcome::Ok(())
+        };
+        let split = async {
+            let halves = client.split_at(format!("{round:02}/m")).await?.partitions;
+            assert!(halves[1].id > halves[0].id, "the child is on the right");
+            // The callers continue until the child serves.
+            client.put(format!("{round:02}/right"), "").await?;
+            is_over.set(true);
+            Outcome::Ok(())
+        };
+        tokio::try_join!(try_join_all(sides.iter().map(&caller)), split)?;
+        stalls.push(longest.get());
+    }
+    stalls.sort_unstable();
+    Ok(stalls)
+}
+
+/// An ordinary put takes about 9 ms on these disks. Without writes to the parent, no later entry tells its followers that
+/// the split is committed.
+#[test]
+fn a_split_holds_up_a_put_to_its_child_for_a_few_commits() {
+    let _ = tracing_subscriber::fmt().with_env_filter(tracing_subscriber::EnvFilter::from_default_env()).try_init(); // TEMP
+    for sides in [&["right"][..], &["left", "right", "left", "right"]] {
+        let cluster = Cluster::builder().fsync(Duration::from_millis(8)).options(|options| options.balance = false);
+        let stalls = cluster.run(move |cluster| stalls_at_splits(cluster, sides));
+        println!("TEMP {stalls:?}");
+        let (median, worst) = (stalls[stalls.len() / 2], stalls[stalls.len() - 1]);
+        assert!(median < Duration::from_millis(48) && worst < Duration::from_millis(100), "{sides:?}: {stalls:?}");
+    }
 }

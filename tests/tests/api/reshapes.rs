@@ -161,7 +161,7 @@ async fn over_plain_grpc() {
             ..Default::default()
         };
         let settings = calls.settings(sized(2 << 30)).await.expect("changed").into_inner();
-        assert_eq!((settings.split_size, settings.merge), (size(2 << 30), Some(false)));
+        assert_eq!((settings.split_size, settings.merge), (size(2 << 30), Some(true)));
         assert_eq!(calls.settings(sized(1)).await.expect_err("too low").code(), Code::InvalidArgument);
         assert_eq!(calls.settings(v1::PartitionSettingsRequest::default()).await.expect("read").into_inner(), settings);
         let replicas = calls.report(v1::ReportRequest::default()).await.expect("a report").into_inner().replicas;
@@ -228,15 +228,16 @@ async fn bad_input(client: &Client) {
 
 async fn settings(client: &Client) {
     let none = SettingsChange::default();
-    assert_eq!(client.partition_settings().await.expect("settings"), PartitionSettings::default());
+    let of_new_cluster = none.merge(true).applied_to(PartitionSettings::default()).expect("valid");
+    assert_eq!(client.partition_settings().await.expect("settings"), of_new_cluster);
     let sized = client.change_partition_settings(none.split_size(SplitLimit::At(1 << 30))).await.expect("changed");
     let both = client.change_partition_settings(none.split_load(SplitLimit::Off)).await.expect("changed");
-    assert_eq!((both.split_size, both.split_load, both.merge), (sized.split_size, SplitLimit::Off, false));
+    assert_eq!((both.split_size, both.split_load, both.merge), (sized.split_size, SplitLimit::Off, true));
     for (change, sentence) in [
         (none.split_size(SplitLimit::At(1000)), "*split size is 1000 bytes, the lowest is 1048576*"),
         (none.split_load(SplitLimit::At(0)), "*split load is 0 ms per second, the lowest is 1*"),
     ] {
-        refused(client.change_partition_settings(change.merge(true)).await, ErrorKind::Invalid, sentence);
+        refused(client.change_partition_settings(change.merge(false)).await, ErrorKind::Invalid, sentence);
     }
     assert_eq!(client.partition_settings().await.expect("settings"), both, "nothing of a refused change applies");
 }

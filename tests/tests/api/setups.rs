@@ -11,7 +11,7 @@ use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::progress;
 use kontiki_types::namespace::QuotaChange;
-use kontiki_types::{Bytes, KeyRange, NodeId, PartitionMap};
+use kontiki_types::{Bytes, NodeId};
 use tokio::time::{Instant, sleep};
 
 use super::case::{Case, cuts};
@@ -224,8 +224,8 @@ pub async fn at_both_doors(check: DoorCheck) {
     }
 }
 
-/// Returns a client of a new namespace that is split for a case with this prefix, and lies between two namespaces with
-/// similar keys.
+/// Returns a client of a new namespace that is split for a case with this prefix, and shares partitions with two
+/// namespaces that have similar keys.
 async fn second_namespace(client: &Client, prefix: &str) -> Client {
     let second = client.create_namespace("second", QuotaChange::default()).await.expect("created");
     let third = client.create_namespace("third", QuotaChange::default()).await.expect("created");
@@ -234,14 +234,6 @@ async fn second_namespace(client: &Client, prefix: &str) -> Client {
             neighbour.put(format!("{bound}/neighbour"), "of another namespace").await.expect("put");
         }
         second.with_timeout(DEADLINE).split_at(bound).await.expect("split");
-    }
-    // Wait until the cluster has split it off from both neighbours, because some cases count partitions.
-    let (own, until) = (KeyRange::namespace(second.namespace_id()), Instant::now() + DEADLINE);
-    let is_cut =
-        |map: &PartitionMap| [&own.start, &own.end].map(|at| map.lookup(at).is_some_and(|found| found.range.start == at));
-    while is_cut(&client.refresh_map().await.expect("the map")) != [true; 2] {
-        assert!(Instant::now() < until, "it still shares partitions: {:?}", client.map());
-        sleep(Duration::from_millis(50)).await;
     }
     second
 }

@@ -164,7 +164,7 @@ async fn incremental_backups_chain_across_splits_and_merges() {
     client.put("h/third", "third").await.expect("put");
     client.change_partition_settings(SettingsChange::default().split_load(SplitLimit::Off)).await.expect("changed");
     let said = backup(&[&dirs[2], "--base", &dirs[1]]).await;
-    assert!(said.err.contains("kontiki partition settings --split-size auto --split-load off --merge off"), "{}", said.err);
+    assert!(said.err.contains("kontiki partition settings --split-size auto --split-load off --merge on"), "{}", said.err);
     let made = json(said);
     assert_eq!((&made["rows"], &made["removed"]), (&json!(1), &json!(1)), "{made}");
 
@@ -172,6 +172,16 @@ async fn incremental_backups_chain_across_splits_and_merges() {
     assert_eq!((new.rows, new.cuts), (after_splits, vec!["g".to_owned(), "m".to_owned()]));
     let new = New::by(&["restore", "--from", &dirs[2], "--data"]).await;
     assert_eq!((new.rows, new.cuts), (state(&client, ReadLevel::Linearizable).await, vec!["m".to_owned()]));
+
+    // A backup does not say which split keys a user has asked for, so merging stays off unless the restore names them all.
+    let chosen = New::by(&["restore", "--from", &dirs[2], "--boundaries", "k", "--data"]).await;
+    let requested = vec![key::internal(NamespaceId::DEFAULT, b"k")];
+    for (folder, expected) in [(&new.folder, (Some(false), Vec::new())), (&chosen.folder, (Some(true), requested))] {
+        let kept =
+            Survivor::open(&Env::production(), folder.path()).and_then(|new| new.replay(PartitionId::SYSTEM)?.partitioning());
+        let kept = kept.expect("readable");
+        assert_eq!((kept.settings.map(|settings| settings.merge), Vec::from_iter(kept.cuts)), expected);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -80,9 +80,7 @@ async fn a_node_is_restarted_and_then_given_up() {
 #[tokio::test]
 async fn partitions_are_cut_and_merged() {
     let Some(mut shell) = Shell::grown().await else { return };
-    shell
-        .drill_says("Cut before an import, and merge afterwards", &[&["-inf .. \"import/\""], &["\"import/\" .. +inf", "ms/s"]])
-        .await;
+    shell.drill_says("Split and merge by hand", &[&["-inf .. \"import/\""], &["\"import/\" .. +inf", "ms/s"]]).await;
     shell.until("kontiki partition settings", &[&["split-size", "1.0 GiB"]]).await;
     shell.until("kontiki get import/zebra", &[&["striped"]]).await;
     shell.nothing_is_lost().await;

@@ -116,6 +116,10 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
         client.add_user("kept", Some(DEADLINE)).await.expect("added");
         client.grant("kept", [Right::Read.on_prefix("a/")]).await.expect("granted");
     }
+    if level >= Level::FEW_PARTITIONS {
+        left::reasons(&client).await;
+        left.has_reasons = true;
+    }
     if client.map().level >= Level::SPLITS {
         left::reshape(&client).await;
         left.is_reshaped = true;

@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions, WriteBatch};
+use kontiki_tests::processes::DEADLINE;
 use kontiki_types::access::{Fingerprint, Right};
 use kontiki_types::counter::{AddRefusal, Increment};
 use kontiki_types::lease::Lifetime;
 use kontiki_types::namespace::{NamespaceChange, QuotaChange};
-use kontiki_types::partitioning::{SettingsChange, SplitLimit};
+use kontiki_types::partitioning::{BoundaryReason, SettingsChange, SplitLimit};
 use kontiki_types::{Bytes, ErrorKind, NamespaceId, NodeId, PartitionId, RequestId, SessionId, Version, key};
 use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
 
 /// The partition boundaries of a store.
 pub(crate) const CUTS: [&str; 3] = ["b", "c", "d"];
@@ -60,6 +62,9 @@ pub(crate) struct Left {
     /// The session of [`counters`] in each half.
     #[serde(default)]
     pub(crate) counted: Vec<SessionId>,
+    /// Whether [`reasons`] ran before [`reshape`].
+    #[serde(default)]
+    pub(crate) has_reasons: bool,
 }
 
 /// A request that has received a response, and is repeated later.
@@ -154,6 +159,7 @@ pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Le
         has_revoked: false,
         has_successor: false,
         counted: Vec::new(),
+        has_reasons: false,
     }
 }
 
@@ -270,6 +276,36 @@ async fn count(client: &Client, half: &str, session: SessionId) {
     assert_eq!([results[2].number(), results[3].number()], [Some(-2), Some(3)]);
 }
 
+/// From level 13 on, after [`namespaces`]: an automatic split in the remaining namespace, which records its reason. Merging,
+/// which is on in a new cluster, is switched off. No row remains.
+pub(crate) async fn reasons(client: &Client) {
+    assert!(client.partition_settings().await.expect("read").merge);
+    let change = SettingsChange::default().split_size(SplitLimit::At(1 << 20)).merge(false);
+    client.change_partition_settings(change).await.expect("changed");
+    let kept = client.namespace_of(&client.namespaces().await.expect("listed").namespaces[1]);
+    for number in 0..12 {
+        kept.put(format!("large/{number:02}"), vec![0; 100_000]).await.expect("put");
+    }
+    has_reasons(client).await;
+    kept.delete_range("large/", "large0").await.expect("deleted");
+}
+
+/// Waits until the effect of [`reasons`] is reported. The initial split keys must count as requested.
+async fn has_reasons(client: &Client) {
+    let reported = async {
+        loop {
+            let reports = client.replica_reports().await.expect("reported");
+            let all: BTreeMap<_, _> = reports.into_iter().flat_map(|report| report.boundaries).collect();
+            if all.values().any(|reason| *reason == BoundaryReason::Size) {
+                return all;
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let all = timeout(DEADLINE, reported).await.expect("a boundary has the reason `size`");
+    assert_eq!(all[&key::internal(NamespaceId::DEFAULT, b"b")], BoundaryReason::Manual);
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -294,6 +330,9 @@ impl Left {
         assert_eq!(rows(client).await, self.rows, "a request was applied again");
         if self.is_reshaped {
             is_reshaped(client).await;
+        }
+        if self.has_reasons {
+            has_reasons(client).await;
         }
         if self.has_ends {
             has_ends(client, false).await;

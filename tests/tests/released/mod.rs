@@ -6,10 +6,11 @@
 //!   programs  a program written against the API of each release                                                      in `make test`
 //!   upgrade   three nodes of the released program, under load, to the current one, and back                          `make upgrade`
 //!   closing   enabling TLS and authentication under load, and back; also starting from the released program          both
+//!   merge_down  32 partitions of a program before level 13 are upgraded, and merged under load; takes 12 minutes      by hand
 //!   keep      writes a new folder of tests/released                                                                  by hand
 //! ```
 //!
-//! `make upgrade` and `keep` run the program that `KONTIKI_RELEASED` names. `docs/formats/README.md` describes how to add a
+//! `make upgrade`, `merge_down` and `keep` run the program that `KONTIKI_RELEASED` names. `docs/formats/README.md` describes how to add a
 //! folder.
 #![allow(
     clippy::disallowed_methods,
@@ -20,6 +21,7 @@
 mod closing;
 mod keep;
 mod left;
+mod merge_down;
 mod open;
 mod pinned;
 mod programs;

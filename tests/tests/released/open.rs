@@ -99,6 +99,9 @@ async fn has_its_user(node: &Node, left: &Left) {
     let before = 1 + 6 * u64::from(left.has_namespaces) + 2 * u64::from(left.has_pinned) + 3 * u64::from(left.has_successor);
     let rows: Vec<_> = client.audit(before, false).map_ok(|row| row.change).try_collect().await.expect("read");
     let mut expected = vec!["grant read on `a/` to kept"];
+    if left.has_reasons {
+        expected.push("set the partitioning to split size 1048576 bytes, split load auto, merge off");
+    }
     if left.is_reshaped {
         expected.extend([
             "set the partitioning to split size 1073741824 bytes, split load off, merge off",

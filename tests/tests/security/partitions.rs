@@ -28,11 +28,11 @@ async fn a_user_of_a_prefix_goes_on_working_and_changes_no_bounds() {
     for other in embedded.chain([user.clone(), observer.clone()]) {
         assert_eq!(other.split_at("c/m").await.unwrap_err().kind(), ErrorKind::Denied);
         assert_eq!(other.merge_at("b/m").await.unwrap_err().kind(), ErrorKind::Denied);
-        let change = other.change_partition_settings(SettingsChange::default().merge(true)).await;
+        let change = other.change_partition_settings(SettingsChange::default().merge(false)).await;
         assert_eq!(change.unwrap_err().kind(), ErrorKind::Denied);
     }
     assert_eq!(user.partition_settings().await.unwrap_err().kind(), ErrorKind::Denied);
-    assert!(!observer.partition_settings().await.unwrap().merge);
+    assert!(observer.partition_settings().await.unwrap().merge);
     assert!(!observer.replica_reports().await.unwrap().is_empty());
     assert!(user.replica_reports().await.unwrap_or_default().is_empty(), "reports name keys");
     assert_eq!(cluster.root.refresh_map().await.unwrap().partitions.len(), 3);

@@ -48,13 +48,13 @@ pub struct MergeArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "Without an option, shows the settings. They apply to the whole cluster; those not given stay unchanged.")]
 pub struct SettingsArgs {
-    /// Split a partition above this size, such as 1GiB; auto is 512MiB, and more when nodes hold many replicas
+    /// Split a partition above this size, such as 1GiB; auto is 16GiB with old versions, or less if the machines need it
     #[arg(long, value_name = "BYTES|auto|off", value_parser = split_size)]
     pub split_size: Option<SplitLimit>,
-    /// Split a partition that takes more processor time per second, such as 400ms; auto is 400ms
+    /// Split a partition that takes more processor time per second, such as 400ms; auto follows the nodes' cores
     #[arg(long, value_name = "TIME|auto|off", value_parser = split_load)]
     pub split_load: Option<SplitLimit>,
-    /// Automatically merge adjacent partitions that are small and have little load
+    /// Automatically merge adjacent partitions that have no reason to stay apart
     #[arg(long, value_name = "on|off", value_parser = on_or_off)]
     pub merge: Option<bool>,
 }

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use kontiki::{
-    Descriptor, Error, Figures, Hot, KeyRange, Level, NamespaceId, NodeId, NodeInfo, PartitionId, ReplicaReport, Role, key,
+    BoundaryReason, Descriptor, Error, Figures, Hot, KeyRange, Level, NamespaceId, NodeId, NodeInfo, PartitionId, ReplicaReport,
+    Role, key,
 };
 use kontiki_client::{Client, NodeStatus, PartitionStatus};
 use serde_json::{Map, Value, json};
 
 use super::access;
+use super::partition::merge_with;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::log::say;
@@ -80,8 +82,25 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     {
         say(&format!("kontiki: the replica of {partition} on {node} has stopped: {fault}"));
     }
+    warn_of_zone_risks(client);
     // A closed pipe (`| head -1`) must not hide an unhealthy cluster.
     all_serve(&statuses).and(printed)
+}
+
+/// Warns of each zone or host whose failure would cost partitions their quorum. The cluster serves all the same, so this
+/// changes neither the standard output nor the exit code.
+fn warn_of_zone_risks(client: &Client) {
+    for (domain, partitions) in client.map().zone_risks() {
+        let named = match partitions.as_slice() {
+            [] => continue,
+            [only] => only.to_string(),
+            [first, ..] => format!("{} partitions, such as {first}", partitions.len()),
+        };
+        say(&format!(
+            "kontiki: {domain} holds a majority of the replicas of {named}, so its failure would cause an outage; spread the \
+             nodes over at least three zones, and give nodes on one host the same --zone"
+        ));
+    }
 }
 
 /// Formats the cluster level that a node uses, and the highest level that its program supports if that differs. The node
@@ -135,6 +154,8 @@ fn replica_json(status: &PartitionStatus) -> Value {
 struct View<'a> {
     descriptor: &'a Descriptor,
     replicas: BTreeMap<NodeId, &'a PartitionStatus>,
+    /// Why the partition begins where it does, if that was reported.
+    boundary: Option<BoundaryReason>,
 }
 
 impl<'a> View<'a> {
@@ -143,7 +164,7 @@ impl<'a> View<'a> {
             let found = status.as_ref().ok()?.partitions.iter().find(|p| p.id == descriptor.id)?;
             Some((node.id, found))
         };
-        Self { descriptor, replicas: statuses.iter().filter_map(of_node).collect() }
+        Self { descriptor, replicas: statuses.iter().filter_map(of_node).collect(), boundary: None }
     }
 
     /// Returns the leader of the highest term that any replica reports. An isolated node may still report an older leader.
@@ -187,7 +208,9 @@ impl<'a> View<'a> {
             self.leader().map_or_else(|| "none".to_owned(), |node| node.to_string()),
             self.replicas.values().map(|p| p.term).max().map_or_else(String::new, |term| term.to_string()),
             measured(|figures| show_bytes(figures.size_bytes)),
+            stored_bytes(figures).map_or_else(|| "-".to_owned(), show_bytes),
             measured(|figures| format!("{} ms/s", figures.load_us.saturating_add(500) / 1000)),
+            self.boundary.map_or("-", BoundaryReason::name).to_owned(),
             self.progress(),
         ];
         cells.extend(hot_key(figures).map(|key| format!("hot: one key {}", show_key(key, output.encoding))));
@@ -198,6 +221,9 @@ impl<'a> View<'a> {
         let mut object = bounds_json(self.descriptor, encoding);
         object.insert("leader".to_owned(), self.leader().map(|node| node.0).into());
         object.insert("size_bytes".to_owned(), figures.map(|figures| figures.size_bytes).into());
+        object.insert("stored_bytes".to_owned(), stored_bytes(figures).into());
+        object.insert("boundary".to_owned(), self.boundary.map(BoundaryReason::name).into());
+        object.insert("apply_us".to_owned(), figures.map(|figures| figures.apply_us).into());
         object.insert("load_us".to_owned(), figures.map(|figures| figures.load_us).into());
         object.insert("hot".to_owned(), hot_key(figures).is_some().into());
         if let Some(key) = hot_key(figures) {
@@ -210,6 +236,11 @@ impl<'a> View<'a> {
         object.insert("replicas".to_owned(), replicas.collect());
         Value::Object(object)
     }
+}
+
+/// Returns a partition's bytes with old versions. A leader that runs an older program reports none.
+fn stored_bytes(figures: Option<&Figures>) -> Option<u64> {
+    figures.filter(|figures| figures.stored_bytes >= figures.size_bytes).map(|figures| figures.stored_bytes)
 }
 
 /// Returns the single user key that causes most of a hot partition's load, which no split can spread.
@@ -289,14 +320,43 @@ pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
     let statuses = access::unless_denied(statuses?)?;
     // The rest of the table is useful even without sizes and loads.
     let reports = reports.inspect_err(|error| tracing::debug!(%error, "no sizes and loads")).unwrap_or_default();
-    let views = map.partitions.iter().map(|descriptor| View::new(descriptor, &statuses));
+    let reasons: BTreeMap<_, _> = reports.iter().flat_map(|report| &report.boundaries).collect();
+    let boundary = |descriptor: &Descriptor| reasons.get(&descriptor.range.start).map(|reason| **reason);
+    let views = map.partitions.iter().map(|one| View { boundary: boundary(one), ..View::new(one, &statuses) });
     let views: Vec<_> = views.map(|view| (view.figures(&reports), view)).collect();
-    let mut header = vec!["PARTITION", "KEYS", "LEADER", "TERM", "SIZE", "LOAD", "REPLICAS (APPLIED)"];
+    let mut header = vec!["PARTITION", "KEYS", "LEADER", "TERM", "SIZE", "STORED", "LOAD", "BOUNDARY", "REPLICAS (APPLIED)"];
     header.extend(views.iter().any(|(figures, _)| hot_key(*figures).is_some()).then_some("REMARK"));
     output.print(
         || output::table(Some(&header), views.iter().map(|(figures, view)| view.cells(*figures, output))),
-        || json!({ "partitions": views.iter().map(|(figures, view)| view.json(*figures, output.encoding)).collect::<Vec<_>>() }),
-    )
+        || {
+            let partitions: Vec<_> = views.iter().map(|(figures, view)| view.json(*figures, output.encoding)).collect();
+            json!({ "partitions": partitions, "nodes": capacities_json(&reports) })
+        },
+    )?;
+    let unknown = reasons.values().filter(|reason| ***reason == BoundaryReason::Unknown).count();
+    if unknown > 0 && map.level >= Level::FEW_PARTITIONS {
+        advise_merging(client, unknown).await;
+    }
+    Ok(())
+}
+
+/// Lists the cores and the disk of each node that has reported them.
+fn capacities_json(reports: &[ReplicaReport]) -> Value {
+    let nodes: BTreeMap<_, _> = reports.iter().filter_map(|report| Some((report.node, report.capacity?))).collect();
+    let nodes = nodes.into_iter().map(|(node, has)| {
+        json!({ "node": node.0, "millicores": has.millicores, "disk_bytes": has.disk_bytes, "disk_free_bytes": has.disk_free_bytes })
+    });
+    nodes.collect()
+}
+
+/// Tells how to merge across the boundaries that an older program or a restore has left, unless merging is on.
+async fn advise_merging(client: &Client, unknown: usize) {
+    let Some(command) = client.partition_settings().await.ok().and_then(merge_with) else { return };
+    say(&format!(
+        "kontiki: merging is off, and no reason is known for {unknown} of the boundaries. Fewer partitions are faster; to merge \
+         those that are not needed while the cluster serves, run: {command}\n\
+         kontiki: to keep such a boundary, as one from --boundaries or --partitions, first run: kontiki partition split --at KEY"
+    ));
 }
 
 /// Moves leadership.
@@ -314,12 +374,17 @@ mod tests {
     fn a_hot_key_is_named_and_what_was_not_measured_is_left_open() {
         let internal = |user: &[u8]| key::internal(NamespaceId::DEFAULT, user);
         let descriptor = Descriptor::new(PartitionId(2), KeyRange::new(internal(b"a"), internal(b"m")), &[NodeId(1)]);
-        let view = View { descriptor: &descriptor, replicas: BTreeMap::new() };
+        let view = View { descriptor: &descriptor, replicas: BTreeMap::new(), boundary: Some(BoundaryReason::Size) };
         let output = Output { format: OutputFormat::Table, encoding: Encoding::Text };
         let mut figures = Figures::default();
         (figures.size_bytes, figures.load_us, figures.hot) = (3 << 20, 519_600, Some(Hot::Key(internal(b"counter"))));
-        assert_eq!(view.cells(Some(&figures), output)[4..], ["3.0 MiB", "520 ms/s", "n1 ?", "hot: one key \"counter\""]);
-        assert_eq!(view.cells(None, output)[4..], ["-", "-", "n1 ?"]);
+        assert_eq!(view.cells(Some(&figures), output)[5], "-", "an older leader reports no stored bytes");
+        figures.stored_bytes = 5 << 20;
+        assert_eq!(
+            view.cells(Some(&figures), output)[4..],
+            ["3.0 MiB", "5.0 MiB", "520 ms/s", "size", "n1 ?", "hot: one key \"counter\""]
+        );
+        assert_eq!(view.cells(None, output)[4..], ["-", "-", "-", "size", "n1 ?"]);
         let fields = |json: Value| json!(["size_bytes", "load_us", "hot", "hot_key"].map(|name| json[name].clone()));
         assert_eq!(fields(view.json(Some(&figures), Encoding::Text)), json!([3 << 20, 519_600, true, "counter"]));
         assert_eq!(fields(view.json(None, Encoding::Text)), json!([null, null, false, null]));

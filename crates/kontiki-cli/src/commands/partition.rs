@@ -156,6 +156,17 @@ fn settings_json(settings: PartitionSettings) -> Value {
     json!({ "split_size_bytes": limit(settings.split_size), "split_load_ms": limit(settings.split_load), "merge": settings.merge })
 }
 
+/// Returns the command line that lets a cluster with these settings merge the partitions that it does not need, unless it
+/// does so already.
+pub fn merge_with(settings: PartitionSettings) -> Option<String> {
+    let options = [
+        (settings.split_size != SplitLimit::Auto, " --split-size auto"),
+        (settings.split_load != SplitLimit::Auto, " --split-load auto"),
+    ];
+    let options: String = options.into_iter().filter_map(|(is_needed, option)| is_needed.then_some(option)).collect();
+    (!settings.merge).then(|| format!("kontiki partition settings{options} --merge on"))
+}
+
 /// Returns the command line that applies these settings to another cluster.
 pub fn set_with(settings: PartitionSettings) -> String {
     let size = show_limit(settings.split_size, |bytes| bytes.to_string());

@@ -60,6 +60,7 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     let plan = Plan {
         cluster_name,
         cut,
+        inherits_cut: true,
         replicas: asked.replicas,
         level_max: asked.level_max,
         above: survey.clock(),

@@ -47,6 +47,7 @@ pub fn start_with(data: &Path, mode: Mode) -> String {
 pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Result<(), Stop> {
     let chain = Chain::open(&asked.from, &asked.bases)?;
     let Some(newest) = chain.newest().cloned() else { return Err(Failure::internal("a chain has a link").into()) };
+    let inherits_cut = asked.cut.is_none() && !newest.boundaries.is_empty();
     let cut = asked.cut.unwrap_or(Cut::At(newest.boundaries.clone()));
     let cluster_name = asked.cluster_name.unwrap_or_else(|| newest.cluster_name().to_owned());
     let mut rules = newest.rules().unwrap_or_default();
@@ -55,6 +56,7 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
     let plan = Plan {
         cluster_name: cluster_name.clone(),
         cut,
+        inherits_cut,
         replicas: asked.replicas,
         level_max: asked.level_max,
         above: newest.version,

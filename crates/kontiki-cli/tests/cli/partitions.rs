@@ -40,16 +40,21 @@ async fn splits_and_merges_say_what_is_so_and_can_be_repeated() {
     }
     let listed = said("partition list").await;
     assert!(listed.contains("SIZE") && listed.contains(" ms/s") && !listed.contains("REMARK"), "{listed}");
+    assert!(listed.contains("STORED") && listed.contains(" manual "), "{listed}");
+    let shown = json_of(&server, "partitions").await;
+    assert_eq!([1, 2].map(|at| shown["partitions"][at]["boundary"].clone()), [json!(null), json!("manual")]);
+    let node = ["millicores", "disk_bytes", "disk_free_bytes"].map(|name| shown["nodes"][0][name].as_u64());
+    assert!(node.iter().all(|figure| *figure > Some(0)) && shown["partitions"][1]["stored_bytes"].is_u64(), "{shown}");
 }
 
 #[tokio::test]
 async fn settings_change_only_where_they_are_named() {
     let server = Server::start(&[], &[], Stdio::null()).await;
     let shown = server.ok(&["partition", "settings"]).await;
-    assert_eq!(shown, "SETTING     VALUE\nsplit-size  auto\nsplit-load  auto\nmerge       off\n");
-    json_of(&server, "partition settings --split-size 1GiB --merge on").await;
-    let expected = json!({ "split_size_bytes": 1 << 30, "split_load_ms": "off", "merge": true });
+    assert_eq!(shown, "SETTING     VALUE\nsplit-size  auto\nsplit-load  auto\nmerge       on\n");
+    json_of(&server, "partition settings --split-size 1GiB --merge off").await;
+    let expected = json!({ "split_size_bytes": 1 << 30, "split_load_ms": "off", "merge": false });
     assert_eq!(json_of(&server, "partition settings --split-load off").await, expected);
-    assert_eq!(server.run(&["partition", "settings", "--split-size", "1KiB", "--merge", "off"]).await.0, Some(2));
+    assert_eq!(server.run(&["partition", "settings", "--split-size", "1KiB", "--merge", "on"]).await.0, Some(2));
     assert_eq!(json_of(&server, "partition settings").await, expected);
 }

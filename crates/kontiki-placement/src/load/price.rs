@@ -1,12 +1,20 @@
 //! The cost model, which estimates what a request costs its leader in ns of processor time. `bench splits --part zipf`
 //! prints the estimated total next to the time that the processes actually used.
 
-/// The cost of a log entry, which covers the replication rounds that all its writes share.
+/// The cost of a log entry, which covers the replication rounds that all its writes share. It counts only towards a fixed
+/// load limit. Entries are no reason to split, because their number falls as batches grow, and rises with each split.
 pub const ENTRY_NS: u64 = 300_000;
 const CALL_NS: u64 = 10_000;
 const SCAN_NS: u64 = 20_000;
 const ROW_NS: u64 = 1000;
 const WRITTEN_BYTE_NS: u64 = 20;
+const APPLIED_OP_NS: u64 = 3000;
+const APPLIED_CONDITION_NS: u64 = 7000;
+
+/// Returns what it costs each replica to apply a write with this many operations and conditions.
+pub fn apply_ns(ops: usize, conditions: usize) -> u64 {
+    ops as u64 * APPLIED_OP_NS + conditions as u64 * APPLIED_CONDITION_NS
+}
 
 /// Returns the cost of writing `keys` keys, whose keys and values total `bytes` bytes.
 pub fn write_ns(keys: usize, bytes: usize) -> u64 {

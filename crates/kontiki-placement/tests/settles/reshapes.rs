@@ -1,11 +1,13 @@
 //! Tests that planning also terminates with sizes and loads. At the end, no partition is too large, nothing is left to
 //! merge, and the load is spread. No split is undone by a merge, and later fluctuations of the measurements move nothing.
 
+mod adaptive;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_placement::{Classifier, Step, View, plan};
-use kontiki_types::partitioning::{Figures, Hot, SplitLimit};
-use kontiki_types::{Bytes, Descriptor, KeyRange, NamespaceId, NodeId, NodeInfo, PartitionId, PartitionMap, key};
+use kontiki_types::partitioning::{BoundaryReason, Figures, Hot, SplitLimit};
+use kontiki_types::{Bytes, Descriptor, KeyRange, Level, NamespaceId, NodeId, NodeInfo, PartitionId, PartitionMap, key};
 use proptest::prelude::*;
 use proptest::sample::subsequence;
 
@@ -27,7 +29,13 @@ struct World {
     view: View,
     sizes: Vec<u64>,
     loads: Vec<u64>,
+    /// The old versions, the time spent applying, and the thousandths of the limit on leases, of each key.
+    history: Vec<u64>,
+    applies: Vec<u64>,
+    leases: Vec<u64>,
     classifier: Classifier,
+    /// The reasons for the splits so far.
+    reasons: Vec<BoundaryReason>,
 }
 
 fn key_of(number: u8) -> Bytes {
@@ -64,7 +72,8 @@ impl World {
             view.leaders.insert(PartitionId(id), held[0]);
             view.map.partitions.push(Descriptor::new(PartitionId(id), KeyRange::new(key_of(pair[0]), key_of(pair[1])), &held));
         }
-        Self { view, sizes, loads, classifier: Classifier::default() }
+        let [history, applies, leases] = [(); 3].map(|()| vec![0; usize::from(KEYS)]);
+        Self { view, sizes, loads, history, applies, leases, classifier: Classifier::default(), reasons: Vec::new() }
     }
 
     /// Returns the measurements that a long-running leader would report.
@@ -74,6 +83,10 @@ impl World {
         figures.size_cut = middle(&self.sizes, descriptor).map(|(at, _)| at);
         figures.load_us = self.loads[keys_of(descriptor)].iter().sum();
         figures.peak_load_us = Some(figures.load_us);
+        let sum = |amounts: &[u64]| amounts[keys_of(descriptor)].iter().sum::<u64>();
+        (figures.stored_bytes, figures.apply_us) = (figures.size_bytes + sum(&self.history), sum(&self.applies));
+        (figures.peak_apply_us, figures.lease_percent) = (Some(figures.apply_us), sum(&self.leases) / 10);
+        figures.lease_cut = middle(&self.leases, descriptor).map(|(at, _)| at);
         let is_good = |(_, left): &(Bytes, u64)| (*left).min(figures.load_us - left) * 4 >= figures.load_us;
         figures.hot = middle(&self.loads, descriptor).filter(is_good).map(|(at, left_load_us)| Hot::Cut { at, left_load_us });
         figures
@@ -91,10 +104,18 @@ impl World {
 
     fn settle(&mut self) -> Result<(), TestCaseError> {
         let (mut made, mut removed, mut steps) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let mut merged = BTreeSet::new();
         while let Some(step) = self.plan(&self.all_figures(), 1) {
             match &step {
-                Step::Split { at, .. } => drop(made.insert(at.clone())),
-                Step::Merge { right, .. } => {
+                Step::Split { partition, at, reason, .. } => {
+                    prop_assert!(!merged.contains(partition), "the result of a merge is split: {step:?} after {steps:?}");
+                    self.reasons.push(reason.explain(&self.view, *partition));
+                    made.insert(at.clone());
+                }
+                Step::Merge { left, right } => {
+                    // The model gives the id of an absorbed partition to a later child.
+                    merged.remove(&right.partition);
+                    merged.insert(left.partition);
                     removed.extend(self.view.map.get(right.partition).map(|gone| gone.range.start.clone()))
                 }
                 _ => {}
@@ -103,7 +124,11 @@ impl World {
             steps.push(step);
             prop_assert!(steps.len() < STEPS_MAX, "it does not end: {:?}", &steps[STEPS_MAX - 12..]);
         }
-        prop_assert!(made.is_disjoint(&removed), "cuts were made and removed: {steps:?}");
+        // With adaptive limits, the small remainders of two splits may be merged with each other.
+        prop_assert!(
+            self.view.map.level >= Level::FEW_PARTITIONS || made.is_disjoint(&removed),
+            "cuts were made and removed: {steps:?}"
+        );
         prop_assert!(removed.is_disjoint(&self.view.cuts), "a user's cut was removed: {steps:?}");
         Ok(())
     }

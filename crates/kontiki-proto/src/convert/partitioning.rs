@@ -1,7 +1,9 @@
 //! Converts splits, merges, their settings and replica reports to and from protobuf.
 
 use kontiki_types::command::Route;
-use kontiki_types::partitioning::{Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit};
+use kontiki_types::partitioning::{
+    BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit,
+};
 use kontiki_types::reshape::{Reshaped, Seal};
 use kontiki_types::{Epoch, NodeId, PartitionId, Reject};
 
@@ -73,14 +75,22 @@ impl TryFrom<v1::PartitionSettings> for PartitionSettings {
 }
 
 impl From<ReplicaReport> for v1::ReplicaReport {
-    fn from(ReplicaReport { node, descriptor, has_state, seal, figures, .. }: ReplicaReport) -> Self {
+    fn from(ReplicaReport { node, descriptor, has_state, seal, figures, capacity, boundaries, .. }: ReplicaReport) -> Self {
         let seal = seal.map(|Seal { into, index }| v1::Seal {
             into_partition_id: into.partition.0,
             into_conf: into.epoch.conf,
             into_bounds: into.epoch.bounds,
             index,
         });
-        Self { node_id: node.0, descriptor: Some(descriptor_to(&descriptor)), has_state, seal, figures: figures.map(Into::into) }
+        let capacity = capacity.map(|Capacity { millicores, disk_bytes, disk_free_bytes, .. }| v1::Capacity {
+            millicores,
+            disk_bytes,
+            disk_free_bytes,
+        });
+        let boundaries =
+            boundaries.into_iter().map(|(key, reason)| v1::Boundary { key, reason: reason.name().to_owned() }).collect();
+        let (descriptor, figures) = (Some(descriptor_to(&descriptor)), figures.map(Into::into));
+        Self { node_id: node.0, descriptor, has_state, seal, figures, capacity, boundaries }
     }
 }
 
@@ -95,18 +105,40 @@ impl TryFrom<v1::ReplicaReport> for ReplicaReport {
             Seal { into: Route { partition: PartitionId(seal.into_partition_id), epoch }, index: seal.index }
         });
         (report.has_state, report.figures) = (wire.has_state, wire.figures.map(Into::into));
+        report.capacity = wire.capacity.map(|wire| {
+            let mut capacity = Capacity::default();
+            capacity.millicores = wire.millicores;
+            (capacity.disk_bytes, capacity.disk_free_bytes) = (wire.disk_bytes, wire.disk_free_bytes);
+            capacity
+        });
+        report.boundaries = wire.boundaries.into_iter().map(|wire| (wire.key, BoundaryReason::named(&wire.reason))).collect();
         Ok(report)
     }
 }
 
 impl From<Figures> for v1::Figures {
-    fn from(Figures { size_bytes, size_cut, load_us, peak_load_us, hot, writes_at_end, .. }: Figures) -> Self {
+    fn from(all: Figures) -> Self {
+        let Figures { size_bytes, size_cut, load_us, peak_load_us, hot, writes_at_end, .. } = all;
+        let Figures { stored_bytes, apply_us, peak_apply_us, lease_percent, lease_cut, .. } = all;
         let (hot, left_load_us) = match hot {
             None => (None, 0),
             Some(Hot::Cut { at, left_load_us }) => (Some(figures::Hot::HotCut(at)), left_load_us),
             Some(Hot::Key(key)) => (Some(figures::Hot::HotKey(key)), 0),
         };
-        Self { size_bytes, size_cut, load_us, peak_load_us, hot, left_load_us, writes_at_end }
+        Self {
+            size_bytes,
+            size_cut,
+            load_us,
+            peak_load_us,
+            hot,
+            left_load_us,
+            writes_at_end,
+            stored_bytes,
+            apply_us,
+            peak_apply_us,
+            lease_percent,
+            lease_cut,
+        }
     }
 }
 
@@ -115,6 +147,8 @@ impl From<v1::Figures> for Figures {
         let mut all = Self::default();
         (all.size_bytes, all.size_cut, all.writes_at_end) = (wire.size_bytes, wire.size_cut, wire.writes_at_end);
         (all.load_us, all.peak_load_us) = (wire.load_us, wire.peak_load_us);
+        (all.stored_bytes, all.apply_us, all.peak_apply_us) = (wire.stored_bytes, wire.apply_us, wire.peak_apply_us);
+        (all.lease_percent, all.lease_cut) = (wire.lease_percent, wire.lease_cut);
         all.hot = wire.hot.map(|hot| match hot {
             figures::Hot::HotCut(at) => Hot::Cut { at, left_load_us: wire.left_load_us },
             figures::Hot::HotKey(key) => Hot::Key(key),

@@ -124,6 +124,13 @@ pub trait DataDirs: Send + Sync + 'static {
     fn measuring(&self) -> Periods {
         Periods::default()
     }
+
+    /// Returns the processor cores that the node may use, in thousandths, or 0 if unknown. The `auto` load limit follows
+    /// them. It is called once at each start.
+    fn millicores(&self) -> u32 {
+        std::thread::available_parallelism()
+            .map_or(0, |cores| u32::try_from(cores.get()).unwrap_or(u32::MAX).saturating_mul(1000))
+    }
 }
 
 /// A data directory that this process has locked. Its methods block, so call them through [`Exec`].

@@ -12,18 +12,20 @@ use std::time::Duration;
 
 use kontiki_raft::Group;
 use kontiki_storage::system;
+use kontiki_storage::system::partitioning::{Partitioning, delete_cut, put_cut};
 use kontiki_types::access::{Mode, Rules};
 use kontiki_types::partition::initial_partitions;
+use kontiki_types::partitioning::PartitionSettings;
 use kontiki_types::read::ReadData;
 use kontiki_types::{
-    Bytes, CallError, Condition, Descriptor, Level, NodeId, NodeInfo, Op, PartitionId, Read, ReadLevel, encoding,
+    Bytes, CallError, Condition, Descriptor, Level, NamespaceId, NodeId, NodeInfo, Op, PartitionId, Read, ReadLevel, encoding,
+    key,
 };
 use tokio::time::sleep;
 
 use crate::base::env::DataDir;
-use crate::cluster::replica;
-use crate::cluster::system_write::{put_descriptor, put_node, write_if};
-use crate::cluster::{founding, level, restored};
+use crate::cluster::system_write::{self, put_descriptor, put_node, write_if};
+use crate::cluster::{access_change, founding, level, replica, restored};
 use crate::state::system_partition::ClusterRecord;
 use crate::state::this_node::ThisNode;
 
@@ -135,6 +137,9 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
     let mut ops = vec![Op::Put { key: key.clone(), value: encoding::encode(&record).into() }];
     ops.extend(founding_partitions(&plan.cuts, &plan.members, plan.replicas).iter().map(put_descriptor));
     ops.extend(nodes.iter().map(put_node));
+    if this.level().known() >= Level::FEW_PARTITIONS {
+        ops.extend(merging_by_default(&plan.cuts));
+    }
     let is_closed = this.access().guard.is_some() && this.level().known() >= Level::ACCESS;
     if is_closed {
         ops.push(system::access::put_head(&Rules::empty(Rules::UNWRITTEN + 1, Mode::Closed).head));
@@ -148,6 +153,26 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
     }
     // If another leader wrote a map first, that map stays.
     write_if(system, vec![Condition::Absent { key }], ops).await.map(drop)
+}
+
+/// Returns the operations that switch merging on, and protect the initial split keys from it. They need no cluster level,
+/// because every program that can merge also honours both kinds of key, and the others never read them.
+fn merging_by_default(cuts: &[Bytes]) -> impl Iterator<Item = Op<Bytes>> {
+    let mut settings = PartitionSettings::default();
+    settings.merge = true;
+    let (_, put_settings) = Partitioning::default().put_settings(&settings);
+    cuts.iter().map(|cut| put_cut(&key::internal(NamespaceId::DEFAULT, cut))).chain([put_settings])
+}
+
+/// Undoes [`merging_by_default`], so that the cluster treats its split keys like one that an older program has created.
+pub(crate) async fn forget_requested_cuts(this: &ThisNode) -> Result<(), CallError> {
+    let system = access_change::newest(this).await?;
+    let held = this.held(&system).await?.partitioning;
+    let Some(mut settings) = held.settings else { return Ok(()) };
+    settings.merge = false;
+    let (is_known, put_settings) = held.put_settings(&settings);
+    system_write::write(&system, vec![is_known], held.cuts.iter().map(|cut| delete_cut(cut)).chain([put_settings]).collect())
+        .await
 }
 
 #[cfg(test)]

@@ -1,25 +1,27 @@
-//! Measures the partitions that this node leads: their load at every tick, and their size when they have changed.
+//! Measures the partitions that this node leads: their load at every tick, and their size when they have changed. It also
+//! measures the node's disk.
 //!
 //! ```text
 //!   requests ──> Meter ── every tick ──> Gauge ──┬──> Figures ──> reports, metrics
 //!   engine ── size::estimate, when it is due ────┘
 //! ```
 //!
-//! A partition whose clock has not advanced is not estimated again, and all other partitions share about 1% of a core. Only
-//! two kinds of estimate skip the queue: after a split or merge, and after writes that may have taken a partition over the
-//! size limit.
+//! A partition whose clock has not advanced is not estimated again, unless compactions may still shrink it. All other
+//! partitions share about 1% of a core. Only two kinds of estimate skip the queue: after a split or merge, and after writes
+//! that may have taken a partition over the size limit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kontiki_placement::least_split_bytes;
 use kontiki_placement::load::{Gauge, Periods, price};
+use kontiki_placement::{LEASE_PERCENT_MAX, adaptive_settings, least_split_bytes};
 use kontiki_raft::Group;
 use kontiki_storage::size;
 use kontiki_types::partitioning::{Figures, PartitionSettings};
 use kontiki_types::{Fault, PartitionId, Version};
 use tokio::time::{Instant, sleep};
 
+use crate::base::env::{DataDir, DataDirs};
 use crate::state::meters::{Meter, SizeFigures};
 use crate::state::this_node::ThisNode;
 
@@ -29,15 +31,39 @@ const EFFORT_BYTES_PER_TICK: u64 = 8 * 1024 * 1024;
 const URGENT_PARTS: u64 = 16;
 /// Writes count as going to the end of a range if its last keys are at most this much older than the partition's clock.
 const END_WRITTEN_MS_MAX: u64 = 1000;
+/// The number of ticks between measurements of what changes slowly: the disk's free space, and the stored bytes of a
+/// partition without writes.
+const SLOW_TICKS: u32 = 60;
+/// The stored bytes beyond the live bytes from which a partition without writes is estimated again.
+const OLD_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// Runs until the node stops.
-pub(crate) async fn run(this: ThisNode, periods: Periods) {
-    // Run both concurrently, so that a slow disk does not delay the load figures.
+pub(crate) async fn run(this: ThisNode, dirs: Arc<dyn DataDirs>, dir: Arc<dyn DataDir>) {
+    let (periods, millicores) = (dirs.measuring(), dirs.millicores());
+    this.meters().capacity.lock().millicores = millicores;
+    // Run them concurrently, so that a slow disk does not delay the load figures.
     tokio::select! {
         biased;
         () = this.stopping().cancelled() => {}
         () = follow_loads(&this, periods) => {}
         () = follow_sizes(&this, periods) => {}
+        () = follow_disk(&this, dir, periods) => {}
+    }
+}
+
+async fn follow_disk(this: &ThisNode, dir: Arc<dyn DataDir>, periods: Periods) {
+    let Ok(Ok(disk)) = this.blocking(move || dir.root()).await else {
+        tracing::warn!("the size of the disk is unknown, so it does not limit the size of partitions");
+        return std::future::pending().await;
+    };
+    loop {
+        let disk = disk.clone();
+        // After an error, the previous measurement stays.
+        if let Ok(Some(bytes)) = this.blocking(move || disk.total_bytes().ok()?.zip(disk.free_bytes().ok()?)).await {
+            let mut capacity = this.meters().capacity.lock();
+            (capacity.disk_bytes, capacity.disk_free_bytes) = bytes;
+        }
+        sleep(periods.tick * SLOW_TICKS).await;
     }
 }
 
@@ -45,9 +71,14 @@ pub(crate) async fn run(this: ThisNode, periods: Periods) {
 struct Load {
     meter: Arc<Meter>,
     gauge: Gauge,
+    /// Measures the time spent applying. It gets no samples.
+    apply: Gauge,
+    /// The settings by which `gauge` judged the last tick.
+    settings: PartitionSettings,
     /// The time of the last tick. The following fields hold the counters at that time.
     ticked: Instant,
     price_ns: u64,
+    apply_ns: u64,
     applied_index: u64,
 }
 
@@ -55,18 +86,18 @@ async fn follow_loads(this: &ThisNode, periods: Periods) {
     let mut loads: BTreeMap<PartitionId, Load> = BTreeMap::new();
     loop {
         sleep(periods.tick).await;
-        let (mut before, settings) = (std::mem::take(&mut loads), this.partition_settings());
+        let mut before = std::mem::take(&mut loads);
         let mut has_new_meters = false;
         for group in this.replicas().iter().filter(|group| group.is_leader()) {
             let bounds = group.descriptor().epoch.bounds;
             let load = match before.remove(&group.partition()).filter(|load| load.meter.bounds == bounds) {
-                Some(load) => load.tick(group, &settings),
+                Some(load) => load.tick(this, group),
                 None => {
                     has_new_meters = true;
                     Load::new(group, bounds, periods)
                 }
             };
-            let figures = load.figures(&settings);
+            let figures = load.figures(group);
             this.metrics().partitions().figures(group.partition(), figures.as_ref());
             *load.meter.figures.lock() = figures;
             loads.insert(group.partition(), load);
@@ -84,26 +115,44 @@ async fn follow_loads(this: &ThisNode, periods: Periods) {
 impl Load {
     fn new(group: &Group, bounds: u64, periods: Periods) -> Self {
         let (meter, applied_index) = (Arc::new(Meter::new(bounds)), group.reader().applied_index());
-        Self { meter, gauge: Gauge::new(periods), ticked: Instant::now(), price_ns: 0, applied_index }
+        let (gauge, apply, settings) = (Gauge::new(periods), Gauge::new(periods), PartitionSettings::default());
+        Self { meter, gauge, apply, settings, ticked: Instant::now(), price_ns: 0, apply_ns: 0, applied_index }
     }
 
-    fn tick(mut self, group: &Group, settings: &PartitionSettings) -> Self {
+    fn tick(mut self, this: &ThisNode, group: &Group) -> Self {
         let (ticked, price_ns, applied_index) = (Instant::now(), self.meter.price_ns(), group.reader().applied_index());
-        let requests_ns = price_ns.wrapping_sub(self.price_ns);
-        let entries_ns = applied_index.saturating_sub(self.applied_index) * price::ENTRY_NS;
-        self.gauge.tick(ticked - self.ticked, requests_ns + entries_ns, self.meter.take_samples(), settings);
+        let (elapsed, requests_ns, apply_ns) =
+            (ticked - self.ticked, price_ns.wrapping_sub(self.price_ns), self.meter.apply_ns());
+        let (told, millicores) = (this.partition_settings(), this.meters().capacity.lock().millicores);
+        self.apply.tick(elapsed, apply_ns.wrapping_sub(self.apply_ns), Vec::new(), &told);
+        let loads = (self.gauge.load_us().unwrap_or(0), self.apply.load_us().unwrap_or(0));
+        let (samples, calls_overlap) = (self.meter.take_samples(), self.meter.take_overlap());
+        let (settings, entries, samples) = match adaptive_settings(told, this.level().now(), millicores, loads) {
+            // No split speeds up calls that wait for each other, such as those of one caller, so they suggest no split key.
+            Some(settings) => (settings, 0, if calls_overlap { samples } else { Vec::new() }),
+            None => (told, applied_index.saturating_sub(self.applied_index), samples),
+        };
+        self.gauge.tick(elapsed, requests_ns + entries * price::ENTRY_NS, samples, &settings);
         self.meter.sample_for(self.gauge.wants_samples().then_some(requests_ns));
-        Self { ticked, price_ns, applied_index, ..self }
+        Self { settings, ticked, price_ns, apply_ns, applied_index, ..self }
     }
 
-    fn figures(&self, settings: &PartitionSettings) -> Option<Figures> {
+    fn figures(&self, group: &Group) -> Option<Figures> {
         let size = self.meter.size.lock().clone()?;
         let mut figures = Figures::default();
         figures.load_us = self.gauge.load_us()?;
-        (figures.peak_load_us, figures.hot) = (self.gauge.peak_load_us(), self.gauge.hot(settings));
+        (figures.peak_load_us, figures.hot) = (self.gauge.peak_load_us(), self.gauge.hot(&self.settings));
         (figures.size_bytes, figures.size_cut, figures.writes_at_end) = (size.bytes, size.cut, size.writes_at_end);
+        (figures.apply_us, figures.peak_apply_us) = (self.apply.load_us()?, self.apply.peak_load_us());
+        (figures.stored_bytes, figures.lease_cut) = (size.stored_bytes, size.lease_cut);
+        figures.lease_percent = lease_percent(group);
         Some(figures)
     }
+}
+
+/// Returns the use of the partition's fullest limit on leases. A pinned partition has other limits, and is never split.
+fn lease_percent(group: &Group) -> u64 {
+    if group.reader().has_ends() && !group.descriptor().is_pinned() { group.reader().ends().fullest_percent() } else { 0 }
 }
 
 /// The latest size estimate of one partition, and the counters when it started.
@@ -113,9 +162,15 @@ struct Estimate {
     clock: Version,
     written_bytes: u64,
     live_bytes: u64,
+    stored_bytes: u64,
 }
 
 impl Estimate {
+    /// Returns whether compactions may have removed old versions since the estimate.
+    fn may_have_shrunk(&self, periods: Periods) -> bool {
+        self.stored_bytes >= self.live_bytes.saturating_add(OLD_BYTES_MIN) && self.at.elapsed() >= periods.tick * SLOW_TICKS
+    }
+
     fn is_urgent(&self, limit_bytes: u64) -> bool {
         let written = self.meter.written_bytes() - self.written_bytes;
         self.live_bytes.saturating_add(written) > limit_bytes && written > self.live_bytes / URGENT_PARTS
@@ -134,7 +189,7 @@ async fn follow_sizes(this: &ThisNode, periods: Periods) {
         for (partition, meter) in meters.iter() {
             let Some(group) = this.replica(*partition) else { continue };
             match estimates.get(partition) {
-                Some(last) if last.clock == group.reader().clock() => {}
+                Some(last) if last.clock == group.reader().clock() && !last.may_have_shrunk(periods) => {}
                 Some(last) if !last.is_urgent(limit_bytes) => due.push((Some(last.at), group, meter)),
                 _ => due.push((None, group, meter)),
             }
@@ -162,9 +217,12 @@ async fn follow_sizes(this: &ThisNode, periods: Periods) {
 async fn estimate(this: &ThisNode, group: &Group, meter: &Arc<Meter>) -> Result<Option<(Estimate, u64)>, Fault> {
     let (descriptor, clock, written_bytes) = (group.descriptor(), group.reader().clock(), meter.written_bytes());
     let Some(engine) = this.engine().filter(|_| descriptor.epoch.bounds == meter.bounds) else { return Ok(None) };
-    let size = this.blocking(move || size::estimate(engine.as_ref(), &descriptor.range)).await??;
+    let crowded = (lease_percent(group) > LEASE_PERCENT_MAX).then(|| group.reader().ends());
+    let survey = move || (size::estimate(engine.as_ref(), &descriptor.range), crowded.and_then(|ends| ends.middle()));
+    let (size, lease_cut) = this.blocking(survey).await?;
+    let size = size?;
     let writes_at_end = size.end_written.is_some_and(|written| written.ms() + END_WRITTEN_MS_MAX >= clock.ms());
-    let (live_bytes, at) = (size.live_bytes, Instant::now());
-    *meter.size.lock() = Some(SizeFigures { bytes: live_bytes, cut: size.middle, writes_at_end });
-    Ok(Some((Estimate { meter: meter.clone(), at, clock, written_bytes, live_bytes }, size.effort_bytes)))
+    let (live_bytes, stored_bytes, at) = (size.live_bytes, size.stored_bytes, Instant::now());
+    *meter.size.lock() = Some(SizeFigures { bytes: live_bytes, stored_bytes, cut: size.middle, lease_cut, writes_at_end });
+    Ok(Some((Estimate { meter: meter.clone(), at, clock, written_bytes, live_bytes, stored_bytes }, size.effort_bytes)))
 }

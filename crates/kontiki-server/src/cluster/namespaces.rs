@@ -4,7 +4,7 @@
 //!   sizes    each leader estimates the size of each namespace in its partitions
 //!   usage    each node polls all others for the usage of limited namespaces, and derives its share of each rate limit
 //!   purge    each leader deletes the keys and leases of namespaces that are gone
-//!   upkeep   the leader of the system partition removes deleted namespaces, and gives large ones their own partitions
+//!   upkeep   the leader of the system partition removes deleted namespaces
 //! ```
 //!
 //! `pinning` creates pinned namespaces and drops their compacted history. `full` decides which writes a namespace still

@@ -158,7 +158,7 @@ impl Driver {
             return LOOK_EVERY;
         }
         if self.nodes == nodes_before {
-            self.carry_out(system, &view.map, step).await;
+            self.carry_out(system, &view, step).await;
         }
         LOOK_SOON
     }
@@ -174,11 +174,18 @@ impl Driver {
     /// Adds the inputs for split and merge decisions to the view.
     fn add_bounds(&mut self, view: &mut View, held: &Held, reports: &[ReplicaReport]) {
         view.settings = held.partitioning.settings.unwrap_or_default();
-        view.cuts = kept_bounds(self.this.access().policy().namespaces(), &held.partitioning.cuts);
+        view.cuts = if view.map.level >= Level::FEW_PARTITIONS {
+            held.partitioning.cuts.clone()
+        } else {
+            kept_bounds(self.this.access().policy().namespaces(), &held.partitioning.cuts)
+        };
         self.refused_merges.retain(|_, at| at.elapsed() < REFUSED_MERGE_WAITS);
         view.cuts.extend(self.refused_merges.keys().cloned());
         view.unsettled = reports::unsettled(&view.map, reports);
         view.may_reshape = view.map.level >= Level::SPLITS;
+        for (node, capacity) in reports.iter().filter_map(|report| Some((report.node, report.capacity?))) {
+            self.classifier.note_capacity(node, capacity);
+        }
         let figures = reports.iter().filter(|report| is_of_leader(view, report));
         let figures = figures.filter_map(|report| Some((report.descriptor.id, report.figures.clone()?))).collect();
         view.classes = self.classifier.judge(view, &figures);
@@ -239,7 +246,8 @@ impl Driver {
         dead
     }
 
-    async fn carry_out(&mut self, system: &Group, map: &PartitionMap, step: Step) {
+    async fn carry_out(&mut self, system: &Group, view: &View, step: Step) {
+        let map = &view.map;
         let planned = |Route { partition, epoch }| {
             let known = map.get(partition).filter(|known| known.epoch == epoch);
             known.ok_or_else(|| CallError::unavailable(format!("the map has {partition} at another epoch than {epoch}")))
@@ -261,7 +269,9 @@ impl Driver {
             Step::Split { partition, epoch, at, child_is_left, first, reason } => {
                 let split = async {
                     let parent = planned(Route { partition, epoch })?;
-                    Reshaper::new(&self.this, system)?.split(parent, (at, child_is_left, first), reason.name()).await
+                    Reshaper::new(&self.this, system)?
+                        .split(parent, (at, child_is_left, first), reason.explain(view, partition))
+                        .await
                 };
                 split.await.map(drop).map_err(Error::from)
             }

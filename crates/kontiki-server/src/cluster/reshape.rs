@@ -18,9 +18,11 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use kontiki_client::Client;
 use kontiki_raft::Group;
+use kontiki_storage::system::partitioning::set_reason;
 use kontiki_types::limits::PARTITIONS_MAX;
+use kontiki_types::partitioning::BoundaryReason;
 use kontiki_types::reshape::{Reshape, ReshapeStep, Seal, Split, check_may_reshape, merged};
-use kontiki_types::{Bytes, CallError, Descriptor, Fault, NodeId, PartitionId, PartitionMap, Reject, Reply};
+use kontiki_types::{Bytes, CallError, Descriptor, Fault, Level, NodeId, Op, PartitionId, PartitionMap, Reject, Reply};
 use tokio::sync::MutexGuard;
 use tokio::time::sleep;
 
@@ -58,12 +60,12 @@ impl<'a> Reshaper<'a> {
         }
     }
 
-    /// Splits a partition of the map, and returns both halves in key order. `reason` labels the metric.
+    /// Splits a partition of the map, and returns both halves in key order.
     pub(crate) async fn split(
         &self,
         parent: &Descriptor,
         how: (Bytes, bool, NodeId),
-        reason: &'static str,
+        reason: BoundaryReason,
     ) -> Result<Vec<Descriptor>, CallError> {
         self.bear(parent, how, reason, ReshapeStep::Split).await
     }
@@ -72,7 +74,7 @@ impl<'a> Reshaper<'a> {
         &self,
         parent: &Descriptor,
         (at, child_is_left, first): (Bytes, bool, NodeId),
-        reason: &'static str,
+        reason: BoundaryReason,
         step: fn(Split) -> ReshapeStep,
     ) -> Result<Vec<Descriptor>, CallError> {
         let (_turn, held) = self.turn(&[parent]).await?;
@@ -85,7 +87,9 @@ impl<'a> Reshaper<'a> {
         let child = held.partitioning.next.max(above_all).unwrap_or_default();
         let split = Split { epoch: parent.epoch, at, child_is_left, child, first };
         split.halves(parent)?;
-        self.take_id(child).await?;
+        let records_reasons = self.this.level().allows(Level::FEW_PARTITIONS);
+        self.take_id(child, if records_reasons { reason_records(&held, &split.at, reason) } else { Vec::new() }).await?;
+        let reason = reason.name();
         let Reply::Split(halves) = self.step(parent, step(split)).await? else { return Err(mixed_up()) };
         self.this.metrics().partitions().split(reason);
         tracing::info!(parent = %halves[0].id, child = %child, keys = %halves[1].range, reason, "a partition was split");
@@ -95,14 +99,15 @@ impl<'a> Reshaper<'a> {
         Ok(halves)
     }
 
-    /// Ensures that no partition id up to `id` is allocated again.
-    async fn take_id(&self, id: PartitionId) -> Result<(), CallError> {
+    /// Ensures that no partition id up to `id` is allocated again, and applies `ops` in the same write.
+    async fn take_id(&self, id: PartitionId, mut ops: Vec<Op<Bytes>>) -> Result<(), CallError> {
         let partitioning = self.this.held(self.system).await?.partitioning;
         if partitioning.next > Some(id) {
             return Err(CallError::unavailable("another split has come first; ask again"));
         }
         let (is_known, next) = partitioning.put_next(PartitionId(id.0 + 1));
-        system_write::write(self.system, vec![is_known], vec![next]).await
+        ops.push(next);
+        system_write::write(self.system, vec![is_known], ops).await
     }
 
     /// Merges two adjacent partitions that are on the same nodes, and returns the merged partition. With `spares_cuts`, the
@@ -121,7 +126,7 @@ impl<'a> Reshaper<'a> {
         // Before the first split, only the highest id in the map prevents ids from being reused.
         if let Some(highest) = held.map.partitions.iter().map(|known| known.id).max().filter(|_| held.partitioning.next.is_none())
         {
-            self.take_id(highest).await?;
+            self.take_id(highest, Vec::new()).await?;
         }
         // This flush also shortens the later one, during which the right partition is paused.
         self.flush_all(left, None).await?;
@@ -247,6 +252,14 @@ impl<'a> Reshaper<'a> {
     async fn record(&self, descriptors: &[Descriptor]) -> Result<(), CallError> {
         map_update::copy(self.this, self.system, &Vec::from_iter(descriptors)).await.map(drop)
     }
+}
+
+/// Returns the operations that record the reason for a split at `at`, and remove the records that merges and failed splits
+/// have left. A manual split has a record of its own, which also protects it from merges.
+fn reason_records(held: &Held, at: &Bytes, reason: BoundaryReason) -> Vec<Op<Bytes>> {
+    let is_stale = |key: &&Bytes| *key != at && held.map.lookup(key).is_some_and(|around| around.range.start != **key);
+    let stale = held.reasons.keys().filter(is_stale).map(|key| set_reason(key, None));
+    stale.chain([set_reason(at, Some(reason).filter(|reason| *reason != BoundaryReason::Manual))]).collect()
 }
 
 fn has_changed(partition: PartitionId) -> CallError {

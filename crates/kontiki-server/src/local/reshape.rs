@@ -22,12 +22,15 @@ impl Local {
         reshape::change_settings(&self.this, &self.this.caller_name(&self.origin), change).await
     }
 
-    pub(super) fn reports_now(&self, settings: Option<PartitionSettings>) -> Result<Vec<ReplicaReport>, CallError> {
+    pub(super) async fn reports_now(&self, settings: Option<PartitionSettings>) -> Result<Vec<ReplicaReport>, CallError> {
         self.judge("Partitioning/Report", if settings.is_some() { Need::Node } else { Need::Observe })?;
-        if let Some(settings) = settings {
-            *self.this.reshaping().told.lock() = settings;
+        let mut own = reports::own(&self.this);
+        match settings {
+            Some(settings) => *self.this.reshaping().told.lock() = settings,
+            // The placement driver, which sends the settings every round, has the boundaries already.
+            None => reports::add_boundaries(&self.this, &mut own).await,
         }
-        Ok(reports::own(&self.this))
+        Ok(own)
     }
 
     pub(super) async fn reshape_step_now(&self, partition: PartitionId, step: ReshapeStep) -> Result<Reply, CallError> {

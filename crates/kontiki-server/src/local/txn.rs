@@ -57,7 +57,7 @@ impl Local {
         let committed = if is_plain {
             let bytes = txn.size_bytes();
             let _admitted = self.this.admission().write(bytes)?;
-            self.this.meters().write(route.partition, &txn.write.ops, bytes);
+            let _in_flight = self.this.meters().write(route.partition, &txn.write, bytes);
             // Wait for locks for only half the timeout, so that a write that gives up is known not to be applied.
             let written = group.write_after(txn.write, txn.after, within / 2).await;
             self.with_heirs(&group, route, written).map(|reply| (Branch::Then, reply))
@@ -160,7 +160,7 @@ impl Local {
         if matches!(&step, TxnStep::Abort { txn } if self.this.transactions().preparing.lock().contains(txn)) {
             return Err(CallError::unavailable("the transaction is not abandoned: its coordinator is still sending its parts"));
         }
-        self.this.meters().step(route.partition, &step);
+        let _in_flight = self.this.meters().step(route.partition, &step);
         if let TxnStep::Prepare { part, .. } | TxnStep::PrepareBranches { part, .. } | TxnStep::PreparePage { part, .. } = &step
             && let Some(op) = part.ops().next().filter(|_| self.this.tenants().is_used())
         {

@@ -7,15 +7,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64};
 
 use arc_swap::ArcSwap;
 use kontiki_placement::load::{Sample, price};
 use kontiki_types::lease::append_prefix;
-use kontiki_types::partitioning::Figures;
+use kontiki_types::partitioning::{Capacity, Figures};
 use kontiki_types::read::{Changes, ReadData, Scan};
 use kontiki_types::txn::TxnStep;
-use kontiki_types::{Bytes, Op, PartitionId, Read};
+use kontiki_types::{Bytes, Op, PartitionId, Read, Write};
 use parking_lot::Mutex;
 
 /// The target number of samples per tick. The actual number may be up to twice this.
@@ -29,7 +29,12 @@ const NO_SAMPLES: u32 = 63;
 #[derive(Default)]
 pub(crate) struct Meters {
     led: ArcSwap<BTreeMap<PartitionId, Arc<Meter>>>,
+    /// The resources of this node.
+    pub(crate) capacity: Mutex<Capacity>,
 }
+
+/// A call that a partition is serving, until this is dropped.
+pub(crate) struct InFlight(#[expect(dead_code, reason = "it is held, not used")] Arc<()>);
 
 /// The counters of one partition, for one leadership and one range epoch.
 pub(crate) struct Meter {
@@ -37,7 +42,13 @@ pub(crate) struct Meter {
     pub(crate) bounds: u64,
     /// The total cost of all requests so far, according to the cost model.
     price_ns: AtomicU64,
+    /// The total cost of applying all writes so far.
+    apply_ns: AtomicU64,
     written_bytes: AtomicU64,
+    /// Each call in flight holds a clone.
+    in_flight: Arc<()>,
+    /// Rises by 3 for a call that finds another in flight, and falls by 1 for any other.
+    overlap: AtomicI64,
     /// A request is sampled each time that it takes `price_ns` past a multiple of 2 to this power.
     sample_shift: AtomicU32,
     samples: Mutex<Vec<Sample>>,
@@ -51,7 +62,9 @@ pub(crate) struct Meter {
 #[derive(Clone)]
 pub(crate) struct SizeFigures {
     pub(crate) bytes: u64,
+    pub(crate) stored_bytes: u64,
     pub(crate) cut: Option<Bytes>,
+    pub(crate) lease_cut: Option<Bytes>,
     pub(crate) writes_at_end: bool,
 }
 
@@ -71,27 +84,33 @@ impl Meters {
         self.led.load().get(&partition).filter(|meter| meter.bounds == bounds)?.figures.lock().clone()
     }
 
-    /// Counts a write of `bytes`.
-    pub(crate) fn write(&self, partition: PartitionId, ops: &[Op<Bytes>], bytes: usize) {
-        if let Some(meter) = self.led.load().get(&partition) {
-            meter.write(ops.len(), bytes, ops.iter());
-        }
+    /// Notes that a read begins. [`Meters::read`] counts its cost.
+    pub(crate) fn begin_read(&self, partition: PartitionId) -> Option<InFlight> {
+        self.led.load().get(&partition).map(|meter| meter.begin())
     }
 
-    /// Counts a step of a transaction.
-    pub(crate) fn step(&self, partition: PartitionId, step: &TxnStep) {
-        if let Some(part) = step.part()
-            && let Some(meter) = self.led.load().get(&partition)
-        {
-            meter.write(part.ops().count(), step.size_bytes(), part.ops());
-        }
+    /// Counts a write of `bytes` that begins.
+    pub(crate) fn write(&self, partition: PartitionId, write: &Write<Bytes>, bytes: usize) -> Option<InFlight> {
+        self.led.load().get(&partition).map(|meter| {
+            meter.write(write.ops.len(), write.conditions.len(), bytes, write.ops.iter());
+            meter.begin()
+        })
+    }
+
+    /// Counts a step of a transaction that begins.
+    pub(crate) fn step(&self, partition: PartitionId, step: &TxnStep) -> Option<InFlight> {
+        let part = step.part()?;
+        self.led.load().get(&partition).map(|meter| {
+            meter.write(part.ops().count(), part.conditions().count(), step.size_bytes(), part.ops());
+            meter.begin()
+        })
     }
 
     /// Counts a call to a pinned partition: a write of `written` bytes, or a read if that is `None`. No key is sampled,
     /// because a pinned partition is never split.
     pub(crate) fn pinned(&self, partition: PartitionId, keys: usize, written: Option<usize>) {
         match (self.led.load().get(&partition), written) {
-            (Some(meter), Some(bytes)) => meter.write(keys, bytes, std::iter::empty()),
+            (Some(meter), Some(bytes)) => meter.write(keys, 0, bytes, std::iter::empty()),
             (Some(meter), None) => meter.count(price::read_ns(keys), std::iter::empty()),
             (None, _) => {}
         }
@@ -123,7 +142,10 @@ impl Meter {
         Self {
             bounds,
             price_ns: AtomicU64::new(0),
+            apply_ns: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
+            in_flight: Arc::new(()),
+            overlap: AtomicI64::new(0),
             sample_shift: AtomicU32::new(NO_SAMPLES),
             samples: Mutex::default(),
             size: Mutex::default(),
@@ -134,6 +156,16 @@ impl Meter {
     /// Returns the total cost of all requests so far.
     pub(crate) fn price_ns(&self) -> u64 {
         self.price_ns.load(Relaxed)
+    }
+
+    /// Returns the total cost of applying all writes so far.
+    pub(crate) fn apply_ns(&self) -> u64 {
+        self.apply_ns.load(Relaxed)
+    }
+
+    /// Returns whether more than a quarter of the calls since the last check have found another call in flight.
+    pub(crate) fn take_overlap(&self) -> bool {
+        self.overlap.swap(0, Relaxed) > 0
     }
 
     /// The bytes of all writes so far.
@@ -152,7 +184,13 @@ impl Meter {
         self.sample_shift.store(shift, Relaxed);
     }
 
-    fn write<'a>(&self, count: usize, bytes: usize, ops: impl Iterator<Item = &'a Op<Bytes>>) {
+    fn begin(&self) -> InFlight {
+        self.overlap.fetch_add(if Arc::strong_count(&self.in_flight) > 1 { 3 } else { -1 }, Relaxed);
+        InFlight(self.in_flight.clone())
+    }
+
+    fn write<'a>(&self, count: usize, conditions: usize, bytes: usize, ops: impl Iterator<Item = &'a Op<Bytes>>) {
+        self.apply_ns.fetch_add(price::apply_ns(count, conditions), Relaxed);
         self.written_bytes.fetch_add(bytes as u64, Relaxed);
         // A split at an append's slot would separate the slot from the keys that it stands for.
         let key = |op: &'a Op<Bytes>| if let Op::Append { slot, .. } = op { append_prefix(slot) } else { op.key() };

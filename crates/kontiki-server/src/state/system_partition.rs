@@ -1,12 +1,14 @@
 //! The content of the system partition, as read from this node's replica.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kontiki_storage::machine::MachineReader;
 use kontiki_storage::system;
-use kontiki_storage::system::partitioning::Partitioning;
+use kontiki_storage::system::partitioning::{Partitioning, read_reasons};
+use kontiki_types::partitioning::BoundaryReason;
 use kontiki_types::read::ReadData;
-use kontiki_types::{ClusterId, Fault, PartitionMap, Read, encoding};
+use kontiki_types::{Bytes, ClusterId, Fault, PartitionMap, Read, encoding};
 use serde::{Deserialize, Serialize};
 
 /// What the key `cluster` of the system partition holds.
@@ -29,6 +31,8 @@ pub(crate) struct Held {
     pub replicas: u32,
     /// The settings and state for splits and merges.
     pub partitioning: Arc<Partitioning>,
+    /// Why the cluster has split at each key.
+    pub reasons: Arc<BTreeMap<Bytes, BoundaryReason>>,
 }
 
 impl Held {
@@ -36,7 +40,8 @@ impl Held {
     pub(crate) fn read(system: &MachineReader) -> Result<Self, Fault> {
         let map = Arc::new(system::read_map(system)?);
         let partitioning = Arc::new(Partitioning::read(system)?);
-        Ok(Self { map, partitioning, replicas: cluster_record(system).map_or(0, |record| record.replicas) })
+        let reasons = Arc::new(read_reasons(system)?);
+        Ok(Self { map, partitioning, reasons, replicas: cluster_record(system).map_or(0, |record| record.replicas) })
     }
 }
 

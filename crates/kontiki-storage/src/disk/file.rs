@@ -109,6 +109,12 @@ impl Disk for FileDisk {
         free_bytes(&self.dir).map(Some)
     }
 
+    #[allow(clippy::useless_conversion, reason = "the count of blocks has 32 bits on macOS, and 64 on Linux")]
+    fn total_bytes(&self) -> io::Result<Option<u64>> {
+        let about = statvfs(self.dir.as_path())?;
+        Ok(Some(u64::from(about.blocks()).saturating_mul(u64::from(about.fragment_size()))))
+    }
+
     fn place(&self, name: &str) -> String {
         self.dir.join(name).display().to_string()
     }

@@ -50,6 +50,11 @@ pub trait Disk: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Returns the size of the directory's file system, or `None` if unknown.
+    fn total_bytes(&self) -> io::Result<Option<u64>> {
+        Ok(None)
+    }
+
     /// Returns the name to use for a file in messages: its full path, if it has one.
     fn place(&self, name: &str) -> String {
         name.to_owned()

@@ -2,6 +2,7 @@
 //! if it holds any of the lease's keys. The child starts with its parent's lease clock. A merge keeps the left partition's
 //! lease clock and shifts the right partition's deadlines to match.
 
+use bytes::Bytes;
 use kontiki_types::limits::{LEASE_KEYS_MAX, LEASED_BYTES_MAX, LEASED_KEYS_MAX, LEASES_MAX, at_most};
 use kontiki_types::{Descriptor, Reject, Version};
 
@@ -26,9 +27,48 @@ impl Ends {
         let largest = theirs.iter().map(|(id, keys)| keys + own.keys_of(*id).len()).max();
         at_most("keys of one lease", largest.unwrap_or(0), LEASE_KEYS_MAX)
     }
+
+    /// Returns the use of the fullest of the limits on leases, leased keys and their bytes, in percent.
+    pub fn fullest_percent(&self) -> u64 {
+        self.lock().percents().into_iter().max().unwrap_or(0) as u64
+    }
+
+    /// Returns a split key that divides what counts towards the fullest limit. Returns `None` if no key leaves a quarter on
+    /// each side, as when most leases have the same home key. Takes time in proportion to the size of the table.
+    pub fn middle(&self) -> Option<Bytes> {
+        let mut weighted: Vec<(Bytes, usize)> = {
+            let table = self.lock();
+            let [leases, keys, bytes] = table.percents();
+            let place = |lease: &Lease| {
+                if table.range.contains(&lease.at) { Some(lease.at.clone()) } else { lease.keys.first().cloned() }
+            };
+            if leases >= keys.max(bytes) {
+                table.leases.values().filter_map(place).map(|at| (at, 1)).collect()
+            } else if keys >= bytes {
+                table.leased.keys().map(|key| (key.clone(), 1)).collect()
+            } else {
+                let homes = table.leases.values().filter_map(|lease| Some((place(lease)?, lease.at.len())));
+                homes.chain(table.leased.keys().map(|key| (key.clone(), key.len()))).collect()
+            }
+        };
+        weighted.sort_unstable();
+        let (all, mut left) = (weighted.iter().map(|(_, weight)| weight).sum::<usize>(), 0);
+        let sides = weighted.chunk_by(|a, b| a.0 == b.0).map(|same| {
+            let smaller = left.min(all - left);
+            left += same.iter().map(|(_, weight)| weight).sum::<usize>();
+            (smaller, &same[0].0)
+        });
+        sides.max().filter(|(smaller, _)| smaller * 4 >= all).map(|(_, at)| at.clone())
+    }
 }
 
 impl Table {
+    /// Returns the use of the limits on leases, on leased keys and on their bytes, in percent.
+    fn percents(&self) -> [usize; 3] {
+        [(self.leases.len(), LEASES_MAX), (self.leased.len(), LEASED_KEYS_MAX), (self.bytes, LEASED_BYTES_MAX)]
+            .map(|(used, limit)| used.saturating_mul(100) / limit)
+    }
+
     /// Moves the child's share out of this table, and returns the child's table.
     pub(crate) fn split(&mut self, parent: &Descriptor, child: &Descriptor, batch: &mut Batch) -> Ends {
         let ends = Ends::new(child);

@@ -1,25 +1,26 @@
 //! The system keys of splits and merges.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kontiki_types::key::{self, NAMESPACE_PREFIX_BYTES};
-use kontiki_types::partitioning::PartitionSettings;
+use kontiki_types::partitioning::{BoundaryReason, PartitionSettings};
 use kontiki_types::{Condition, Fault, NamespaceId, Op, PartitionId, encoding};
 
-use super::{prefixed, rows, value};
+use super::{decode, prefixed, rows, value};
 use crate::machine::MachineReader;
 
 const NEXT: &[u8] = b"next-partition";
 const SETTINGS: &[u8] = b"partitioning";
 const CUT: &[u8] = b"cut/";
+const REASON: &[u8] = b"reason/";
 
 /// What the system partition holds about splits and merges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Partitioning {
     /// The id for the child of the next split. `None` before the first split.
     pub next: Option<PartitionId>,
-    /// The settings for splits and merges. `None` until they are changed from the defaults.
+    /// The settings for splits and merges. `None` in a cluster that was created before level 13 and has not changed them.
     pub settings: Option<PartitionSettings>,
     /// The split keys that users have requested, as internal keys. The planner does not merge across them.
     pub cuts: BTreeSet<Bytes>,
@@ -54,6 +55,24 @@ pub fn delete_cut(at: &[u8]) -> Op<Bytes> {
     Op::Delete { key: named(&[CUT, at].concat()) }
 }
 
+/// Reads why the cluster has split at each key. A record may outlive its boundary until the next split.
+pub fn read_reasons(reader: &MachineReader) -> Result<BTreeMap<Bytes, BoundaryReason>, Fault> {
+    let mut reasons = BTreeMap::new();
+    for row in rows(reader, prefixed(REASON), reader.clock())? {
+        reasons.insert(row.key.slice(NAMESPACE_PREFIX_BYTES + REASON.len()..), BoundaryReason::named(&decode::<String>(&row)?));
+    }
+    Ok(reasons)
+}
+
+/// Records why the cluster splits at a key, or removes the record. Needs cluster level 13.
+pub fn set_reason(at: &[u8], reason: Option<BoundaryReason>) -> Op<Bytes> {
+    let key = named(&[REASON, at].concat());
+    match reason {
+        Some(reason) => Op::Put { key, value: encoding::encode(&reason.name()).into() },
+        None => Op::Delete { key },
+    }
+}
+
 fn named(name: &[u8]) -> Bytes {
     key::internal(NamespaceId::SYSTEM, name)
 }
@@ -64,4 +83,16 @@ fn replace(key: Bytes, known: Option<Vec<u8>>, value: Vec<u8>) -> (Condition<Byt
         None => Condition::Absent { key: key.clone() },
     };
     (is_known, Op::Put { key, value: value.into() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_of_a_reason_keeps_its_bytes() {
+        let Op::Put { key, value } = set_reason(b"\0\0\0\x01m", Some(BoundaryReason::Size)) else { panic!("not a put") };
+        assert_eq!(&key[..], b"\0\0\0\0reason/\0\0\0\x01m");
+        assert_eq!(&value[..], b"\x01\x04size");
+    }
 }

@@ -27,7 +27,12 @@ pub fn faults(plan: &Plan) -> Vec<Fault> {
             continue;
         }
         if *kind == Kind::Automatic {
-            faults.push(Fault { at_ms: 0, for_ms: 0, what: draw(*kind, plan, &mut dice).1 });
+            // Small machines need no order, because they split and merge with the default settings.
+            faults.extend(plan.millicores().is_none().then(|| Fault {
+                at_ms: 0,
+                for_ms: 0,
+                what: draw(*kind, plan, &mut dice).1,
+            }));
             continue;
         }
         let mut at_ms = dice.below(mean_gap_ms.min(plan.safety_ms));

@@ -85,7 +85,7 @@ impl Kind {
         (Self::Split, "split", "a partition is split between keys that clients use"),
         (Self::Merge, "merge", "two partitions are merged"),
         (Self::Ambush, "ambush", "a split or a merge, and a fault that waits for one of its log entries"),
-        (Self::Automatic, "automatic", "partitions split and merge by themselves, at low limits"),
+        (Self::Automatic, "automatic", "partitions split and merge by themselves, at low limits or on small machines"),
         (Self::LeaderKills, "leader-kills", "the leader of a partition with leases is killed every third of a TTL"),
         (Self::Standstill, "standstill", "some nodes or all of them stand still for longer than a TTL"),
         (Self::SyncHang, "sync-hang", "no fsync of a node returns, while its process goes on"),

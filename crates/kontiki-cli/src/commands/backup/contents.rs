@@ -7,9 +7,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki::access::{Fingerprint, Mode, Users};
 use kontiki::namespace::{DEFAULT_NAME, Namespace, Selection};
 use kontiki::pinned::{Call, Freshness, Query};
-use kontiki::{
-    Client, ClusterId, Descriptor, Error, ErrorKind, Level, NamespaceId, NodeId, PartitionSettings, Quotas, Version, key,
-};
+use kontiki::{Client, ClusterId, Descriptor, Error, ErrorKind, Level, NamespaceId, NodeId, Quotas, SplitLimit, Version, key};
 
 use crate::backup::{Base, Manifest};
 use crate::commands::access::unless_denied;
@@ -140,11 +138,12 @@ async fn users_of(client: &Client) -> Result<Option<Users>, Failure> {
     }
 }
 
-/// Warns about partition settings that a restored cluster would lack. A failure here does not affect the backup.
+/// Warns about partition settings that a restored cluster would lack. Merging alone is not mentioned, because
+/// `kontiki partitions` advises on it there. A failure here does not affect the backup.
 async fn mention_settings(client: &Client) {
     if client.map().level >= Level::SPLITS
         && let Ok(settings) = client.partition_settings().await
-        && settings != PartitionSettings::default()
+        && [settings.split_size, settings.split_load] != [SplitLimit::Auto; 2]
     {
         say(&format!("kontiki: the backup holds no partition settings; after a restore, run: {}", set_with(settings)));
     }

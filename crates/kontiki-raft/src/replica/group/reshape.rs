@@ -3,8 +3,10 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use kontiki_storage::locks::Locks;
 use kontiki_types::reshape::{Reshape, Split};
-use kontiki_types::{CallError, Command, Descriptor, Epoch, Reply};
+use kontiki_types::{CallError, Command, Descriptor, Epoch, Reject, Reply};
+use tokio::time::{Duration, Instant};
 
 use super::{Group, unexpected};
 use crate::base::codec;
@@ -12,6 +14,9 @@ use crate::base::type_config::{Membership, ReplicaNode, StoredMembership, birth_
 
 /// How many entries a voter may lag behind and still be expected to create the child promptly.
 const LAG_ENTRIES_MAX: u64 = 256;
+/// How long a seal waits for locks. This is enough for their holders to finish on slow disks, and short compared with the
+/// timeout of the locks that the waiting transactions hold in other partitions.
+const LOCKS_DRAIN_WITHIN: Duration = Duration::from_millis(200);
 
 impl Group {
     /// Splits the partition and returns `Reply::Split`. Refuses while a majority lags far behind, because the child's keys
@@ -46,9 +51,9 @@ impl Group {
         // A separate task keeps the counter correct if the caller is cancelled.
         let this = self.clone();
         let proposed = tokio::spawn(async move {
-            this.inner.splits_under_way.fetch_add(1, Ordering::AcqRel);
+            this.acknowledged().splits_under_way.fetch_add(1, Ordering::AcqRel);
             let reply = this.propose_reshape(command).await;
-            this.inner.splits_under_way.fetch_sub(1, Ordering::AcqRel);
+            this.acknowledged().splits_under_way.fetch_sub(1, Ordering::AcqRel);
             reply
         });
         proposed.await.map_err(|error| CallError::ambiguous(error.to_string()))?
@@ -57,6 +62,29 @@ impl Group {
     /// Proposes a step of a merge. The caller must ensure the preconditions that [`Reshape`] documents.
     pub async fn propose_reshape(&self, command: Reshape) -> Result<Reply, CallError> {
         self.leads().await?;
+        if matches!(command, Reshape::Seal { .. }) { Box::pin(self.seal(command)).await } else { self.reshape(command).await }
+    }
+
+    /// Proposes a seal, which is rejected while transactions hold locks. Their locks may overlap in time without end, so new
+    /// `Prepare`s are held back until the locks have drained.
+    async fn seal(&self, command: Reshape) -> Result<Reply, CallError> {
+        let _claim = self.inner.expiry_claims.add([self.descriptor().range.clone()].into_iter().collect());
+        let until = Instant::now() + LOCKS_DRAIN_WITHIN;
+        let attempt = async || {
+            if !self.inner.reader.locks().is_empty() {
+                // If locks remain, the rejection of the seal says so.
+                let _ = self.await_locks(until, Locks::is_empty).await;
+            }
+            self.reshape(command.clone()).await
+        };
+        match attempt().await {
+            // A `Prepare` that was proposed before the claim may have come first.
+            Err(CallError::Reject(Reject::Invalid { .. })) if Instant::now() < until => attempt().await,
+            sealed => sealed,
+        }
+    }
+
+    async fn reshape(&self, command: Reshape) -> Result<Reply, CallError> {
         // The first poll queues both commands, in this order.
         let ((), reply) = tokio::join!(biased; self.track_evictions(), self.propose(Command::Reshape(Box::new(command))));
         match reply {

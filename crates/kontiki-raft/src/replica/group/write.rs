@@ -122,8 +122,8 @@ impl Group {
         }
     }
 
-    /// Holds back a `Prepare` that would lock expiring keys. Every attempt yields, also after waiting for a lock, because
-    /// it would otherwise take the lock that an expiry step has waited for.
+    /// Holds back a `Prepare` that would lock expiring keys, or keys of a partition that is about to be sealed. Every attempt
+    /// yields, also after waiting for a lock, because it would otherwise take the lock that the other step has waited for.
     async fn yield_to_expiry(&self, step: &TxnStep) {
         if let TxnStep::Prepare { txn, .. } | TxnStep::PrepareBranches { txn, .. } | TxnStep::PreparePage { txn, .. } = step
             && self.inner.reader.locks().get(txn).is_none()

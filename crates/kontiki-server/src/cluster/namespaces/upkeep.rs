@@ -1,5 +1,6 @@
 //! Namespace maintenance on the leader of the system partition. It removes deleted namespaces once their one-day grace
-//! period has passed, and splits partitions at the boundaries of namespaces that should not share one.
+//! period has passed. Below `Level::FEW_PARTITIONS`, it also splits partitions at the boundaries of namespaces that should not
+//! share one.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use kontiki_raft::Group;
 use kontiki_storage::system::partitioning::delete_cut;
 use kontiki_types::limits::WRITE_OPS_MAX;
 use kontiki_types::namespace::NamespaceChange;
-use kontiki_types::{CallError, NamespaceId, PartitionId, key};
+use kontiki_types::partitioning::BoundaryReason;
+use kontiki_types::{CallError, Level, NamespaceId, PartitionId, key};
 use tokio::time::{Instant, sleep};
 
 use super::usage;
@@ -37,6 +39,7 @@ pub(super) async fn run(this: &ThisNode, periods: Periods, cuts: bool) {
         if let Err(error) = forget_cuts(this, &system).await {
             tracing::info!(%error, "the split keys of a deleted namespace are not removed yet");
         }
+        let cuts = cuts && !this.level().allows(Level::FEW_PARTITIONS);
         if cuts && let Err(error) = cut(this, &system, periods, &mut busy_since).await {
             tracing::info!(%error, "a namespace has no partitions of its own yet");
         }
@@ -84,7 +87,7 @@ async fn cut(
     let settings = held.partitioning.settings.unwrap_or_default();
     let at = next_cut(&held.map, this.access().policy().namespaces(), &settings, &usages, stays_busy);
     match at {
-        Some(at) => Reshaper::new(this, system)?.cut(&at, "namespace").await.map(drop),
+        Some(at) => Reshaper::new(this, system)?.cut(&at, BoundaryReason::Namespace).await.map(drop),
         None => Ok(()),
     }
 }

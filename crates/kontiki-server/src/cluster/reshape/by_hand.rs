@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kontiki_placement::first_leader;
 use kontiki_storage::system::partitioning::{delete_cut, put_cut};
-use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::partitioning::{BoundaryReason, PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, NodeId, PartitionMap, key, limits};
 use tokio::time::{Instant, sleep};
@@ -76,8 +76,8 @@ impl Around {
 }
 
 impl Reshaper<'_> {
-    /// Splits at a key, unless a partition already starts there. `reason` labels the metric.
-    pub(crate) async fn cut(&self, at: &Bytes, reason: &'static str) -> Result<Reshaped, CallError> {
+    /// Splits at a key, unless a partition already starts there.
+    pub(crate) async fn cut(&self, at: &Bytes, reason: BoundaryReason) -> Result<Reshaped, CallError> {
         let (around, reports) = self.settled(at, Bound::Add).await?;
         Ok(if around.before.is_some() {
             Reshaped::new(false, around.both().cloned().collect())
@@ -100,7 +100,7 @@ impl Reshaper<'_> {
             return Ok(true);
         }
         if own.range.start != keys.start && own.range.end != keys.end {
-            self.cut(&keys.start, "namespace").await?;
+            self.cut(&keys.start, BoundaryReason::Namespace).await?;
         }
         let (Around { own, .. }, reports) = self.settled(&key::successor(&keys.start), Bound::Add).await?;
         let (at, child_is_left) = match (own.range.start == keys.start, own.range.end == keys.end) {
@@ -112,11 +112,11 @@ impl Reshaper<'_> {
             (false, false) => return Err(CallError::unavailable("a merge has undone the first split; ask again")),
         };
         let first = self.first_leader(&own, &reports).await?;
-        self.bear(&own, (at, child_is_left, first), "namespace", ReshapeStep::Pin).await.map(|_| true)
+        self.bear(&own, (at, child_is_left, first), BoundaryReason::Namespace, ReshapeStep::Pin).await.map(|_| true)
     }
 
     async fn split_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
-        let reshaped = self.cut(&at, "manual").await?;
+        let reshaped = self.cut(&at, BoundaryReason::Manual).await?;
         if !self.this.held(self.system).await?.partitioning.cuts.contains(&at) {
             let change = format!("split at `{}`", key::display_internal(&at));
             audit::write(self.this, self.system, (user, &change), Vec::new(), vec![put_cut(&at)]).await?;

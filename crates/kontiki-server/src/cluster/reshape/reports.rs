@@ -8,9 +8,11 @@ use kontiki_placement::namespaces::between_namespaces;
 use kontiki_raft::Group;
 use kontiki_types::key::NAMESPACE_PREFIX_BYTES;
 use kontiki_types::limits::SPLIT_KEY_BYTES_MAX;
-use kontiki_types::partitioning::{Figures, Hot, PartitionSettings, ReplicaReport};
+use kontiki_types::partitioning::{BoundaryReason, Figures, Hot, PartitionSettings, ReplicaReport};
 use kontiki_types::{Bytes, Descriptor, KeyRange, NodeId, PartitionId, PartitionMap};
+use tokio::time::timeout;
 
+use crate::cluster::system_write::leading;
 use crate::state::this_node::ThisNode;
 
 /// The timeout of a request for one node's reports.
@@ -18,13 +20,34 @@ const REPORT_WITHIN: Duration = Duration::from_millis(700);
 
 /// Returns a report for each running replica of this node.
 pub(crate) fn own(this: &ThisNode) -> Vec<ReplicaReport> {
+    let capacity = *this.meters().capacity.lock();
     let report = |group: &Group| {
         let mut report = ReplicaReport::new(this.node(), Descriptor::clone(&group.descriptor()));
         (report.has_state, report.seal) = (group.reader().has_state(), group.reader().seal());
         report.figures = this.figures(group).map(|figures| with_usable_cuts(figures, &report.descriptor.range));
+        report.capacity = Some(capacity);
         report
     };
     this.replicas().iter().filter(|group| group.fault().is_none()).map(report).collect()
+}
+
+/// Adds the reason for each boundary to the report on the system partition, if this node leads it. If the disk hangs, the
+/// reports are sent without the reasons.
+pub(crate) async fn add_boundaries(this: &ThisNode, reports: &mut [ReplicaReport]) {
+    let report = reports.iter_mut().find(|report| report.descriptor.id == PartitionId::SYSTEM);
+    let (Some(report), Ok(system)) = (report, leading(this, PartitionId::SYSTEM)) else { return };
+    let Ok(Ok(held)) = timeout(REPORT_WITHIN / 2, this.held(&system)).await else { return };
+    for pair in held.map.partitions.windows(2).skip(1) {
+        let at = &pair[1].range.start;
+        let reason = if pair.iter().any(Descriptor::is_pinned) {
+            BoundaryReason::Pinned
+        } else if held.partitioning.cuts.contains(at) {
+            BoundaryReason::Manual
+        } else {
+            held.reasons.get(at).copied().unwrap_or_default()
+        };
+        report.boundaries.insert(at.clone(), reason);
+    }
 }
 
 /// Truncates keys to the maximum length of a split key, and drops split keys that then fall outside the range.
@@ -32,6 +55,7 @@ fn with_usable_cuts(mut figures: Figures, range: &KeyRange) -> Figures {
     let short = |key: Bytes| key.slice(..key.len().min(NAMESPACE_PREFIX_BYTES + SPLIT_KEY_BYTES_MAX));
     let is_inside = |at: &Bytes| *at != range.start && range.contains(at);
     figures.size_cut = figures.size_cut.map(short).map(|at| between_namespaces(at, range)).filter(is_inside);
+    figures.lease_cut = figures.lease_cut.map(short).filter(is_inside);
     figures.hot = figures.hot.map(|hot| match hot {
         Hot::Cut { at, left_load_us } if is_inside(&short(at.clone())) => Hot::Cut { at: short(at), left_load_us },
         Hot::Cut { at: key, .. } | Hot::Key(key) => Hot::Key(short(key)),
