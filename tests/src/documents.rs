@@ -34,6 +34,9 @@ struct Namespaces;
 #[doc = include_str!("../../docs/recipes.md")]
 struct Recipes;
 
+#[doc = include_str!("../../docs/console.md")]
+struct Console;
+
 #[doc = include_str!("../../docs/tables.md")]
 struct Tables;
 

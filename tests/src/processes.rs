@@ -126,6 +126,11 @@ impl Server {
         &self.addr
     }
 
+    /// Its HTTP address.
+    pub fn http_addr(&self) -> &str {
+        &self.http
+    }
+
     /// Its data directory.
     pub fn data(&self) -> &Path {
         &self.data

@@ -4,6 +4,7 @@
 mod api;
 mod backup;
 mod bad_disk;
+mod console;
 mod crash_import;
 mod docs;
 mod drills;

@@ -2,6 +2,7 @@
 //! Commands see only `high`, so a mistake in any argument is reported before anything is sent.
 
 pub mod access;
+mod console;
 pub mod coordination;
 mod copies;
 mod counter;

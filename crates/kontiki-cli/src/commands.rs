@@ -4,6 +4,7 @@ mod access;
 mod backup;
 mod cert;
 mod cluster;
+mod console;
 mod etcd;
 mod export;
 mod import;
@@ -89,6 +90,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::RestoreInto(asked) => restore::into(&connect().await?, namespace, output, asked).await,
         Task::Recover(asked) => recover::run(output, asked, !credentials()?.is_empty()).await,
         Task::Status => cluster::status(&connect().await?, output).await,
+        Task::Console(listen) => console::run(with_keys().await?, output, listen).await,
         Task::Partition(task) => partition::run(&with_keys().await?, output, task).await,
         Task::Transactions => txn::list(&connect().await?, output).await,
         Task::Nodes => node::list(&connect().await?, output).await,

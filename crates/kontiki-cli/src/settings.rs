@@ -58,6 +58,8 @@ pub struct ServerSettings {
     pub advertise: Option<String>,
     /// The address to serve HTTP on, if any.
     pub http: Option<String>,
+    /// More names under which the console is served, each with a port that means nothing.
+    pub console_hosts: Vec<String>,
     /// The front end for clients of etcd.
     pub etcd: EtcdOptions,
     /// The initial members. Empty for a single-node cluster.
@@ -200,6 +202,8 @@ impl ServerSettings {
             advertise: read(advertise, |typed| addresses::called(typed, port))?,
             listen: with_scheme(listen, is_tls_only),
             http: read(http, |typed| addresses::listened(typed, None))?.map(|http| with_scheme(http, is_http_tls_only)),
+            console_hosts: read(from.several("console_hosts", args.console_hosts, file.console_hosts), addresses::list)?
+                .map_or_else(Vec::new, |Addresses(hosts)| hosts),
             etcd,
             members: read(members, addresses::members)?.map_or_else(Vec::new, |Members(members)| members),
             join: read(join, addresses::list)?.map_or_else(Vec::new, |Addresses(join)| join),

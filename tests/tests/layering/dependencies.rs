@@ -25,8 +25,9 @@ const LAYERS: &[(&str, &[&str])] = &[
             "kontiki-etcd",
         ],
     ),
-    ("kontiki", &["kontiki-server", "kontiki-client", "kontiki-recipes", "kontiki-testing", "kontiki-types"]),
+    ("kontiki", &["kontiki-server", "kontiki-client", "kontiki-console", "kontiki-recipes", "kontiki-testing", "kontiki-types"]),
     ("kontiki-recipes", &["kontiki-client", "kontiki-types"]),
+    ("kontiki-console", &["kontiki-client", "kontiki-types"]),
     ("kontiki-cli", &["kontiki", "kontiki-client", "kontiki-etcd", "kontiki-recipes"]),
     ("kontiki-etcd", &["kontiki-client", "kontiki-proto", "kontiki-types"]),
     (
@@ -112,6 +113,7 @@ const NEVER: &[(&[&str], &[&str], &str)] = &[
     ),
     (&["kontiki-proto"], &["tokio*", "openraft*", "rocksdb", "rand"], "proto is generated code and conversions"),
     (&["kontiki-raft"], &["tonic*", "prost*", "hyper*"], "raft declares a Transport that the server implements"),
+    (&["kontiki-console"], &["axum*", "hyper*"], "the console fits any version of any web framework"),
     (&["kontiki-client"], &["rocksdb", "openraft*"], "a remote user must not compile RocksDB"),
     (
         &["kontiki-checker"],
@@ -132,6 +134,9 @@ const ROCKSDB: [(&str, &str, &str); 4] = [
     ("kontiki-storage", "default", "rocksdb"),
     ("kontiki-storage", "rocksdb", "dep:rocksdb"),
 ];
+
+/// The feature that re-exports the console.
+const CONSOLE: (&str, &str, &str) = ("kontiki", "console", "dep:kontiki-console");
 
 /// The feature that re-exports the recipes.
 const RECIPES: (&str, &str, &str) = ("kontiki", "recipes", "dep:kontiki-recipes");
@@ -278,9 +283,9 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
     for (feature, contents) in &manifest.features {
         let is_this =
             |(name, known, content): &(&str, &str, &str)| *name == manifest.name && known == feature && *contents == [*content];
-        if !ETCD.iter().chain(&ROCKSDB).chain([&RECIPES, &(home, testing, content)]).any(is_this) {
+        if !ETCD.iter().chain(&ROCKSDB).chain([&CONSOLE, &RECIPES, &(home, testing, content)]).any(is_this) {
             violations.push(format!(
-                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `recipes`, `etcd` and `rocksdb` exist, which each add one crate",
+                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `console`, `recipes`, `etcd` and `rocksdb` exist, which each add one crate",
                 manifest.name
             ));
         }

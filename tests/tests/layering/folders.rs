@@ -15,6 +15,7 @@ use crate::sources::{Source, code, only_in_tests};
 /// For each crate, its folders from top to bottom.
 const FOLDERS: &[(&str, &[&str])] = &[
     ("kontiki-client", &["client", "remote", "router", "endpoint", "dial", "options"]),
+    ("kontiki-console", &["console", "pages", "problems", "health", "listing", "layout", "query", "text"]),
     ("kontiki-etcd", &["import", "front", "http", "services", "store", "convert", "error", "host", "pb", "generated"]),
     ("kontiki-raft", &["upkeep", "node", "replica", "adapter", "snapshot", "log", "base"]),
     (

@@ -142,6 +142,8 @@ pub enum Task {
     Status,
     /// Show or change the partitions.
     Partition(PartitionTask),
+    /// Serve the console at this address.
+    Console(std::net::SocketAddr),
     /// List the transactions in progress.
     Transactions,
     /// List the nodes.
@@ -358,6 +360,7 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
             Task::Recover(Recover { from, to, force, accept_loss, replicas, cluster_name, level_max })
         }
         Command::Status => Task::Status,
+        Command::Console(args) => Task::Console(args.listen),
         Command::Txn(TxnCommand::List) => Task::Transactions,
         Command::Partitions => Task::Partition(PartitionTask::List),
         Command::Partition(command) => Task::Partition(command.checked(encoding)?),

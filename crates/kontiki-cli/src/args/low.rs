@@ -7,6 +7,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use kontiki::{Level, NodeId, PartitionId, ReadLevel, limits};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
+use super::console::ConsoleArgs;
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
 use super::counter::AddArgs;
 use super::etcd::EtcdCommand;
@@ -183,6 +184,8 @@ pub enum Command {
     Recover(RecoverArgs),
     /// Show the health of each node
     Status,
+    /// Serve a read-only web console on this machine, and print a link to it
+    Console(ConsoleArgs),
     /// Show the partitions: range, leader, size, load and replicas of each
     Partitions,
     /// Split or merge partitions, or configure automatic splits and merges

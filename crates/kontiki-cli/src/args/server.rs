@@ -26,9 +26,13 @@ pub struct ServerArgs {
     /// Address at which others reach this node, if it differs from --listen
     #[arg(long, env = "KONTIKI_ADVERTISE", hide_env_values = true, value_name = "ADDR")]
     pub advertise: Option<String>,
-    /// Address to serve /metrics, /livez and /readyz on; with https:// it accepts only TLS [default: not served]
+    /// Address to serve /metrics, /livez, /readyz and the console on; with https:// it accepts only TLS [default: not served]
     #[arg(long, env = "KONTIKI_HTTP", hide_env_values = true, value_name = "ADDR")]
     pub http: Option<String>,
+    /// More host names under which browsers reach the console of --http: NAME,NAME,... [default: IP addresses, localhost and
+    /// the node's own names]
+    #[arg(long, env = "KONTIKI_CONSOLE_HOSTS", hide_env_values = true, value_name = "NAMES")]
+    pub console_hosts: Vec<String>,
     /// Address to serve the etcd API on, such as 127.0.0.1:2379; with https:// it accepts only TLS [default: not served]
     #[arg(long, env = "KONTIKI_ETCD", hide_env_values = true, value_name = "ADDR")]
     pub etcd: Option<String>,
@@ -98,7 +102,7 @@ pub struct ServerArgs {
     /// name, or kontiki for a new cluster]
     #[arg(long, env = "KONTIKI_CLUSTER_NAME", hide_env_values = true, value_name = "NAME")]
     pub cluster_name: Option<String>,
-    /// Serve /metrics without authentication, even in a closed cluster
+    /// Serve /metrics and the console without authentication, even in a closed cluster
     #[arg(long, env = "KONTIKI_HTTP_OPEN", hide_env_values = true, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub http_open: Option<String>,
     /// Refuse users once the node has been unable to confirm its access rules for this long [default: a disconnected node keeps

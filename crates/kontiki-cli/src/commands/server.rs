@@ -1,6 +1,7 @@
 //! `server`: runs a node until a signal asks it to stop. The first SIGINT or SIGTERM stops it cleanly; a second one
 //! does not wait. SIGHUP, SIGUSR1 and SIGUSR2 do not stop it.
 
+use kontiki::console::Console;
 use kontiki::{Error, HistoryOptions, Node, NodeBuilder, NodeOptions, RaftOptions, SecurityOptions};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, rlim_t, setrlimit};
 use nix::sys::signal::Signal;
@@ -105,6 +106,14 @@ async fn survive(mut signals: Signals) {
     }
 }
 
+/// Serves the console on the node's HTTP port. Whoever may read the metrics gets it, so it shows no keys.
+fn serve_console(node: &Node, options: &NodeOptions, hosts: &[String]) {
+    let Some(http) = &options.http_listen else { return };
+    let own = [http.trim_start_matches("https://").to_owned(), node.status().node.addr];
+    let console = Console::new(node.client()).without_keys().hosts(own).hosts(hosts);
+    node.serve_pages(move |request| console.respond(request));
+}
+
 /// Runs a node.
 pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     raise_open_files();
@@ -123,6 +132,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
         http_open: settings.http_open,
         rules_max_age: settings.rules_max_age,
     };
+    let console_hosts = settings.console_hosts.clone();
     let mut builder = budgeted(&settings);
     let options = NodeOptions { security, ..options(settings) };
     if options.raft != RaftOptions::default() {
@@ -141,6 +151,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
                 return Ok(());
             }
         };
+        serve_console(&node, &options, &console_hosts);
         let settled = tokio::spawn(unheeded::settled(node.client(), Given { replicas, cuts: is_cut.then(|| options.cuts()) }));
         let lost = tokio::select! {
             received = signals.next() => break (node, received.signal),

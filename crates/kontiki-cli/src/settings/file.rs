@@ -21,6 +21,8 @@ pub struct SettingsFile {
     pub listen: Option<Line>,
     pub advertise: Option<Line>,
     pub http: Option<Line>,
+    #[serde(alias = "console-hosts")]
+    pub console_hosts: Option<Lines>,
     pub etcd: Option<Line>,
     #[serde(alias = "etcd-advertise")]
     pub etcd_advertise: Option<Line>,

@@ -1,16 +1,18 @@
 //! The HTTP endpoints for operators and schedulers: `/metrics`, `/livez` (the process works) and `/readyz` (the node serves
-//! everything it should, or the body says what is missing). In a closed cluster, only callers with the `observe` permission
-//! get metrics and failure reasons.
+//! everything it should, or the body says what is missing). The program may add pages at `/`. In a closed cluster, only
+//! callers with the `observe` permission get metrics, pages and failure reasons.
 
 use std::sync::{Arc, OnceLock};
 
 use axum::Router;
-use axum::extract::{ConnectInfo, State};
+use axum::extract::{ConnectInfo, Request, State};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{any, get};
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::header::{ACCEPT, CONTENT_TYPE, VARY};
 use http::{HeaderMap, StatusCode};
-use kontiki_types::access::{Facts as _, Need};
+use kontiki_types::access::Need;
 use kontiki_types::{CallError, Denial};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -21,12 +23,16 @@ use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 use crate::transport::incoming::Incoming;
 
+/// Answers the requests for `/`.
+type Pages = Box<dyn Fn(&http::Request<()>) -> BoxFuture<'static, http::Response<Bytes>> + Send + Sync>;
+
 /// The state behind the endpoints: the startup progress at first, then the node. A scheduler probes from the first moment,
 /// and must not mistake a node that is waiting for its cluster or reading a long log for a dead one.
 #[derive(Clone, Default)]
 pub(crate) struct Probes {
     waits_for: Arc<Mutex<String>>,
     node: Arc<OnceLock<ThisNode>>,
+    pub(crate) pages: Arc<OnceLock<Pages>>,
     /// Whether callers need no authentication, whatever the rules say.
     is_open: bool,
 }
@@ -52,6 +58,25 @@ impl Probes {
         self.failing(origin, &why)
     }
 
+    /// Admits an observer, or returns the response for a caller that may not see `what`.
+    fn refusal(&self, this: &ThisNode, origin: &Origin, path: &'static str, what: &str) -> Option<Response> {
+        if !self.is_open
+            && let Err(error) = this.judge(origin, path, Need::Observe)
+        {
+            let code = match &error {
+                CallError::Denied(denied) if denied.reason == Denial::Unauthenticated => StatusCode::UNAUTHORIZED,
+                CallError::Denied(_) => StatusCode::FORBIDDEN,
+                _ => StatusCode::SERVICE_UNAVAILABLE,
+            };
+            let why = format!("{error}\n{what} need a certificate (kontiki cert user NAME), or --http-open on the node\n");
+            return Some((code, why).into_response());
+        }
+        if let Some(link) = &origin.link {
+            link.admitted.get_or_init(|| ());
+        }
+        None
+    }
+
     fn failing(&self, origin: &Origin, why: &str) -> (StatusCode, String) {
         let may_know = self.is_open || self.node.get().is_some_and(|this| this.may(origin, Need::Observe));
         (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", if may_know { why } else { "not ok; the node's log says why" }))
@@ -61,7 +86,7 @@ impl Probes {
 /// Serves until `stopped`.
 pub(crate) async fn serve(incoming: Incoming, probes: Probes, stopped: CancellationToken) {
     let routes = Router::new().route("/metrics", get(metrics_text)).route("/livez", get(livez)).route("/readyz", get(readyz));
-    let routes = routes.with_state(probes).into_make_service_with_connect_info::<Origin>();
+    let routes = routes.route("/", any(page)).with_state(probes).into_make_service_with_connect_info::<Origin>();
     let serving = axum::serve(incoming, routes).with_graceful_shutdown(stopped.cancelled_owned());
     if let Err(error) = serving.await {
         tracing::error!(%error, "HTTP is no longer served");
@@ -70,24 +95,22 @@ pub(crate) async fn serve(incoming: Incoming, probes: Probes, stopped: Cancellat
 
 async fn metrics_text(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Origin>, headers: HeaderMap) -> Response {
     let Some(this) = probes.node.get() else { return probes.starting(&origin).into_response() };
-    if !probes.is_open
-        && let Err(error) = this.judge(&origin, "/metrics", Need::Observe)
-    {
-        let code = match &error {
-            CallError::Denied(denied) if denied.reason == Denial::Unauthenticated => StatusCode::UNAUTHORIZED,
-            CallError::Denied(_) => StatusCode::FORBIDDEN,
-            _ => StatusCode::SERVICE_UNAVAILABLE,
-        };
-        return (code, format!("{error}\nmetrics need a certificate (kontiki cert user NAME), or --http-open on the node\n"))
-            .into_response();
-    }
-    if let Some(link) = &origin.link {
-        link.admitted.get_or_init(|| ());
+    if let Some(refusal) = probes.refusal(this, &origin, "/metrics", "metrics") {
+        return refusal;
     }
     let accepted: Vec<&str> = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect();
     let form = Form::accepted(&accepted.join(","));
-    let text = this.metrics().text(&this.now(), this.groups().as_deref(), this.now_ms(), form);
+    let text = this.metrics_text(form);
     ([(CONTENT_TYPE, form.content_type()), (VARY, "accept")], text).into_response()
+}
+
+async fn page(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Origin>, request: Request) -> Response {
+    let (Some(this), Some(pages)) = (probes.node.get(), probes.pages.get()) else { return StatusCode::NOT_FOUND.into_response() };
+    if let Some(refusal) = probes.refusal(this, &origin, "/", "these pages") {
+        return refusal;
+    }
+    let response = pages(&request.map(drop));
+    response.await.map(Into::into)
 }
 
 /// Fails for a node that a scheduler should restart.

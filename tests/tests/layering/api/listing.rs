@@ -13,7 +13,8 @@ use super::tokens::text;
 use super::tree::{Target, Tree, has_attribute, is_public};
 
 /// The crates that programs are written against. Remote callers take the types in the client's signatures from `kontiki_types`.
-const PUBLIC_CRATES: [&str; 5] = ["kontiki", "kontiki_client", "kontiki_recipes", "kontiki_testing", "kontiki_types"];
+const PUBLIC_CRATES: [&str; 6] =
+    ["kontiki", "kontiki_client", "kontiki_console", "kontiki_recipes", "kontiki_testing", "kontiki_types"];
 
 /// The enums used in the log and in messages. They may gain variants as long as only `kontiki_types` exports them.
 const LOG_AND_WIRE: &[&str] = &[

@@ -1,0 +1,149 @@
+//! The HTTP service. It decides which requests are answered at all, and adds the headers that every response carries.
+
+use std::convert::Infallible;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{self, HeaderName, HeaderValue};
+use http::uri::Authority;
+use http::{Method, Request, Response, StatusCode};
+use http_body::{Frame, SizeHint};
+use kontiki_client::Client;
+
+use crate::pages;
+
+/// How long a page waits for one node before it counts the node as unresponsive, or tries another.
+const ATTEMPT_MAX: Duration = Duration::from_millis(500);
+/// How long a page waits for one call, including its retries.
+const CALL_MAX: Duration = Duration::from_secs(1);
+
+const POLICY: &str =
+    "default-src 'none'; style-src 'self'; img-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+const HEADERS: [(HeaderName, &str); 4] = [
+    (header::CONTENT_SECURITY_POLICY, POLICY),
+    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (header::CACHE_CONTROL, "no-store"),
+    (header::REFERRER_POLICY, "no-referrer"),
+];
+
+/// The console of one cluster, with the permissions of one client. It keeps no state, and is cheap to create and to clone.
+///
+/// It ignores the path of a request, so it can be mounted anywhere. It answers only `GET`.
+#[derive(Clone, Debug)]
+#[must_use = "a console does nothing until it is given requests"]
+pub struct Console {
+    client: Client,
+    hosts: Arc<[String]>,
+    shows_keys: bool,
+}
+
+impl Console {
+    /// Creates a console that shows what `client` may see, in all namespaces. A node's own client may see everything:
+    /// restrict it with [`Client::acting_as`].
+    pub fn new(client: Client) -> Self {
+        Self { client: client.with_timeout(CALL_MAX).with_attempts_of(ATTEMPT_MAX), hosts: Arc::new([]), shows_keys: true }
+    }
+
+    /// Adds host names under which browsers reach the console. A port after a name is ignored.
+    ///
+    /// IP addresses and `localhost` are always accepted. A request for any other host is refused, because a foreign web
+    /// site could point its own name at your server and then read the pages (DNS rebinding).
+    pub fn hosts(self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let added = names.into_iter().filter_map(|name| host_of(&name.into()));
+        Self { hosts: self.hosts.iter().cloned().chain(added).collect(), ..self }
+    }
+
+    /// Leaves out everything that contains a key: keys and values, the bounds of partitions, hot keys, leases, locks,
+    /// transactions and the audit log. The remaining pages need only the `observe` permission.
+    pub fn without_keys(self) -> Self {
+        Self { shows_keys: false, ..self }
+    }
+
+    /// Answers one request. Use it in a handler that picks a client for each user, or with a server that is not built on
+    /// `tower`. A failure becomes a page that explains it.
+    pub fn respond<B>(&self, request: &Request<B>) -> Pin<Box<dyn Future<Output = Response<Bytes>> + Send>> {
+        let named = request.headers().get(header::HOST).map(|host| host.to_str().unwrap_or_default());
+        let host = request.uri().authority().map(Authority::as_str).or(named).unwrap_or_default();
+        self.answer(request.method(), host, request.uri().query().unwrap_or_default())
+    }
+
+    /// Not generic and not inlined, so that the pages are compiled once, in this crate.
+    #[inline(never)]
+    fn answer(&self, method: &Method, host: &str, query: &str) -> Pin<Box<dyn Future<Output = Response<Bytes>> + Send>> {
+        let refusal = self.refusal(method, host);
+        let (client, shows_keys, query) = (self.client.clone(), self.shows_keys, query.to_owned());
+        Box::pin(async move {
+            let mut response = match refusal {
+                Some(refusal) => refusal,
+                None => pages::respond(&client, shows_keys, &query).await,
+            };
+            for (name, value) in HEADERS {
+                response.headers_mut().insert(name, HeaderValue::from_static(value));
+            }
+            response
+        })
+    }
+
+    fn refusal(&self, method: &Method, host: &str) -> Option<Response<Bytes>> {
+        let plain = |status, text: String| pages::response(status, "text/plain; charset=utf-8", text.into());
+        if !host_of(host).is_some_and(|host| is_local_or_address(&host) || self.hosts.contains(&host)) {
+            let why = format!(
+                "the console is not served under the host `{host}`; use an IP address, or allow the name: --console-hosts on a \
+                 node, Console::hosts in a program\n"
+            );
+            return Some(plain(StatusCode::FORBIDDEN, why));
+        }
+        (method != Method::GET).then(|| {
+            let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "the console is read-only; use GET\n".to_owned());
+            response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+            response
+        })
+    }
+}
+
+/// Returns the host of `host` or `host:port`, in lower case.
+fn host_of(authority: &str) -> Option<String> {
+    Some(authority.parse::<Authority>().ok()?.host().trim_end_matches('.').to_ascii_lowercase())
+}
+
+/// Returns whether a browser reaches this host without asking DNS.
+fn is_local_or_address(host: &str) -> bool {
+    let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    host == "localhost" || host.parse::<Ipv4Addr>().is_ok() || bracketed.is_some_and(|host| host.parse::<Ipv6Addr>().is_ok())
+}
+
+impl<B> tower::Service<Request<B>> for Console {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        let response = self.respond(&request);
+        Box::pin(async { Ok(response.await.map(|bytes| Body(Some(bytes)))) })
+    }
+}
+
+/// The body of a response from [`Console`] as a `tower` service.
+#[derive(Debug)]
+pub struct Body(Option<Bytes>);
+
+impl http_body::Body for Body {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        Poll::Ready(self.0.take().map(|bytes| Ok(Frame::data(bytes))))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.0.as_ref().map_or(0, |bytes| bytes.len() as u64))
+    }
+}

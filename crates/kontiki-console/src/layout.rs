@@ -1,0 +1,112 @@
+//! The frame of a page, and the parts that several pages share.
+
+use maud::{DOCTYPE, Markup, html};
+
+use crate::query::{Link, Query};
+use crate::text;
+
+/// The sections of the navigation: page, title, and whether the page contains keys.
+pub(crate) const SECTIONS: [(&str, &str, bool); 8] = [
+    ("overview", "Overview", false),
+    ("nodes", "Nodes", false),
+    ("partitions", "Partitions", false),
+    ("keys", "Keys", true),
+    ("leases", "Leases", true),
+    ("transactions", "Transactions", true),
+    ("namespaces", "Namespaces", false),
+    ("audit", "Audit", true),
+];
+
+/// How serious something is, from least to most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tone {
+    Good,
+    Note,
+    Warning,
+    Critical,
+}
+
+impl Tone {
+    pub(crate) fn class(self) -> &'static str {
+        match self {
+            Self::Good => "good",
+            Self::Note => "note",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+pub(crate) fn frame(query: &Query, section: &str, shows_keys: bool, content: &Markup) -> Markup {
+    let title = SECTIONS.iter().find(|(page, ..)| *page == section).map_or("Console", |(_, title, _)| title);
+    html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                meta name="color-scheme" content="light dark";
+                title { (title) " · Kontiki" }
+                link rel="stylesheet" href=(Link::to("style"));
+                link rel="icon" href=(Link::to("icon"));
+            }
+            body {
+                header { div {
+                    a.brand href=(query.link("overview")) { img src=(Link::to("icon")) alt=""; "Kontiki" }
+                    nav {
+                        @for (page, title, has_keys) in SECTIONS {
+                            @if shows_keys || !has_keys {
+                                a href=(query.link(page)) aria-current=[(page == section).then_some("page")] { (title) }
+                            }
+                        }
+                    }
+                } }
+                main { (content) }
+                footer {
+                    "Read-only. Times are in UTC."
+                    @if !shows_keys { " This address shows no keys; " code { "kontiki console" } " does." }
+                }
+            }
+        }
+    }
+}
+
+/// A table with the given rows. A heading that starts with `>` is aligned to the right, like the cells of class `number`.
+pub(crate) fn table(headings: &[&str], rows: Markup) -> Markup {
+    html! {
+        div.card.scroll { table {
+            thead { tr {
+                @for heading in headings {
+                    th.number[heading.starts_with('>')] { (heading.trim_start_matches('>')) }
+                }
+            } }
+            tbody { (rows) }
+        } }
+    }
+}
+
+pub(crate) fn pill(tone: Tone, word: &str) -> Markup {
+    html! { span class={ "pill " (tone.class()) } { (word) } }
+}
+
+pub(crate) fn notice(tone: Tone, title: &str, detail: &str) -> Markup {
+    html! { div class={ "notice " (tone.class()) } { strong { (title) } @if !detail.is_empty() { p { (detail) } } } }
+}
+
+/// Stands in for a table that has no rows.
+pub(crate) fn empty(sentence: &str) -> Markup {
+    html! { p.card.empty { (sentence) } }
+}
+
+pub(crate) fn tile(label: &str, figure: &str) -> Markup {
+    html! { div.card { dt { (label) } dd { (figure) } } }
+}
+
+/// A key in a table.
+pub(crate) fn key(key: &[u8]) -> Markup {
+    html! { code.key { (text::short(key, 96)) } }
+}
+
+pub(crate) fn more(link: &Link, label: &str) -> Markup {
+    html! { p.actions { a.button rel="next" href=(link) { (label) } } }
+}

@@ -1,0 +1,42 @@
+//! A read-only web console for a Kontiki cluster: problems, nodes, partitions, keys, leases, transactions, namespaces and
+//! the audit log. It is rendered on the server, and has no JavaScript.
+//!
+//! [`Console`] is a `tower` service over the types of the crate `http`, so it does not depend on the version of a web
+//! framework. It shows whatever its client may see and has no login of its own: mount it behind yours.
+//!
+//! ```
+//! # fn example(client: kontiki_client::Client) {
+//! let console = kontiki_console::Console::new(client.acting_as("support")).hosts(["admin.example.com"]);
+//! // With axum: Router::new().route_service("/admin/store", console)
+//! # let _ = console;
+//! # }
+//! ```
+//!
+//! # Structure
+//!
+//! Each module uses only those below it:
+//!
+//! ```text
+//!   console    checks method and host, adds the security headers
+//!   pages      one file for each page
+//!   problems   what is wrong, in sentences
+//!   health     the status of all nodes, joined with the partition map
+//!   listing    one page of the keys and folders under a prefix
+//!   layout     the frame of a page, and the parts that pages share
+//!   query      the query string, and links
+//!   text       keys, sizes and times as text
+//! ```
+//!
+//! **Invariants:** the query string alone selects a page, and all links are relative, so the console works at any path. Only
+//! `maud` writes markup, and it escapes every key, value and message.
+
+mod console;
+mod health;
+mod layout;
+mod listing;
+mod pages;
+mod problems;
+mod query;
+mod text;
+
+pub use console::{Body, Console};

@@ -1,0 +1,46 @@
+//! The audit log, newest row first.
+
+use std::collections::VecDeque;
+
+use futures::TryStreamExt as _;
+use kontiki_client::{Client, Error};
+use maud::{Markup, html};
+
+use crate::query::Query;
+use crate::{layout, text};
+
+const ROWS_MAX: usize = 50;
+
+pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error> {
+    // The log can only be read forward, so the newest page reads all of it: at most `AUDIT_ROWS_MAX` rows. One row more than
+    // the page holds shows whether there are older ones.
+    let mut stream = client.audit(query.before.map_or(0, |before| before.saturating_sub(ROWS_MAX as u64 + 2)), false);
+    let mut rows = VecDeque::new();
+    while let Some(row) = stream.try_next().await?.filter(|row| query.before.is_none_or(|before| row.number < before)) {
+        if rows.len() > ROWS_MAX {
+            rows.pop_back();
+        }
+        rows.push_front(row);
+    }
+    let cells = html! {
+        @for row in rows.iter().take(ROWS_MAX) {
+            tr {
+                td.number.muted { (row.number) }
+                td { (text::time(row.at_ms)) }
+                td { (row.user) }
+                td.wide { (row.change) }
+            }
+        }
+    };
+    Ok(html! {
+        h1 { "Audit" small { "changes to users, namespaces, access and membership" } }
+        @if rows.is_empty() {
+            (layout::empty("Nothing has been recorded."))
+        } @else {
+            (layout::table(&[">Row", "Time", "User", "Change"], cells))
+        }
+        @if let Some(older) = rows.get(ROWS_MAX) {
+            (layout::more(&query.link("audit").with("before", (older.number + 1).to_string().as_bytes()), "Older rows"))
+        }
+    })
+}

@@ -1,0 +1,45 @@
+//! The first page: problems, totals, the picture of the partitions, and the nodes.
+
+use maud::{Markup, html};
+
+use super::{nodes, picture};
+use crate::health::{Health, Partition};
+use crate::layout::{self, Tone};
+use crate::problems::Problems;
+use crate::text;
+
+pub(super) fn page(health: &Health) -> Markup {
+    let (problems, first) = (Problems::of(health), health.statuses().next());
+    let serving = health.statuses().filter(|status| status.ready && status.fault.is_none()).count();
+    let led = health.partitions.iter().filter(|partition| partition.leader.is_some()).count();
+    let measured: Vec<_> = health.partitions.iter().filter_map(|partition| partition.figures.as_ref()).collect();
+    let total = |figure: String| match measured.len() {
+        0 => "–".to_owned(),
+        count if count < health.partitions.len() => format!("≥ {figure}"),
+        _ => figure,
+    };
+    html! {
+        h1 {
+            (first.map(|status| status.cluster_name.as_str()).filter(|name| !name.is_empty()).unwrap_or("Overview"))
+            @if let Some(status) = first {
+                small { "cluster level " (status.cluster_level) " · access " (status.access.mode) }
+            }
+        }
+        @if problems.is_empty() {
+            (layout::notice(Tone::Good, "No problems", "Every node serves, and every partition has a leader and all its replicas."))
+        }
+        (problems.render())
+        @if first.is_some() {
+            dl.tiles {
+                (layout::tile("Nodes ready", &format!("{serving} of {}", health.nodes.len())))
+                (layout::tile("Partitions with a leader", &format!("{led} of {}", health.partitions.len())))
+                (layout::tile("Live data", &total(text::size(health.partitions.iter().map(Partition::size_bytes).sum()))))
+                (layout::tile("Load", &total(text::load(measured.iter().map(|figures| figures.load_us).sum()))))
+            }
+            h2 { "Partitions on nodes" }
+            (picture::draw(health))
+        }
+        h2 { "Nodes" }
+        (nodes::table(health))
+    }
+}

@@ -1,0 +1,56 @@
+//! The partitions in key order, with their state, size, load and replicas.
+
+use kontiki_client::{BoundaryReason, NamespaceId, PartitionId, key};
+use maud::{Markup, html};
+
+use super::picture;
+use crate::health::{Health, Partition};
+use crate::problems::Problems;
+use crate::{layout, text};
+
+pub(super) fn page(health: &Health, shows_keys: bool) -> Markup {
+    let mut headings = vec!["Partition", "State", "Replicas", ">Size", ">Stored", ">Load", "Boundary"];
+    headings.extend(shows_keys.then_some("First key"));
+    html! {
+        h1 { "Partitions" }
+        (Problems::of(health).render())
+        @if !health.partitions.is_empty() {
+            (picture::draw(health))
+            (layout::table(&headings, html! { @for partition in &health.partitions { (row(partition, shows_keys)) } }))
+        }
+    }
+}
+
+fn row(partition: &Partition, shows_keys: bool) -> Markup {
+    let (id, (tone, word)) = (partition.descriptor.id, partition.state.described());
+    html! {
+        tr id=(id) {
+            th { (id) @if id == PartitionId::SYSTEM { " " span.muted { "system" } } }
+            td { (layout::pill(tone, word)) }
+            td { @for (node, state) in &partition.replicas { span class={ "chip " (state.word()) } title=(state.word()) { (node) } } }
+            @if let Some(figures) = &partition.figures {
+                td.number { (text::size(figures.size_bytes)) }
+                // A leader that runs an older program reports no stored bytes.
+                td.number { @if figures.stored_bytes < figures.size_bytes { "–" } @else { (text::size(figures.stored_bytes)) } }
+                td.number { (text::load(figures.load_us)) }
+            } @else {
+                @for _ in 0..3 { td.number.muted { "–" } }
+            }
+            td.muted { (partition.boundary.map_or("–", BoundaryReason::name)) }
+            @if shows_keys {
+                td.wide {
+                    @if id != PartitionId::SYSTEM { (internal_key(&partition.descriptor.range.start)) }
+                    @if let Some(key) = partition.hot_key() { div { span.muted { "hot key " } (internal_key(key)) } }
+                }
+            }
+        }
+    }
+}
+
+fn internal_key(internal: &[u8]) -> Markup {
+    let (namespace, user) = key::split_internal(internal).unwrap_or((NamespaceId::DEFAULT, &[]));
+    html! {
+        @if namespace != NamespaceId::DEFAULT { span.muted { (namespace) " " } }
+        @if user.is_empty() { span.muted { "start" } } @else { (layout::key(user)) }
+    }
+}

@@ -1,0 +1,47 @@
+//! The transactions in progress, oldest first.
+
+use std::cmp::Reverse;
+
+use kontiki_client::{Client, Error, ErrorKind, NamespaceId};
+use maud::{Markup, html};
+
+use crate::layout::{self, Tone};
+use crate::text;
+
+const ROWS_MAX: usize = 200;
+
+pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
+    let answers = client.transactions().await?;
+    let has_answer = answers.iter().any(|(_, answer)| answer.is_ok());
+    let (mut all, mut missing) = (Vec::new(), Vec::new());
+    for (node, answer) in answers {
+        match answer {
+            Ok(listed) => all.extend(listed),
+            Err(error) if !has_answer || error.kind() == ErrorKind::Denied => return Err(error),
+            Err(error) => missing.push((format!("The partitions that {node} leads are missing"), error.to_string())),
+        }
+    }
+    all.sort_by_key(|txn| Reverse(txn.age_ms));
+    let rows = html! {
+        @for txn in all.iter().take(ROWS_MAX) {
+            tr {
+                td { code { (txn.id) } }
+                td { (txn.partition) }
+                td { @if txn.committed.is_some() { (layout::pill(Tone::Good, "committed")) } @else { (layout::pill(Tone::Note, "prepared")) } }
+                td.number { (txn.locks) }
+                td.number { (text::duration(txn.age_ms)) }
+                td.wide { @if txn.namespace != NamespaceId::DEFAULT { span.muted { (txn.namespace) " " } } (layout::key(&txn.anchor)) }
+            }
+        }
+    };
+    Ok(html! {
+        h1 { "Transactions" small { "over several partitions, oldest first" } }
+        @for (title, detail) in &missing { (layout::notice(Tone::Warning, title, detail)) }
+        @if all.is_empty() {
+            (layout::empty("No transaction is in progress."))
+        } @else {
+            (layout::table(&["Transaction", "Partition", "State", ">Locks", ">Age", "Anchor"], rows))
+        }
+        @if all.len() > ROWS_MAX { p.muted { "These are the oldest " (ROWS_MAX) " of " (all.len()) " rows." } }
+    })
+}

@@ -1,0 +1,105 @@
+//! The query string, which selects a page and its contents, and the links that produce one.
+
+use std::fmt;
+use std::time::UNIX_EPOCH;
+
+use bytes::Bytes;
+use kontiki_client::{LeaseId, Version};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
+
+use crate::text;
+
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
+
+/// The parameters of a request. Unknown ones are ignored, because a host application may add its own.
+#[derive(Debug, Default)]
+pub(crate) struct Query {
+    pub(crate) page: String,
+    /// The name of a namespace. `None` means that of the console's client.
+    pub(crate) namespace: Option<String>,
+    /// A key or a prefix. Links pass its bytes as `key`, and forms pass its escaped text as `typed`.
+    pub(crate) key: Bytes,
+    /// Where a listing of keys continues, without the prefix.
+    pub(crate) from: Bytes,
+    /// The version at which keys are read. `None` means the newest.
+    pub(crate) at: Option<Version>,
+    /// A lease, or the first of a page of leases.
+    pub(crate) lease: LeaseId,
+    /// The audit row that follows the page.
+    pub(crate) before: Option<u64>,
+}
+
+impl Query {
+    pub(crate) fn parse(query: &str) -> Result<Self, String> {
+        let mut parsed = Self::default();
+        for (name, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
+            let bytes: Vec<u8> = percent_decode_str(&value.replace('+', " ")).collect();
+            let word = String::from_utf8_lossy(&bytes).trim().to_owned();
+            let wrong = |what: &str| format!("`{}` is not {what}", text::short(&bytes, 64));
+            match name {
+                "key" => parsed.key = bytes.into(),
+                "typed" => parsed.key = text::unescape(&bytes).into(),
+                "from" => parsed.from = bytes.into(),
+                _ if word.is_empty() => {}
+                "page" => parsed.page = word,
+                "namespace" => parsed.namespace = Some(word),
+                "at" => {
+                    let what = "a version or a time; give a number, or a time in UTC such as 2030-01-31 14:05:00";
+                    parsed.at = Some(version(&word).ok_or_else(|| wrong(what))?);
+                }
+                "lease" => parsed.lease = word.parse().map_err(|_| wrong("a lease id; give up to 16 hexadecimal digits"))?,
+                "before" => parsed.before = Some(word.parse().map_err(|_| wrong("the number of an audit row"))?),
+                _ => {}
+            }
+        }
+        Ok(parsed)
+    }
+
+    /// Returns a link to a page in the same namespace.
+    pub(crate) fn link(&self, page: &str) -> Link {
+        match &self.namespace {
+            Some(name) => Link::to(page).with("namespace", name.as_bytes()),
+            None => Link::to(page),
+        }
+    }
+
+    /// Returns a link to a page about a key or a prefix, in the same namespace and at the same version.
+    pub(crate) fn link_to_key(&self, page: &str, key: &[u8]) -> Link {
+        let link = self.link(page).with("key", key);
+        match self.at {
+            Some(version) => link.at(version),
+            None => link,
+        }
+    }
+}
+
+fn version(word: &str) -> Option<Version> {
+    if let Ok(number) = word.parse() {
+        return Some(Version(number));
+    }
+    let since = humantime::parse_rfc3339_weak(word).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    Some(Version::from_ms(since.as_millis().try_into().ok()?))
+}
+
+/// A relative link that consists of a query string.
+pub(crate) struct Link(String);
+
+impl Link {
+    pub(crate) fn to(page: &str) -> Self {
+        Self(format!("?page={page}"))
+    }
+
+    pub(crate) fn with(self, name: &str, value: &[u8]) -> Self {
+        if value.is_empty() { self } else { Self(format!("{self}&{name}={}", percent_encode(value, ENCODED))) }
+    }
+
+    pub(crate) fn at(self, version: Version) -> Self {
+        self.with("at", version.to_string().as_bytes())
+    }
+}
+
+impl fmt::Display for Link {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}

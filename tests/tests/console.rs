@@ -1,0 +1,286 @@
+//! Tests the console in its three places: in a program that embeds a node, on a node's HTTP port, and behind the one-time
+//! link of `kontiki console`.
+#![allow(clippy::disallowed_types, reason = "a test that connects to the processes that it has started")]
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use axum::Router;
+use http::{Method, Request, Response};
+use http_body_util::BodyExt as _;
+use kontiki::access::Right;
+use kontiki::console::Console;
+use kontiki::recipes::Lock;
+use kontiki::{Bytes, Node, NodeBuilder, QuotaChange, Secret, WriteBatch};
+use kontiki_tests::processes::{self, Cluster, Cuts, DEADLINE};
+use kontiki_tests::program;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+use tower::ServiceExt as _;
+
+async fn node(configure: fn(NodeBuilder) -> NodeBuilder) -> (Node, TempDir) {
+    let folder = tempfile::tempdir().expect("a folder");
+    let node = configure(Node::builder(folder.path())).start().await.expect("it starts");
+    node.ready(DEADLINE).await.expect("it becomes ready");
+    (node, folder)
+}
+
+fn request(method: Method, host: &str, target: &str) -> Request<axum::body::Body> {
+    Request::builder().method(method).uri(target).header("host", host).body(Default::default()).expect("a valid request")
+}
+
+async fn fetch(console: &Console, link: &str) -> Response<Bytes> {
+    let response = console.respond(&request(Method::GET, "localhost", &format!("/{link}")));
+    response.await
+}
+
+/// Returns a page, which must have the given status.
+async fn page(console: &Console, link: &str, status: u16) -> String {
+    let response = fetch(console, link).await;
+    let text = String::from_utf8(response.body().to_vec()).expect("a page is UTF-8");
+    assert_eq!(response.status(), status, "{link}: {text}");
+    text
+}
+
+/// Returns the targets of the links whose `href` follows the attribute `marked`.
+fn links(page: &str, marked: &str) -> Vec<String> {
+    let start = format!("{marked} href=\"");
+    page.split(&start).skip(1).filter_map(|rest| Some(rest.split_once('"')?.0.replace("&amp;", "&"))).collect()
+}
+
+/// Returns the names in a listing of keys, from all its pages.
+async fn listed(console: &Console, link: &str) -> Vec<String> {
+    let (mut names, mut next) = (Vec::new(), Some(link.to_owned()));
+    while let Some(link) = next {
+        let text = page(console, &link, 200).await;
+        let rows = text.split_once("<tbody>").map_or("", |(_, rows)| rows).split("<code class=\"key\">").skip(1);
+        let rows: Vec<_> = rows.filter_map(|rest| Some(rest.split_once('<')?.0.to_owned())).collect();
+        assert!(rows.len() <= 50, "{} rows on one page", rows.len());
+        names.extend(rows);
+        next = links(&text, "rel=\"next\"").pop();
+    }
+    names
+}
+
+/// Sends a request with these header lines, and returns the whole response.
+async fn exchange(addr: &str, method_and_target: &str, headers: &str) -> String {
+    let mut stream = TcpStream::connect(addr).await.expect("it listens");
+    let request = format!("{method_and_target} HTTP/1.1\r\n{headers}\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.expect("it reads");
+    let mut response = String::new();
+    timeout(DEADLINE, stream.read_to_string(&mut response)).await.expect("it answers in time").expect("it answers");
+    response
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_and_values_stay_text() {
+    const MARKUP: &str = "\"><script>alert(1)<\\script>&";
+    let (node, _folder) = node(|builder| builder.boundaries([MARKUP])).await;
+    let (client, console) = (node.client(), Console::new(node.client()));
+    client.put(MARKUP, "first").await.unwrap();
+    client.put(MARKUP, MARKUP).await.unwrap();
+    client.put(&b"\xff\x00 +%"[..], vec![0xfe; 1 << 20]).await.unwrap();
+    let _held = Lock::new(&client, format!("~{MARKUP}")).acquire().await.unwrap();
+
+    let keys = page(&console, "?page=keys", 200).await;
+    let [text, binary] = &links(&keys, "class=\"file\"")[..] else { panic!("two keys are listed: {keys}") };
+    let typed = "?page=keys&typed=%22%3E%3Cscript%3E";
+    for link in ["?page=keys", typed, text, "?page=leases", "?page=partitions"] {
+        let shown = page(&console, link, 200).await;
+        assert!(shown.contains("&quot;&gt;&lt;script&gt;") && !shown.contains("<script"), "{link}: {shown}");
+    }
+    let refused = page(&console, "?page=keys&at=%3Cscript%3E", 400).await;
+    assert!(refused.contains("`&lt;script&gt;` is not a version"), "{refused}");
+
+    let earlier = page(&console, &links(&page(&console, text, 200).await, "rel=\"prev\"")[0], 200).await;
+    assert!(earlier.contains("\nfirst</pre>"), "{earlier}");
+    assert!(page(&console, &links(&earlier, "rel=\"prev\"")[0], 404).await.contains("did not exist"));
+
+    let dump = page(&console, binary, 200).await;
+    assert!(dump.contains(r"\xff\x00 +%") && dump.contains("fe fe fe") && dump.len() < 16 * 1024, "{dump}");
+    let file = fetch(&console, &binary.replace("page=value", "page=download")).await;
+    assert_eq!(file.headers()["content-disposition"], "attachment; filename=\"value-_____\"");
+    assert_eq!(file.headers()["content-type"], "application/octet-stream");
+    assert!(*file.body() == vec![0xfe; 1 << 20]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn listings_have_each_entry_once_across_pages_and_partitions() {
+    let (node, _folder) = node(|builder| builder.boundaries(["a", "b/050", "b/090", "c", "d", "k030", "k031/x", "z"])).await;
+    let (client, console) = (node.client(), Console::new(node.client()));
+    let inside: Vec<String> = (0..120).map(|number| format!("{number:03}")).collect();
+    let mut top = vec!["b/".to_owned()];
+    top.extend(inside.iter().enumerate().map(|(at, name)| format!("k{name}{}", if at % 2 == 1 { "/" } else { "" })));
+    let mut keys: Vec<String> = inside.iter().map(|name| format!("b/{name}")).collect();
+    for name in &top[1..] {
+        keys.extend(if name.ends_with('/') { vec![format!("{name}a"), format!("{name}y")] } else { vec![name.clone()] });
+    }
+    client.write(keys.into_iter().fold(WriteBatch::new(), |batch, key| batch.put(key, "v"))).await.unwrap();
+    assert_eq!(listed(&console, "?page=keys").await, top);
+    assert_eq!(listed(&console, "?page=keys&key=b/").await, inside);
+    assert_eq!(listed(&console, "?page=keys&typed=b%2F11").await, inside[110..]);
+
+    let before = client.snapshot_version().await.unwrap();
+    client.delete("b/119").await.unwrap();
+    assert_eq!(listed(&console, "?page=keys&key=b/").await, inside[..119]);
+    assert_eq!(listed(&console, &format!("?page=keys&key=b/&at={before}")).await, inside);
+
+    client.create_namespace("other", QuotaChange::default()).await.unwrap().put("only", "v").await.unwrap();
+    assert_eq!(listed(&console, "?page=keys&namespace=other").await, ["only"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mounted_console_answers_only_gets_for_its_own_hosts() {
+    let (node, _folder) = node(|builder| builder).await;
+    let app = Router::new().nest_service("/admin/store", Console::new(node.client()).hosts(["Admin.example:8443"]));
+    let cases = [
+        (Method::GET, "admin.example", 200),
+        (Method::GET, "localhost:80", 200),
+        (Method::GET, "[::1]:80", 200),
+        (Method::GET, "foreign.example", 403),
+        (Method::GET, "admin.example.foreign.example", 403),
+        (Method::GET, "127.0.0.1.foreign.example", 403),
+        (Method::GET, "", 403),
+        (Method::POST, "localhost", 405),
+        (Method::DELETE, "localhost", 405),
+    ];
+    for (method, host, status) in cases {
+        let (head, body) = app.clone().oneshot(request(method.clone(), host, "/admin/store")).await.unwrap().into_parts();
+        assert_eq!(head.status, status, "{method} {host}");
+        assert!(head.headers["content-security-policy"].to_str().unwrap().starts_with("default-src 'none'"));
+        assert_eq!(head.headers["x-content-type-options"], "nosniff");
+        assert_eq!(head.headers["cache-control"], "no-store");
+        let text = String::from_utf8_lossy(&body.collect().await.unwrap().to_bytes()).into_owned();
+        assert_eq!(text.contains(node.addr()), status == 200, "{text}");
+        assert!(links(&text, "").iter().all(|link| link.starts_with('?')), "a link depends on the path: {text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restricted_user_sees_only_what_it_may() {
+    let (node, _folder) = node(|builder| builder.boundaries(["hidden/bound"])).await;
+    let client = node.client();
+    client.put("hidden/key", "hidden value").await.unwrap();
+    client.put("shop/key", "tea").await.unwrap();
+    let _held = Lock::new(&client, "hidden/lock").acquire().await.unwrap();
+    client.add_user("clerk", None).await.unwrap();
+    client.grant("clerk", [Right::Read.on_prefix("shop/")]).await.unwrap();
+
+    let console = Console::new(client.acting_as("clerk"));
+    for name in ["overview", "nodes", "partitions", "keys", "transactions", "audit"] {
+        let denied = page(&console, &format!("?page={name}"), 403).await;
+        assert!(!denied.contains("hidden/"), "{denied}");
+    }
+    for name in ["value", "download"] {
+        assert!(!page(&console, &format!("?page={name}&key=hidden/key"), 403).await.contains("hidden value"));
+    }
+    assert!(!page(&console, "?page=leases", 200).await.contains("hidden"));
+    let offered = links(&page(&console, "?page=keys", 403).await, "class=\"folder\"");
+    assert_eq!(listed(&console, &offered[0]).await, ["key"]);
+    assert!(page(&Console::new(client), "?page=audit", 200).await.contains("clerk"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_port_of_a_node_shows_no_keys() {
+    let mut cluster = Cluster::prepare(1, Cuts::At(vec!["hidden/bound".to_owned()]));
+    cluster.node(1).add("--console-hosts", "kv.example");
+    cluster.start_all();
+    cluster.all_ready().await;
+    let client = cluster.client().await;
+    client.put("hidden/key", "hidden value").await.unwrap();
+    let _held = Lock::new(&client, "hidden/lock").acquire().await.unwrap();
+    let server = &cluster.nodes()[0];
+    let shown = ["", "overview", "nodes", "partitions", "namespaces"].map(|name| (name, 200));
+    let absent = ["keys", "value", "download", "leases", "lease", "transactions", "audit"].map(|name| (name, 404));
+    for (name, status) in shown.into_iter().chain(absent) {
+        let (code, text) = server.http_get(&format!("/?page={name}&key=hidden/key")).await.unwrap();
+        assert!(code == status && text.contains("<nav>") && !text.contains("hidden"), "{name}: {code} {text}");
+    }
+    assert_eq!(server.http_get("/nothing").await.unwrap().0, 404);
+    for (target, host, status) in [("/", "kv.example", 200), ("/", "foreign.example", 403), ("/metrics", "foreign.example", 200)]
+    {
+        let response = exchange(server.http_addr(), &format!("GET {target}"), &format!("Host: {host}")).await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{target} {host}: {response}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_port_of_a_closed_node_follows_the_rule_of_its_metrics() {
+    let secret = Secret::generate().unwrap();
+    for (http_open, status) in [("false", 401), ("true", 200)] {
+        let mut cluster = Cluster::prepare(1, Cuts::Even(1));
+        cluster.node(1).set_env("KONTIKI_SECRET", secret.expose());
+        cluster.node(1).set_env("KONTIKI_HTTP_OPEN", http_open);
+        cluster.start_all();
+        cluster.all_ready().await;
+        for path in ["/metrics", "/"] {
+            let (code, text) = cluster.node(1).http_get(path).await.unwrap();
+            assert_eq!(code, status, "{path}: {text}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hanging_node_and_a_lost_majority_are_named_quickly() {
+    let mut cluster = Cluster::start(3, Cuts::Even(2)).await;
+    let client = cluster.client().await;
+    client.put("key", "kept").await.unwrap();
+    let console = Console::new(client);
+    let comes_to_say = async |link: &str, words: &[&str]| {
+        let deadline = Instant::now() + DEADLINE;
+        loop {
+            let started = Instant::now();
+            let text = String::from_utf8_lossy(fetch(&console, link).await.body()).into_owned();
+            let limit = Duration::from_secs(if link.is_empty() { 2 } else { 4 });
+            assert!(started.elapsed() < limit, "{link} took {:?}", started.elapsed());
+            if words.iter().all(|word| text.contains(word)) {
+                return;
+            }
+            assert!(Instant::now() < deadline, "{link} lacks one of {words:?}: {text}");
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    comes_to_say("", &["No problems"]).await;
+
+    kill(Pid::from_raw(cluster.node(3).pid().expect("it runs") as i32), Signal::SIGSTOP).unwrap();
+    comes_to_say("", &["n3 does not respond", "Under-replicated: 3 of 3"]).await;
+    cluster.node(2).kill().await;
+    comes_to_say("", &["No majority: 3 of 3", "n2 does not respond", "n3 does not respond"]).await;
+    comes_to_say("?page=audit", &["cannot serve this page", "No majority"]).await;
+    comes_to_say("?page=value&key=key", &["may be out of date", "kept"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_link_of_the_command_admits_one_browser() {
+    let (node, _folder) = node(|builder| builder).await;
+    node.client().put("key", "private").await.unwrap();
+    let at = [node.addr().to_owned()];
+    program::run_at(&at, &["console", "--listen", "0.0.0.0:0"]).await.expect_failure(2, &["only on loopback"]);
+    let mut child = program::command(["console", "--endpoints", node.addr()]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
+    let url = timeout(DEADLINE, lines.next_line()).await.unwrap().unwrap().expect("it prints a link");
+    let rest = url.strip_prefix("http://").expect("a URL");
+    let (addr, link) = rest.split_at(rest.find('/').expect("a path"));
+    let (host, path) = (format!("Host: {addr}"), link.split_once("open/").expect("the path of the pages").0);
+    let value = format!("GET {path}?page=value&key=key");
+
+    assert!(exchange(addr, &value, &host).await.starts_with("HTTP/1.1 403"));
+    assert_eq!(processes::get(addr, &format!("{path}open/{:032}", 0)).await.unwrap().0, 403);
+    assert!(exchange(addr, &format!("HEAD {link}"), &host).await.starts_with("HTTP/1.1 403"));
+    let opened = exchange(addr, &format!("GET {link}"), &host).await;
+    assert!(opened.starts_with("HTTP/1.1 303") && opened.contains(&format!("Path={path}; HttpOnly")), "{opened}");
+    assert_eq!(processes::get(addr, link).await.unwrap().0, 403, "the link works once");
+
+    let cookie = opened.split_once("set-cookie: ").and_then(|(_, rest)| rest.split_once(';')).expect("a cookie").0;
+    assert!(exchange(addr, &value, &format!("{host}\r\nCookie: other=1; {cookie}")).await.contains("private"));
+    for headers in [format!("{host}\r\nCookie: kontiki-console={:032}", 0), format!("Host: foreign.example\r\nCookie: {cookie}")]
+    {
+        assert!(exchange(addr, &value, &headers).await.starts_with("HTTP/1.1 403"), "{headers}");
+    }
+    kill(Pid::from_raw(child.id().expect("it runs") as i32), Signal::SIGINT).unwrap();
+    assert!(timeout(DEADLINE, child.wait()).await.unwrap().unwrap().success());
+}
