@@ -4,6 +4,8 @@
 //! is every map that a node or client holds, so maps are only hints. A replica responds to an outdated hint with
 //! `StaleEpoch` and the correct descriptor.
 
+mod zones;
+
 use std::fmt;
 
 use bytes::Bytes;

@@ -2,17 +2,31 @@
 
 use std::collections::BTreeSet;
 
-use kontiki_tests::processes::{Cluster, Server};
+use kontiki_tests::processes::{Cluster, DEADLINE, Server};
 use kontiki_tests::program;
 use kontiki_types::{NodeId, PartitionMap};
+use tokio::time::{Instant, sleep};
 
-use super::{Load, cuts, holders, is_redundant, until, until_tidy};
+use super::{ASK_EVERY, Load, cuts, holders, is_redundant, until, until_tidy};
 
 /// Returns whether the replicas of each partition are in three different zones.
 fn is_spread(map: &PartitionMap) -> bool {
     let zone = |node: NodeId| map.node(node).map(|info| info.zone.clone()).unwrap_or_default();
     let zones = |replicas: &[kontiki_types::Replica]| replicas.iter().map(|replica| zone(replica.node)).collect::<BTreeSet<_>>();
     map.partitions.iter().all(|descriptor| zones(&descriptor.replicas).len() == 3)
+}
+
+/// Waits until `kontiki status` succeeds, with or without a warning about zone `a`. Zones reach the map after the start.
+async fn until_status_warns(addrs: &[String], is_expected: bool) {
+    let deadline = Instant::now() + DEADLINE;
+    loop {
+        let said = program::run_at(addrs, &["status"]).await;
+        if said.code == Some(0) && said.err.contains("zone a holds a majority") == is_expected {
+            return;
+        }
+        assert!(Instant::now() < deadline, "a warning is expected: {is_expected}, but the code is {:?}: {}", said.code, said.err);
+        sleep(ASK_EVERY).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -25,12 +39,14 @@ async fn a_node_is_emptied_while_clients_write_and_zones_are_respected() {
     let load = Load::start(&cluster).await;
     let addrs = cluster.addrs();
     program::run_at(&addrs, &["node", "decommission", "3"]).await.expect_failure(2, &["n3 cannot go", "add a node first"]);
+    until_status_warns(&addrs, true).await;
 
     let from_us = load.history().now_us();
     let server = Server::joining(cluster.folder(), 4, &addrs).with("--zone", "c");
     cluster.add(server).await;
     until("replicas stand in three zones", &cluster, &load.client, |map| is_redundant(map, 3) && is_spread(map)).await;
     load.went_on("a third zone: replicas spread over it", from_us);
+    until_status_warns(&addrs, false).await;
 
     let from_us = load.history().now_us();
     let said = program::run_at(&addrs, &["node", "decommission", "2", "--wait"]).await.expect_ok();
