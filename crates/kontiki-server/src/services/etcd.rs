@@ -100,11 +100,10 @@ impl Caller for EtcdCaller {
     }
 
     fn metrics(&self) -> Result<String, CallError> {
-        let this = &self.this;
         if !self.is_http_open {
             self.judge("/metrics", Need::Observe)?;
         }
-        Ok(this.metrics().text(&this.now(), this.groups().as_deref(), this.wall_ms(), Form::Text))
+        Ok(self.this.metrics_text(Form::Text))
     }
 }
 

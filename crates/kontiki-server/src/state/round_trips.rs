@@ -1,4 +1,4 @@
-//! Round-trip times to the other members, as moving averages.
+//! Round-trip times to the other members, as moving averages, and which of them answered their last ping.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,10 +13,12 @@ pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// it a lot.
 const SMOOTHING: u64 = 4;
 
-/// The moving averages, in µs.
+/// The results of the pings.
 #[derive(Debug, Default)]
 pub(crate) struct RoundTrips {
+    /// The moving averages, in µs.
     known: Mutex<BTreeMap<NodeId, u64>>,
+    answered: Mutex<BTreeMap<NodeId, bool>>,
 }
 
 impl RoundTrips {
@@ -25,8 +27,14 @@ impl RoundTrips {
         self.known.lock().clone()
     }
 
+    /// Returns, for each member that has been pinged, whether it answered the last ping in time.
+    pub(crate) fn answered(&self) -> BTreeMap<NodeId, bool> {
+        self.answered.lock().clone()
+    }
+
     /// Records the outcome of a ping. An unreachable node has no round-trip time. Whether it is down is decided elsewhere.
     pub(crate) fn note(&self, node: NodeId, answered: Result<(), TransportError>, took: Duration) {
+        self.answered.lock().insert(node, answered.is_ok());
         let took = match answered {
             Ok(()) => took,
             Err(TransportError::Timeout(_)) => ANSWER_WITHIN,
@@ -44,6 +52,7 @@ impl RoundTrips {
 
     pub(crate) fn keep_only(&self, nodes: &[NodeId]) {
         self.known.lock().retain(|node, _| nodes.contains(node));
+        self.answered.lock().retain(|node, _| nodes.contains(node));
     }
 }
 
@@ -73,10 +82,12 @@ mod tests {
         let trips = RoundTrips::default();
         trips.note(PEER, Err(TransportError::Timeout("x".into())), Duration::ZERO);
         assert_eq!(trips.all()[&PEER], 1_000_000);
+        assert_eq!(trips.answered(), [(PEER, false)].into());
         trips.note(PEER, Err(TransportError::Unreachable("x".into())), Duration::ZERO);
         assert!(trips.all().is_empty());
         trips.note(PEER, Ok(()), Duration::from_millis(1));
+        assert_eq!(trips.answered(), [(PEER, true)].into());
         trips.keep_only(&[NodeId(3)]);
-        assert!(trips.all().is_empty(), "it is no member any more");
+        assert!(trips.all().is_empty() && trips.answered().is_empty(), "it is no member any more");
     }
 }

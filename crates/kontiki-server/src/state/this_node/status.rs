@@ -1,14 +1,16 @@
-//! The status of this node: its faults, and what it still lacks to be ready.
+//! The status of this node: its faults, what it still lacks to be ready, and its metrics.
 
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use kontiki_client::{NodeStatus, PartitionStatus};
-use kontiki_raft::{DiskHang, Group};
+use kontiki_raft::{DiskHang, Group, Groups};
 use kontiki_types::partition::Replica;
 use kontiki_types::{Descriptor, PartitionId, Version};
 
 use super::ThisNode;
+use crate::state::metrics::{Form, HealthMetrics};
+use crate::state::redundancy::Observed;
 
 impl ThisNode {
     /// Returns why the node as a whole has failed, if it has. Faults of individual replicas are in [`ThisNode::now`].
@@ -107,6 +109,25 @@ impl ThisNode {
             access: self.access_status(),
             replicas: self.inner.held.lock().as_ref().map_or(0, |(_, held)| held.replicas),
         }
+    }
+
+    /// Renders the node's metrics. It waits neither for the disk nor for another node.
+    pub(crate) fn metrics_text(&self, form: Form) -> String {
+        let (status, groups, peers_up) = (self.now(), self.groups(), self.round_trips().answered());
+        let leader = |group: &Group| {
+            group.leader().filter(|leader| *leader != self.node() || group.has_led_within(self.inner.parts.led_within))
+        };
+        let working = self.replicas().into_iter().filter(|group| group.fault().is_none());
+        let observed = Observed {
+            node: self.node(),
+            map: &self.map_copy().current(),
+            factor: status.replicas as usize,
+            reachable: peers_up.iter().filter(|(_, is_up)| **is_up).map(|(peer, _)| *peer).collect(),
+            leaders: working.map(|group| (group.partition(), leader(&group))).collect(),
+        };
+        let (capacity, fsyncs) = (*self.meters().capacity.lock(), groups.as_deref().map(Groups::fsync_histogram));
+        let health = HealthMetrics { status, peers_up, redundancy: observed.redundancy(), capacity, fsyncs };
+        self.metrics().text(health, groups.as_deref(), self.wall_ms(), form)
     }
 }
 
