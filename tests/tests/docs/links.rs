@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 use super::{documents, read, root};
 
 /// The top-level names with which a backquoted path can begin.
-const TOPS: [&str; 11] = [
+const TOPS: [&str; 12] = [
     ".cargo",
     "ARCHITECTURE.md",
     "CHANGELOG.md",
@@ -14,6 +14,7 @@ const TOPS: [&str; 11] = [
     "Makefile",
     "bench",
     "crates",
+    "deploy",
     "docs",
     "proto",
     "scripts",

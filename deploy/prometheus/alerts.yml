@@ -1,0 +1,122 @@
+# Alerting rules for Kontiki. docs/monitoring.md says what to do about each, and `make alerts` tests them.
+# They assume one scrape job for each cluster, with `kontiki` in its name.
+
+groups:
+  - name: kontiki
+    rules:
+      - alert: KontikiPartitionsWithoutLeader
+        expr: kontiki_partitions_without_leader > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} finds no leader for {{ $value }} of the partitions."
+          runbook: docs/monitoring.md#kontikipartitionswithoutleader
+
+      - alert: KontikiNodeFault
+        expr: max without (partition) (kontiki_fault or kontiki_partition_fault) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} or one of its replicas has stopped with a fault."
+          runbook: docs/monitoring.md#kontikinodefault
+
+      # The outcome `unavailable` is left out, because it includes ordinary redirects to the leader.
+      - alert: KontikiCallsFailing
+        expr: |
+          sum by (job, instance) (rate(kontiki_operations_total{outcome=~"ambiguous|internal|overloaded|storage"}[5m]))
+            / sum by (job, instance) (rate(kontiki_operations_total[5m])) > 0.05
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the operations on {{ $labels.instance }} fail."
+          runbook: docs/monitoring.md#kontikicallsfailing
+
+      - alert: KontikiNodeDown
+        expr: up{job=~".*kontiki.*"} == 0
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}."
+          runbook: docs/monitoring.md#kontikinodedown
+
+      - alert: KontikiPeerUnreachable
+        expr: count by (job, peer) (kontiki_peer_up == 0)
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: "n{{ $labels.peer }} does not answer {{ $value }} of the other nodes."
+          runbook: docs/monitoring.md#kontikipeerunreachable
+
+      # Waits longer than --dead-after, after which the cluster starts to replace a dead node's replicas.
+      - alert: KontikiPartitionsUnderReplicated
+        expr: max by (job) (kontiki_partitions_under_replicated) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Replicas are missing in {{ $value }} of the partitions."
+          runbook: docs/monitoring.md#kontikipartitionsunderreplicated
+
+      - alert: KontikiNodeNotReady
+        expr: kontiki_ready == 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} runs but is not ready."
+          runbook: docs/monitoring.md#kontikinodenotready
+
+      - alert: KontikiDiskSpaceLow
+        expr: |
+          kontiki_disk_free_bytes < 2^30
+            or kontiki_disk_free_bytes < 0.15 * kontiki_disk_size_bytes
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space."
+          runbook: docs/monitoring.md#kontikidiskspacelow
+
+      - alert: KontikiDiskSlow
+        expr: histogram_quantile(0.99, rate(kontiki_log_fsync_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "More than 1% of the fsyncs on {{ $labels.instance }} take over 250 ms."
+          runbook: docs/monitoring.md#kontikidiskslow
+
+      - alert: KontikiCompactionBehind
+        expr: |
+          kontiki_data_compaction_debt_bytes > 8 * 2^30
+            and deriv(kontiki_data_compaction_debt_bytes[30m]) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B left to compact, and the amount is growing."
+          runbook: docs/monitoring.md#kontikicompactionbehind
+
+      - alert: KontikiZoneRisk
+        expr: max by (job) (kontiki_partitions_at_zone_risk) > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "One zone or host holds a majority of the replicas in {{ $value }} of the partitions."
+          runbook: docs/monitoring.md#kontikizonerisk
+
+      # A node renews a certificate that it derives from the secret.
+      - alert: KontikiCertificateExpiring
+        expr: kontiki_certificate_expires_seconds{source="file"} < 14 * 86400
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} has less than 14 days left."
+          runbook: docs/monitoring.md#kontikicertificateexpiring
