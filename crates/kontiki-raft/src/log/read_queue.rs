@@ -14,6 +14,7 @@ use std::time::Duration;
 use kontiki_storage::engine::{CallAges, CallSlot};
 use kontiki_types::limits::DISK_READS_MAX;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
@@ -47,6 +48,8 @@ pub(crate) enum ReadKind {
 /// The reads of one node that wait for a thread.
 pub(super) struct ReadQueue {
     exec: Arc<dyn Exec>,
+    /// The node's runtime. An embedded caller may use another one, on which the reads of others must not depend.
+    runtime: Handle,
     /// Tracks how long each thread has been busy with one read.
     work: Arc<CallAges>,
     state: Mutex<State>,
@@ -95,7 +98,7 @@ impl State {
 
 impl ReadQueue {
     pub(super) fn new(exec: Arc<dyn Exec>, work: Arc<CallAges>) -> Arc<Self> {
-        Arc::new(Self { exec, work, state: Mutex::default() })
+        Arc::new(Self { exec, runtime: Handle::current(), work, state: Mutex::default() })
     }
 
     /// Runs `read` on a blocking thread. Returns `None` if it panicked, or if the executor has stopped.
@@ -130,6 +133,7 @@ impl ReadQueue {
         state.starting += 1;
         drop(state);
         let reader = Reader { queue: Arc::clone(self), busy: self.work.begin(), phase: Phase::Starting };
+        let _entered = self.runtime.enter();
         tokio::spawn(self.exec.blocking_read(Box::new(move || reader.run())));
     }
 }
