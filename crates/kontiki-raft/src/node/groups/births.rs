@@ -2,17 +2,21 @@
 //! a child its "birth".
 //!
 //! ```text
-//!   parent applies the split ── one batch ──> the log records the commit ──> Born ──> child opens ──> its first replica campaigns
+//!   parent applies the split ── one batch ──> the log records the commit ──> Born ──> child opens ──> all vote for its first replica
 //! ```
 //!
 //! Creating a child needs no flush. All groups share one ordered log, so a vote or entry of the child survives a crash only
 //! together with the parent's split entry and its commit index. When the parent reopens, it replays up to that index and
 //! creates the same child again.
+//!
+//! The child's keys are unavailable until it has a leader, so its first election takes shortcuts. The first replica in the
+//! descriptor skips the pre-vote, and the others vote for it before its request arrives. All votes are then written at the
+//! same time.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use kontiki_types::{Fault, PartitionId, ReplicaId, limits};
+use kontiki_types::{Fault, Level, PartitionId, ReplicaId, limits};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -20,16 +24,17 @@ use tokio_util::sync::CancellationToken;
 
 use super::Groups;
 use crate::adapter::state_machine::Reshaped;
+use crate::base::type_config::{LeaderId, Vote, VoteRequest, birth_position};
 use crate::replica::group::Group;
 
 /// The i-th replica in a child's descriptor campaigns after i times this interval, if there is no leader by then.
 const STANDS_AFTER: Duration = Duration::from_millis(150);
 /// After this time a child's elections are left to Raft's own timers.
 const STANDS_FOR: Duration = Duration::from_secs(3);
-/// How long a vote request waits for its replica to be created. A refusal would cost the candidate a whole campaign
-/// interval.
+/// How long a vote request or a leader's first append waits for its replica to be created. A refusal would cost the sender
+/// a whole campaign interval or a backoff.
 const VOTE_WAITS: Duration = Duration::from_millis(100);
-/// The maximum number of vote requests that wait at the same time.
+/// The maximum number of such messages that wait at the same time.
 const VOTES_WAITING_MAX: usize = 64;
 /// The pause before a retry after a disk fault.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
@@ -83,11 +88,28 @@ impl Groups {
             }
         };
         drop((waiting, unopened));
-        if let Some(Ok(())) = self.stopping.run_until_cancelled(timeout(STANDS_FOR, group.stand_until_led())).await {
+        let standing = timeout(STANDS_FOR, group.stand_until_led(self.has_quick_elections()));
+        if let Some(Ok(())) = self.stopping.run_until_cancelled(standing).await {
             let mut times = self.births.times.lock();
             if times.len() < limits::PARTITIONS_MAX as usize {
                 times.push(since.elapsed());
             }
+        }
+    }
+
+    /// Returns whether the first election of a child takes its shortcuts. A first replica that starts late disrupts no
+    /// leader only if the others have voted in its term before they campaign, which older programs do not do.
+    fn has_quick_elections(&self) -> bool {
+        self.config.level.allows(Level::FEW_PARTITIONS)
+    }
+
+    /// Starts the campaign of a child's first replica. Must be called before the replica receives messages. Otherwise it
+    /// could learn of a leader first, and would then campaign against it.
+    pub(super) async fn campaign_at_birth(&self, group: &Group) {
+        let is_first = group.descriptor().replicas.first().is_some_and(|first| first.id == group.replica());
+        if self.has_quick_elections() && is_first && group.is_newborn() {
+            // An error means that the replica has stopped.
+            let _ = group.raft().trigger().elect(false).await;
         }
     }
 
@@ -130,7 +152,7 @@ impl Groups {
         self.get(partition)
     }
 
-    /// Briefly delays a vote request for a replica that a split may be about to create on this node.
+    /// Briefly delays a message for a replica that a split may be about to create on this node.
     pub(crate) async fn await_birth(&self, partition: PartitionId) {
         if self.get(partition).is_none()
             && let Ok(_place) = self.births.votes.try_acquire()
@@ -152,13 +174,35 @@ impl Groups {
 }
 
 impl Group {
+    /// Returns whether this is the child of a split, and has not voted yet.
+    fn is_newborn(&self) -> bool {
+        self.log().vote().is_some_and(|vote| vote.leader_id == birth_position().leader_id)
+    }
+
+    /// Casts this replica's first vote for `first`, in the term after the split. Returns `false` if it has voted before.
+    ///
+    /// It handles the very request that `first` sends, and stores its vote as usual. To Raft, that request has merely
+    /// arrived twice.
+    async fn vote_at_birth(&self, first: ReplicaId) -> bool {
+        let born = birth_position();
+        if !self.is_newborn() {
+            return false;
+        }
+        let vote = Vote { leader_id: LeaderId { term: born.leader_id.term + 1, node_id: first.0 }, committed: false };
+        self.vote(VoteRequest::new(vote, Some(born)), false).await.is_ok()
+    }
+
     /// Campaigns until a leader is known, after a delay that depends on this replica's position in the descriptor.
-    /// Pre-votes keep a child that starts late from disrupting an elected leader.
-    async fn stand_until_led(&self) {
+    /// Pre-votes keep these campaigns from disrupting an elected leader.
+    async fn stand_until_led(&self, has_quick_election: bool) {
         let replicas = &self.descriptor().replicas;
         let turn = replicas.iter().take_while(|replica| replica.id != self.replica()).count();
         let standing = async {
-            for _ in 0..turn {
+            let has_voted = match replicas.first() {
+                Some(first) if has_quick_election => first.id == self.replica() || self.vote_at_birth(first.id).await,
+                _ => false,
+            };
+            for _ in 0..turn.max(has_voted.into()) {
                 sleep(STANDS_AFTER).await;
             }
             while self.elect().await.is_ok() {

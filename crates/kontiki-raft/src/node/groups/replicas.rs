@@ -244,6 +244,7 @@ impl Groups {
             freshness,
             quiescence,
         });
+        self.campaign_at_birth(&group).await;
         {
             let mut open = self.open.write();
             if !self.stopping.is_cancelled() {
