@@ -22,7 +22,9 @@ impl Router {
             pinned::Call::Query(_, Freshness::AtLeast(_)) => Aim::Any,
             pinned::Call::Query(_, Freshness::Linearizable) | pinned::Call::Renew(_) => Aim::Leader,
         };
-        let mut may_try_follower = matches!(asked, pinned::Call::Query(Query::Read(_), Freshness::Linearizable));
+        // A long range may need all of the call's time, and a follower gets only half.
+        let mut may_try_follower =
+            !call.is_patient && matches!(asked, pinned::Call::Query(Query::Read(_), Freshness::Linearizable));
         loop {
             let (target, ()) = self.target(&mut call, aim, |map| place(map, namespace)).await.map_err(Failure::into_call)?;
             let send = |endpoint: &dyn Endpoint, time| endpoint.pinned(target.route, asked.clone(), time);
