@@ -48,7 +48,8 @@ impl Console {
         Self { client: client.with_timeout(CALL_MAX).with_attempts_of(ATTEMPT_MAX), hosts: Arc::new([]), shows_keys: true }
     }
 
-    /// Adds host names under which browsers reach the console. A port after a name is ignored.
+    /// Adds host names under which browsers reach the console. A port after a name is ignored, and so is anything that
+    /// is not a host name, such as a URL.
     ///
     /// IP addresses and `localhost` are always accepted. A request for any other host is refused, because a foreign web
     /// site could point its own name at your server and then read the pages (DNS rebinding).

@@ -59,14 +59,19 @@ pub(crate) enum PartitionState {
 
 impl Health {
     /// Queries all members concurrently. Fails if the caller lacks the `observe` permission.
-    pub(crate) async fn survey(client: &Client) -> Result<Self, Error> {
+    pub(crate) async fn survey(client: &Client, shows_keys: bool) -> Result<Self, Error> {
         // An embedded client that is rarely used has no map, or one from before the cluster reached its level.
         let known = if client.map().level < Level::SPLITS { client.refresh_map().await? } else { client.map() };
         // `Client::replica_reports` would wait for a new map first, which an unresponsive node can delay.
         let asked = known.nodes.iter().filter(|node| node.state.is_member() && known.level >= Level::SPLITS);
         let asked: Vec<_> = asked.map(|node| client.reports_of(node.id, None)).collect();
         let (statuses, reports) = join(client.status(), join_all(asked)).await;
-        let nodes: Vec<Member> = statuses?.into_iter().map(|(info, status)| Member { info, status }).collect();
+        let mut nodes: Vec<Member> = statuses?.into_iter().map(|(info, status)| Member { info, status }).collect();
+        // A fault may quote the key of a corrupt record.
+        for status in nodes.iter_mut().filter(|_| !shows_keys).filter_map(|node| node.status.as_mut().ok()) {
+            let faults = status.partitions.iter_mut().map(|replica| &mut replica.fault).chain([&mut status.fault]);
+            faults.flatten().for_each(|fault| *fault = "The node's log says why.".to_owned());
+        }
         if nodes.iter().all(|node| node.status.is_err()) {
             let mut errors = nodes.iter().filter_map(|node| node.status.as_ref().err());
             return match errors.find(|error| error.kind() == ErrorKind::Denied) {

@@ -77,7 +77,7 @@ pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> R
             let (status, notice) = explained(&error);
             let context = match error.kind() {
                 ErrorKind::Denied if section == "keys" => keys::readable(client).await,
-                ErrorKind::Unavailable => match Health::survey(client).await {
+                ErrorKind::Unavailable => match Health::survey(client, shows_keys).await {
                     Ok(health) => Problems::of(&health).render(),
                     Err(_) => html! {},
                 },
@@ -105,7 +105,7 @@ async fn answer(client: &Client, shows_keys: bool, query: &Query) -> Result<Answ
         "namespaces" => namespaces::page(client, shows_keys).await?,
         "audit" => audit::page(client, query).await?,
         page => {
-            let health = Health::survey(client).await?;
+            let health = Health::survey(client, shows_keys).await?;
             match page {
                 "nodes" => nodes::page(&health),
                 "partitions" => partitions::page(&health, shows_keys),

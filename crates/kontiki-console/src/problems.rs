@@ -1,4 +1,4 @@
-//! Says what is wrong with a cluster and what to do about it, most serious first. No sentence here contains a key.
+//! Says what is wrong with a cluster and what to do about it, most serious first.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
