@@ -33,6 +33,8 @@ pub(crate) struct Probes {
     waits_for: Arc<Mutex<String>>,
     node: Arc<OnceLock<ThisNode>>,
     pub(crate) pages: Arc<OnceLock<Pages>>,
+    /// Pages are rendered one at a time, because each makes calls to all nodes.
+    page_turn: Arc<tokio::sync::Mutex<()>>,
     /// Whether callers need no authentication, whatever the rules say.
     is_open: bool,
 }
@@ -109,6 +111,7 @@ async fn page(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Ori
     if let Some(refusal) = probes.refusal(this, &origin, "/", "these pages") {
         return refusal;
     }
+    let _turn = probes.page_turn.lock().await;
     let response = pages(&request.map(drop));
     response.await.map(Into::into)
 }
