@@ -13,6 +13,7 @@ impl PartitionMap {
     /// A zone or host that contains all members is left out, because such a cluster is not meant to survive its failure. So
     /// are partitions with a single voter. Hosts are told apart by the members' addresses, and all loopback addresses count
     /// as one host.
+    #[doc(hidden)]
     pub fn zone_risks(&self) -> BTreeMap<String, Vec<PartitionId>> {
         let members = || self.nodes.iter().filter(|node| node.state.is_member());
         let mut domains = BTreeMap::<String, BTreeSet<NodeId>>::new();
