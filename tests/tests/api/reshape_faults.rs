@@ -140,7 +140,8 @@ async fn one_older_node_holds_splits_back_until_it_is_upgraded() -> Outcome {
         sleep(Duration::from_millis(20)).await;
     }
     let run = async |line: &str| program::run_at(&[members[0].1.clone()], &line.split(' ').collect::<Vec<_>>()).await;
-    let lines = ["split --at m", "merge --at g", "settings --split-load off"].map(|line| format!("--timeout 3s partition {line}"));
+    let lines =
+        ["split --at m", "merge --at g", "settings --split-load off"].map(|line| format!("--timeout 3s partition {line}"));
     for said in join_all(lines.iter().map(|line| run(line))).await {
         said.expect_failure(3, &["cluster level 6, and the cluster is at 5: a node runs an older program"]);
     }
@@ -287,7 +288,6 @@ async fn stalls_at_splits(cluster: Cluster, sides: &[&str]) -> Outcome<Vec<Durat
             while !is_over.get() {
                 let since = Instant::now();
                 client.put(format!("{round:02}/{side}"), "").await?;
-                println!("TEMP {round} {side} {:?}", since.elapsed());
                 if *side == "right" {
                     longest.set(longest.get().max(since.elapsed()));
                 }
@@ -313,12 +313,10 @@ async fn stalls_at_splits(cluster: Cluster, sides: &[&str]) -> Outcome<Vec<Durat
 /// the split is committed.
 #[test]
 fn a_split_holds_up_a_put_to_its_child_for_a_few_commits() {
-    let _ = tracing_subscriber::fmt().with_env_filter(tracing_subscriber::EnvFilter::from_default_env()).try_init(); // TEMP
     for sides in [&["right"][..], &["left", "right", "left", "right"]] {
         let cluster = Cluster::builder().fsync(Duration::from_millis(8)).options(|options| options.balance = false);
         let stalls = cluster.run(move |cluster| stalls_at_splits(cluster, sides));
-        println!("TEMP {stalls:?}");
         let (median, worst) = (stalls[stalls.len() / 2], stalls[stalls.len() - 1]);
-        assert!(median < Duration::from_millis(48) && worst < Duration::from_millis(100), "{sides:?}: {stalls:?}");
+        assert!(median < Duration::from_millis(48) && worst < Duration::from_millis(70), "{sides:?}: {stalls:?}");
     }
 }

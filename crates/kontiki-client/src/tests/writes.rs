@@ -202,6 +202,17 @@ async fn a_stale_map_is_repaired_from_the_refusal_without_asking_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn all_writes_that_a_split_rejects_go_straight_to_their_leaders() {
+    let cluster = Cluster::new(&[]);
+    let client = cluster.client(options());
+    client.put("z", "0").await.expect("written");
+    cluster.split(2, "m", 9);
+    futures::future::try_join_all(["a", "b", "y", "z"].map(|key| client.put(key, "1"))).await.expect("written");
+    let asked: Vec<_> = cluster.writes_asked().into_iter().map(|(node, _)| node).collect();
+    assert_eq!(asked, [NodeId(1); 9], "one write before the split, and two attempts for each of the others");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_write_in_doubt_keeps_its_id_over_a_split() {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options());

@@ -31,6 +31,8 @@ pub(crate) struct Acknowledged {
     told_next: AtomicU64,
     /// Entries below this index are scheduled for purging.
     purge_before: AtomicU64,
+    /// The number of splits that this leader has proposed but not applied.
+    pub(crate) splits_under_way: AtomicU64,
 }
 
 struct Follower {
@@ -72,6 +74,11 @@ impl Acknowledged {
     /// it.
     pub(crate) fn told_next(&self) -> u64 {
         self.told_next.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether this leader has proposed a split that it has not applied yet.
+    pub(crate) fn is_splitting(&self) -> bool {
+        self.splits_under_way.load(Ordering::Acquire) > 0
     }
 
     /// Records that the entries before `next` are scheduled for purging. openraft postpones the purge while it is sending

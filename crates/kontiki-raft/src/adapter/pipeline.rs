@@ -90,6 +90,11 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
             };
             if request.entries.is_empty() {
                 self.check_not_purged(&request)?;
+                // The child of a split has no leader until the followers know that the split is committed.
+                if self.peer.acknowledged.is_splitting() {
+                    self.next = Some(request);
+                    break;
+                }
                 if self.next.is_none() {
                     let wait = (self.round_trip * COMMIT_WAITS_ROUND_TRIPS).clamp(COMMIT_WAITS_MIN, COMMIT_WAITS_MAX);
                     self.commit_due.as_mut().reset(Instant::now() + wait);

@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::base::codec::batched::{self, Answer, Append};
 use crate::base::codec::{self, kind};
 use crate::base::transport::{Address, Envelope, Refusal, TransportError};
-use crate::base::type_config::{AppendReply, AppendRequest, append_bytes};
+use crate::base::type_config::{AppendReply, AppendRequest, append_bytes, birth_position};
 use crate::base::worker;
 use crate::node::groups::Groups;
 use crate::replica::group::Group;
@@ -122,6 +122,11 @@ impl Groups {
     }
 
     async fn append(&self, from: NodeId, append: Append) -> Result<AppendReply, TransportError> {
+        // A child's leader may be elected before this node has opened the child, and backs off after a refusal. It sends no
+        // other append until its first one is answered, so waiting reorders nothing.
+        if append.request.prev_log_id == Some(birth_position()) {
+            Box::pin(self.await_birth(append.address.partition)).await;
+        }
         let (group, committed_next) = (self.replica_at(from, append.address)?, committed_next(&append.request));
         let reply = group.append(append.request).await?;
         self.pace(&group, committed_next, &reply).await;

@@ -6,7 +6,7 @@ use kontiki_types::reshape::Split;
 use kontiki_types::{Descriptor, KeyRange, NamespaceId, NodeId, Op, PartitionId, Read, ReadLevel, key};
 use openraft::storage::RaftLogStorage;
 
-use crate::base::type_config::LogId;
+use crate::base::type_config::{LeaderId, LogId};
 use crate::testing::Part;
 use crate::testing::cluster::{Cluster, WAIT, descriptor_on, eventually, get, put, seen, user};
 use crate::{Group, LogRetention};
@@ -163,6 +163,20 @@ async fn an_idle_group_does_not_keep_the_log_from_being_recycled() {
     let read = Read::Get { keys: vec![key::internal(NamespaceId(9), b"idle")] };
     let read = idle.read(&ReadLevel::Linearizable, &read, WAIT).await.expect("reads");
     assert!(matches!(&read.data, ReadData::Values(rows) if rows[0].is_some()), "{read:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_replicas_of_a_child_vote_for_its_first_without_any_message() {
+    let cluster = Cluster::start_patient().await;
+    let leader = cluster.leader().await;
+    let (child, epoch) = (PartitionId(3), leader.descriptor().epoch);
+    cluster.wires.silence(Some(child));
+    leader.split(Split { epoch, at: user("m"), child_is_left: false, child, first: NodeId(2) }).await.expect("splits");
+    for at in 0..3 {
+        let group = cluster.groups(at).await_open(child, WAIT).await.expect("born");
+        let first = LeaderId { term: 2, node_id: group.descriptor().replicas[0].id.0 };
+        eventually("it votes", async || group.log().vote().is_some_and(|vote| vote.leader_id == first)).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

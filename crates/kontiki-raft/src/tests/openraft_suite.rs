@@ -111,6 +111,30 @@ async fn a_reopened_log_has_its_entries_vote_and_purge_point() {
 }
 
 #[tokio::test]
+async fn only_a_vote_for_a_new_leader_waits_for_the_disk() {
+    use futures::FutureExt;
+    use kontiki_storage::disk::SimulatedDisk;
+    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
+    let (log, _) = Log::open(Arc::new(SimulatedDisk::new(7)), StoreId::default(), options).expect("opens");
+    let reader = log.reader();
+    let (queue, writer, _spares) = log_queue(log, Arc::new(Threads));
+    let mut log = GroupLog::open(GROUP, queue, reader, None).expect("opens");
+    let vote = |term, node_id, committed| Vote { leader_id: LeaderId { term, node_id }, committed };
+    // The writer stops after the first vote, and keeps its queue open.
+    let mut writing = std::pin::pin!(writer.run_inline_with(|| std::future::ready(())));
+    let first = vote(2, 1, false);
+    tokio::select! {
+        saved = log.save_vote(&first) => saved.expect("saved"),
+        () = &mut writing => panic!("the writer has ended"),
+    }
+    for other in [vote(2, 2, false), vote(2, 2, true), vote(3, 1, true)] {
+        assert!(log.save_vote(&other).now_or_never().is_none(), "{other} took effect before it was durable");
+    }
+    log.save_vote(&vote(2, 1, true)).now_or_never().expect("it does not wait").expect("queued");
+    assert_eq!(log.vote(), Some(vote(2, 1, true)));
+}
+
+#[tokio::test]
 async fn a_failed_fsync_fails_every_append_and_vote_from_then_on() {
     use kontiki_storage::disk::SimulatedDisk;
     let disk = Arc::new(SimulatedDisk::new(7));
