@@ -8,8 +8,11 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use kontiki::env::Periods;
 use kontiki::testing::{Builder, Cluster, Outcome};
-use kontiki::{BoundaryReason, Client, NodeId, PartitionId, QuotaChange, SettingsChange, WriteBatch, key, limits};
+use kontiki::{BoundaryReason, Client, NodeId, PartitionId, QuotaChange, SettingsChange, SplitLimit, WriteBatch, key, limits};
+use kontiki_storage::system::partitioning::delete_cut;
 use kontiki_tests::progress::level_risen;
+use kontiki_types::read::Token;
+use kontiki_types::{NamespaceId, ReadLevel, Version, Write};
 use tokio::time::{Instant, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -18,14 +21,14 @@ const PERIODS: Periods =
 /// Long enough for the planner to act on a steady load, or on its absence.
 const PLANNED_WITHIN: Duration = Duration::from_secs(10);
 /// The processor of a node. It serves about 400 small puts a second.
-const MILLICORES: u32 = 4;
+const MILLICORES: u32 = 8;
 /// Slow disks make for few, large log entries, which are quicker to simulate.
 const FSYNC: Duration = Duration::from_millis(16);
 
-fn small_machines() -> Builder {
-    Cluster::builder().fsync(FSYNC).machines(|machine| {
+fn small_machines(millicores: u32) -> Builder {
+    Cluster::builder().fsync(FSYNC).machines(move |machine| {
         machine.measure_over(PERIODS);
-        machine.set_millicores(MILLICORES);
+        machine.set_millicores(millicores);
     })
 }
 
@@ -60,6 +63,20 @@ async fn until_boundaries(client: &Client, count: usize) -> Outcome<Vec<(String,
     }
 }
 
+/// Removes the records of these initial split keys, which a cluster lacks if an older program has created it.
+async fn forget_cuts(cluster: &Cluster, client: &Client, keys: &[&str]) -> Outcome {
+    let reports = client.replica_reports().await?;
+    let leads = reports.iter().find(|report| report.descriptor.id == PartitionId::SYSTEM && !report.boundaries.is_empty());
+    let leads = leads.ok_or("no leader")?;
+    let ops = keys.iter().map(|user| delete_cut(&key::internal(NamespaceId::DEFAULT, user.as_bytes()))).collect();
+    let write = Write { epoch: leads.descriptor.epoch, request: None, conditions: Vec::new(), ops };
+    let written = cluster.on(leads.node, |node| async move {
+        let system = node.groups().and_then(|groups| groups.get(PartitionId::SYSTEM)).expect("it runs");
+        system.write(write).await.map(drop).map_err(|error| format!("{error:?}"))
+    });
+    Ok(written.await??)
+}
+
 /// Returns the `number`th of an endless sequence that fills the range from 0 to 1 evenly.
 fn scattered(number: u64) -> f64 {
     (number as f64 * 0.618_033_988_75).fract()
@@ -67,7 +84,7 @@ fn scattered(number: u64) -> f64 {
 
 #[test]
 fn zipfian_load_that_saturates_a_leader_is_spread_and_merged_again_when_it_ends() {
-    small_machines().run(|cluster| async move {
+    small_machines(MILLICORES).run(|cluster| async move {
         let client = client_of(&cluster).await?;
         let (calls, counts, is_over) = (Cell::new(0), RefCell::new(BTreeMap::<String, u64>::new()), Cell::new(false));
         let caller = async || {
@@ -108,7 +125,16 @@ fn zipfian_load_that_saturates_a_leader_is_spread_and_merged_again_when_it_ends(
 
 #[test]
 fn one_caller_never_causes_a_split_and_an_initial_split_key_stays() {
-    small_machines().boundaries(["z"]).run(|cluster| async move {
+    // On each node, a read waits for a version that never comes.
+    let waiting = small_machines(MILLICORES / 2).service(|node| async move {
+        let mut token = Token::default();
+        token.observe(PartitionId(3), Version(u64::MAX / 2));
+        loop {
+            let _ = node.client().get_with("zz", ReadLevel::AtLeast(token.clone())).await;
+            sleep(PERIODS.tick).await;
+        }
+    });
+    waiting.boundaries(["z"]).run(|cluster| async move {
         let client = client_of(&cluster).await?;
         let busy = client.create_namespace("busy", QuotaChange::default()).await?;
         let (until, mut calls) = (Instant::now() + PLANNED_WITHIN, 0);
@@ -117,9 +143,9 @@ fn one_caller_never_causes_a_split_and_an_initial_split_key_stays() {
             calls += 1;
         }
         let reports = client.replica_reports().await?;
-        let load_us = reports.iter().filter_map(|report| Some(report.figures.as_ref()?.load_us)).max().unwrap_or(0);
+        let load_us = reports.iter().filter_map(|report| Some(report.figures.as_ref()?.calls_us)).max().unwrap_or(0);
         let calls_us = calls * 300 / PLANNED_WITHIN.as_secs();
-        assert!(load_us > u64::from(MILLICORES) * 1000, "{load_us} us/s do not saturate the leader");
+        assert!(load_us > u64::from(MILLICORES / 2) * 1000, "{load_us} us/s do not saturate the leader");
         assert!(load_us < calls_us * 5 / 4, "{load_us} us/s include log entries, because the calls cost {calls_us}");
         assert_eq!(boundaries(&client).await?, [("z".to_owned(), BoundaryReason::Manual)]);
         sleep(PLANNED_WITHIN).await;
@@ -132,12 +158,12 @@ fn one_caller_never_causes_a_split_and_an_initial_split_key_stays() {
 #[test]
 fn inherited_partitions_merge_down_beside_transactions_once_merging_is_on() {
     const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
-    let cluster = Cluster::builder().machines(|machine| machine.measure_over(PERIODS)).boundaries(KEYS[1..].to_vec());
+    let cluster =
+        Cluster::builder().fsync(FSYNC / 2).machines(|machine| machine.measure_over(PERIODS)).boundaries(KEYS[1..].to_vec());
     cluster.within(60 * SECOND).run(|cluster| async move {
         let client = client_of(&cluster).await?;
-        let reports = client.replica_reports().await?;
-        let leads = reports.iter().find(|report| report.descriptor.id == PartitionId::SYSTEM && !report.boundaries.is_empty());
-        cluster.on(leads.ok_or("no leader")?.node, |node| async move { node.forget_requested_cuts().await }).await??;
+        client.change_partition_settings(SettingsChange::default().merge(false)).await?;
+        forget_cuts(&cluster, &client, &KEYS[1..]).await?;
         client.split_at("d").await?;
         sleep(PLANNED_WITHIN).await;
         let reasons: Vec<_> = boundaries(&client).await?.into_iter().map(|(_, reason)| reason).collect();
@@ -164,6 +190,41 @@ fn inherited_partitions_merge_down_beside_transactions_once_merging_is_on() {
         let (_, left) = tokio::try_join!(try_join_all((0..6).map(&caller)), operator)?;
         assert_eq!(left, [("d".to_owned(), BoundaryReason::Manual)]);
         Ok(())
+    });
+}
+
+#[test]
+fn a_cluster_that_merged_before_keeps_unknown_boundaries_under_load_until_it_is_told_otherwise() {
+    let cluster = Cluster::builder().nodes(1).machines(|machine| machine.measure_over(PERIODS)).boundaries(["m"]);
+    cluster.within(60 * SECOND).run(|cluster| async move {
+        let (client, is_over) = (client_of(&cluster).await?, Cell::new(false));
+        let caller = async |key: &'static str| {
+            while !is_over.get() {
+                client.put(key, "").await?;
+                sleep(Duration::from_millis(4)).await;
+            }
+            Outcome::Ok(())
+        };
+        let operator = async {
+            sleep(2 * SECOND).await;
+            forget_cuts(&cluster, &client, &["m"]).await?;
+            // Repeating the settings together is no permission.
+            client.change_partition_settings(SettingsChange::default().split_size(SplitLimit::Auto).merge(true)).await?;
+            sleep(PERIODS.peak + 3 * SECOND).await;
+            assert_eq!(boundaries(&client).await?, [("m".to_owned(), BoundaryReason::Unknown)]);
+            let reports = client.replica_reports().await?;
+            let right = reports.iter().find(|report| report.descriptor.id == PartitionId(3));
+            let figures = right.and_then(|report| report.figures.as_ref()).ok_or("no figures")?;
+            assert!(figures.calls_us > 0 && figures.load_us > 5 * figures.calls_us, "the load counts log entries: {figures:?}");
+            assert!(reports.iter().all(|report| !report.merges_unknown));
+
+            client.change_partition_settings(SettingsChange::default().merge(true)).await?;
+            until_boundaries(&client, 0).await?;
+            assert!(client.replica_reports().await?.iter().any(|report| report.merges_unknown));
+            is_over.set(true);
+            Outcome::Ok(())
+        };
+        tokio::try_join!(caller("a"), caller("z"), operator).map(drop)
     });
 }
 

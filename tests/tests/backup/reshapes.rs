@@ -175,8 +175,9 @@ async fn incremental_backups_chain_across_splits_and_merges() {
 
     // A backup does not say which split keys a user has asked for, so merging stays off unless the restore names them all.
     let chosen = New::by(&["restore", "--from", &dirs[2], "--boundaries", "k", "--data"]).await;
-    let requested = vec![key::internal(NamespaceId::DEFAULT, b"k")];
-    for (folder, expected) in [(&new.folder, (Some(false), Vec::new())), (&chosen.folder, (Some(true), requested))] {
+    // `New::by` has asked for the split at zz.
+    let [k, zz] = ["k", "zz"].map(|cut| key::internal(NamespaceId::DEFAULT, cut.as_bytes()));
+    for (folder, expected) in [(&new.folder, (None, vec![zz.clone()])), (&chosen.folder, (Some(true), vec![k, zz]))] {
         let kept =
             Survivor::open(&Env::production(), folder.path()).and_then(|new| new.replay(PartitionId::SYSTEM)?.partitioning());
         let kept = kept.expect("readable");
