@@ -144,16 +144,15 @@ impl Rebuild {
             level_max: plan.level_max.unwrap_or(Level::NEWEST),
             ..NodeOptions::default()
         };
-        let node = Node::start(options).await?;
+        let mut builder = Node::builder(&options.data_dir).inherited_boundaries(plan.inherits_cut);
+        *builder.options() = options;
+        let node = builder.start().await?;
         let client = node.client().with_timeout(PATIENCE);
         Ok(Self { place, node, client, plan })
     }
 
     async fn set_partitioning(&self, targets: &Targets) -> Result<(), Failure> {
         let Partitioning { settings, cuts, .. } = &self.plan.partitioning;
-        if self.plan.inherits_cut {
-            self.node.forget_requested_cuts().await?;
-        }
         if let Some(settings) = settings {
             let limits = SettingsChange::default().split_size(settings.split_size).split_load(settings.split_load);
             self.client.change_partition_settings(limits).await?;
@@ -206,8 +205,10 @@ impl Rebuild {
             let count = fill(rows, &self.plan.pinned, async |old| targets.for_rows(old).await, took).await?;
             targets.finish().await?;
             // Enable merging only now, because until they were filled the partitions looked small enough to merge.
-            if self.plan.partitioning.settings.is_some_and(|settings| settings.merge) {
-                self.client.change_partition_settings(SettingsChange::default().merge(true)).await?;
+            if let Some(settings) = self.plan.partitioning.settings.filter(|settings| settings.merge) {
+                // A change of `merge` alone would count as the operator's permission to merge across all inherited boundaries.
+                let change = SettingsChange::default().split_size(settings.split_size).merge(true);
+                self.client.change_partition_settings(change).await?;
             }
             Ok(count)
         };

@@ -38,9 +38,10 @@ pub type Classes = BTreeMap<PartitionId, Class>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Class {
-    /// The smoothed size: stored bytes if the size limit is adaptive, and otherwise live bytes.
+    /// The smoothed live bytes. Replicas are balanced by them, because stored bytes swing with compactions.
     pub size_bytes: u64,
-    /// The smoothed load in us per second, or 0 if it is too low to count.
+    /// The smoothed load in us per second, or 0 if it is too low to count. It excludes log entries if the load limit is
+    /// adaptive.
     pub load_us: u64,
     /// The smoothed peak load of the last ten minutes, once the current range has been observed for that long.
     pub peak_load_us: Option<u64>,
@@ -52,6 +53,15 @@ pub struct Class {
     pub writes_at_end: bool,
     /// Whether the partition was just split or merged and has not reported measurements yet. Balancing pauses until it has.
     pub is_awaited: bool,
+    /// Whether a user may have asked for the boundary at the partition's start, although there is no record of it. Only the
+    /// fixed limits then allow a merge across it. The placement driver sets this.
+    pub may_be_requested: bool,
+    /// Whether the merge across that boundary has just failed, so that other pairs go first. The placement driver sets this.
+    pub is_merge_postponed: bool,
+    /// The smoothed bytes that count towards the size limit: stored bytes if it is adaptive, and otherwise live bytes.
+    pub(crate) counted_bytes: u64,
+    /// Like `peak_load_us`, but always including log entries.
+    pub(crate) peak_with_entries_us: Option<u64>,
     /// Why there is a `size_cut`.
     pub(crate) size_reason: BoundaryReason,
     /// The smoothed time spent applying, in us per second.
@@ -98,7 +108,8 @@ impl Classifier {
         let is_first_look = before.is_empty();
         let stored_bytes = |descriptor: &Descriptor| {
             let class = || before.get(&descriptor.id).filter(|known| known.bounds == descriptor.epoch.bounds)?.class.as_ref();
-            figures.get(&descriptor.id).map(stored_bytes).or_else(|| Some(class().filter(|class| !class.is_awaited)?.size_bytes))
+            let last_known = || Some(class().filter(|class| !class.is_awaited)?.counted_bytes);
+            figures.get(&descriptor.id).map(stored_bytes).or_else(last_known)
         };
         let total_bytes = view.map.partitions.iter().try_fold(0_u64, |sum, one| Some(sum.saturating_add(stored_bytes(one)?)));
         let scale = Scale::new(view, &self.capacities, total_bytes);
@@ -116,7 +127,7 @@ impl Classifier {
             match figures.get(&descriptor.id) {
                 Some(figures) => {
                     let load_before = known.load_us();
-                    known.hear(figures, limits, view.has_adaptive_size());
+                    known.hear(figures, limits, view);
                     has_new_load |= known.load_us() != load_before;
                 }
                 None => known.miss(),
@@ -124,15 +135,16 @@ impl Classifier {
             self.known.insert(descriptor.id, known);
         }
         if has_new_load {
-            self.follow_the_sum(figures, warm_us);
+            self.follow_the_sum(view, figures, warm_us);
         }
         self.known.iter().filter_map(|(id, known)| Some((*id, known.class.clone()?))).collect()
     }
 
     /// Resets all smoothed loads to their measurements if the total load has changed. Otherwise, when the whole cluster
     /// gets busier or quieter, a mix of loads from before and after would look like an imbalance.
-    fn follow_the_sum(&mut self, figures: &BTreeMap<PartitionId, Figures>, warm_us: u64) {
-        let heard = self.known.iter_mut().filter_map(|(id, known)| Some((known.class.as_mut()?, figures.get(id)?.load_us)));
+    fn follow_the_sum(&mut self, view: &View, figures: &BTreeMap<PartitionId, Figures>, warm_us: u64) {
+        let now_us = |id: &PartitionId| Some(Load::of(figures.get(id)?, view).now_us);
+        let heard = self.known.iter_mut().filter_map(|(id, known)| Some((known.class.as_mut()?, now_us(id)?)));
         let warm: Vec<_> = heard.filter(|(class, _)| class.load_us > 0).collect();
         let judged: u128 = warm.iter().map(|(class, _)| u128::from(class.load_us)).sum();
         let measured: u128 = warm.iter().map(|(_, measured)| u128::from(*measured)).sum();
@@ -147,29 +159,39 @@ impl Known {
         self.class.as_ref().map_or(0, |class| class.load_us)
     }
 
-    fn hear(&mut self, figures: &Figures, limits: Limits, has_adaptive_size: bool) {
+    fn hear(&mut self, figures: &Figures, limits: Limits, view: &View) {
+        let load = Load::of(figures, view);
         self.silent = 0;
         let before = self.class.take();
         let peak_before = before.as_ref().and_then(|class| class.peak_load_us);
+        let with_entries_before = before.as_ref().and_then(|class| class.peak_with_entries_us);
         let peak_apply_before = before.as_ref().map(|class| class.peak_apply_us);
         let before = before.as_ref().filter(|class| !class.is_awaited);
         // A new leader has no peak yet, so the former leader's peak still counts. Otherwise, moving a replica for a merge
         // would cancel that merge.
-        let peak = figures.peak_load_us.or(peak_before.map(|peak| peak.max(figures.load_us)));
+        let peak = load.peak_us.or(peak_before.map(|peak| peak.max(load.now_us)));
+        let with_entries = figures.peak_load_us.or(with_entries_before).map(|peak| peak.max(figures.load_us));
         let peak_apply = figures.peak_apply_us.unwrap_or(peak_apply_before.unwrap_or(0).max(figures.apply_us));
-        let (size_bytes, lease_percent) =
-            if has_adaptive_size { (stored_bytes(figures), figures.lease_percent) } else { (figures.size_bytes, 0) };
-        let too_large = limits.split_bytes.filter(|(limit, _)| size_bytes > *limit).map(|(_, reason)| reason);
+        let (counted_bytes, middle, lease_percent) = if view.has_adaptive_size() {
+            (stored_bytes(figures), &figures.stored_cut, figures.lease_percent)
+        } else {
+            (figures.size_bytes, &figures.size_cut, 0)
+        };
+        let too_large = limits.split_bytes.filter(|(limit, _)| counted_bytes > *limit).map(|(_, reason)| reason);
         let too_full = (lease_percent > LEASE_PERCENT_MAX).then_some(BoundaryReason::Leases);
-        let (size_cut, size_reason) = figures.size_cut.clone().zip(too_large).or(figures.lease_cut.clone().zip(too_full)).unzip();
+        let (size_cut, size_reason) = middle.clone().zip(too_large).or(figures.lease_cut.clone().zip(too_full)).unzip();
         self.class = Some(Class {
-            size_bytes: steady(before.map(|class| class.size_bytes), size_bytes),
-            load_us: self.load(before.map(|class| class.load_us), figures.load_us, limits.warm_us()),
+            size_bytes: steady(before.map(|class| class.size_bytes), figures.size_bytes),
+            load_us: self.load(before.map(|class| class.load_us), load.now_us, limits.warm_us()),
             peak_load_us: peak.map(|peak| steady(peak_before, peak)),
             size_cut,
-            load_cut: load_cut(before, figures),
+            load_cut: load_cut(before, &load),
             writes_at_end: figures.writes_at_end,
             is_awaited: false,
+            may_be_requested: false,
+            is_merge_postponed: false,
+            counted_bytes: steady(before.map(|class| class.counted_bytes), counted_bytes),
+            peak_with_entries_us: with_entries.map(|peak| steady(with_entries_before, peak)),
             size_reason: size_reason.unwrap_or_default(),
             apply_us: steady(before.map(|class| class.apply_us), figures.apply_us),
             peak_apply_us: steady(peak_apply_before, peak_apply),
@@ -214,12 +236,31 @@ fn awaited(view: &View, descriptor: &Descriptor, before: &BTreeMap<PartitionId, 
 }
 
 fn stored_bytes(figures: &Figures) -> u64 {
-    figures.stored_bytes.max(figures.size_bytes)
+    figures.stored_bytes.unwrap_or(figures.size_bytes)
 }
 
-fn load_cut(before: Option<&Class>, figures: &Figures) -> Option<(Bytes, u64)> {
-    let Some(Hot::Cut { at, left_load_us }) = &figures.hot else { return None };
-    let share = left_load_us.saturating_mul(100).checked_div(figures.load_us)?.min(100);
+/// The measurements that are compared with the load limit.
+struct Load<'a> {
+    now_us: u64,
+    peak_us: Option<u64>,
+    /// The split key, and the load to its left.
+    cut: Option<(&'a Bytes, u64)>,
+}
+
+impl<'a> Load<'a> {
+    fn of(figures: &'a Figures, view: &View) -> Self {
+        if view.has_adaptive_load() {
+            let cut = figures.calls_cut.as_ref().map(|at| (at, figures.left_calls_us));
+            return Self { now_us: figures.calls_us, peak_us: figures.peak_calls_us, cut };
+        }
+        let cut = if let Some(Hot::Cut { at, left_load_us }) = &figures.hot { Some((at, *left_load_us)) } else { None };
+        Self { now_us: figures.load_us, peak_us: figures.peak_load_us, cut }
+    }
+}
+
+fn load_cut(before: Option<&Class>, load: &Load<'_>) -> Option<(Bytes, u64)> {
+    let (at, left_us) = load.cut?;
+    let share = left_us.saturating_mul(100).checked_div(load.now_us)?.min(100);
     let judged = before.and_then(|class| class.load_cut.as_ref()).map(|(_, share)| *share);
     Some((at.clone(), judged.filter(|judged| judged.abs_diff(share) <= SHARE_SLACK).unwrap_or(share)))
 }

@@ -2,7 +2,8 @@
 //! time per second.
 //!
 //! From `Level::FEW_PARTITIONS` on, an `Auto` limit is *adaptive*: it follows the machines, because each further partition
-//! makes batches smaller and transactions more expensive. Neighbours are merged below half of every adaptive limit.
+//! makes batches smaller and transactions more expensive. `merges` says how far below
+//! the limits two neighbours must be.
 //!
 //! ```text
 //!   size    stored bytes above 16 GiB, or above an eighth of the smallest disk
@@ -58,24 +59,24 @@ pub(crate) fn is_adaptive(limit: SplitLimit, level: Level) -> bool {
 }
 
 /// Returns the processor time of a node. A node that has not reported it counts as one core.
-fn processor_us(millicores: u32) -> u64 {
-    if millicores == 0 { CORE_US } else { u64::from(millicores) * 1000 }
+fn processor_us(millicores: Option<u32>) -> u64 {
+    millicores.filter(|millicores| *millicores > 0).map_or(CORE_US, |millicores| u64::from(millicores) * 1000)
 }
 
 /// Returns the settings by which a leader's [`Gauge`](crate::load::Gauge) looks for a split key if the load limit is
-/// adaptive, or `None` if it is fixed. `load_us` and `apply_us` are the partition's current figures.
+/// adaptive, or `None` if it is fixed. `calls_us` and `apply_us` are the partition's current figures.
 pub fn adaptive_settings(
     mut settings: PartitionSettings,
     level: Level,
-    millicores: u32,
-    (load_us, apply_us): (u64, u64),
+    millicores: Option<u32>,
+    (calls_us, apply_us): (u64, u64),
 ) -> Option<PartitionSettings> {
     if !is_adaptive(settings.split_load, level) {
         return None;
     }
     let hot_us = processor_us(millicores) * BUSY_PERCENT / 100;
     // A partition whose apply is nearly busy needs a split key, however little its calls cost.
-    let hot_us = if apply_us >= APPLY_US / 4 * 3 { hot_us.min(load_us) } else { hot_us };
+    let hot_us = if apply_us >= APPLY_US / 4 * 3 { hot_us.min(calls_us) } else { hot_us };
     settings.split_load = SplitLimit::At((hot_us / 1000).max(1));
     Some(settings)
 }
@@ -183,8 +184,8 @@ fn adaptive_bytes(
     capacities: &BTreeMap<NodeId, Capacity>,
     total_bytes: Option<u64>,
 ) -> ((u64, BoundaryReason), u64) {
-    let disks = || capacities.values().filter(|node| node.disk_bytes > 0);
-    let ceiling = disks().map(|node| node.disk_bytes / DISK_PARTS).fold(CEILING_BYTES, u64::min).max(SIZE_BYTES);
+    let disks = || capacities.values().filter_map(|node| node.disk_bytes.zip(node.disk_free_bytes)).filter(|(all, _)| *all > 0);
+    let ceiling = disks().map(|(all, _)| all / DISK_PARTS).fold(CEILING_BYTES, u64::min).max(SIZE_BYTES);
     let by_size = (ceiling, BoundaryReason::Size);
     let (nodes, replicas) = (view.map.nodes.iter().filter(|node| node.state == NodeState::Active).count(), view.most());
     if replicas == 0 || nodes <= replicas {
@@ -193,7 +194,7 @@ fn adaptive_bytes(
     }
     let mean = total_bytes.map(|total| (total / nodes as u64).saturating_mul(replicas as u64));
     let part_of_mean = |parts: u64| mean.map(|mean| (mean / parts).max(BALANCE_BYTES_MIN));
-    let is_half_full = disks().any(|node| node.disk_free_bytes < node.disk_bytes / 2);
+    let is_half_full = disks().any(|(all, free)| free < all / 2);
     let by_balance = part_of_mean(if is_half_full { 4 } else { 2 }).filter(|bytes| *bytes < ceiling);
     // Merges always assume a half-full disk, so that a disk near that mark does not cause splits and merges in turn.
     let finest = part_of_mean(4).unwrap_or(BALANCE_BYTES_MIN).min(ceiling);

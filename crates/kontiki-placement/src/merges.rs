@@ -1,5 +1,6 @@
 //! Decides on merges. Neighbours are merged if together they are far below every limit at which `splits` would separate
-//! them again, and their load has been for ten minutes. A boundary that a user has asked for stays.
+//! them again, and their load has been for ten minutes. A boundary that a user has asked for stays. One that a user may
+//! have asked for is removed only under the fixed limits, which merge far less than the adaptive ones.
 //!
 //! ```text
 //!   left on n1 n2 n3, right on n1 n4 n5 ── one replica of the right at a time ──> both on n1 n2 n3 ── Merge
@@ -10,7 +11,7 @@
 use kontiki_types::command::Route;
 use kontiki_types::{ClockKind, Descriptor, Level, PartitionId};
 
-use crate::limits::{APPLY_US, LEASE_PERCENT_MAX};
+use crate::limits::{APPLY_US, LEASE_PERCENT_MAX, hot_load_us, least_split_bytes};
 use crate::{CHANGES_MAX, Class, Step, View};
 
 /// Returns the pairs of neighbours to merge, left and right. No partition is in two pairs. The result does not depend on
@@ -50,9 +51,12 @@ fn belong_together(view: &View, left: &Descriptor, right: &Descriptor, total_us:
     } else {
         joint(peak_us) <= hot_us / 20
     };
+    let is_below_fixed_limits = joint(|class| class.size_bytes) <= least_split_bytes(&view.settings) / 8
+        && joint(|class| class.peak_with_entries_us.unwrap_or(u64::MAX)) <= hot_load_us(&view.settings) / 20;
     left.range.end == right.range.start
         && !view.cuts.contains(&right.range.start)
-        && joint(|class| class.size_bytes) <= limits.merge_bytes
+        && (!of_right.may_be_requested || is_below_fixed_limits)
+        && joint(|class| class.counted_bytes) <= limits.merge_bytes
         && joint(|class| class.lease_percent) <= LEASE_PERCENT_MAX / 2
         && is_cold
 }
@@ -70,6 +74,7 @@ pub(crate) fn merge(view: &View) -> Option<Step> {
     };
     let mut pairs = pairs(view);
     pairs.retain(|(left, right)| is_ready(left) && is_ready(right) && left.replicas.len() == right.replicas.len());
+    pairs.retain(|(_, right)| view.classes.get(&right.id).is_some_and(|class| !class.is_merge_postponed));
     if let Some((left, right)) = pairs.iter().find(|(left, right)| move_towards(view, left, right).is_none()) {
         let route = |descriptor: &Descriptor| Route { partition: descriptor.id, epoch: descriptor.epoch };
         return Some(Step::Merge { left: route(left), right: route(right) });

@@ -105,9 +105,11 @@ impl Local {
             _ => None,
         };
         let _admitted = self.this.admission().read(read)?;
-        let _in_flight = self.this.meters().begin_read(route.partition);
         let group =
             if namespace.is_some() { self.group(route).await } else { Box::pin(self.group_in_reach("read", route)).await }?;
+        // A read that waits for a later write must not make the calls of a single writer count as overlapping.
+        let waits = matches!(level, ReadLevel::AtLeast(token) if token.at(route.partition) > group.reader().clock());
+        let _in_flight = if waits { None } else { self.this.meters().begin_read(route.partition) };
         if let Some(version) = self.recent_version(&group, level, read) {
             if self.on_follower {
                 return Err(self.redirect(route.partition));

@@ -57,6 +57,9 @@ pub struct Size {
     pub stored_bytes: u64,
     /// An internal key with about half of the live bytes before it. `None` if the range has fewer than two keys.
     pub middle: Option<Bytes>,
+    /// An internal key with about half of the stored bytes before it. `None` unless at least a fifth of them lies on each side,
+    /// because no split divides the versions of one key.
+    pub stored_middle: Option<Bytes>,
     /// When the range last grew at its end: the oldest among the current versions of its last keys. `None` unless that is
     /// newer than the first key's version.
     pub end_written: Option<Version>,
@@ -73,12 +76,15 @@ pub fn estimate(engine: &dyn Engine, range: &KeyRange) -> Result<Size, Fault> {
         let table_bytes = engine.table_bytes(&from, &to)?;
         let view = engine.view();
         let (all, memory) = (view.cursor(&from, &to)?, engine.memory_cursor(&from, &to)?);
-        let mut survey = Survey { engine, all, memory, effort_bytes: size.effort_bytes };
+        let mut survey = Survey { engine, all, memory, on_disk: Vec::new(), effort_bytes: size.effort_bytes };
         let stretches = survey.stretches(&from, &to, table_bytes)?;
         let live_bytes = stretches.iter().map(|stretch| stretch.bytes).sum();
         let middle = middle_of(&stretches, live_bytes).map(|middle| survey.shortened(middle)).transpose()?;
+        let on_disk = std::mem::take(&mut survey.on_disk);
+        let stored = if table_bytes > live_bytes && !on_disk.is_empty() { &on_disk } else { &stretches };
+        let stored_middle = even_middle_of(stored).map(|middle| survey.shortened(middle)).transpose()?;
         let (stored_bytes, end_written) = (table_bytes.max(live_bytes), survey.end_written(&from, &to)?);
-        size = Size { live_bytes, stored_bytes, middle, end_written, effort_bytes: survey.effort_bytes };
+        size = Size { live_bytes, stored_bytes, middle, stored_middle, end_written, effort_bytes: survey.effort_bytes };
         if engine.table_bytes(&from, &to)?.abs_diff(table_bytes) <= table_bytes / 32 {
             break;
         }
@@ -86,7 +92,7 @@ pub fn estimate(engine: &dyn Engine, range: &KeyRange) -> Result<Size, Fault> {
     Ok(size)
 }
 
-/// The live bytes of consecutive records, starting at a key prefix.
+/// The bytes of consecutive records, starting at a key prefix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Stretch {
     from: Vec<u8>,
@@ -167,6 +173,8 @@ struct Survey<'a> {
     engine: &'a dyn Engine,
     all: Box<dyn Cursor + 'a>,
     memory: Box<dyn Cursor + 'a>,
+    /// The distribution of the bytes in table files, if [`Survey::stretches`] has bisected the range.
+    on_disk: Vec<Stretch>,
     effort_bytes: u64,
 }
 
@@ -194,6 +202,7 @@ impl Survey<'_> {
                 (begin, bytes) = (at + 1, 0);
             }
         }
+        self.on_disk = slices.into_iter().map(|slice| Stretch { from: slice.from, bytes: slice.table_bytes }).collect();
         stretches.retain(|stretch| stretch.bytes > 0);
         stretches.sort_unstable();
         Ok(stretches)
@@ -308,6 +317,14 @@ fn middle_of(stretches: &[Stretch], live_bytes: u64) -> Option<&[u8]> {
     let before = stretches.iter().scan(0, |sum, stretch| Some((std::mem::replace(sum, *sum + stretch.bytes), &stretch.from)));
     let inner = before.filter(|(_, from)| *from != first);
     inner.min_by_key(|(before, _)| before.abs_diff(live_bytes / 2)).map(|(_, from)| from.as_slice())
+}
+
+/// Like [`middle_of`], but only if at least a fifth of the bytes lies on each side.
+fn even_middle_of(stretches: &[Stretch]) -> Option<&[u8]> {
+    let all: u64 = stretches.iter().map(|stretch| stretch.bytes).sum();
+    let middle = middle_of(stretches, all)?;
+    let before: u64 = stretches.iter().filter(|stretch| stretch.from.as_slice() < middle).map(|stretch| stretch.bytes).sum();
+    (before.min(all - before) >= all / 5).then_some(middle)
 }
 
 fn record_bytes(cursor: &dyn Cursor) -> u64 {

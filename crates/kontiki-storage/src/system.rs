@@ -14,6 +14,7 @@
 //!   partitioning   the settings for splits and merges; if absent, the defaults
 //!   cut/<key>      a split key that a user has requested, as an internal key; the value is empty
 //!   reason/<key>   why the cluster has split at this internal key, as the name of a `BoundaryReason` (level 13)
+//!   merge-unknown  `true` once an operator has allowed merges across boundaries that have neither key (level 13)
 //! ```
 
 pub mod access;

@@ -43,6 +43,7 @@ const STACK_BYTES: usize = 64 * 1024 * 1024;
 static RUNS: AtomicU64 = AtomicU64::new(0);
 
 type Tune = Box<dyn Fn(&mut NodeOptions) + Send>;
+type Prepare = Box<dyn Fn(&Host) + Send>;
 
 /// The settings of a test's cluster. Start with [`Cluster::builder`], and end with [`Builder::run`].
 #[must_use = "a builder does nothing until it is run"]
@@ -56,7 +57,7 @@ pub struct Builder {
     within: Duration,
     tune: Vec<Tune>,
     service: Option<Service>,
-    prepare: fn(&Host),
+    prepare: Vec<Prepare>,
 }
 
 impl Default for Builder {
@@ -71,7 +72,7 @@ impl Default for Builder {
             within: Duration::from_secs(300),
             tune: Vec::new(),
             service: None,
-            prepare: |_| {},
+            prepare: Vec::new(),
         }
     }
 }
@@ -150,8 +151,8 @@ impl Builder {
 
     /// Changes each simulated machine before its first start. For Kontiki's own tests.
     #[doc(hidden)]
-    pub fn machines(mut self, prepare: fn(&Host)) -> Self {
-        self.prepare = prepare;
+    pub fn machines(mut self, prepare: impl Fn(&Host) + Send + 'static) -> Self {
+        self.prepare.push(Box::new(prepare));
         self
     }
 }
@@ -272,7 +273,7 @@ impl Builder {
             ..options
         };
         let host = Host::new(self.seed, name(number), options, self.pace, Arc::clone(story));
-        (self.prepare)(&host);
+        self.prepare.iter().for_each(|prepare| prepare(&host));
         if let Some(service) = &self.service {
             host.serve(Arc::clone(service));
         }

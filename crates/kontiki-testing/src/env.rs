@@ -161,8 +161,8 @@ impl DataDirs for Dirs {
         *self.0.periods.lock()
     }
 
-    fn millicores(&self) -> u32 {
-        *self.0.millicores.lock()
+    fn millicores(&self) -> Option<u32> {
+        Some(*self.0.millicores.lock())
     }
 }
 

@@ -76,7 +76,8 @@ impl SettingsChange {
         Self { split_load: Some(limit), ..self }
     }
 
-    /// Switches merging on or off.
+    /// Switches merging on or off. From cluster level 13 on, a change that switches it on and sets nothing else also allows
+    /// merges to treat boundaries of [unknown](BoundaryReason::Unknown) origin like those that the cluster has made.
     pub fn merge(self, is_on: bool) -> Self {
         Self { merge: Some(is_on), ..self }
     }
@@ -122,25 +123,29 @@ pub struct ReplicaReport {
     /// Why each user partition but the first begins where it does, by its first internal key. Only the leader of the system
     /// partition reports this, in the report on that partition.
     pub boundaries: BTreeMap<Bytes, BoundaryReason>,
+    /// Whether an operator has allowed merges to treat boundaries of unknown origin like those that the cluster has made. It
+    /// is reported together with `boundaries`.
+    pub merges_unknown: bool,
 }
 
 impl ReplicaReport {
     /// Creates the report of a replica that has state, no seal and no measurements.
     pub fn new(node: NodeId, descriptor: Descriptor) -> Self {
-        Self { node, descriptor, has_state: true, seal: None, figures: None, capacity: None, boundaries: BTreeMap::new() }
+        let boundaries = BTreeMap::new();
+        Self { node, descriptor, has_state: true, seal: None, figures: None, capacity: None, boundaries, merges_unknown: false }
     }
 }
 
-/// The resources of a node. 0 means unknown.
+/// The resources of a node, as far as they are known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capacity {
     /// The processor cores that the node may use, in thousandths.
-    pub millicores: u32,
+    pub millicores: Option<u32>,
     /// The size of the file system that holds its data directory.
-    pub disk_bytes: u64,
+    pub disk_bytes: Option<u64>,
     /// The free bytes of that file system.
-    pub disk_free_bytes: u64,
+    pub disk_free_bytes: Option<u64>,
 }
 
 /// Why there is a boundary between two partitions.
@@ -202,7 +207,7 @@ pub struct Figures {
     pub size_bytes: u64,
     /// An internal key near the middle of the data, if the partition is large enough to have one.
     pub size_cut: Option<Bytes>,
-    /// The current load.
+    /// The current load, including the cost of log entries.
     pub load_us: u64,
     /// The highest load of the last ten minutes. `None` until this leader has observed the current range for that long.
     pub peak_load_us: Option<u64>,
@@ -210,8 +215,19 @@ pub struct Figures {
     pub hot: Option<Hot>,
     /// Whether writes go to the end of the range, so that the right half should stay with the parent.
     pub writes_at_end: bool,
-    /// The bytes on disk, which include old versions, or `size_bytes` if that is more. 0 if the leader runs an older program.
-    pub stored_bytes: u64,
+    /// The bytes on disk, which include old versions, or `size_bytes` if that is more. `None` if the leader runs an older
+    /// program, which reports none of the following figures either.
+    pub stored_bytes: Option<u64>,
+    /// An internal key near the middle of the stored bytes, if at least a fifth of them lies on each side.
+    pub stored_cut: Option<Bytes>,
+    /// The load of calls without the cost of log entries. The `Auto` load limit is compared with it.
+    pub calls_us: u64,
+    /// The highest `calls_us` of the last ten minutes. `None` as long as `peak_load_us` is.
+    pub peak_calls_us: Option<u64>,
+    /// An internal key that divides `calls_us` well. Reported only under the `Auto` load limit, for calls that overlap in time.
+    pub calls_cut: Option<Bytes>,
+    /// The part of `calls_us` that lies to the left of `calls_cut`.
+    pub left_calls_us: u64,
     /// The time that each replica spends applying writes, which one partition does on one core.
     pub apply_us: u64,
     /// The highest `apply_us` of the last ten minutes. `None` as long as `peak_load_us` is.

@@ -10,7 +10,7 @@ use kontiki_client::{Client, NodeStatus, PartitionStatus};
 use serde_json::{Map, Value, json};
 
 use super::access;
-use super::partition::merge_with;
+use super::partition::merge_advice;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::log::say;
@@ -223,7 +223,9 @@ impl<'a> View<'a> {
         object.insert("size_bytes".to_owned(), figures.map(|figures| figures.size_bytes).into());
         object.insert("stored_bytes".to_owned(), stored_bytes(figures).into());
         object.insert("boundary".to_owned(), self.boundary.map(BoundaryReason::name).into());
-        object.insert("apply_us".to_owned(), figures.map(|figures| figures.apply_us).into());
+        let of_newer_leader = figures.filter(|figures| figures.stored_bytes.is_some());
+        object.insert("calls_us".to_owned(), of_newer_leader.map(|figures| figures.calls_us).into());
+        object.insert("apply_us".to_owned(), of_newer_leader.map(|figures| figures.apply_us).into());
         object.insert("load_us".to_owned(), figures.map(|figures| figures.load_us).into());
         object.insert("hot".to_owned(), hot_key(figures).is_some().into());
         if let Some(key) = hot_key(figures) {
@@ -240,7 +242,7 @@ impl<'a> View<'a> {
 
 /// Returns a partition's bytes with old versions. A leader that runs an older program reports none.
 fn stored_bytes(figures: Option<&Figures>) -> Option<u64> {
-    figures.filter(|figures| figures.stored_bytes >= figures.size_bytes).map(|figures| figures.stored_bytes)
+    figures?.stored_bytes
 }
 
 /// Returns the single user key that causes most of a hot partition's load, which no split can spread.
@@ -335,7 +337,7 @@ pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
     )?;
     let unknown = reasons.values().filter(|reason| ***reason == BoundaryReason::Unknown).count();
     if unknown > 0 && map.level >= Level::FEW_PARTITIONS {
-        advise_merging(client, unknown).await;
+        advise_merging(client, unknown, reports.iter().any(|report| report.merges_unknown)).await;
     }
     Ok(())
 }
@@ -349,14 +351,13 @@ fn capacities_json(reports: &[ReplicaReport]) -> Value {
     nodes.collect()
 }
 
-/// Tells how to merge across the boundaries that an older program or a restore has left, unless merging is on.
-async fn advise_merging(client: &Client, unknown: usize) {
-    let Some(command) = client.partition_settings().await.ok().and_then(merge_with) else { return };
-    say(&format!(
-        "kontiki: merging is off, and no reason is known for {unknown} of the boundaries. Fewer partitions are faster; to merge \
-         those that are not needed while the cluster serves, run: {command}\n\
-         kontiki: to keep such a boundary, as one from --boundaries or --partitions, first run: kontiki partition split --at KEY"
-    ));
+/// Tells how to merge across the boundaries that an older program or a restore has left, unless that happens already.
+async fn advise_merging(client: &Client, unknown: usize, merges_unknown: bool) {
+    if let Ok(settings) = client.partition_settings().await
+        && !(settings.merge && merges_unknown)
+    {
+        say(&merge_advice(settings, unknown));
+    }
 }
 
 /// Moves leadership.
@@ -379,7 +380,7 @@ mod tests {
         let mut figures = Figures::default();
         (figures.size_bytes, figures.load_us, figures.hot) = (3 << 20, 519_600, Some(Hot::Key(internal(b"counter"))));
         assert_eq!(view.cells(Some(&figures), output)[5], "-", "an older leader reports no stored bytes");
-        figures.stored_bytes = 5 << 20;
+        figures.stored_bytes = Some(5 << 20);
         assert_eq!(
             view.cells(Some(&figures), output)[4..],
             ["3.0 MiB", "5.0 MiB", "520 ms/s", "size", "n1 ?", "hot: one key \"counter\""]

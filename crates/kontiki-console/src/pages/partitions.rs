@@ -31,7 +31,7 @@ fn row(partition: &Partition, shows_keys: bool) -> Markup {
             @if let Some(figures) = &partition.figures {
                 td.number { (text::size(figures.size_bytes)) }
                 // A leader that runs an older program reports no stored bytes.
-                td.number { @if figures.stored_bytes < figures.size_bytes { "–" } @else { (text::size(figures.stored_bytes)) } }
+                td.number { @if let Some(bytes) = figures.stored_bytes { (text::size(bytes)) } @else { "–" } }
                 td.number { (text::load(figures.load_us)) }
             } @else {
                 @for _ in 0..3 { td.number.muted { "–" } }

@@ -4,6 +4,10 @@
 /// The cost of a log entry, which covers the replication rounds that all its writes share. It counts only towards a fixed
 /// load limit. Entries are no reason to split, because their number falls as batches grow, and rises with each split.
 pub const ENTRY_NS: u64 = 300_000;
+/// What a write costs its leader beyond [`write_ns`], even in the largest batches: it is logged, sent to the followers and
+/// applied. It counts only towards the adaptive load limit, in place of the entries, so that a leader whose cores are saturated
+/// by writes reaches that limit.
+pub const REPLICATED_WRITE_NS: u64 = 10_000;
 const CALL_NS: u64 = 10_000;
 const SCAN_NS: u64 = 20_000;
 const ROW_NS: u64 = 1000;

@@ -84,11 +84,17 @@ impl World {
         figures.load_us = self.loads[keys_of(descriptor)].iter().sum();
         figures.peak_load_us = Some(figures.load_us);
         let sum = |amounts: &[u64]| amounts[keys_of(descriptor)].iter().sum::<u64>();
-        (figures.stored_bytes, figures.apply_us) = (figures.size_bytes + sum(&self.history), sum(&self.applies));
+        (figures.stored_bytes, figures.apply_us) = (Some(figures.size_bytes + sum(&self.history)), sum(&self.applies));
+        let stored: Vec<_> = self.sizes.iter().zip(&self.history).map(|(live, old)| live + old).collect();
+        figures.stored_cut = middle(&stored, descriptor).map(|(at, _)| at);
+        (figures.calls_us, figures.peak_calls_us) = (figures.load_us, figures.peak_load_us);
         (figures.peak_apply_us, figures.lease_percent) = (Some(figures.apply_us), sum(&self.leases) / 10);
         figures.lease_cut = middle(&self.leases, descriptor).map(|(at, _)| at);
         let is_good = |(_, left): &(Bytes, u64)| (*left).min(figures.load_us - left) * 4 >= figures.load_us;
         figures.hot = middle(&self.loads, descriptor).filter(is_good).map(|(at, left_load_us)| Hot::Cut { at, left_load_us });
+        if let Some(Hot::Cut { at, left_load_us }) = &figures.hot {
+            (figures.calls_cut, figures.left_calls_us) = (Some(at.clone()), *left_load_us);
+        }
         figures
     }
 

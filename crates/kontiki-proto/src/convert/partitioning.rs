@@ -75,7 +75,8 @@ impl TryFrom<v1::PartitionSettings> for PartitionSettings {
 }
 
 impl From<ReplicaReport> for v1::ReplicaReport {
-    fn from(ReplicaReport { node, descriptor, has_state, seal, figures, capacity, boundaries, .. }: ReplicaReport) -> Self {
+    fn from(report: ReplicaReport) -> Self {
+        let ReplicaReport { node, descriptor, has_state, seal, figures, capacity, boundaries, merges_unknown, .. } = report;
         let seal = seal.map(|Seal { into, index }| v1::Seal {
             into_partition_id: into.partition.0,
             into_conf: into.epoch.conf,
@@ -90,7 +91,7 @@ impl From<ReplicaReport> for v1::ReplicaReport {
         let boundaries =
             boundaries.into_iter().map(|(key, reason)| v1::Boundary { key, reason: reason.name().to_owned() }).collect();
         let (descriptor, figures) = (Some(descriptor_to(&descriptor)), figures.map(Into::into));
-        Self { node_id: node.0, descriptor, has_state, seal, figures, capacity, boundaries }
+        Self { node_id: node.0, descriptor, has_state, seal, figures, capacity, boundaries, merges_unknown }
     }
 }
 
@@ -112,6 +113,7 @@ impl TryFrom<v1::ReplicaReport> for ReplicaReport {
             capacity
         });
         report.boundaries = wire.boundaries.into_iter().map(|wire| (wire.key, BoundaryReason::named(&wire.reason))).collect();
+        report.merges_unknown = wire.merges_unknown;
         Ok(report)
     }
 }
@@ -120,6 +122,7 @@ impl From<Figures> for v1::Figures {
     fn from(all: Figures) -> Self {
         let Figures { size_bytes, size_cut, load_us, peak_load_us, hot, writes_at_end, .. } = all;
         let Figures { stored_bytes, apply_us, peak_apply_us, lease_percent, lease_cut, .. } = all;
+        let Figures { stored_cut, calls_us, peak_calls_us, calls_cut, left_calls_us, .. } = all;
         let (hot, left_load_us) = match hot {
             None => (None, 0),
             Some(Hot::Cut { at, left_load_us }) => (Some(figures::Hot::HotCut(at)), left_load_us),
@@ -138,6 +141,11 @@ impl From<Figures> for v1::Figures {
             peak_apply_us,
             lease_percent,
             lease_cut,
+            stored_cut,
+            calls_us,
+            peak_calls_us,
+            calls_cut,
+            left_calls_us,
         }
     }
 }
@@ -148,7 +156,9 @@ impl From<v1::Figures> for Figures {
         (all.size_bytes, all.size_cut, all.writes_at_end) = (wire.size_bytes, wire.size_cut, wire.writes_at_end);
         (all.load_us, all.peak_load_us) = (wire.load_us, wire.peak_load_us);
         (all.stored_bytes, all.apply_us, all.peak_apply_us) = (wire.stored_bytes, wire.apply_us, wire.peak_apply_us);
-        (all.lease_percent, all.lease_cut) = (wire.lease_percent, wire.lease_cut);
+        (all.lease_percent, all.lease_cut, all.stored_cut) = (wire.lease_percent, wire.lease_cut, wire.stored_cut);
+        (all.calls_us, all.peak_calls_us) = (wire.calls_us, wire.peak_calls_us);
+        (all.calls_cut, all.left_calls_us) = (wire.calls_cut, wire.left_calls_us);
         all.hot = wire.hot.map(|hot| match hot {
             figures::Hot::HotCut(at) => Hot::Cut { at, left_load_us: wire.left_load_us },
             figures::Hot::HotKey(key) => Hot::Key(key),

@@ -6167,19 +6167,22 @@ pub struct ReplicaReport {
     /// Why each user partition but the first begins where it does. Only the leader of the system partition reports this.
     #[prost(message, repeated, tag = "7")]
     pub boundaries: ::prost::alloc::vec::Vec<Boundary>,
+    /// With `boundaries`: whether an operator has allowed merges to treat those of unknown origin like the cluster's own.
+    #[prost(bool, tag = "8")]
+    pub merges_unknown: bool,
 }
-/// The resources of a node. 0 means unknown.
+/// The resources of a node, as far as they are known.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Capacity {
     /// The processor cores that the node may use, in thousandths.
-    #[prost(uint32, tag = "1")]
-    pub millicores: u32,
+    #[prost(uint32, optional, tag = "1")]
+    pub millicores: ::core::option::Option<u32>,
     /// The size of the file system that holds its data directory.
-    #[prost(uint64, tag = "2")]
-    pub disk_bytes: u64,
+    #[prost(uint64, optional, tag = "2")]
+    pub disk_bytes: ::core::option::Option<u64>,
     /// The free bytes of that file system.
-    #[prost(uint64, tag = "3")]
-    pub disk_free_bytes: u64,
+    #[prost(uint64, optional, tag = "3")]
+    pub disk_free_bytes: ::core::option::Option<u64>,
 }
 /// A boundary between two partitions.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6228,9 +6231,9 @@ pub struct Figures {
     /// Whether writes go to the end of the range.
     #[prost(bool, tag = "8")]
     pub writes_at_end: bool,
-    /// The bytes on disk, which include old versions, or `size_bytes` if that is more. 0 from an older node.
-    #[prost(uint64, tag = "9")]
-    pub stored_bytes: u64,
+    /// The bytes on disk, which include old versions, or `size_bytes` if that is more. Absent from an older node.
+    #[prost(uint64, optional, tag = "9")]
+    pub stored_bytes: ::core::option::Option<u64>,
     /// The time that each replica spends applying writes.
     #[prost(uint64, tag = "10")]
     pub apply_us: u64,
@@ -6243,6 +6246,21 @@ pub struct Figures {
     /// A key that divides what counts towards that limit, once more than half of it is used.
     #[prost(bytes = "bytes", optional, tag = "13")]
     pub lease_cut: ::core::option::Option<::prost::bytes::Bytes>,
+    /// A key near the middle of the stored bytes, if at least a fifth of them lies on each side.
+    #[prost(bytes = "bytes", optional, tag = "14")]
+    pub stored_cut: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The load of calls without the cost of log entries. The `auto` load limit is compared with it.
+    #[prost(uint64, tag = "15")]
+    pub calls_us: u64,
+    /// Its highest value of the last ten minutes, once the leader has watched for so long.
+    #[prost(uint64, optional, tag = "16")]
+    pub peak_calls_us: ::core::option::Option<u64>,
+    /// A key that divides `calls_us` well. Only under the `auto` load limit, and for calls that overlap in time.
+    #[prost(bytes = "bytes", optional, tag = "17")]
+    pub calls_cut: ::core::option::Option<::prost::bytes::Bytes>,
+    /// With `calls_cut`: the part of `calls_us` to its left.
+    #[prost(uint64, tag = "18")]
+    pub left_calls_us: u64,
     /// Where the load of a hot partition lies.
     #[prost(oneof = "figures::Hot", tags = "5, 6")]
     pub hot: ::core::option::Option<figures::Hot>,

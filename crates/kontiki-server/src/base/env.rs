@@ -125,11 +125,11 @@ pub trait DataDirs: Send + Sync + 'static {
         Periods::default()
     }
 
-    /// Returns the processor cores that the node may use, in thousandths, or 0 if unknown. The `auto` load limit follows
+    /// Returns the processor cores that the node may use, in thousandths, if known. The `auto` load limit follows
     /// them. It is called once at each start.
-    fn millicores(&self) -> u32 {
-        std::thread::available_parallelism()
-            .map_or(0, |cores| u32::try_from(cores.get()).unwrap_or(u32::MAX).saturating_mul(1000))
+    fn millicores(&self) -> Option<u32> {
+        let cores = std::thread::available_parallelism().ok()?;
+        Some(u32::try_from(cores.get()).unwrap_or(u32::MAX).saturating_mul(1000))
     }
 }
 

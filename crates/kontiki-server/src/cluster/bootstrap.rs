@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use kontiki_raft::Group;
 use kontiki_storage::system;
-use kontiki_storage::system::partitioning::{Partitioning, delete_cut, put_cut};
+use kontiki_storage::system::partitioning::{Partitioning, put_cut};
 use kontiki_types::access::{Mode, Rules};
 use kontiki_types::partition::initial_partitions;
 use kontiki_types::partitioning::PartitionSettings;
@@ -24,8 +24,8 @@ use kontiki_types::{
 use tokio::time::sleep;
 
 use crate::base::env::DataDir;
-use crate::cluster::system_write::{self, put_descriptor, put_node, write_if};
-use crate::cluster::{access_change, founding, level, replica, restored};
+use crate::cluster::system_write::{put_descriptor, put_node, write_if};
+use crate::cluster::{founding, level, replica, restored};
 use crate::state::system_partition::ClusterRecord;
 use crate::state::this_node::ThisNode;
 
@@ -54,6 +54,8 @@ pub(crate) struct Plan {
     pub members: Vec<(NodeId, String)>,
     /// The split keys.
     pub cuts: Vec<Bytes>,
+    /// Whether the split keys come from a former cluster, so that it is unknown which of them a user has asked for.
+    pub inherits_cuts: bool,
     /// The target number of replicas per partition.
     pub replicas: u32,
 }
@@ -137,7 +139,7 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
     let mut ops = vec![Op::Put { key: key.clone(), value: encoding::encode(&record).into() }];
     ops.extend(founding_partitions(&plan.cuts, &plan.members, plan.replicas).iter().map(put_descriptor));
     ops.extend(nodes.iter().map(put_node));
-    if this.level().known() >= Level::FEW_PARTITIONS {
+    if this.level().known() >= Level::FEW_PARTITIONS && !plan.inherits_cuts {
         ops.extend(merging_by_default(&plan.cuts));
     }
     let is_closed = this.access().guard.is_some() && this.level().known() >= Level::ACCESS;
@@ -162,17 +164,6 @@ fn merging_by_default(cuts: &[Bytes]) -> impl Iterator<Item = Op<Bytes>> {
     settings.merge = true;
     let (_, put_settings) = Partitioning::default().put_settings(&settings);
     cuts.iter().map(|cut| put_cut(&key::internal(NamespaceId::DEFAULT, cut))).chain([put_settings])
-}
-
-/// Undoes [`merging_by_default`], so that the cluster treats its split keys like one that an older program has created.
-pub(crate) async fn forget_requested_cuts(this: &ThisNode) -> Result<(), CallError> {
-    let system = access_change::newest(this).await?;
-    let held = this.held(&system).await?.partitioning;
-    let Some(mut settings) = held.settings else { return Ok(()) };
-    settings.merge = false;
-    let (is_known, put_settings) = held.put_settings(&settings);
-    system_write::write(&system, vec![is_known], held.cuts.iter().map(|cut| delete_cut(cut)).chain([put_settings]).collect())
-        .await
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use kontiki_placement::load::{Gauge, Periods, price};
 use kontiki_placement::{LEASE_PERCENT_MAX, adaptive_settings, least_split_bytes};
 use kontiki_raft::Group;
 use kontiki_storage::size;
-use kontiki_types::partitioning::{Figures, PartitionSettings};
+use kontiki_types::partitioning::{Figures, Hot, PartitionSettings};
 use kontiki_types::{Fault, PartitionId, Version};
 use tokio::time::{Instant, sleep};
 
@@ -59,9 +59,9 @@ async fn follow_disk(this: &ThisNode, dir: Arc<dyn DataDir>, periods: Periods) {
     loop {
         let disk = disk.clone();
         // After an error, the previous measurement stays.
-        if let Ok(Some(bytes)) = this.blocking(move || disk.total_bytes().ok()?.zip(disk.free_bytes().ok()?)).await {
+        if let Ok(Some((all, free))) = this.blocking(move || disk.total_bytes().ok()?.zip(disk.free_bytes().ok()?)).await {
             let mut capacity = this.meters().capacity.lock();
-            (capacity.disk_bytes, capacity.disk_free_bytes) = bytes;
+            (capacity.disk_bytes, capacity.disk_free_bytes) = (Some(all), Some(free));
         }
         sleep(periods.tick * SLOW_TICKS).await;
     }
@@ -70,7 +70,10 @@ async fn follow_disk(this: &ThisNode, dir: Arc<dyn DataDir>, periods: Periods) {
 /// The load of one partition.
 struct Load {
     meter: Arc<Meter>,
+    /// Measures the load including log entries. Fixed limits and the signals for a hot key are based on it.
     gauge: Gauge,
+    /// Measures the load without log entries. It gets samples only while the load limit is adaptive.
+    calls: Gauge,
     /// Measures the time spent applying. It gets no samples.
     apply: Gauge,
     /// The settings by which `gauge` judged the last tick.
@@ -79,6 +82,7 @@ struct Load {
     ticked: Instant,
     price_ns: u64,
     apply_ns: u64,
+    writes: u64,
     applied_index: u64,
 }
 
@@ -115,8 +119,8 @@ async fn follow_loads(this: &ThisNode, periods: Periods) {
 impl Load {
     fn new(group: &Group, bounds: u64, periods: Periods) -> Self {
         let (meter, applied_index) = (Arc::new(Meter::new(bounds)), group.reader().applied_index());
-        let (gauge, apply, settings) = (Gauge::new(periods), Gauge::new(periods), PartitionSettings::default());
-        Self { meter, gauge, apply, settings, ticked: Instant::now(), price_ns: 0, apply_ns: 0, applied_index }
+        let ([gauge, calls, apply], settings) = ([periods; 3].map(Gauge::new), PartitionSettings::default());
+        Self { meter, gauge, calls, apply, settings, ticked: Instant::now(), price_ns: 0, apply_ns: 0, writes: 0, applied_index }
     }
 
     fn tick(mut self, this: &ThisNode, group: &Group) -> Self {
@@ -125,16 +129,18 @@ impl Load {
             (ticked - self.ticked, price_ns.wrapping_sub(self.price_ns), self.meter.apply_ns());
         let (told, millicores) = (this.partition_settings(), this.meters().capacity.lock().millicores);
         self.apply.tick(elapsed, apply_ns.wrapping_sub(self.apply_ns), Vec::new(), &told);
-        let loads = (self.gauge.load_us().unwrap_or(0), self.apply.load_us().unwrap_or(0));
-        let (samples, calls_overlap) = (self.meter.take_samples(), self.meter.take_overlap());
-        let (settings, entries, samples) = match adaptive_settings(told, this.level().now(), millicores, loads) {
-            // No split speeds up calls that wait for each other, such as those of one caller, so they suggest no split key.
-            Some(settings) => (settings, 0, if calls_overlap { samples } else { Vec::new() }),
-            None => (told, applied_index.saturating_sub(self.applied_index), samples),
-        };
-        self.gauge.tick(elapsed, requests_ns + entries * price::ENTRY_NS, samples, &settings);
-        self.meter.sample_for(self.gauge.wants_samples().then_some(requests_ns));
-        Self { settings, ticked, price_ns, apply_ns, applied_index, ..self }
+        let loads = (self.calls.load_us().unwrap_or(0), self.apply.load_us().unwrap_or(0));
+        let adaptive = adaptive_settings(told, this.level().now(), millicores, loads);
+        let (samples, calls_overlap, writes) = (self.meter.take_samples(), self.meter.take_overlap(), self.meter.writes());
+        // No split speeds up calls that wait for each other, such as those of one caller, so they suggest no split key.
+        let of_calls = if adaptive.is_some() && calls_overlap { samples.clone() } else { Vec::new() };
+        let calls_ns = requests_ns + writes.wrapping_sub(self.writes) * price::REPLICATED_WRITE_NS;
+        self.calls.tick(elapsed, calls_ns, of_calls, &adaptive.unwrap_or(told));
+        let entries_ns = applied_index.saturating_sub(self.applied_index) * price::ENTRY_NS;
+        self.gauge.tick(elapsed, requests_ns + entries_ns, samples, &told);
+        let wants_samples = self.gauge.wants_samples() || (adaptive.is_some() && self.calls.wants_samples());
+        self.meter.sample_for(wants_samples.then_some(requests_ns));
+        Self { settings: told, ticked, price_ns, apply_ns, writes, applied_index, ..self }
     }
 
     fn figures(&self, group: &Group) -> Option<Figures> {
@@ -144,7 +150,12 @@ impl Load {
         (figures.peak_load_us, figures.hot) = (self.gauge.peak_load_us(), self.gauge.hot(&self.settings));
         (figures.size_bytes, figures.size_cut, figures.writes_at_end) = (size.bytes, size.cut, size.writes_at_end);
         (figures.apply_us, figures.peak_apply_us) = (self.apply.load_us()?, self.apply.peak_load_us());
-        (figures.stored_bytes, figures.lease_cut) = (size.stored_bytes, size.lease_cut);
+        (figures.calls_us, figures.peak_calls_us) = (self.calls.load_us()?, self.calls.peak_load_us());
+        if let Some(Hot::Cut { at, left_load_us }) = self.calls.hot(&self.settings) {
+            (figures.calls_cut, figures.left_calls_us) = (Some(at), left_load_us);
+        }
+        (figures.stored_bytes, figures.stored_cut) = (Some(size.stored_bytes), size.stored_cut);
+        figures.lease_cut = size.lease_cut;
         figures.lease_percent = lease_percent(group);
         Some(figures)
     }
@@ -223,6 +234,7 @@ async fn estimate(this: &ThisNode, group: &Group, meter: &Arc<Meter>) -> Result<
     let size = size?;
     let writes_at_end = size.end_written.is_some_and(|written| written.ms() + END_WRITTEN_MS_MAX >= clock.ms());
     let (live_bytes, stored_bytes, at) = (size.live_bytes, size.stored_bytes, Instant::now());
-    *meter.size.lock() = Some(SizeFigures { bytes: live_bytes, stored_bytes, cut: size.middle, lease_cut, writes_at_end });
+    let (cut, stored_cut) = (size.middle, size.stored_middle);
+    *meter.size.lock() = Some(SizeFigures { bytes: live_bytes, stored_bytes, cut, stored_cut, lease_cut, writes_at_end });
     Ok(Some((Estimate { meter: meter.clone(), at, clock, written_bytes, live_bytes, stored_bytes }, size.effort_bytes)))
 }

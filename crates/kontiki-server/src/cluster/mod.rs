@@ -8,6 +8,7 @@ pub(crate) mod audit;
 pub(crate) mod bootstrap;
 pub(crate) mod changes;
 pub(crate) mod disk_recovery;
+pub(crate) mod failed_merges;
 pub(crate) mod failure_detector;
 pub(crate) mod founding;
 pub(crate) mod level;

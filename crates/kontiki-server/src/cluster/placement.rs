@@ -19,6 +19,7 @@ use kontiki_types::partitioning::ReplicaReport;
 use kontiki_types::{Bytes, CallError, Error, Level, NodeId, NodeInfo, PartitionId, PartitionMap, Reject};
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::failed_merges::FailedMerges;
 use crate::cluster::level::Raising;
 use crate::cluster::reshape::{Reshaper, map_update, reports};
 use crate::cluster::slowness::Slowness;
@@ -43,8 +44,6 @@ const LAG_ENTRIES_MAX: u64 = 256;
 const UNAPPLIED_ENTRIES_MAX: u64 = 16;
 /// The timeout of one status request or one step.
 const CALL_WITHIN: Duration = Duration::from_secs(2);
-/// How long the driver waits before it retries a refused merge, so that other merges get a chance.
-const REFUSED_MERGE_WAITS: Duration = Duration::from_secs(600);
 
 /// The placement driver's state while this node leads the system partition.
 struct Driver {
@@ -64,8 +63,7 @@ struct Driver {
     nodes: Option<Nodes>,
     /// The step that the previous round planned, if that step must be planned twice in a row before it runs.
     wanted: Option<Step>,
-    /// The split keys at which a merge was refused, and when.
-    refused_merges: BTreeMap<Bytes, Instant>,
+    failed_merges: FailedMerges,
 }
 
 /// The nodes that are alive, dead, and slow.
@@ -86,7 +84,7 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
         level: Raising::default(),
         nodes: None,
         wanted: None,
-        refused_merges: BTreeMap::new(),
+        failed_merges: FailedMerges::default(),
     };
     let mut pause = LOOK_SOON;
     loop {
@@ -174,13 +172,12 @@ impl Driver {
     /// Adds the inputs for split and merge decisions to the view.
     fn add_bounds(&mut self, view: &mut View, held: &Held, reports: &[ReplicaReport]) {
         view.settings = held.partitioning.settings.unwrap_or_default();
-        view.cuts = if view.map.level >= Level::FEW_PARTITIONS {
-            held.partitioning.cuts.clone()
-        } else {
-            kept_bounds(self.this.access().policy().namespaces(), &held.partitioning.cuts)
-        };
-        self.refused_merges.retain(|_, at| at.elapsed() < REFUSED_MERGE_WAITS);
-        view.cuts.extend(self.refused_merges.keys().cloned());
+        // Older programs did not record all split keys that users asked for, so their rules for merges stay in force there.
+        let is_adaptive = view.map.level >= Level::FEW_PARTITIONS;
+        let has_old_rules = |at: &Bytes| !(is_adaptive && (held.merges_unknown || held.reasons.contains_key(at)));
+        view.cuts = kept_bounds(self.this.access().policy().namespaces(), &held.partitioning.cuts);
+        view.cuts.retain(|at| held.partitioning.cuts.contains(at) || has_old_rules(at));
+        view.cuts.extend(self.failed_merges.given_up().cloned());
         view.unsettled = reports::unsettled(&view.map, reports);
         view.may_reshape = view.map.level >= Level::SPLITS;
         for (node, capacity) in reports.iter().filter_map(|report| Some((report.node, report.capacity?))) {
@@ -189,6 +186,12 @@ impl Driver {
         let figures = reports.iter().filter(|report| is_of_leader(view, report));
         let figures = figures.filter_map(|report| Some((report.descriptor.id, report.figures.clone()?))).collect();
         view.classes = self.classifier.judge(view, &figures);
+        for descriptor in &view.map.partitions {
+            if let Some(class) = view.classes.get_mut(&descriptor.id) {
+                class.may_be_requested = is_adaptive && has_old_rules(&descriptor.range.start);
+                class.is_merge_postponed = self.failed_merges.is_postponed(&descriptor.range.start);
+            }
+        }
     }
 
     /// Aborts merges that another driver, or a failed step, has left unfinished.
@@ -278,8 +281,9 @@ impl Driver {
             Step::Merge { left, right } => {
                 let merge = async { Reshaper::new(&self.this, system)?.merge(planned(left)?, planned(right)?, true).await };
                 let merged = merge.await;
-                if let (Err(CallError::Reject(Reject::Invalid { .. })), Some(right)) = (&merged, map.get(right.partition)) {
-                    self.refused_merges.insert(right.range.start.clone(), Instant::now());
+                if let (Err(error), Some(right)) = (&merged, map.get(right.partition)) {
+                    let is_refused = matches!(error, CallError::Reject(Reject::Invalid { .. }));
+                    self.failed_merges.note(right.range.start.clone(), is_refused);
                 }
                 merged.map(drop).map_err(Error::from)
             }

@@ -8,9 +8,8 @@ use kontiki_storage::engine::RocksOptions;
 use kontiki_tls::{Certificates, Secret};
 use kontiki_types::{Bytes, Error, NodeId};
 
-use crate::base::memory::MemorySettings;
 use crate::base::options::NodeOptions;
-use crate::start::node::Node;
+use crate::start::node::{BuilderOptions, Node};
 
 impl Node {
     /// Opens a single-node store in `data_dir`, and creates the directory if it is missing. The node listens on no port, so
@@ -27,7 +26,7 @@ impl Node {
     /// serves this process, and listens on a free loopback port.
     pub fn builder(data_dir: impl Into<PathBuf>) -> NodeBuilder {
         let options = NodeOptions { data_dir: data_dir.into(), ..NodeOptions::default() };
-        NodeBuilder { options, memory: MemorySettings::default() }
+        NodeBuilder { options, more: BuilderOptions::default() }
     }
 }
 
@@ -37,7 +36,7 @@ impl Node {
 #[must_use = "a builder does nothing until it is started"]
 pub struct NodeBuilder {
     options: NodeOptions,
-    memory: MemorySettings,
+    more: BuilderOptions,
 }
 
 impl NodeBuilder {
@@ -139,21 +138,21 @@ impl NodeBuilder {
     /// Explicit settings win: [`NodeBuilder::engine`], [`NodeBuilder::cache_size`], and fields of [`NodeOptions`] that
     /// differ from their defaults. Default: no budget, and the fixed sizes of [`NodeOptions`].
     pub fn memory(mut self, bytes: usize) -> Self {
-        self.memory.budget_bytes = Some(bytes);
+        self.more.memory.budget_bytes = Some(bytes);
         self
     }
 
     /// The size of the storage engine's block cache in bytes. Overrides the cache size that follows from
     /// [`NodeBuilder::memory`] or [`NodeBuilder::engine`].
     pub fn cache_size(mut self, bytes: usize) -> Self {
-        self.memory.cache_bytes = Some(bytes);
+        self.more.memory.cache_bytes = Some(bytes);
         self
     }
 
     /// How much memory and how many threads the storage engine takes.
     pub fn engine(mut self, engine: RocksOptions) -> Self {
         self.options.engine = engine;
-        self.memory.is_engine_given = true;
+        self.more.memory.is_engine_given = true;
         self
     }
 
@@ -182,6 +181,14 @@ impl NodeBuilder {
         self
     }
 
+    /// Makes a new cluster treat its split keys as of unknown origin, and start with merging off. For `restore` and `recover`,
+    /// which take them over from a former cluster. It has no effect on an existing cluster.
+    #[doc(hidden)]
+    pub fn inherited_boundaries(mut self, is_inherited: bool) -> Self {
+        self.more.inherits_cuts = is_inherited;
+        self
+    }
+
     /// Returns the options, for settings that have no builder method.
     pub fn options(&mut self) -> &mut NodeOptions {
         &mut self.options
@@ -189,6 +196,6 @@ impl NodeBuilder {
 
     /// Starts the node. See [`Node::start`].
     pub async fn start(self) -> Result<Node, Error> {
-        Node::start_with(self.options, self.memory).await
+        Node::start_with(self.options, self.more).await
     }
 }

@@ -58,6 +58,13 @@ const READY_EVERY: Duration = Duration::from_millis(10);
 /// A leader counts as confirmed if a quorum has responded to it within this many heartbeats.
 const LED_WITHIN_BEATS: u32 = 10;
 
+/// The options of a `NodeBuilder` that have no field in [`NodeOptions`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct BuilderOptions {
+    pub(super) memory: MemorySettings,
+    pub(super) inherits_cuts: bool,
+}
+
 /// A running node. Dropping it stops it immediately, without transferring its leaderships. [`Node::stop`] stops it
 /// gracefully.
 pub struct Node {
@@ -88,32 +95,32 @@ impl Node {
     /// It first waits for nodes of this process that were just dropped or are stopping, because they may still hold the
     /// directory or ports that this node needs.
     pub async fn start(options: NodeOptions) -> Result<Self, Error> {
-        Self::start_with(options, MemorySettings::default()).await
+        Self::start_with(options, BuilderOptions::default()).await
     }
 
-    pub(super) async fn start_with(options: NodeOptions, memory: MemorySettings) -> Result<Self, Error> {
+    pub(super) async fn start_with(options: NodeOptions, more: BuilderOptions) -> Result<Self, Error> {
         ending::wait().await;
         // The program may change its working directory later.
         let data_dir = std::path::absolute(&options.data_dir).unwrap_or_else(|_| options.data_dir.clone());
-        Self::boxed_start(Env::production(), NodeOptions { data_dir, ..options }, memory).await
+        Self::boxed_start(Env::production(), NodeOptions { data_dir, ..options }, more).await
     }
 
     /// Like [`Node::start`], in an environment that the caller supplies.
     pub async fn start_in(env: Env, options: NodeOptions) -> Result<Self, Error> {
-        Self::boxed_start(env, options, MemorySettings::default()).await
+        Self::boxed_start(env, options, BuilderOptions::default()).await
     }
 
     /// An `async fn` is compiled in each crate that awaits it, and this one contains all loops and services. Boxed, it is
     /// compiled only once.
     #[inline(never)]
-    fn boxed_start(env: Env, options: NodeOptions, memory: MemorySettings) -> BoxFuture<'static, Result<Self, Error>> {
-        Box::pin(Self::assemble(env, options, memory))
+    fn boxed_start(env: Env, options: NodeOptions, more: BuilderOptions) -> BoxFuture<'static, Result<Self, Error>> {
+        Box::pin(Self::assemble(env, options, more))
     }
 
-    async fn assemble(env: Env, mut options: NodeOptions, memory: MemorySettings) -> Result<Self, Error> {
+    async fn assemble(env: Env, mut options: NodeOptions, more: BuilderOptions) -> Result<Self, Error> {
         let tls_only = options.take_tls_only()?;
         let mut options = options.without_urls();
-        let shares = memory.apply(&mut options)?;
+        let shares = more.memory.apply(&mut options)?;
         options.check()?;
         let mut sockets = Sockets::take(&env, &options, tls_only).await?;
         let (stopping, cut) = (CancellationToken::new(), CancellationToken::new());
@@ -227,7 +234,9 @@ impl Node {
         running.tasks.push(tokio::spawn(membership::run(this.clone(), peers.clone(), changes.clone())));
         // Tasks are running now, so any failure from here on must stop them.
         let etcd_addr = sockets.etcd.as_ref().map(|(_, addr)| addr.clone());
-        let starting = Starting { env: &env, this: &this, client: &client, metrics, peers, options: &options, members, dir };
+        let (cuts, inherits_cuts) = (options.cuts(), more.inherits_cuts);
+        let plan = bootstrap::Plan { members, cuts, inherits_cuts, replicas: options.replicas };
+        let starting = Starting { env: &env, this: &this, client: &client, metrics, peers, options: &options, plan, dir };
         match starting.run(sockets, changes, &mut running).await {
             Ok(addr) => {
                 tracing::info!(node = %this.node(), cluster = %this.identity().cluster, %addr, "the node has started");
@@ -353,13 +362,6 @@ impl Node {
         Ok(())
     }
 
-    /// Makes a new cluster forget that its initial split keys were requested, and switches merging off. For `restore` and
-    /// `recover`, which take over split keys of unknown origin. This node must lead the system partition.
-    #[doc(hidden)]
-    pub async fn forget_requested_cuts(&self) -> Result<(), Error> {
-        Ok(bootstrap::forget_requested_cuts(&self.this).await?)
-    }
-
     /// This node as an endpoint, for tests and tools that do their own routing.
     pub fn endpoint(&self) -> Arc<dyn Endpoint> {
         Arc::new(Local::new(self.this.clone()))
@@ -422,14 +424,14 @@ struct Starting<'a> {
     metrics: Metrics,
     peers: Arc<Peers>,
     options: &'a NodeOptions,
-    members: Vec<(NodeId, String)>,
+    plan: bootstrap::Plan,
     dir: Arc<dyn DataDir>,
 }
 
 impl Starting<'_> {
     /// Starts the loops and services, and returns the gRPC address.
     async fn run(self, sockets: Sockets, changes: watch::Receiver<u64>, running: &mut Running) -> Result<String, Error> {
-        let Self { this, client, metrics, peers, options, members, dir, .. } = self;
+        let Self { this, client, metrics, peers, options, plan, dir, .. } = self;
         this.identity().check_members(options, &this.map_copy().current())?;
         if !options.network && !this.map_copy().others(this.node()).is_empty() {
             return Err(Error::new(
@@ -455,7 +457,6 @@ impl Starting<'_> {
         }
         let (tasks, cut) = (&mut running.tasks, &running.cut);
         let own = Arc::new(Local::new(this.clone()));
-        let plan = bootstrap::Plan { members, cuts: options.cuts(), replicas: options.replicas };
         tasks.extend([
             tokio::spawn(bootstrap::run(this.clone(), dir, plan, opens_system)),
             tokio::spawn(reconcile::run(this.clone(), changes)),

@@ -44,6 +44,7 @@ pub(crate) struct Meter {
     price_ns: AtomicU64,
     /// The total cost of applying all writes so far.
     apply_ns: AtomicU64,
+    writes: AtomicU64,
     written_bytes: AtomicU64,
     /// Each call in flight holds a clone.
     in_flight: Arc<()>,
@@ -64,6 +65,7 @@ pub(crate) struct SizeFigures {
     pub(crate) bytes: u64,
     pub(crate) stored_bytes: u64,
     pub(crate) cut: Option<Bytes>,
+    pub(crate) stored_cut: Option<Bytes>,
     pub(crate) lease_cut: Option<Bytes>,
     pub(crate) writes_at_end: bool,
 }
@@ -143,6 +145,7 @@ impl Meter {
             bounds,
             price_ns: AtomicU64::new(0),
             apply_ns: AtomicU64::new(0),
+            writes: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
             in_flight: Arc::new(()),
             overlap: AtomicI64::new(0),
@@ -168,6 +171,11 @@ impl Meter {
         self.overlap.swap(0, Relaxed) > 0
     }
 
+    /// Returns the number of writes so far.
+    pub(crate) fn writes(&self) -> u64 {
+        self.writes.load(Relaxed)
+    }
+
     /// The bytes of all writes so far.
     pub(crate) fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Relaxed)
@@ -191,6 +199,7 @@ impl Meter {
 
     fn write<'a>(&self, count: usize, conditions: usize, bytes: usize, ops: impl Iterator<Item = &'a Op<Bytes>>) {
         self.apply_ns.fetch_add(price::apply_ns(count, conditions), Relaxed);
+        self.writes.fetch_add(1, Relaxed);
         self.written_bytes.fetch_add(bytes as u64, Relaxed);
         // A split at an append's slot would separate the slot from the keys that it stands for.
         let key = |op: &'a Op<Bytes>| if let Op::Append { slot, .. } = op { append_prefix(slot) } else { op.key() };

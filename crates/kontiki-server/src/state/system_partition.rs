@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use kontiki_storage::machine::MachineReader;
 use kontiki_storage::system;
-use kontiki_storage::system::partitioning::{Partitioning, read_reasons};
+use kontiki_storage::system::partitioning::{Partitioning, read_merges_unknown, read_reasons};
 use kontiki_types::partitioning::BoundaryReason;
 use kontiki_types::read::ReadData;
 use kontiki_types::{Bytes, ClusterId, Fault, PartitionMap, Read, encoding};
@@ -33,6 +33,8 @@ pub(crate) struct Held {
     pub partitioning: Arc<Partitioning>,
     /// Why the cluster has split at each key.
     pub reasons: Arc<BTreeMap<Bytes, BoundaryReason>>,
+    /// Whether an operator has allowed merges to treat boundaries without a reason like those that have one.
+    pub merges_unknown: bool,
 }
 
 impl Held {
@@ -40,8 +42,9 @@ impl Held {
     pub(crate) fn read(system: &MachineReader) -> Result<Self, Fault> {
         let map = Arc::new(system::read_map(system)?);
         let partitioning = Arc::new(Partitioning::read(system)?);
-        let reasons = Arc::new(read_reasons(system)?);
-        Ok(Self { map, partitioning, reasons, replicas: cluster_record(system).map_or(0, |record| record.replicas) })
+        let (reasons, merges_unknown) = (Arc::new(read_reasons(system)?), read_merges_unknown(system)?);
+        let replicas = cluster_record(system).map_or(0, |record| record.replicas);
+        Ok(Self { map, partitioning, reasons, merges_unknown, replicas })
     }
 }
 

@@ -49,7 +49,7 @@ async fn a_cluster_without_cuts_splits_by_size_and_spreads_the_leaders() {
     .await;
     eventually("each boundary has its reason, and stored bytes are reported", async || {
         let reports = client.replica_reports().await.expect("reported");
-        let is_stored = |figures: &Figures| figures.stored_bytes >= figures.size_bytes;
+        let is_stored = |figures: &Figures| figures.stored_bytes >= Some(figures.size_bytes);
         reports.iter().flat_map(|report| report.boundaries.values()).eq(&[BoundaryReason::Size; 3])
             && reports.iter().filter_map(|report| report.figures.as_ref()).all(is_stored)
     })
@@ -74,6 +74,7 @@ async fn a_cluster_without_cuts_splits_by_size_and_spreads_the_leaders() {
     };
     assert_eq!(sum("kontiki_partition_splits_total{reason=\"size\"}"), 3.0, "{metrics}");
     assert!(sum("kontiki_partition_size_bytes") > (ROWS * VALUE_BYTES / 2) as f64, "{metrics}");
+    assert!(sum("kontiki_partition_stored_bytes") >= sum("kontiki_partition_size_bytes"), "{metrics}");
     assert!(sum("kontiki_partition_load_ratio") > 0.0 && sum("kontiki_partition_birth_seconds_count") >= 3.0, "{metrics}");
     stop(nodes).await;
 }

@@ -182,3 +182,28 @@ fn a_long_middle_key_is_shortened() {
         assert_eq!(data.check(&all()).middle.map(|middle| middle.len()), Some(MIDDLE_BYTES));
     });
 }
+
+#[test]
+fn the_stored_middle_follows_old_versions_and_halves_shared_tables() {
+    on_both_engines(|data| {
+        data.put(0..2000, 480);
+        assert_eq!(data.size(&all()).stored_middle, data.check(&all()).middle, "without old versions");
+        if data.name != "rocks" {
+            return;
+        }
+        data.put(std::iter::repeat_n(100, 15_000), 480);
+        data.flush();
+        let size = data.size(&all());
+        assert!(size.stored_bytes > 7_000_000 && size.middle.is_some() && size.stored_middle.is_none(), "{size:?}");
+
+        data.put([200, 100, 200, 200].into_iter().cycle().take(24_000), 480);
+        data.flush();
+        let size = data.size(&all());
+        let middle = size.stored_middle.clone().expect("a middle");
+        assert!(row(100) < middle && middle <= row(200), "{size:?}");
+        for half in [KeyRange::new(all().start, middle.clone()), KeyRange::new(middle, all().end)] {
+            let half = data.size(&half);
+            assert!(half.stored_bytes < size.stored_bytes / 3 * 2 && half.stored_middle.is_none(), "{half:?} of {size:?}");
+        }
+    });
+}

@@ -14,6 +14,7 @@ const NEXT: &[u8] = b"next-partition";
 const SETTINGS: &[u8] = b"partitioning";
 const CUT: &[u8] = b"cut/";
 const REASON: &[u8] = b"reason/";
+const MERGE_UNKNOWN: &[u8] = b"merge-unknown";
 
 /// What the system partition holds about splits and merges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -73,6 +74,16 @@ pub fn set_reason(at: &[u8], reason: Option<BoundaryReason>) -> Op<Bytes> {
     }
 }
 
+/// Reads whether an operator has allowed merges to treat boundaries of unknown origin like those that the cluster has made.
+pub fn read_merges_unknown(reader: &MachineReader) -> Result<bool, Fault> {
+    Ok(value(reader, named(MERGE_UNKNOWN), reader.clock())?.unwrap_or(false))
+}
+
+/// Records that permission. Needs cluster level 13.
+pub fn put_merges_unknown() -> Op<Bytes> {
+    Op::Put { key: named(MERGE_UNKNOWN), value: encoding::encode(&true).into() }
+}
+
 fn named(name: &[u8]) -> Bytes {
     key::internal(NamespaceId::SYSTEM, name)
 }
@@ -94,5 +105,11 @@ mod tests {
         let Op::Put { key, value } = set_reason(b"\0\0\0\x01m", Some(BoundaryReason::Size)) else { panic!("not a put") };
         assert_eq!(&key[..], b"\0\0\0\0reason/\0\0\0\x01m");
         assert_eq!(&value[..], b"\x01\x04size");
+    }
+
+    #[test]
+    fn the_permission_to_merge_keeps_its_bytes() {
+        let Op::Put { key, value } = put_merges_unknown() else { panic!("not a put") };
+        assert_eq!((&key[..], &value[..]), (&b"\0\0\0\0merge-unknown"[..], &b"\x01\x01"[..]));
     }
 }

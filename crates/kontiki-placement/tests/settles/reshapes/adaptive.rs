@@ -1,7 +1,7 @@
 //! Tests the adaptive limits, with the settings of a new cluster: a partition is split only for a reason, and neighbours
 //! are merged once there is none.
 
-use kontiki_placement::Step;
+use kontiki_placement::{Step, plan};
 use kontiki_types::partitioning::{BoundaryReason, Capacity, SplitLimit};
 use kontiki_types::{Level, NodeId};
 use proptest::prelude::*;
@@ -36,7 +36,8 @@ impl World {
 
     fn equip(&mut self, node: u64, cores: u32, (disk_gib, free_gib): (u64, u64)) {
         let mut capacity = Capacity::default();
-        (capacity.millicores, capacity.disk_bytes, capacity.disk_free_bytes) = (cores * 1000, disk_gib * GIB, free_gib * GIB);
+        capacity.millicores = Some(cores * 1000);
+        (capacity.disk_bytes, capacity.disk_free_bytes) = (Some(disk_gib * GIB), Some(free_gib * GIB));
         self.classifier.note_capacity(NodeId(node), capacity);
     }
 
@@ -61,7 +62,7 @@ impl World {
 
     fn fullest_percent(&self) -> u64 {
         let held = |node| self.view.map.partitions.iter().filter(move |descriptor| descriptor.replica_on(node).is_some());
-        self.most_percent(|node| held(node).map(|descriptor| self.figures(descriptor).stored_bytes).sum())
+        self.most_percent(|node| held(node).filter_map(|descriptor| self.figures(descriptor).stored_bytes).sum())
     }
 
     /// Fills the store to ten GB in small steps, at all keys at once or in key order.
@@ -185,7 +186,7 @@ fn the_result_of_a_merge_need_not_be_observed_again_and_one_pair_is_merged_at_a_
     // No leader has a peak from now on, as after a merge or a leader transfer.
     while let Some(step) = {
         let mut figures = world.all_figures();
-        figures.values_mut().for_each(|figures| (figures.peak_load_us, figures.peak_apply_us) = (None, None));
+        figures.values_mut().for_each(|figures| (figures.peak_calls_us, figures.peak_apply_us) = (None, None));
         world.plan(&figures, 1)
     } {
         carry_out(&mut world.view, &step).expect("it can be done");
@@ -196,6 +197,62 @@ fn the_result_of_a_merge_need_not_be_observed_again_and_one_pair_is_merged_at_a_
         }
     }
     assert_eq!(world.view.map.partitions.len(), 1);
+}
+
+#[test]
+fn a_split_for_size_divides_the_stored_bytes() {
+    let mut world = World::adaptive(3, &[]);
+    world.sizes = even(GIB);
+    world.history[..2].fill(9 * GIB);
+    assert_eq!(world.partitions(), 2);
+    assert_eq!(world.view.map.partitions[1].range.start, key_of(1));
+}
+
+#[test]
+fn old_versions_move_no_replica() {
+    let mut world = World::adaptive(5, &[40, 80, 120, 160]);
+    (world.sizes, world.view.settings.merge) = (even(5 * GIB), false);
+    assert_eq!(world.partitions(), 5);
+    world.history[0] = 5 * GIB / 2;
+    assert_eq!(world.plan(&world.all_figures(), LOOKS), None);
+}
+
+#[test]
+fn log_entries_cause_no_split() {
+    let mut world = World::adaptive(3, &[]);
+    world.loads = even(4 * CORE_US);
+    let mut figures = world.all_figures();
+    figures.values_mut().for_each(|figures| (figures.calls_us, figures.left_calls_us) = (CORE_US, CORE_US / 2));
+    assert_eq!(world.plan(&figures, LOOKS), None);
+}
+
+#[test]
+fn a_boundary_that_may_be_requested_is_merged_only_below_the_fixed_limits() {
+    let is_merged = |may_be_requested, mib: u64, with_entries_us: u64| {
+        let mut world = World::adaptive(3, &[100]);
+        world.sizes = even(mib * MIB);
+        let mut figures = world.all_figures();
+        figures.values_mut().for_each(|figures| figures.peak_load_us = Some(with_entries_us / 2));
+        world.plan(&figures, LOOKS);
+        world.view.classes.values_mut().for_each(|class| class.may_be_requested = may_be_requested);
+        matches!(plan(&world.view), Some(Step::Merge { .. }))
+    };
+    assert!(is_merged(false, 70, 22_000) && is_merged(true, 60, 18_000));
+    assert!(!is_merged(true, 70, 0) && !is_merged(true, 0, 22_000));
+}
+
+#[test]
+fn a_postponed_merge_lets_the_next_pair_go_first() {
+    let mut world = World::adaptive(3, &[30, 60, 90]);
+    world.view.settings.merge = false;
+    assert_eq!(world.partitions(), 4);
+    world.view.settings.merge = true;
+    let mut postpone_next = || {
+        let Some(Step::Merge { right, .. }) = plan(&world.view) else { return None };
+        world.view.classes.get_mut(&right.partition)?.is_merge_postponed = true;
+        Some(right.partition.0)
+    };
+    assert_eq!([postpone_next(), postpone_next(), postpone_next()], [Some(3), Some(5), None]);
 }
 
 fn a_world() -> impl Strategy<Value = World> {
@@ -221,14 +278,12 @@ proptest! {
     fn adaptive_limits_settle_and_fluctuating_loads_move_nothing(mut world in a_world(), percents in prop::collection::vec(80..=125_u64, 32)) {
         world.settle()?;
         let mut figures = world.all_figures();
-        let is_within_limits = |(bytes, leases, has_cut): (u64, u64, bool)| (bytes <= 16 * GIB || !has_cut) && leases <= 50;
-        prop_assert!(figures.values().map(|one| (one.stored_bytes, one.lease_percent, one.size_cut.is_some())).all(is_within_limits));
+        let is_within_limits = |(bytes, leases, has_cut): (Option<u64>, u64, bool)| (bytes <= Some(16 * GIB) || !has_cut) && leases <= 50;
+        prop_assert!(figures.values().map(|one| (one.stored_bytes, one.lease_percent, one.stored_cut.is_some())).all(is_within_limits));
         for (figures, percent) in figures.values_mut().zip(percents.iter().cycle()) {
-            (figures.load_us, figures.apply_us) = (figures.load_us * percent / 100, figures.apply_us * percent / 100);
-            (figures.peak_load_us, figures.peak_apply_us) = (Some(figures.load_us), Some(figures.apply_us));
-            if let Some(super::Hot::Cut { left_load_us, .. }) = &mut figures.hot {
-                *left_load_us = *left_load_us * percent / 100;
-            }
+            (figures.calls_us, figures.apply_us) = (figures.calls_us * percent / 100, figures.apply_us * percent / 100);
+            (figures.peak_calls_us, figures.peak_apply_us) = (Some(figures.calls_us), Some(figures.apply_us));
+            figures.left_calls_us = figures.left_calls_us * percent / 100;
         }
         prop_assert_eq!(world.plan(&figures, LOOKS), None);
     }

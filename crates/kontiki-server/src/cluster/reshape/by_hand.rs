@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use kontiki_placement::first_leader;
-use kontiki_storage::system::partitioning::{delete_cut, put_cut};
+use kontiki_storage::system::partitioning::{delete_cut, put_cut, put_merges_unknown};
 use kontiki_types::partitioning::{BoundaryReason, PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, NodeId, PartitionMap, key, limits};
@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Reshaper, map_update, reports};
 use crate::cluster::{access_change, audit};
+use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
 
 /// How long a call waits for the replicas to apply the previous split or merge.
@@ -43,13 +44,17 @@ pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Byt
 /// Changes the settings, and returns all of them.
 pub(crate) async fn change_settings(this: &ThisNode, user: &str, change: SettingsChange) -> Result<PartitionSettings, CallError> {
     let system = access_change::newest(this).await?;
-    let held = this.held(&system).await?.partitioning;
+    let Held { partitioning: held, merges_unknown, .. } = this.held(&system).await?;
     let now = held.settings.unwrap_or_default();
     let settings = change.applied_to(now)?;
-    if settings != now {
+    // A change that names other settings too may come from a script or a recovery that only repeats the former settings.
+    let is_only_merge = change == SettingsChange::default().merge(true);
+    let allows_unknown = is_only_merge && !merges_unknown && this.level().allows(Level::FEW_PARTITIONS);
+    if settings != now || allows_unknown {
         this.level().check(Level::SPLITS)?;
         let (is_known, put) = held.put_settings(&settings);
-        audit::write(this, &system, (user, &format!("set the partitioning to {settings}")), vec![is_known], vec![put]).await?;
+        let ops = [put].into_iter().chain(allows_unknown.then(put_merges_unknown)).collect();
+        audit::write(this, &system, (user, &format!("set the partitioning to {settings}")), vec![is_known], ops).await?;
     }
     Ok(settings)
 }
@@ -117,11 +122,16 @@ impl Reshaper<'_> {
 
     async fn split_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
         let reshaped = self.cut(&at, BoundaryReason::Manual).await?;
-        if !self.this.held(self.system).await?.partitioning.cuts.contains(&at) {
-            let change = format!("split at `{}`", key::display_internal(&at));
-            audit::write(self.this, self.system, (user, &change), Vec::new(), vec![put_cut(&at)]).await?;
+        if self.this.held(self.system).await?.partitioning.cuts.contains(&at) {
+            return Ok(reshaped);
         }
-        Ok(reshaped)
+        // An automatic merge across an existing boundary may be in progress, and past its check for requested split keys.
+        let turn = if reshaped.changed { None } else { Some(self.turn(&[]).await?) };
+        let change = format!("split at `{}`", key::display_internal(&at));
+        audit::write(self.this, self.system, (user, &change), Vec::new(), vec![put_cut(&at)]).await?;
+        drop(turn);
+        // No such merge can begin any more. If one has removed the boundary, split again.
+        if reshaped.changed { Ok(reshaped) } else { self.cut(&at, BoundaryReason::Manual).await }
     }
 
     async fn merge_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {

@@ -37,6 +37,7 @@ pub(crate) async fn add_boundaries(this: &ThisNode, reports: &mut [ReplicaReport
     let report = reports.iter_mut().find(|report| report.descriptor.id == PartitionId::SYSTEM);
     let (Some(report), Ok(system)) = (report, leading(this, PartitionId::SYSTEM)) else { return };
     let Ok(Ok(held)) = timeout(REPORT_WITHIN / 2, this.held(&system)).await else { return };
+    report.merges_unknown = held.merges_unknown;
     for pair in held.map.partitions.windows(2).skip(1) {
         let at = &pair[1].range.start;
         let reason = if pair.iter().any(Descriptor::is_pinned) {
@@ -55,7 +56,9 @@ fn with_usable_cuts(mut figures: Figures, range: &KeyRange) -> Figures {
     let short = |key: Bytes| key.slice(..key.len().min(NAMESPACE_PREFIX_BYTES + SPLIT_KEY_BYTES_MAX));
     let is_inside = |at: &Bytes| *at != range.start && range.contains(at);
     figures.size_cut = figures.size_cut.map(short).map(|at| between_namespaces(at, range)).filter(is_inside);
-    figures.lease_cut = figures.lease_cut.map(short).filter(is_inside);
+    for cut in [&mut figures.stored_cut, &mut figures.lease_cut, &mut figures.calls_cut] {
+        *cut = cut.take().map(short).filter(is_inside);
+    }
     figures.hot = figures.hot.map(|hot| match hot {
         Hot::Cut { at, left_load_us } if is_inside(&short(at.clone())) => Hot::Cut { at: short(at), left_load_us },
         Hot::Cut { at: key, .. } | Hot::Key(key) => Hot::Key(short(key)),

@@ -73,7 +73,8 @@ impl HealthMetrics {
             ("disk_free", "Free space on the file system of the data directory", self.capacity.disk_free_bytes),
         ];
         // A disk that has not been measured yet must not look full.
-        for (name, help, bytes) in sizes.into_iter().filter(|_| self.capacity.disk_bytes > 0) {
+        for (name, help, bytes) in sizes {
+            let Some(bytes) = bytes else { continue };
             let mut gauge = encoder.encode_descriptor(name, help, Some(&Unit::Bytes), MetricType::Gauge)?;
             gauge.encode_gauge(&i64::try_from(bytes).unwrap_or(i64::MAX))?;
         }

@@ -26,6 +26,7 @@ struct MergeLabels {
 
 pub(crate) struct PartitionMetrics {
     size_bytes: PartitionGauge,
+    stored_bytes: PartitionGauge,
     load_ratio: Family<PartitionLabels, Gauge<f64, AtomicU64>>,
     hot_without_cut: PartitionGauge,
     splits: Family<SplitLabels, Counter>,
@@ -38,6 +39,7 @@ impl Default for PartitionMetrics {
     fn default() -> Self {
         Self {
             size_bytes: Family::default(),
+            stored_bytes: Family::default(),
             load_ratio: Family::default(),
             hot_without_cut: Family::default(),
             splits: Family::default(),
@@ -53,6 +55,8 @@ impl PartitionMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {
         let help = "Bytes of the newest versions of a partition that this node leads, estimated";
         registry.register_with_unit("partition_size", help, Unit::Bytes, self.size_bytes.clone());
+        let help = "Bytes on disk of a partition that this node leads, including old versions, and at least its size";
+        registry.register_with_unit("partition_stored", help, Unit::Bytes, self.stored_bytes.clone());
         let help = "Processor time per second of a partition that this node leads, estimated by a cost model";
         registry.register("partition_load_ratio", help, self.load_ratio.clone());
         let help = "1 if a partition that this node leads is hot, and no split key divides its load";
@@ -90,11 +94,13 @@ impl PartitionMetrics {
         let labels = PartitionLabels { partition: partition.0 };
         let Some(figures) = figures else {
             self.size_bytes.remove(&labels);
+            self.stored_bytes.remove(&labels);
             self.load_ratio.remove(&labels);
             self.hot_without_cut.remove(&labels);
             return;
         };
         self.size_bytes.get_or_create(&labels).set(figures.size_bytes);
+        self.stored_bytes.get_or_create(&labels).set(figures.stored_bytes.unwrap_or(figures.size_bytes));
         self.load_ratio.get_or_create(&labels).set(Duration::from_micros(figures.load_us).as_secs_f64());
         self.hot_without_cut.get_or_create(&labels).set(matches!(figures.hot, Some(Hot::Key(_))).into());
     }
