@@ -5,14 +5,14 @@ pub struct Row {
     /// The key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// The value. Empty if only keys were asked for.
+    /// The value. Empty if only keys were requested.
     #[prost(bytes = "bytes", tag = "2")]
     pub value: ::prost::bytes::Bytes,
     /// The version of the write that set it: usable in `Condition.version_is` and `ReadLevel.snapshot_version`.
     #[prost(uint64, tag = "3")]
     pub version: u64,
 }
-/// What a read promises. Left out: linearizable.
+/// The consistency level of a read. The default is linearizable.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadLevel {
     #[prost(oneof = "read_level::Level", tags = "1, 2, 3, 4")]
@@ -22,18 +22,19 @@ pub struct ReadLevel {
 pub mod read_level {
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Level {
-        /// Sees every write acknowledged before the read started. Needs a majority. The default.
+        /// Sees every write acknowledged before the read started. Requires a quorum. The default.
         #[prost(message, tag = "1")]
         Linearizable(super::Linearizable),
-        /// Any replica that has applied what the token names; waits for that up to the deadline. Gives read-your-writes and monotonic
-        /// reads on any node: hand in `header.token` of earlier responses.
+        /// Reads from any replica that has applied everything covered by this read token, and waits for that until the deadline. Pass
+        /// the `header.token` of earlier responses to get read-your-writes and monotonic reads on any node.
         #[prost(message, tag = "2")]
         AtLeast(super::Token),
-        /// Any replica whose knowledge is at most this old, in ms. `header.age_ms` says how old it was. Works also where no majority
-        /// can be reached. UNAVAILABLE if no replica is young enough.
+        /// Reads from any replica whose staleness is at most this many ms. `header.age_ms` reports the actual staleness. Works even
+        /// without a quorum. Fails with UNAVAILABLE if no replica is recent enough.
         #[prost(uint64, tag = "3")]
         BoundedStaleMs(u64),
-        /// The state at this version; 0 does not mean the newest. OUT_OF_RANGE if it lies in the future or is older than what is kept (the retention, one hour unless set).
+        /// Reads the state at this version. 0 does not mean the newest version. Fails with OUT_OF_RANGE if the version is in the
+        /// future or older than the retention period (one hour by default).
         #[prost(uint64, tag = "4")]
         SnapshotVersion(u64),
     }
@@ -41,91 +42,93 @@ pub mod read_level {
 /// The strongest read level.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Linearizable {
-    /// With a route, in Get and BatchGet: the node may serve the read although it is a follower. Whatever the error, ask the leader next.
-    /// A node that does not know this field answers NOT_LEADER. Without a route, it changes nothing.
+    /// Allows a follower to serve a `Get` or `BatchGet` that has a route. After any error, retry at the leader. An older node that
+    /// does not know this field returns NOT_LEADER. Ignored without a route.
     #[prost(bool, tag = "1")]
     pub allow_follower: bool,
 }
-/// What a caller has seen: for each partition (key) the highest version it read or wrote (value). Opaque to most callers: copy it
-/// from a response header into `ReadLevel.at_least`. At most 4096 partitions.
+/// A read token: the highest version that a caller has read or written in each partition, for at most 4096 partitions. Most
+/// callers can treat it as opaque, and copy it from a response header into `ReadLevel.at_least`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Token {
     /// Highest version seen, by partition id.
     #[prost(btree_map = "uint64, uint64", tag = "1")]
     pub seen: ::prost::alloc::collections::BTreeMap<u64, u64>,
-    /// The cluster in which it was seen (a UUID). Another cluster, such as one that was restored from a backup of it, refuses the token
-    /// (FAILED_PRECONDITION, OTHER_CLUSTER). Left out: not checked.
+    /// The id of the cluster that issued the token (a UUID). Any other cluster, even one restored from its backup, rejects the token
+    /// with FAILED_PRECONDITION (OTHER_CLUSTER). If empty, the cluster is not checked.
     #[prost(string, tag = "2")]
     pub cluster_id: ::prost::alloc::string::String,
 }
-/// Where a smart client believes the keys to be. With it, the node answers itself, or with UNAVAILABLE (NOT_LEADER: names the
-/// leader; UNKNOWN_PARTITION) or ABORTED (STALE_EPOCH: carries the partition's present shape).
+/// The partition that holds the request's keys, according to a smart client's partition map. A node never forwards a call that has
+/// a route. If the route is wrong, it returns UNAVAILABLE (NOT_LEADER, which names the leader, or UNKNOWN_PARTITION) or ABORTED
+/// (STALE_EPOCH, which carries the current descriptors).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Route {
     /// The partition, from `Cluster.Partitions`.
     #[prost(uint64, tag = "1")]
     pub partition_id: u64,
-    /// Its epoch when it was looked up.
+    /// The partition's epoch in the client's map.
     #[prost(message, optional, tag = "2")]
     pub epoch: ::core::option::Option<Epoch>,
 }
-/// How often a partition's shape has changed.
+/// Counts the changes to a partition's replicas and key range.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Epoch {
-    /// Membership changes so far.
+    /// The membership epoch, which increases when the replicas change.
     #[prost(uint64, tag = "1")]
     pub conf: u64,
-    /// Changes of the bounds so far. A request routed by other bounds than the present ones is refused.
+    /// The range epoch, which increases with each split or merge. A request routed with a different range epoch is rejected.
     #[prost(uint64, tag = "2")]
     pub bounds: u64,
 }
-/// Identifies a client. Copy it unchanged from the answer to `OpenSession`, and never share it between two clients. It is valid for all
-/// keys; below cluster level 10, only for those of the partition that opened it.
+/// Identifies a client. Copy it unchanged from the response to `OpenSession`, and never share it between clients. It is valid for
+/// all keys. Below cluster level 10, it is valid only in the partition that opened it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Session {
     /// The partition that opened it.
     #[prost(uint64, tag = "1")]
     pub partition_id: u64,
-    /// The version of the opening: makes the pair unique in the cluster.
+    /// The version at which the session was opened. Together with `partition_id`, it is unique in the cluster.
     #[prost(uint64, tag = "2")]
     pub opened: u64,
 }
-/// Names one request, so that a repeated one is applied once and gets the first answer again.
+/// Identifies a write, so that it is applied only once and every retry gets the original response.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestId {
     /// The session.
     #[prost(message, optional, tag = "1")]
     pub session: ::core::option::Option<Session>,
-    /// The number of this request in its session, from 1. A repeat carries the same number and the same content. A partition refuses
-    /// other content under a number that it has seen (FAILED_PRECONDITION, SESSION_CONFLICT).
+    /// The request's sequence number in its session, starting at 1. A retry must have the same number and the same content. A
+    /// partition rejects different content under a number that it has seen, with FAILED_PRECONDITION (SESSION_CONFLICT).
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
-    /// The caller has the answers of all its requests below this number: the store may forget them. At most `sequence`. 0 is
-    /// allowed and forgets nothing.
+    /// Confirms that the caller has the responses to all lower sequence numbers, so that the cluster may discard them. At most
+    /// `sequence`. 0 confirms nothing.
     #[prost(uint64, tag = "3")]
     pub acknowledged_below: u64,
 }
-/// Who answered, and what the caller has now seen.
+/// Says which node and partition served a call, and at which version.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ResponseHeader {
-    /// The node that answered (for a forwarded call: the node that was called).
+    /// The node that received the call, even if it forwarded it.
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// The partition that answered; 0 if several did.
+    /// The partition that served the call, or 0 if several did.
     #[prost(uint64, tag = "2")]
     pub partition_id: u64,
-    /// Reads: the partition's clock when it was read; every write at or below it was seen. Writes: the version of the write. 0 if
-    /// several partitions answered.
+    /// For a read, the partition's clock: the read saw every write at or below this version. For a write, the version of the write.
+    /// 0 if several partitions served the call.
     #[prost(uint64, tag = "3")]
     pub clock: u64,
-    /// How old the replica's knowledge may be, in ms. 0 for linearizable and snapshot reads and for writes.
+    /// An upper bound on the replica's staleness, in ms. 0 for writes, and for linearizable and snapshot reads.
     #[prost(uint64, tag = "4")]
     pub age_ms: u64,
-    /// What this response has seen, ready to be put in `ReadLevel.at_least`. Filled when the request had no `route`: with one,
-    /// `partition_id` and `clock` say the same.
+    /// The read token that covers this call, for use in `ReadLevel.at_least`. Set only if the request had no `route`. With a route,
+    /// `partition_id` and `clock` carry the same information.
     #[prost(message, optional, tag = "5")]
     pub token: ::core::option::Option<Token>,
-    /// With a route: the namespace of the keys in the response; 0 if it has none, or they are of `default`.
+    /// If the request had a route, the namespace of the keys in the response. 0 if the response has no keys, or they are in
+    /// `default`.
     #[prost(uint32, tag = "6")]
     pub namespace_id: u32,
 }
@@ -135,23 +138,23 @@ pub struct GetRequest {
     /// The key. 1 B to 16 KiB.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// Left out: linearizable.
+    /// The read level. The default is linearizable.
     #[prost(message, optional, tag = "2")]
     pub level: ::core::option::Option<ReadLevel>,
-    /// For smart clients.
+    /// The target partition. For smart clients only.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
-/// The answer to `Get`.
+/// The response to `Get`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetResponse {
-    /// Who answered.
+    /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
     /// The row; absent if the key has no value.
@@ -161,41 +164,41 @@ pub struct GetResponse {
 /// Reads several keys.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BatchGetRequest {
-    /// The keys, at most 4096. The same key may occur twice. The answer must fit into one gRPC message of 4 MiB: beside their keys and values, rows
-    /// count with 64 bytes each.
+    /// The keys, at most 4096. Duplicates are allowed. The response must fit in 4 MiB, where each row counts as its key and value
+    /// plus 64 bytes.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// Left out: linearizable.
+    /// The read level. The default is linearizable.
     #[prost(message, optional, tag = "2")]
     pub level: ::core::option::Option<ReadLevel>,
-    /// For smart clients; all keys must then lie in that partition.
+    /// For smart clients only. If set, all keys must be in this partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
-/// The answer to `BatchGet`.
+/// The response to `BatchGet`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BatchGetResponse {
-    /// Who answered.
+    /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
-    /// One for each key, in the order asked.
+    /// One result for each key, in request order.
     #[prost(message, repeated, tag = "2")]
     pub lookups: ::prost::alloc::vec::Vec<Lookup>,
 }
-/// The answer for one key of a batch.
+/// The result for one key of a `BatchGet`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Lookup {
     /// The row; absent if the key has no value.
     #[prost(message, optional, tag = "1")]
     pub row: ::core::option::Option<Row>,
-    /// The version at which this key was read, for `ReadRange.since_version`. It is 0 if the request had a `route`, where
-    /// `header.clock` says the same, and in the answer of a node whose program knows no cluster level above 11.
+    /// The version at which this key was read, for use in `ReadRange.since_version`. It is 0 if the request had a `route`, in which
+    /// case `header.clock` has that version. It is also 0 if the node supports no cluster level above 11.
     #[prost(uint64, tag = "2")]
     pub clock: u64,
 }
@@ -208,23 +211,23 @@ pub struct PutRequest {
     /// The value. 0 B to 1 MiB.
     #[prost(bytes = "bytes", tag = "2")]
     pub value: ::prost::bytes::Bytes,
-    /// For callers who make their own request ids.
+    /// An optional id that makes the write safe to retry.
     #[prost(message, optional, tag = "14")]
     pub request_id: ::core::option::Option<RequestId>,
-    /// For smart clients.
+    /// The target partition. For smart clients only.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
-/// The answer to `Put`.
+/// The response to `Put`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PutResponse {
-    /// Who answered.
+    /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
     /// The version of this write. Greater than every earlier one in the partition.
@@ -237,23 +240,23 @@ pub struct DeleteRequest {
     /// The key. 1 B to 16 KiB.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// For callers who make their own request ids.
+    /// An optional id that makes the write safe to retry.
     #[prost(message, optional, tag = "14")]
     pub request_id: ::core::option::Option<RequestId>,
-    /// For smart clients.
+    /// The target partition. For smart clients only.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
-/// The answer to `Delete`.
+/// The response to `Delete`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DeleteResponse {
-    /// Who answered.
+    /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
     /// The version of this write.
@@ -263,38 +266,39 @@ pub struct DeleteResponse {
     #[prost(bool, tag = "3")]
     pub existed: bool,
 }
-/// Removes the keys of `[start, end)`. WARNING: with both left out, it removes ALL keys of the namespace.
+/// Deletes the keys in `[start, end)`. WARNING: if both are empty, it deletes ALL keys in the namespace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRangeRequest {
-    /// The first key removed. Empty: from the first key.
+    /// The start of the range, inclusive. If empty, the range has no lower bound.
     #[prost(bytes = "bytes", tag = "1")]
     pub start: ::prost::bytes::Bytes,
-    /// The first key kept. Empty: to the last key, NOT only `start` as in etcd.
+    /// The end of the range, exclusive. If empty, ALL keys from `start` onwards are deleted, not only `start` as in etcd.
     #[prost(bytes = "bytes", tag = "2")]
     pub end: ::prost::bytes::Bytes,
-    /// For smart clients: requires `route`.
+    /// An id that makes the write safe to retry. Allowed only with `route`.
     #[prost(message, optional, tag = "14")]
     pub request_id: ::core::option::Option<RequestId>,
-    /// For smart clients. With it one page is done, of at most 4096 keys, inside that partition; see `resume`.
+    /// For smart clients only. If set, the call deletes one page of at most 4096 keys in this partition. See
+    /// `DeleteRangeResponse.resume`.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
-/// The answer to `DeleteRange`.
+/// The response to `DeleteRange`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DeleteRangeResponse {
-    /// Who answered.
+    /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
     /// How many keys were removed.
     #[prost(uint64, tag = "2")]
     pub deleted: u64,
-    /// Only with a `route`: the first key not looked at, if the page ended before the range did. Go on from here.
+    /// The key from which to continue, if the page ended before the end of the range. Set only if the request had a `route`.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub resume: ::core::option::Option<::prost::bytes::Bytes>,
 }
@@ -304,17 +308,17 @@ pub struct DeletePrefixRequest {
     /// The prefix. 1 B to 16 KiB.
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: ::prost::bytes::Bytes,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
-/// The answer to `DeletePrefix`.
+/// The response to `DeletePrefix`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DeletePrefixResponse {
-    /// Who answered.
+    /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
     /// How many keys were removed.
@@ -324,101 +328,103 @@ pub struct DeletePrefixResponse {
 /// Reads a range, in order.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScanRequest {
-    /// The first key. Empty: from the first key.
+    /// The start of the range, inclusive. If empty, the range has no lower bound.
     #[prost(bytes = "bytes", tag = "1")]
     pub start: ::prost::bytes::Bytes,
-    /// The first key left out. Empty: to the last key.
+    /// The end of the range, exclusive. If empty, the range has no upper bound.
     #[prost(bytes = "bytes", tag = "2")]
     pub end: ::prost::bytes::Bytes,
-    /// Only keys that start with this; instead of `start` and `end` (INVALID_ARGUMENT if combined).
+    /// Scans the keys that start with this prefix. Combining it with `start` or `end` fails with INVALID_ARGUMENT.
     #[prost(bytes = "bytes", tag = "3")]
     pub prefix: ::prost::bytes::Bytes,
-    /// From the end to the start.
+    /// Scans in descending key order.
     #[prost(bool, tag = "4")]
     pub reverse: bool,
-    /// Leave the values out.
+    /// Omits the values.
     #[prost(bool, tag = "5")]
     pub keys_only: bool,
-    /// Rows in all, 0: no limit. With a `route`: rows of the page, at most 16384, 0: that many.
+    /// The maximum total number of rows, or 0 for no limit. With a `route`, it limits the single page, and the default and maximum
+    /// is 16384.
     #[prost(uint64, tag = "6")]
     pub limit: u64,
-    /// Bytes of keys and values after which a page (one message of the stream) ends; at most and by default 1 MiB.
+    /// The size of keys and values at which a page (one message of the stream) ends. The default and maximum is 1 MiB.
     #[prost(uint32, tag = "7")]
     pub page_bytes_max: u32,
-    /// Left out: linearizable, at one version over all partitions.
+    /// The read level. The default is linearizable, which reads all partitions at one version.
     #[prost(message, optional, tag = "8")]
     pub level: ::core::option::Option<ReadLevel>,
-    /// For smart clients. With it the stream holds exactly one page, of that partition.
+    /// For smart clients only. If set, the stream contains exactly one page, from this partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
 /// One page of a scan.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScanResponse {
-    /// Who answered.
+    /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
-    /// Rows, in the order asked. May be empty in the last page.
+    /// The rows, in the requested order. May be empty, even if `resume` is set.
     #[prost(message, repeated, tag = "2")]
     pub rows: ::prost::alloc::vec::Vec<Row>,
-    /// Where the next page starts, if there is more: forward, the next `start`; in reverse, the next (exclusive) `end`. Together
-    /// with `snapshot_version` this resumes a broken scan without a gap.
+    /// Where the next page starts, if there is one: the next `start`, or in a reverse scan the next (exclusive) `end`. Use it with
+    /// `snapshot_version` to resume an interrupted scan without gaps.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub resume: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The version that the whole scan reads. 0 with a `route`: the smart client chose it.
+    /// The version at which this page was read. It is the same for all pages, except in a bounded-stale scan. 0 if the request had a
+    /// `route`, because a smart client chooses the version itself.
     #[prost(uint64, tag = "4")]
     pub snapshot_version: u64,
 }
 /// Reads what was written since a version.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangesRequest {
-    /// The first key. Empty: from the first key.
+    /// The start of the range, inclusive. If empty, the range has no lower bound.
     #[prost(bytes = "bytes", tag = "1")]
     pub start: ::prost::bytes::Bytes,
-    /// The first key left out. Empty: to the last key.
+    /// The end of the range, exclusive. If empty, the range has no upper bound.
     #[prost(bytes = "bytes", tag = "2")]
     pub end: ::prost::bytes::Bytes,
-    /// Only keys whose newest write is newer than this version.
+    /// Selects the keys whose newest write has a higher version than this.
     #[prost(uint64, tag = "3")]
     pub after_version: u64,
-    /// The version to read at. 0: the newest, one for all partitions; not allowed with a `route`.
+    /// The version to read at. 0 selects the newest version, the same for all partitions, and is not allowed with a `route`.
     #[prost(uint64, tag = "4")]
     pub snapshot_version: u64,
-    /// With a `route`: changes of the page, at most 16384. 0: that many.
+    /// With a `route`, the maximum number of changes in the page. The default and maximum is 16384.
     #[prost(uint32, tag = "5")]
     pub page_rows_max: u32,
-    /// Bytes of keys and values after which a page (one message of the stream) ends; at most and by default 1 MiB.
+    /// The size of keys and values at which a page (one message of the stream) ends. The default and maximum is 1 MiB.
     #[prost(uint32, tag = "6")]
     pub page_bytes_max: u32,
-    /// For smart clients. With it the stream holds exactly one page, of that partition.
+    /// For smart clients only. If set, the stream contains exactly one page, from this partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
 /// One page of changes.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ChangesResponse {
-    /// Who answered.
+    /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
     /// In key order. May be empty.
     #[prost(message, repeated, tag = "2")]
     pub changes: ::prost::alloc::vec::Vec<Change>,
-    /// Where the next page starts, if there is more. Together with `snapshot_version` this resumes a broken stream without a gap.
+    /// Where the next page starts, if there is one. Use it with `snapshot_version` to resume an interrupted stream without gaps.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub resume: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The version that was read. 0 with a `route`: the smart client chose it.
+    /// The version that was read. 0 if the request had a `route`, because a smart client chooses the version itself.
     #[prost(uint64, tag = "4")]
     pub snapshot_version: u64,
 }
@@ -428,7 +434,7 @@ pub struct Change {
     /// The key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// What it was set to; absent if it was removed.
+    /// The new value. Absent if the key was deleted.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub value: ::core::option::Option<::prost::bytes::Bytes>,
     /// The version of the write.
@@ -438,49 +444,53 @@ pub struct Change {
 /// An atomic write.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WriteRequest {
-    /// All must hold, or nothing is written (FAILED_PRECONDITION, naming the first that failed and the key's present version).
-    /// Evaluated on the state before the first operation. At most 1024.
+    /// At most 1024 conditions, evaluated before the first operation. If one fails and there is no `else_branch`, nothing is
+    /// written. The error is then FAILED_PRECONDITION, with the first failed condition and its key's current version.
     #[prost(message, repeated, tag = "1")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,
-    /// Done in order; a later one sees the earlier ones. At most 4096. May be empty if there are conditions: then it is a check.
+    /// At most 4096 operations, applied in order. Each sees the effects of the earlier ones. May be empty if there are conditions,
+    /// which makes the write a pure check.
     #[prost(message, repeated, tag = "2")]
     pub ops: ::prost::alloc::vec::Vec<Op>,
-    /// Done instead of `ops` if a condition fails; the call then succeeds, with `took_else`. Limits count both branches together.
+    /// Applied instead of `ops` if a condition fails. The call then succeeds, and sets `took_else`. The limits apply to both
+    /// branches together.
     #[prost(message, optional, tag = "3")]
     pub else_branch: ::core::option::Option<ElseBranch>,
-    /// The highest version that the caller has seen, such as the highest of a token. The write gets a higher one, so that no scan shows it
-    /// without what the caller had seen. OUT_OF_RANGE if it lies more than the allowed skew in the future.
+    /// The highest version that the caller has seen, such as the highest in its read token. The write gets a higher version, so any
+    /// snapshot that contains the write also contains everything the caller had seen. The limits of `ClockRequest.advance_to` on
+    /// future versions apply.
     #[prost(uint64, tag = "4")]
     pub after_version: u64,
-    /// For smart clients, with a route: the other partitions that hold its keys by the caller's map. If they are others by now, the
-    /// write is refused as routed by an old map. So the caller's token names the partitions that have the write. Empty: not checked.
+    /// For smart clients only, with a route: the other partitions that hold the write's keys, according to the caller's map. If the
+    /// keys are now in different partitions, the write is rejected as having a stale route. This ensures that the caller's read
+    /// token names the partitions that have the write. If empty, nothing is checked.
     #[prost(uint64, repeated, tag = "5")]
     pub participant_ids: ::prost::alloc::vec::Vec<u64>,
-    /// For callers who make their own request ids. The partition that holds the anchor remembers the answer. The anchor is the
-    /// smallest key that an operation names or, without operations, that a condition names.
+    /// An optional id that makes the write safe to retry. The partition of the anchor key stores the response. The anchor key is the
+    /// smallest key of the operations, or of the conditions if there are no operations.
     #[prost(message, optional, tag = "14")]
     pub request_id: ::core::option::Option<RequestId>,
-    /// For smart clients: the partition that holds the anchor.
+    /// For smart clients only: the partition that holds the anchor key.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
 /// What a write does if a condition fails.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ElseBranch {
-    /// As `WriteRequest.ops`. May be empty.
+    /// The operations, as in `WriteRequest.ops`. May be empty.
     #[prost(message, repeated, tag = "1")]
     pub ops: ::prost::alloc::vec::Vec<Op>,
 }
-/// What must hold.
+/// A precondition of a write.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Condition {
-    /// The key it looks at. 1 B to 16 KiB. With `unchanged`: the first key of the range, which may be empty.
+    /// The key to test. 1 B to 16 KiB. With `unchanged`, it is the start of the range, and may be empty.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
     /// What must be true of the key.
@@ -498,7 +508,7 @@ pub mod condition {
         /// The key has no value. Must be true: false is refused.
         #[prost(bool, tag = "3")]
         Absent(bool),
-        /// The key's newest value was set by the write of this version. 0: the key is absent.
+        /// The key's current value has this version. 0 requires the key to be absent.
         #[prost(uint64, tag = "4")]
         VersionIs(u64),
         /// The key has exactly this value. At most 1 MiB.
@@ -510,133 +520,135 @@ pub mod condition {
         /// The key's version is lower than this. An absent key has version 0.
         #[prost(uint64, tag = "7")]
         VersionBelow(u64),
-        /// No key of a range was written or deleted since a version. In each partition at most 16 of these, over at most 4096 keys each.
+        /// No key in a range was written or deleted since a version. In each partition, a write can have at most 16 such conditions,
+        /// and each can cover at most 4096 keys.
         #[prost(message, tag = "8")]
         Unchanged(super::Unchanged),
     }
 }
-/// The rest of a condition on a range.
+/// A condition on the range that starts at `Condition.key`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Unchanged {
-    /// The first key left out. Empty: to the last key.
+    /// The end of the range, exclusive. If empty, the range has no upper bound.
     #[prost(bytes = "bytes", tag = "1")]
     pub end: ::prost::bytes::Bytes,
-    /// The `snapshot_version` of the scan that has read the range. OUT_OF_RANGE if it is older than what is kept.
+    /// The `snapshot_version` of the scan that read the range. Fails with OUT_OF_RANGE if it is older than the retained history.
     #[prost(uint64, tag = "2")]
     pub since_version: u64,
 }
-/// Asks whether reads still hold.
+/// Checks whether earlier reads are still valid.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ValidateRequest {
-    /// At most 4096.
+    /// The ranges that were read, at most 4096.
     #[prost(message, repeated, tag = "1")]
     pub reads: ::prost::alloc::vec::Vec<ReadRange>,
-    /// For smart clients; all ranges must then lie in that partition.
+    /// For smart clients only. If set, all ranges must be in this partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
-/// The keys of `[start, end)` as they were read.
+/// A range `[start, end)`, and the version at which it was read.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadRange {
-    /// The first key. Empty: from the first key.
+    /// The start of the range, inclusive. If empty, the range has no lower bound.
     #[prost(bytes = "bytes", tag = "1")]
     pub start: ::prost::bytes::Bytes,
-    /// The first key left out. Empty: to the last key. Absent: the range is the one key `start`.
+    /// The end of the range, exclusive. If empty, the range has no upper bound. If absent, the range is the single key `start`.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub end: ::core::option::Option<::prost::bytes::Bytes>,
     /// The `header.clock` of the Get, the `Lookup.clock` of the BatchGet, or the `snapshot_version` of the Scan.
     #[prost(uint64, tag = "3")]
     pub since_version: u64,
 }
-/// The answer to `Validate`.
+/// The response to `Validate`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ValidateResponse {
-    /// Who answered. With a `route`, `clock` is the version up to which the ranges are unchanged.
+    /// The response header. If the request had a `route`, `clock` is the version up to which the ranges are unchanged.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
-    /// False if a key was written or deleted since, or the version is older than what is kept: read again.
+    /// False if a key was written or deleted since it was read, or if the version is older than the retained history. In that case,
+    /// read again.
     #[prost(bool, tag = "2")]
     pub unchanged: bool,
 }
-/// Asks for the transactions under way.
+/// Lists the transactions in progress.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransactionsRequest {}
-/// The answer to `Transactions`.
+/// The response to `Transactions`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactionsResponse {
-    /// The oldest first; at most 4096.
+    /// At most 4096 transactions, oldest first.
     #[prost(message, repeated, tag = "1")]
     pub transactions: ::prost::alloc::vec::Vec<TransactionStatus>,
 }
 /// A transaction in one of its partitions.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransactionStatus {
-    /// Session, request number and attempt: the same in all its partitions.
+    /// The transaction id, which consists of the session, sequence number and attempt. It is the same in all its partitions.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
     /// The partition.
     #[prost(uint64, tag = "2")]
     pub partition_id: u64,
-    /// The key whose partition decides; at most its first 256 bytes.
+    /// The anchor key, truncated to 256 bytes. Its partition decides whether the transaction commits.
     #[prost(bytes = "bytes", tag = "3")]
     pub anchor: ::prost::bytes::Bytes,
-    /// The keys and ranges that it has locked here.
+    /// The number of keys and ranges that the transaction has locked in this partition.
     #[prost(uint64, tag = "4")]
     pub locks: u64,
-    /// In the anchor's partition: the version at which it has committed.
+    /// The commit version, once the transaction has committed. Set only in the anchor key's partition.
     #[prost(uint64, optional, tag = "5")]
     pub committed_version: ::core::option::Option<u64>,
-    /// For how long the node has known it, in ms.
+    /// The time since the node learned of the transaction, in ms.
     #[prost(uint64, tag = "6")]
     pub age_ms: u64,
-    /// The namespace of its keys; 0: `default`.
+    /// The namespace of its keys. 0 means `default`.
     #[prost(uint32, tag = "7")]
     pub namespace_id: u32,
 }
 /// One step of a two-phase commit.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StepRequest {
-    /// A `TxnStep`, encoded as in the log.
+    /// A `TxnStep`, encoded as in the Raft log.
     #[prost(bytes = "bytes", tag = "1")]
     pub step: ::prost::bytes::Bytes,
-    /// Whether it may wait for locks.
+    /// Whether the step may wait for locks.
     #[prost(bool, tag = "2")]
     pub waits: bool,
     /// The partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
 }
-/// A call of a pinned namespace.
+/// A call to a pinned (etcd-compatible) namespace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PinnedRequest {
-    /// A `pinned::Call`, encoded as in the log.
+    /// A `pinned::Call`, encoded as in the Raft log.
     #[prost(bytes = "bytes", tag = "1")]
     pub call: ::prost::bytes::Bytes,
     /// The partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
 }
-/// The answer to a call of a pinned namespace.
+/// The response to `Pinned.Call`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PinnedResponse {
     /// An encoded `pinned::Answer`.
     #[prost(bytes = "bytes", tag = "1")]
     pub answer: ::prost::bytes::Bytes,
 }
-/// The answer to `Step`.
+/// The response to `Step`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StepResponse {
     /// An encoded `StepReply`.
     #[prost(bytes = "bytes", tag = "1")]
     pub reply: ::prost::bytes::Bytes,
 }
-/// One change.
+/// One operation of a write.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Op {
     /// What to do.
@@ -654,35 +666,37 @@ pub mod op {
         /// Removes a key.
         #[prost(message, tag = "2")]
         Delete(super::DeleteOp),
-        /// Removes a range; at most 4 of these in one write, each removes at most 4096 keys.
+        /// Deletes a range. A write can have at most 4 range deletes, and each deletes at most 4096 keys per partition.
         #[prost(message, tag = "3")]
         DeleteRange(super::DeleteRangeOp),
-        /// Sets a key that ends by itself. This and the following need cluster level 7. Its result is that of a put.
+        /// Sets a key with a TTL or a lease. Returns a `PutResult`. Requires cluster level 7.
         #[prost(message, tag = "4")]
         PutFor(super::PutForOp),
-        /// Sets a new key behind those that were appended before. Its result is that of a put.
+        /// Creates a key that sorts after all keys appended earlier under the prefix. Returns a `PutResult`. Requires cluster level 7.
         #[prost(message, tag = "5")]
         Append(super::AppendOp),
-        /// Makes a lease, before any other operation of the write; or renews it. Its result is that of a put.
+        /// Grants a lease, or renews it if it exists. Takes effect before the write's other operations. Returns a `PutResult`.
+        /// Requires cluster level 7.
         #[prost(message, tag = "6")]
         Grant(super::GrantOp),
-        /// Ends a lease with its keys. Its result is that of a delete.
+        /// Revokes a lease and deletes its keys. Returns a `DeleteResult`. Requires cluster level 7.
         #[prost(message, tag = "7")]
         EndLease(super::LeaseRef),
-        /// As `delete_range`, for the keys that start with a prefix. An older node refuses the whole write.
+        /// Like `delete_range`, for the keys that start with a prefix. A node that does not support it rejects the whole write.
         #[prost(message, tag = "8")]
         DeletePrefix(super::DeletePrefixOp),
-        /// Adds to a counter. This and the following need cluster level 12. An older node refuses the whole write.
+        /// Adds to a counter. Requires cluster level 12. An older node rejects the whole write.
         #[prost(message, tag = "9")]
         Add(super::AddOp),
-        /// Sets a key, and keeps its remaining TTL or its lease. A new key gets neither. Its result is that of a put.
+        /// Sets a key, and keeps its remaining TTL or its lease. A new key gets neither. Returns a `PutResult`.
+        /// Requires cluster level 12. An older node rejects the whole write.
         #[prost(message, tag = "10")]
         PutKeepingTtl(super::PutOp),
     }
 }
-/// Adds to a counter, which is a signed 64-bit integer stored as decimal text. An absent key counts as 0. Needs the rights to read
-/// and to write the key. The whole write is refused with NOT_A_NUMBER, OVERFLOW or OUT_OF_BOUNDS (see error.proto) if the add is
-/// not possible, even if it has an else branch. Give the write a `request_id` if you may repeat it.
+/// Atomically adds to a counter, which is a signed 64-bit integer stored as decimal text. An absent key counts as 0. Requires the
+/// rights to read and write the key. If the add is not possible, the whole write fails with NOT_A_NUMBER, OVERFLOW or
+/// OUT_OF_BOUNDS (see error.proto), even if it has an else branch. Set `request_id` if you may retry the write.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddOp {
     /// The key. 1 B to 16 KiB.
@@ -691,17 +705,17 @@ pub struct AddOp {
     /// The amount to add. May be negative or 0.
     #[prost(sint64, tag = "2")]
     pub delta: i64,
-    /// The lowest result allowed. Left out: no bound.
+    /// The lowest result allowed. If absent, there is no lower bound.
     #[prost(sint64, optional, tag = "3")]
     pub min: ::core::option::Option<i64>,
-    /// The highest result allowed. Left out: no bound.
+    /// The highest result allowed. If absent, there is no upper bound.
     #[prost(sint64, optional, tag = "4")]
     pub max: ::core::option::Option<i64>,
     /// The TTL of the key if this add creates it: 500 ms to 366 days. An existing key keeps its remaining TTL or its lease.
     #[prost(uint64, optional, tag = "5")]
     pub ttl_ms: ::core::option::Option<u64>,
 }
-/// Sets a key that ends, unless it is written again before.
+/// Sets a key that expires. Overwriting the key replaces its expiry.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutForOp {
     /// The key. 1 B to 16 KiB.
@@ -710,61 +724,62 @@ pub struct PutForOp {
     /// The value. 0 B to 1 MiB.
     #[prost(bytes = "bytes", tag = "2")]
     pub value: ::prost::bytes::Bytes,
-    /// When it ends.
+    /// When the key expires. Required.
     #[prost(message, optional, tag = "3")]
     pub life: ::core::option::Option<Life>,
 }
-/// Sets the key that is made of the prefix, the write's version (8 bytes) and the index of this operation (2 bytes), both big
-/// endian. Keep other keys away from the prefix.
+/// Creates a key that consists of the prefix, the write's version (8 bytes) and the index of this operation (2 bytes), both
+/// big-endian. Do not store other keys under the prefix.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppendOp {
-    /// The prefix. 1 B or more.
+    /// The prefix. At least 1 B. The resulting key is 10 bytes longer, and may have at most 16 KiB.
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: ::prost::bytes::Bytes,
     /// The value. 0 B to 1 MiB.
     #[prost(bytes = "bytes", tag = "2")]
     pub value: ::prost::bytes::Bytes,
-    /// When it ends. Left out: never.
+    /// When the key expires. If absent, it never does.
     #[prost(message, optional, tag = "3")]
     pub life: ::core::option::Option<Life>,
 }
-/// When a key ends.
+/// When a key expires.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Life {
-    /// By what.
+    /// A TTL or a lease. One of them must be set.
     #[prost(oneof = "life::End", tags = "1, 2")]
     pub end: ::core::option::Option<life::End>,
 }
 /// Nested message and enum types in `Life`.
 pub mod life {
-    /// By what.
+    /// A TTL or a lease. One of them must be set.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum End {
-        /// After this time: 500 ms to 366 days.
+        /// The key's time to live (TTL): 500 ms to 366 days.
         #[prost(uint64, tag = "1")]
         TtlMs(u64),
-        /// With this lease. If that has ended, the write fails as by a condition with the index 4294967295 (see error.proto).
+        /// Attaches the key to this lease. If the lease has expired or was revoked, the write fails with CONDITION_FAILED and the
+        /// condition index 4294967295 (see error.proto).
         #[prost(message, tag = "2")]
         Lease(super::LeaseRef),
     }
 }
-/// Names a lease.
+/// Identifies a lease.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseRef {
-    /// Its number, which its holder has drawn at random.
+    /// The lease id, which the client chooses at random.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
-    /// The key at which it lies: that key's partition keeps it, and rights on that key count. The key itself is not touched.
+    /// The lease's home key, which determines its partition and permissions. The key itself is not read or written.
     #[prost(bytes = "bytes", tag = "2")]
     pub at: ::prost::bytes::Bytes,
 }
-/// Makes a lease.
+/// Grants a lease.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GrantOp {
     /// The lease.
     #[prost(message, optional, tag = "1")]
     pub lease: ::core::option::Option<LeaseRef>,
-    /// It ends this long after its last renewal: 500 ms to 366 days.
+    /// The lease expires this long after its last renewal: 500 ms to 366 days.
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
 }
@@ -785,15 +800,17 @@ pub struct DeleteOp {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
 }
-/// Removes the keys of `[start, end)`, at most 4096 in each partition. With more, it stops there (see `OpResult.resume`).
-/// A write with an else branch, a TTL, a lease, an append or an add is refused instead.
-/// WARNING: with both fields left out, it covers ALL keys of the namespace. Use `DeletePrefixOp` for a prefix.
+/// Deletes the keys in `[start, end)`, at most 4096 in each partition. If there are more, the result has a key from which to
+/// continue (`DeleteRangeResult.resume`). Such a write is rejected instead if it has an else branch, a TTL, a lease, an append or
+/// an add, or if it spans partitions below cluster level 11.
+///
+/// WARNING: if both fields are empty, the range covers ALL keys in the namespace. Use `DeletePrefixOp` to delete a prefix.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRangeOp {
-    /// The first key removed. Empty: from the first key.
+    /// The start of the range, inclusive. If empty, the range has no lower bound.
     #[prost(bytes = "bytes", tag = "1")]
     pub start: ::prost::bytes::Bytes,
-    /// The first key kept. Empty: to the last key, NOT only `start` as in etcd.
+    /// The end of the range, exclusive. If empty, ALL keys from `start` onwards are deleted, not only `start` as in etcd.
     #[prost(bytes = "bytes", tag = "2")]
     pub end: ::prost::bytes::Bytes,
 }
@@ -804,44 +821,44 @@ pub struct DeletePrefixOp {
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: ::prost::bytes::Bytes,
 }
-/// The answer to `Write`.
+/// The response to `Write`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WriteResponse {
-    /// Who answered.
+    /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
-    /// The version of this write, the same for all its operations. A repeat gets the first one again.
+    /// The version of this write, shared by all its operations. A retry with the same `request_id` gets the original version.
     #[prost(uint64, tag = "2")]
     pub version: u64,
     /// One for each operation, in order.
     #[prost(message, repeated, tag = "3")]
     pub results: ::prost::alloc::vec::Vec<OpResult>,
-    /// Whether a condition failed, and the results are those of `else_branch`.
+    /// True if a condition failed, so that the results are those of `else_branch`.
     #[prost(bool, tag = "4")]
     pub took_else: bool,
 }
 /// The outcome of one operation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpResult {
-    /// By kind of operation.
+    /// The result, which depends on the kind of operation.
     #[prost(oneof = "op_result::Result", tags = "1, 2, 3, 4")]
     pub result: ::core::option::Option<op_result::Result>,
 }
 /// Nested message and enum types in `OpResult`.
 pub mod op_result {
-    /// By kind of operation.
+    /// The result, which depends on the kind of operation.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Result {
-        /// A put: nothing to tell.
+        /// The result of a put, an append or a lease grant.
         #[prost(message, tag = "1")]
         Put(super::PutResult),
-        /// A delete.
+        /// The result of a delete or a lease revocation.
         #[prost(message, tag = "2")]
         Delete(super::DeleteResult),
-        /// A range delete.
+        /// The result of a range or prefix delete.
         #[prost(message, tag = "3")]
         DeleteRange(super::DeleteRangeResult),
-        /// An add.
+        /// The result of an add.
         #[prost(message, tag = "4")]
         Add(super::AddResult),
     }
@@ -869,191 +886,194 @@ pub struct DeleteRangeResult {
     /// How many keys were removed.
     #[prost(uint64, tag = "1")]
     pub deleted: u64,
-    /// The first key that is left, if a partition had more than 4096 keys of the range: go on from here.
+    /// The first key that was not deleted, if the range had more than 4096 keys in a partition. Continue from this key.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub resume: ::core::option::Option<::prost::bytes::Bytes>,
 }
 /// Opens a session.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenSessionRequest {
-    /// The session is opened at the partition that holds this key. May be empty: the first partition of the namespace. After
-    /// SESSION_EXPIRED, give the key of the refused write. Ignored if `route` is given.
+    /// Selects the partition that opens the session. If empty, it is the first partition of the namespace. After SESSION_EXPIRED,
+    /// pass the smallest key of the rejected write. Ignored if `route` is set.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// For smart clients: the partition.
+    /// The target partition. For smart clients only.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
-/// The answer to `OpenSession`.
+/// The response to `OpenSession`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OpenSessionResponse {
-    /// Who answered.
+    /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
     /// The session.
     #[prost(message, optional, tag = "2")]
     pub session: ::core::option::Option<Session>,
-    /// How long and how much the partition remembers.
+    /// The partition's limits on sessions.
     #[prost(message, optional, tag = "3")]
     pub limits: ::core::option::Option<SessionLimits>,
 }
-/// What a partition remembers of sessions. A request older than that is refused (ABORTED, SESSION_EXPIRED), never applied twice.
+/// The limits on the session state that a partition keeps. A request whose state was evicted is rejected with ABORTED
+/// (SESSION_EXPIRED), and is never applied twice.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SessionLimits {
-    /// Answers remembered per session beyond the acknowledged ones: the most requests that one client may have open (1024).
+    /// The maximum number of unacknowledged responses per session, and so of one client's outstanding requests (1024).
     #[prost(uint32, tag = "1")]
     pub replies_max: u32,
-    /// Sessions remembered per partition; the least recently used goes first (4096).
+    /// The maximum number of sessions per partition (4096). The least recently used session is evicted first.
     #[prost(uint32, tag = "2")]
     pub sessions_max: u32,
-    /// Bytes of the session table of one partition (16 MiB).
+    /// The maximum size of a partition's session table, in bytes (16 MiB).
     #[prost(uint64, tag = "3")]
     pub table_bytes_max: u64,
-    /// A session unused for this long may be forgotten, in ms (1 hour).
+    /// The idle time after which a session may expire, in ms (1 hour).
     #[prost(uint64, tag = "4")]
     pub idle_ms_max: u64,
 }
-/// Asks for or moves a partition's clock.
+/// Reads or advances a partition's clock.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClockRequest {
-    /// The clock of the partition that holds this key. Ignored if `route` is given. May be empty: the first partition.
+    /// Selects the partition that holds this key. If empty, it is the first partition of the namespace. Ignored if `route` is set.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// Moves the clock to at least this version, through the log. 0: only ask. OUT_OF_RANGE if it lies more than the allowed skew
-    /// in the future.
+    /// Advances the clock to at least this version, through the Raft log. 0 only reads the clock. Fails with OUT_OF_RANGE if the
+    /// version is more than 30 days ahead of the leader's wall clock. A user without `admin` is limited to one minute ahead, unless
+    /// another partition's clock has already reached the version.
     #[prost(uint64, tag = "2")]
     pub advance_to: u64,
-    /// Left out: linearizable. Ignored with `advance_to`.
+    /// The read level. The default is linearizable. Ignored if `advance_to` is set.
     #[prost(message, optional, tag = "3")]
     pub level: ::core::option::Option<ReadLevel>,
-    /// For smart clients: the partition.
+    /// The target partition. For smart clients only.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
-/// The answer to `Clock`.
+/// The response to `Clock`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClockResponse {
-    /// Who answered; `header.clock` is the clock.
+    /// The response header. `header.clock` is the partition's clock.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
 }
-/// Some calls of a stream.
+/// A batch of calls on a stream.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StreamRequest {
-    /// At least one.
+    /// At least one call.
     #[prost(message, repeated, tag = "1")]
     pub calls: ::prost::alloc::vec::Vec<StreamCall>,
 }
 /// One call of a stream.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StreamCall {
-    /// The caller's number for it, from 1, which comes back with the answer. No two calls that are under way at once have the same number.
+    /// The call's id, which its response repeats. The caller chooses it. It must be at least 1, and unique among the calls in
+    /// flight.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// How long the answer is of use, in ms, as the deadline of a call by itself. 0: 10 s.
+    /// The call's timeout in ms, like the deadline of a separate gRPC call. 0 means 10 s. Values above 300 s are reduced to 300 s.
     #[prost(uint32, tag = "2")]
     pub timeout_ms: u32,
-    /// Set by a node that forwards the call: its original caller, as in the metadata `kontiki-caller-bin`.
+    /// The original caller, encoded as in the metadata `kontiki-caller-bin`. Set by a node that forwards the call.
     #[prost(bytes = "bytes", tag = "15")]
     pub on_behalf: ::prost::bytes::Bytes,
-    /// What is asked, exactly as in the call of that name.
+    /// The request, exactly as for the separate gRPC call.
     #[prost(oneof = "stream_call::Request", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub request: ::core::option::Option<stream_call::Request>,
 }
 /// Nested message and enum types in `StreamCall`.
 pub mod stream_call {
-    /// What is asked, exactly as in the call of that name.
+    /// The request, exactly as for the separate gRPC call.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Request {
-        /// As `Get`.
+        /// A `Get` call.
         #[prost(message, tag = "3")]
         Get(super::GetRequest),
-        /// As `BatchGet`.
+        /// A `BatchGet` call.
         #[prost(message, tag = "4")]
         BatchGet(super::BatchGetRequest),
-        /// As `Put`.
+        /// A `Put` call.
         #[prost(message, tag = "5")]
         Put(super::PutRequest),
-        /// As `Delete`.
+        /// A `Delete` call.
         #[prost(message, tag = "6")]
         Delete(super::DeleteRequest),
-        /// As `Write`.
+        /// A `Write` call.
         #[prost(message, tag = "7")]
         Write(super::WriteRequest),
-        /// As `Clock`.
+        /// A `Clock` call.
         #[prost(message, tag = "8")]
         Clock(super::ClockRequest),
-        /// As `Validate`.
+        /// A `Validate` call.
         #[prost(message, tag = "9")]
         Validate(super::ValidateRequest),
-        /// As `Step`.
+        /// A `Step` call.
         #[prost(message, tag = "10")]
         Step(super::StepRequest),
-        /// As `Pinned.Call`, if the answer holds one pair at most.
+        /// A `Pinned.Call` whose response has at most one key-value pair.
         #[prost(message, tag = "11")]
         Pinned(super::PinnedRequest),
     }
 }
-/// Some answers of a stream: those that were ready at the same time.
+/// A batch of responses that were ready at the same time.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StreamResponse {
-    /// At least one.
+    /// At least one response.
     #[prost(message, repeated, tag = "1")]
     pub answers: ::prost::alloc::vec::Vec<StreamAnswer>,
 }
-/// The answer to one call of a stream.
+/// The response to one call of a stream.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StreamAnswer {
-    /// The call's number. 0: about something that has no number of its own, and was not looked at: a message without calls, a call without a
-    /// number, or one with the number of another that is under way (which is answered in its turn). Always a `failure`, which says what it is.
+    /// The id of the call. 0 comes with a `failure` for input that has no usable id and was not executed: a message without calls, a
+    /// call without an id, or a call whose id is already in flight. The earlier call with that id is still answered.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// The response of the call of that name, or how it failed.
+    /// The call's response or error.
     #[prost(oneof = "stream_answer::Response", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 15")]
     pub response: ::core::option::Option<stream_answer::Response>,
 }
 /// Nested message and enum types in `StreamAnswer`.
 pub mod stream_answer {
-    /// The response of the call of that name, or how it failed.
+    /// The call's response or error.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Response {
-        /// To a `get`.
+        /// The response to `get`.
         #[prost(message, tag = "3")]
         Get(super::GetResponse),
-        /// To a `batch_get`.
+        /// The response to `batch_get`.
         #[prost(message, tag = "4")]
         BatchGet(super::BatchGetResponse),
-        /// To a `put`.
+        /// The response to `put`.
         #[prost(message, tag = "5")]
         Put(super::PutResponse),
-        /// To a `delete`.
+        /// The response to `delete`.
         #[prost(message, tag = "6")]
         Delete(super::DeleteResponse),
-        /// To a `write`.
+        /// The response to `write`.
         #[prost(message, tag = "7")]
         Write(super::WriteResponse),
-        /// To a `clock`.
+        /// The response to `clock`.
         #[prost(message, tag = "8")]
         Clock(super::ClockResponse),
-        /// To a `validate`.
+        /// The response to `validate`.
         #[prost(message, tag = "9")]
         Validate(super::ValidateResponse),
-        /// To a `step`.
+        /// The response to `step`.
         #[prost(message, tag = "10")]
         Step(super::StepResponse),
-        /// To `pinned`.
+        /// The response to `pinned`.
         #[prost(message, tag = "11")]
         Pinned(super::PinnedResponse),
         /// The call failed.
@@ -1061,7 +1081,8 @@ pub mod stream_answer {
         Failure(super::Failure),
     }
 }
-/// How a call of a stream failed: field by field a `google.rpc.Status`, as a call by itself carries it in `grpc-status-details-bin`.
+/// An error on a stream. It has the same fields as the `google.rpc.Status` that a separate gRPC call returns in
+/// `grpc-status-details-bin`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Failure {
     /// The gRPC status code.
@@ -1070,7 +1091,7 @@ pub struct Failure {
     /// What is wrong, the value, the limit, and what to do.
     #[prost(string, tag = "2")]
     pub message: ::prost::alloc::string::String,
-    /// What error.proto says. Empty if the status has none.
+    /// The error details that error.proto describes. Empty if the status has none.
     #[prost(message, repeated, tag = "3")]
     pub details: ::prost::alloc::vec::Vec<::prost_types::Any>,
 }
@@ -1175,8 +1196,8 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Get"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads several keys. A linearizable or snapshot read shows all of a write or nothing of it; at the other levels, keys of
-        /// different partitions may be read at different moments.
+        /// Reads several keys. A linearizable or snapshot read sees either all of a write or none of it. At the other read levels, keys
+        /// in different partitions may be read at different times.
         pub async fn batch_get(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchGetRequest>,
@@ -1198,7 +1219,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "BatchGet"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sets one key, whatever it held before. Answers when the write is on disk on a majority of the replicas.
+        /// Sets one key unconditionally. Returns once a quorum of the replicas has the write on disk.
         ///   grpcurl -plaintext -d '{"key":"dXNlci83","value":"QW5uYQ=="}' 127.0.0.1:7601 kontiki.v1.Kv/Put
         pub async fn put(
             &mut self,
@@ -1218,7 +1239,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Put"));
             self.inner.unary(req, path, codec).await
         }
-        /// Removes one key, and says whether it was there.
+        /// Deletes one key, and reports whether it existed.
         pub async fn delete(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteRequest>,
@@ -1237,10 +1258,11 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Delete"));
             self.inner.unary(req, path, codec).await
         }
-        /// Removes all keys of a range. NOT one atomic step if the range holds more than 4096 keys or crosses a partition: it is then
-        /// done in pages, each atomic for itself, in key order. If it fails in the middle, calling it again finishes the work.
-        /// WARNING: an empty request removes ALL keys of the namespace. The request has no field `prefix`, and some libraries, such as
-        /// Node's proto-loader, silently drop a field that they do not know. Use `DeletePrefix` for a prefix.
+        /// Deletes all keys in a range. The call is NOT atomic if the range has more than 4096 keys or spans partitions. The keys are
+        /// then deleted in key order, one atomic page at a time. After an error, repeat the call to delete the rest.
+        ///
+        /// WARNING: an empty request deletes ALL keys in the namespace. The request has no `prefix` field, and some libraries, such as
+        /// Node's proto-loader, silently drop unknown fields. Use `DeletePrefix` to delete a prefix.
         pub async fn delete_range(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteRangeRequest>,
@@ -1264,8 +1286,8 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "DeleteRange"));
             self.inner.unary(req, path, codec).await
         }
-        /// Removes all keys that start with a prefix, in pages as `DeleteRange` does. An empty prefix is refused. A node whose program
-        /// knows no cluster level above 9 answers UNIMPLEMENTED, and removes nothing.
+        /// Deletes all keys that start with a prefix, page by page like `DeleteRange`. An empty prefix is rejected. A node that supports
+        /// no cluster level above 9 returns UNIMPLEMENTED and deletes nothing.
         ///   grpcurl -plaintext -d '{"prefix":"dXNlci8="}' 127.0.0.1:7601 kontiki.v1.Kv/DeletePrefix
         pub async fn delete_prefix(
             &mut self,
@@ -1291,8 +1313,8 @@ pub mod kv_client {
                 .insert(GrpcMethod::new("kontiki.v1.Kv", "DeletePrefix"));
             self.inner.unary(req, path, codec).await
         }
-        /// Streams the keys of a range in order, forward or in reverse. The whole scan, over all partitions, reads one version: writes
-        /// made while it runs are not seen.
+        /// Streams the keys of a range in ascending or descending order. The scan reads all partitions at one version, so it does not
+        /// see writes made while it runs. A bounded-stale scan is the exception: it reads each partition at its own version.
         ///   grpcurl -plaintext -d '{"prefix":"dXNlci8=","limit":"10"}' 127.0.0.1:7601 kontiki.v1.Kv/Scan
         pub async fn scan(
             &mut self,
@@ -1315,9 +1337,10 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Scan"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Streams what was written to a range since a version, in key order: of each key the newest write, deletions too. The whole answer,
-        /// over all partitions, is of one version. For incremental backups: what this gives, put on top of the state at `after_version`, is the
-        /// state at `snapshot_version`. OUT_OF_RANGE if deletions since `after_version` may have been forgotten (after the retention, one hour unless set).
+        /// Streams the newest write, including deletions, of each key in a range that has changed since a version. Results are in key
+        /// order, and all partitions are read at one version. This supports incremental backups: applying the changes to the state at
+        /// `after_version` gives the state at `snapshot_version`. Fails with OUT_OF_RANGE if deletions since `after_version` may have
+        /// been garbage-collected, which happens after the retention period (one hour by default).
         pub async fn changes(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangesRequest>,
@@ -1339,8 +1362,9 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Changes"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Several changes as one atomic step, if all conditions hold. The keys may lie in up to 64 partitions. A transaction reads first, and
-        /// then sends one Write that has all its reads as conditions; the server keeps nothing between the calls.
+        /// Applies several operations atomically if all conditions hold, which provides compare-and-swap. The keys may span up to 64
+        /// partitions. To run a transaction, read first, and then send one `Write` with all the reads as conditions. The server keeps no
+        /// state between these calls.
         pub async fn write(
             &mut self,
             request: impl tonic::IntoRequest<super::WriteRequest>,
@@ -1359,8 +1383,8 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Write"));
             self.inner.unary(req, path, codec).await
         }
-        /// Says whether ranges are still as they were read, linearizably and without a write. Ends a transaction that only reads: if they
-        /// are, all reads were true together at the start of this call.
+        /// Checks that ranges have not changed since they were read. The check is linearizable and writes nothing. Use it to finish a
+        /// read-only transaction: if the ranges are unchanged, all its reads were valid together at the start of this call.
         pub async fn validate(
             &mut self,
             request: impl tonic::IntoRequest<super::ValidateRequest>,
@@ -1382,7 +1406,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Validate"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the transactions under way in the partitions that this node leads. For administrators.
+        /// Lists the transactions in progress in the partitions that this node leads. For administrators.
         pub async fn transactions(
             &mut self,
             request: impl tonic::IntoRequest<super::TransactionsRequest>,
@@ -1426,8 +1450,8 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Step"));
             self.inner.unary(req, path, codec).await
         }
-        /// Opens a session, for callers who make their own request ids. For a write without a `request_id`, the node that takes the call
-        /// uses a session of its own. That covers the node's own retries, but not those of the caller.
+        /// Opens a session, which a client needs to create request ids. For a write without a `request_id`, the receiving node uses its
+        /// own session. That deduplicates the node's internal retries, but not the caller's.
         pub async fn open_session(
             &mut self,
             request: impl tonic::IntoRequest<super::OpenSessionRequest>,
@@ -1451,8 +1475,8 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "OpenSession"));
             self.inner.unary(req, path, codec).await
         }
-        /// A partition's clock: the version of the newest write applied; or moves it forward. For smart clients, which scan several
-        /// partitions at one version: ask all clocks, take the highest, move the others there, read at that version.
+        /// Reads or advances a partition's clock, which is at least the version of its newest applied write. Smart clients use it to
+        /// scan several partitions at one version: they read all clocks, advance them to the highest, and read at that version.
         pub async fn clock(
             &mut self,
             request: impl tonic::IntoRequest<super::ClockRequest>,
@@ -1471,21 +1495,21 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "Clock"));
             self.inner.unary(req, path, codec).await
         }
-        /// Many calls over one stream, for callers who have many under way at once: a call of its own costs the servers about twice the work
-        /// of one that shares a message with others. Send what is there, as it comes: there is nothing to wait for.
+        /// Multiplexes many calls over one stream. With many calls in flight, this roughly halves the servers' cost per call. Send calls
+        /// as soon as they are ready, without waiting to fill a message.
         ///   grpcurl -plaintext -d '{"calls":[{"id":"1","put":{"key":"dXNlci83","value":"QW5uYQ=="}},{"id":"2","get":{"key":"dXNlci84"}}]}' 127.0.0.1:7601 kontiki.v1.Kv/Stream
         ///
-        /// Each call is answered as if it had been made by itself, with the same response or the same error, as soon as its answer is there: in
-        /// any order. Calls under way at the same time have no order among each other either, also if they touch the same key. A call that fails
-        /// harms no other.
+        /// Each call gets the same response or error as a separate gRPC call would, as soon as it completes. Concurrent calls may be
+        /// executed and answered in any order, even if they use the same key. A failed call does not affect the others.
         ///
-        /// The end of the stream speaks for the calls that have no answer yet. A status with details (see error.proto), such as UNAVAILABLE when
-        /// the node stops: none of them was looked at. Any other, or a broken connection: each write among them may have been applied.
-        /// Closing the caller's side ends the stream when all calls are answered.
+        /// If the stream ends with a status that has error details (see error.proto), such as UNAVAILABLE when the node stops, the
+        /// unanswered calls were not executed. After any other status, or a broken connection, unanswered writes may have been applied.
+        /// If the caller closes its side, the stream ends once all calls are answered.
         ///
-        /// 1024 calls and 8 MiB of them are worked on at once; the next wait unread, which the caller sees as a full window of HTTP/2. An answer takes
-        /// up room until it is read: read while you send.
-        /// The metadata `kontiki-cluster` is checked once, for the whole stream.
+        /// The node processes up to 1024 calls or 8 MiB at a time, and holds back further calls through HTTP/2 flow control. Unread
+        /// responses count toward these limits, so keep reading while you send.
+        ///
+        /// The metadata `kontiki-cluster` is checked once for the whole stream.
         pub async fn stream(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::StreamRequest>,
@@ -1528,8 +1552,8 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::GetRequest>,
         ) -> std::result::Result<tonic::Response<super::GetResponse>, tonic::Status>;
-        /// Reads several keys. A linearizable or snapshot read shows all of a write or nothing of it; at the other levels, keys of
-        /// different partitions may be read at different moments.
+        /// Reads several keys. A linearizable or snapshot read sees either all of a write or none of it. At the other read levels, keys
+        /// in different partitions may be read at different times.
         async fn batch_get(
             &self,
             request: tonic::Request<super::BatchGetRequest>,
@@ -1537,21 +1561,22 @@ pub mod kv_server {
             tonic::Response<super::BatchGetResponse>,
             tonic::Status,
         >;
-        /// Sets one key, whatever it held before. Answers when the write is on disk on a majority of the replicas.
+        /// Sets one key unconditionally. Returns once a quorum of the replicas has the write on disk.
         ///   grpcurl -plaintext -d '{"key":"dXNlci83","value":"QW5uYQ=="}' 127.0.0.1:7601 kontiki.v1.Kv/Put
         async fn put(
             &self,
             request: tonic::Request<super::PutRequest>,
         ) -> std::result::Result<tonic::Response<super::PutResponse>, tonic::Status>;
-        /// Removes one key, and says whether it was there.
+        /// Deletes one key, and reports whether it existed.
         async fn delete(
             &self,
             request: tonic::Request<super::DeleteRequest>,
         ) -> std::result::Result<tonic::Response<super::DeleteResponse>, tonic::Status>;
-        /// Removes all keys of a range. NOT one atomic step if the range holds more than 4096 keys or crosses a partition: it is then
-        /// done in pages, each atomic for itself, in key order. If it fails in the middle, calling it again finishes the work.
-        /// WARNING: an empty request removes ALL keys of the namespace. The request has no field `prefix`, and some libraries, such as
-        /// Node's proto-loader, silently drop a field that they do not know. Use `DeletePrefix` for a prefix.
+        /// Deletes all keys in a range. The call is NOT atomic if the range has more than 4096 keys or spans partitions. The keys are
+        /// then deleted in key order, one atomic page at a time. After an error, repeat the call to delete the rest.
+        ///
+        /// WARNING: an empty request deletes ALL keys in the namespace. The request has no `prefix` field, and some libraries, such as
+        /// Node's proto-loader, silently drop unknown fields. Use `DeletePrefix` to delete a prefix.
         async fn delete_range(
             &self,
             request: tonic::Request<super::DeleteRangeRequest>,
@@ -1559,8 +1584,8 @@ pub mod kv_server {
             tonic::Response<super::DeleteRangeResponse>,
             tonic::Status,
         >;
-        /// Removes all keys that start with a prefix, in pages as `DeleteRange` does. An empty prefix is refused. A node whose program
-        /// knows no cluster level above 9 answers UNIMPLEMENTED, and removes nothing.
+        /// Deletes all keys that start with a prefix, page by page like `DeleteRange`. An empty prefix is rejected. A node that supports
+        /// no cluster level above 9 returns UNIMPLEMENTED and deletes nothing.
         ///   grpcurl -plaintext -d '{"prefix":"dXNlci8="}' 127.0.0.1:7601 kontiki.v1.Kv/DeletePrefix
         async fn delete_prefix(
             &self,
@@ -1575,8 +1600,8 @@ pub mod kv_server {
             >
             + std::marker::Send
             + 'static;
-        /// Streams the keys of a range in order, forward or in reverse. The whole scan, over all partitions, reads one version: writes
-        /// made while it runs are not seen.
+        /// Streams the keys of a range in ascending or descending order. The scan reads all partitions at one version, so it does not
+        /// see writes made while it runs. A bounded-stale scan is the exception: it reads each partition at its own version.
         ///   grpcurl -plaintext -d '{"prefix":"dXNlci8=","limit":"10"}' 127.0.0.1:7601 kontiki.v1.Kv/Scan
         async fn scan(
             &self,
@@ -1588,21 +1613,23 @@ pub mod kv_server {
             >
             + std::marker::Send
             + 'static;
-        /// Streams what was written to a range since a version, in key order: of each key the newest write, deletions too. The whole answer,
-        /// over all partitions, is of one version. For incremental backups: what this gives, put on top of the state at `after_version`, is the
-        /// state at `snapshot_version`. OUT_OF_RANGE if deletions since `after_version` may have been forgotten (after the retention, one hour unless set).
+        /// Streams the newest write, including deletions, of each key in a range that has changed since a version. Results are in key
+        /// order, and all partitions are read at one version. This supports incremental backups: applying the changes to the state at
+        /// `after_version` gives the state at `snapshot_version`. Fails with OUT_OF_RANGE if deletions since `after_version` may have
+        /// been garbage-collected, which happens after the retention period (one hour by default).
         async fn changes(
             &self,
             request: tonic::Request<super::ChangesRequest>,
         ) -> std::result::Result<tonic::Response<Self::ChangesStream>, tonic::Status>;
-        /// Several changes as one atomic step, if all conditions hold. The keys may lie in up to 64 partitions. A transaction reads first, and
-        /// then sends one Write that has all its reads as conditions; the server keeps nothing between the calls.
+        /// Applies several operations atomically if all conditions hold, which provides compare-and-swap. The keys may span up to 64
+        /// partitions. To run a transaction, read first, and then send one `Write` with all the reads as conditions. The server keeps no
+        /// state between these calls.
         async fn write(
             &self,
             request: tonic::Request<super::WriteRequest>,
         ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
-        /// Says whether ranges are still as they were read, linearizably and without a write. Ends a transaction that only reads: if they
-        /// are, all reads were true together at the start of this call.
+        /// Checks that ranges have not changed since they were read. The check is linearizable and writes nothing. Use it to finish a
+        /// read-only transaction: if the ranges are unchanged, all its reads were valid together at the start of this call.
         async fn validate(
             &self,
             request: tonic::Request<super::ValidateRequest>,
@@ -1610,7 +1637,7 @@ pub mod kv_server {
             tonic::Response<super::ValidateResponse>,
             tonic::Status,
         >;
-        /// Lists the transactions under way in the partitions that this node leads. For administrators.
+        /// Lists the transactions in progress in the partitions that this node leads. For administrators.
         async fn transactions(
             &self,
             request: tonic::Request<super::TransactionsRequest>,
@@ -1623,8 +1650,8 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::StepRequest>,
         ) -> std::result::Result<tonic::Response<super::StepResponse>, tonic::Status>;
-        /// Opens a session, for callers who make their own request ids. For a write without a `request_id`, the node that takes the call
-        /// uses a session of its own. That covers the node's own retries, but not those of the caller.
+        /// Opens a session, which a client needs to create request ids. For a write without a `request_id`, the receiving node uses its
+        /// own session. That deduplicates the node's internal retries, but not the caller's.
         async fn open_session(
             &self,
             request: tonic::Request<super::OpenSessionRequest>,
@@ -1632,8 +1659,8 @@ pub mod kv_server {
             tonic::Response<super::OpenSessionResponse>,
             tonic::Status,
         >;
-        /// A partition's clock: the version of the newest write applied; or moves it forward. For smart clients, which scan several
-        /// partitions at one version: ask all clocks, take the highest, move the others there, read at that version.
+        /// Reads or advances a partition's clock, which is at least the version of its newest applied write. Smart clients use it to
+        /// scan several partitions at one version: they read all clocks, advance them to the highest, and read at that version.
         async fn clock(
             &self,
             request: tonic::Request<super::ClockRequest>,
@@ -1644,21 +1671,21 @@ pub mod kv_server {
             >
             + std::marker::Send
             + 'static;
-        /// Many calls over one stream, for callers who have many under way at once: a call of its own costs the servers about twice the work
-        /// of one that shares a message with others. Send what is there, as it comes: there is nothing to wait for.
+        /// Multiplexes many calls over one stream. With many calls in flight, this roughly halves the servers' cost per call. Send calls
+        /// as soon as they are ready, without waiting to fill a message.
         ///   grpcurl -plaintext -d '{"calls":[{"id":"1","put":{"key":"dXNlci83","value":"QW5uYQ=="}},{"id":"2","get":{"key":"dXNlci84"}}]}' 127.0.0.1:7601 kontiki.v1.Kv/Stream
         ///
-        /// Each call is answered as if it had been made by itself, with the same response or the same error, as soon as its answer is there: in
-        /// any order. Calls under way at the same time have no order among each other either, also if they touch the same key. A call that fails
-        /// harms no other.
+        /// Each call gets the same response or error as a separate gRPC call would, as soon as it completes. Concurrent calls may be
+        /// executed and answered in any order, even if they use the same key. A failed call does not affect the others.
         ///
-        /// The end of the stream speaks for the calls that have no answer yet. A status with details (see error.proto), such as UNAVAILABLE when
-        /// the node stops: none of them was looked at. Any other, or a broken connection: each write among them may have been applied.
-        /// Closing the caller's side ends the stream when all calls are answered.
+        /// If the stream ends with a status that has error details (see error.proto), such as UNAVAILABLE when the node stops, the
+        /// unanswered calls were not executed. After any other status, or a broken connection, unanswered writes may have been applied.
+        /// If the caller closes its side, the stream ends once all calls are answered.
         ///
-        /// 1024 calls and 8 MiB of them are worked on at once; the next wait unread, which the caller sees as a full window of HTTP/2. An answer takes
-        /// up room until it is read: read while you send.
-        /// The metadata `kontiki-cluster` is checked once, for the whole stream.
+        /// The node processes up to 1024 calls or 8 MiB at a time, and holds back further calls through HTTP/2 flow control. Unread
+        /// responses count toward these limits, so keep reading while you send.
+        ///
+        /// The metadata `kontiki-cluster` is checked once for the whole stream.
         async fn stream(
             &self,
             request: tonic::Request<tonic::Streaming<super::StreamRequest>>,
@@ -2433,67 +2460,67 @@ pub mod kv_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// A right, and where it holds. WARNING: without `prefix` and `namespace_id` it holds for the WHOLE store. Unlike the requests of `Kv`, a
-/// grant has no field `namespace`, and some libraries silently drop a field that they do not know.
+/// A right and its scope. WARNING: without `prefix` and `namespace_id`, it applies to the WHOLE store. Unlike the requests of
+/// `Kv`, a grant has no `namespace` field, and some libraries silently drop unknown fields.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Grant {
     /// The right.
     #[prost(enumeration = "Right", tag = "1")]
     pub right: i32,
-    /// 1 to 1024 bytes. Absent: the whole store, or with `namespace_id` that namespace. With `namespace_id` it may be empty too,
-    /// which a node without namespaces refuses.
+    /// The key prefix, of 1 to 1024 bytes. If absent, the grant covers the namespace `namespace_id`, or else the whole store. With
+    /// `namespace_id`, the prefix may also be empty, which a node that does not support namespaces rejects.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub prefix: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The namespace; 0: `default` if there is a prefix, else all.
+    /// The namespace. 0 means `default` if there is a prefix, and all namespaces otherwise.
     #[prost(uint32, tag = "3")]
     pub namespace_id: u32,
 }
-/// A key that identifies a user.
+/// A public key that identifies a user.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UserKey {
-    /// The SHA-256 of its SubjectPublicKeyInfo in DER. The user shows it in a self-signed certificate.
+    /// The SHA-256 of the key's DER-encoded SubjectPublicKeyInfo. The user presents the key in a self-signed certificate.
     #[prost(bytes = "bytes", tag = "1")]
     pub fingerprint: ::prost::bytes::Bytes,
-    /// Its end, in ms since the Unix epoch.
+    /// When the key expires, in ms since the Unix epoch. If absent, it never does.
     #[prost(uint64, optional, tag = "2")]
     pub expires_ms: ::core::option::Option<u64>,
 }
 /// One user.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct User {
-    /// 1 to 64 characters of a-z 0-9 . _ -
+    /// The name: 1 to 64 characters from `a-z 0-9 . _ -`.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// At most 8.
+    /// The user's keys, at most 8.
     #[prost(message, repeated, tag = "2")]
     pub keys: ::prost::alloc::vec::Vec<UserKey>,
-    /// At most 64.
+    /// The user's grants, at most 64.
     #[prost(message, repeated, tag = "3")]
     pub grants: ::prost::alloc::vec::Vec<Grant>,
 }
 /// Asks for the users.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UsersRequest {
-    /// Leave the users out.
+    /// Omits the list of users.
     #[prost(bool, tag = "1")]
     pub without_users: bool,
-    /// Answer only if this node leads the system partition.
+    /// If set, the call is not forwarded, and fails unless this node leads the system partition.
     #[prost(bool, tag = "2")]
     pub local_only: bool,
 }
-/// The newest rules.
+/// The current access rules.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UsersResponse {
-    /// Their version.
+    /// The version of the rules.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// Whether they are enforced.
+    /// Whether the rules are enforced.
     #[prost(enumeration = "AccessMode", tag = "2")]
     pub mode: i32,
-    /// By name.
+    /// The users, ordered by name.
     #[prost(message, repeated, tag = "3")]
     pub users: ::prost::alloc::vec::Vec<User>,
-    /// The public key of the authority that follows from the cluster's secret (P-256, uncompressed); empty: there is none.
+    /// The public key (P-256, uncompressed) of the certificate authority derived from the cluster's secret. Empty if there is none.
     #[prost(bytes = "bytes", tag = "4")]
     pub authority: ::prost::bytes::Bytes,
     /// The leader's wall clock, in ms since the Unix epoch.
@@ -2503,8 +2530,8 @@ pub struct UsersResponse {
 /// One change of the rules.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ChangeAccessRequest {
-    /// Set by clients that find the leader of the system partition themselves: the version of the rules before their first attempt. The node does not
-    /// forward the request, and does not repeat an equal change that was made since.
+    /// For clients that find the leader of the system partition themselves: the version of the rules before their first attempt. If
+    /// set, the node does not forward the request, and does not apply it again if an identical change was made after that version.
     #[prost(uint64, optional, tag = "7")]
     pub after_version: ::core::option::Option<u64>,
     /// What changes.
@@ -2529,17 +2556,17 @@ pub mod change_access_request {
         /// The user.
         #[prost(string, tag = "1")]
         pub user: ::prost::alloc::string::String,
-        /// 1 to 64.
+        /// 1 to 64 grants.
         #[prost(message, repeated, tag = "2")]
         pub grants: ::prost::alloc::vec::Vec<super::Grant>,
     }
-    /// A mode.
+    /// A change of the access mode.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct SetMode {
         /// The mode.
         #[prost(enumeration = "super::AccessMode", tag = "1")]
         pub mode: i32,
-        /// Close although a member does not answer.
+        /// Closes the cluster even if a member does not respond.
         #[prost(bool, tag = "2")]
         pub force: bool,
     }
@@ -2558,10 +2585,10 @@ pub mod change_access_request {
         /// Adds grants.
         #[prost(message, tag = "4")]
         Grant(UserAndGrants),
-        /// Takes grants back, exactly as they were given.
+        /// Revokes grants. Each must exactly match a grant that was given.
         #[prost(message, tag = "5")]
         Revoke(UserAndGrants),
-        /// Opens or closes the cluster.
+        /// Sets the access mode.
         #[prost(message, tag = "6")]
         SetMode(SetMode),
     }
@@ -2569,14 +2596,15 @@ pub mod change_access_request {
 /// The change is committed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeAccessResponse {
-    /// The version of the rules that has it.
+    /// The version of the rules that includes the change.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// The members that have not confirmed it within 5 s. They are not asked if `after_version` is set.
+    /// The members that did not confirm the change within 5 s. Always empty if `after_version` was set, because members are then not
+    /// asked.
     #[prost(uint64, repeated, tag = "2")]
     pub unconfirmed_node_ids: ::prost::alloc::vec::Vec<u64>,
 }
-/// Names a version of the rules.
+/// Waits for a version of the access rules.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AwaitRulesRequest {
     /// The version.
@@ -2586,75 +2614,75 @@ pub struct AwaitRulesRequest {
 /// The node has that version, or a newer one.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AwaitRulesResponse {}
-/// Names a range.
+/// Checks write access to a range.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CheckWriteRequest {
-    /// Its first key.
+    /// The start of the range, inclusive.
     #[prost(bytes = "bytes", tag = "1")]
     pub start: ::prost::bytes::Bytes,
-    /// The first key behind it; empty: it has no end.
+    /// The end of the range, exclusive. If empty, the range has no upper bound.
     #[prost(bytes = "bytes", tag = "2")]
     pub end: ::prost::bytes::Bytes,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
 /// The caller may write the range.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CheckWriteResponse {}
-/// Asks for refusals.
+/// Lists denied calls.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RefusalsRequest {}
-/// What a node has refused since it started, or since the mode changed.
+/// The calls that a node has denied since it started, or since the access mode changed.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RefusalsResponse {
-    /// At most 1000. During a rehearsal: what the node would refuse.
+    /// The denied calls, in at most 1000 entries. In `ACCESS_MODE_REHEARSING`, the calls that would have been denied.
     #[prost(message, repeated, tag = "1")]
     pub calls: ::prost::alloc::vec::Vec<refusals_response::Call>,
-    /// At most 1000.
+    /// At most 1000 hosts. Only a node with TLS lists them.
     #[prost(message, repeated, tag = "2")]
     pub keyless: ::prost::alloc::vec::Vec<refusals_response::Keyless>,
 }
 /// Nested message and enum types in `RefusalsResponse`.
 pub mod refusals_response {
-    /// The refusals of one user, host, method and reason.
+    /// The denied calls with the same user, host, method and reason.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Call {
         /// The user.
         #[prost(string, tag = "1")]
         pub user: ::prost::alloc::string::String,
-        /// The host of the connection.
+        /// The client's host.
         #[prost(string, tag = "2")]
         pub host: ::prost::alloc::string::String,
-        /// The gRPC method, or what the replica was asked.
+        /// The gRPC method, or the operation that was requested from the replica.
         #[prost(string, tag = "3")]
         pub method: ::prost::alloc::string::String,
         /// `unauthenticated` or `permission_denied`.
         #[prost(string, tag = "4")]
         pub reason: ::prost::alloc::string::String,
-        /// How many there were.
+        /// The number of such calls.
         #[prost(uint64, tag = "5")]
         pub count: u64,
         /// The time of the last one, in ms since the Unix epoch.
         #[prost(uint64, tag = "6")]
         pub last_ms: u64,
-        /// The message of the last one.
+        /// The error message of the last one.
         #[prost(string, tag = "7")]
         pub message: ::prost::alloc::string::String,
     }
-    /// A host that has called without a key.
+    /// A host that has made calls without authenticating.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Keyless {
         /// Its address.
         #[prost(string, tag = "1")]
         pub host: ::prost::alloc::string::String,
-        /// Such connections that are open now.
+        /// The number of its unauthenticated connections that are open now.
         #[prost(uint64, tag = "2")]
         pub connections: u64,
-        /// When the last one was made, in ms since the Unix epoch.
+        /// When the last such connection was made, in ms since the Unix epoch.
         #[prost(uint64, tag = "3")]
         pub last_ms: u64,
     }
@@ -2662,7 +2690,7 @@ pub mod refusals_response {
 /// Asks for the revoked keys.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokedKeysRequest {
-    /// Answer only if this node leads the system partition.
+    /// If set, the call is not forwarded, and fails unless this node leads the system partition.
     #[prost(bool, tag = "1")]
     pub local_only: bool,
 }
@@ -2686,23 +2714,23 @@ pub mod revoked_keys_response {
         pub node_id: u64,
     }
 }
-/// Asks for audit rows. The cluster keeps the last 10,000.
+/// Reads the audit log. The cluster keeps the last 10,000 entries.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuditRequest {
-    /// Only rows with a higher number.
+    /// Returns only the entries with a higher number.
     #[prost(uint64, tag = "1")]
     pub after: u64,
-    /// Go on with new rows instead of ending.
+    /// Keeps the stream open, and sends new entries as they are written.
     #[prost(bool, tag = "2")]
     pub follow: bool,
-    /// Answer only while this node leads the system partition.
+    /// If set, the call is not forwarded, and is served only while this node leads the system partition.
     #[prost(bool, tag = "3")]
     pub local_only: bool,
 }
 /// One administrative change.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuditResponse {
-    /// Counts the rows from 1, without gaps.
+    /// The entry's sequence number. Numbers start at 1 and have no gaps.
     #[prost(uint64, tag = "1")]
     pub number: u64,
     /// The leader's wall clock, in ms since the Unix epoch.
@@ -2711,32 +2739,32 @@ pub struct AuditResponse {
     /// The user that made the change.
     #[prost(string, tag = "3")]
     pub user: ::prost::alloc::string::String,
-    /// The change, in words.
+    /// A description of the change.
     #[prost(string, tag = "4")]
     pub change: ::prost::alloc::string::String,
 }
 /// The state of encryption and rules on one node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AccessStatus {
-    /// Whether it has a secret or a certificate.
+    /// Whether the node has a secret or a certificate.
     #[prost(bool, tag = "1")]
     pub has_tls: bool,
-    /// The mode by which it judges.
+    /// The access mode that the node applies.
     #[prost(enumeration = "AccessMode", tag = "2")]
     pub mode: i32,
-    /// The version of its rules; 0: it has not heard any.
+    /// The version of the node's access rules, or 0 if it has not received any.
     #[prost(uint64, tag = "3")]
     pub rules_version: u64,
-    /// How long ago its rules were known to be the newest, in ms. Absent: not since it started.
+    /// The time since the node last confirmed that its rules are current, in ms. Absent if it has not done so since it started.
     #[prost(uint64, optional, tag = "4")]
     pub rules_age_ms: ::core::option::Option<u64>,
-    /// The end of its certificate, in ms since the Unix epoch.
+    /// The earliest expiry among the node's certificate and its issuing authorities, in ms since the Unix epoch.
     #[prost(uint64, optional, tag = "5")]
     pub certificate_expires_ms: ::core::option::Option<u64>,
-    /// The fingerprint of its certificate's key, if that is from a file.
+    /// The fingerprint of the certificate's key, if the certificate was loaded from a file.
     #[prost(bytes = "bytes", tag = "6")]
     pub certificate_key: ::prost::bytes::Bytes,
-    /// Why another member does not take its certificate for that of a node.
+    /// Why another member does not accept this node's certificate as a node certificate.
     #[prost(string, optional, tag = "7")]
     pub distrusted: ::core::option::Option<::prost::alloc::string::String>,
 }
@@ -2744,13 +2772,13 @@ pub struct AccessStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum AccessMode {
-    /// Not given.
+    /// Not set.
     Unspecified = 0,
-    /// Every caller may do everything.
+    /// No authentication is required, and every caller may do everything.
     Open = 1,
-    /// Open, but nodes count what they would refuse.
+    /// A dry run: the cluster is open, but nodes record the calls that they would deny if it were closed.
     Rehearsing = 2,
-    /// Callers need TLS, a key, and the right for what they ask.
+    /// Callers must authenticate with a key over TLS, and must have the right that the call requires.
     Closed = 3,
 }
 impl AccessMode {
@@ -2777,19 +2805,19 @@ impl AccessMode {
         }
     }
 }
-/// What a grant allows.
+/// The permission that a grant gives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Right {
-    /// Not given.
+    /// Not set.
     Unspecified = 0,
-    /// Get, scan, changes, and all conditions.
+    /// Allows gets, scans, `Changes`, watches, all conditions, and listing the leases whose home key is covered.
     Read = 1,
-    /// Put, delete, and conditions on existence and version.
+    /// Allows puts, deletes, conditions on existence and version, and managing and using the leases whose home key is covered.
     Write = 2,
-    /// On a namespace or a prefix: read, write, and granting these two. On the whole store: everything.
+    /// On a namespace or a prefix, allows reading, writing, and granting those two rights. On the whole store, allows everything.
     Admin = 3,
-    /// Status and metrics. Only on the whole store.
+    /// Allows reading status and metrics. It can be granted only on the whole store.
     Observe = 4,
 }
 impl Right {
@@ -2829,7 +2857,7 @@ pub mod access_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Access control. Changes need cluster level 3.
+    /// Manages the access rules: the users, their keys and grants, and the access mode. Changes require cluster level 3.
     #[derive(Debug, Clone)]
     pub struct AccessClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2899,7 +2927,7 @@ pub mod access_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// The mode and the users: all for an administrator, else the caller itself.
+        /// Returns the access mode and the users. An administrator sees all users, and any other user sees only itself.
         pub async fn users(
             &mut self,
             request: impl tonic::IntoRequest<super::UsersRequest>,
@@ -2918,7 +2946,7 @@ pub mod access_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Access", "Users"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes the rules, and writes an audit row with the change. Needs admin.
+        /// Changes the access rules, and records the change in the audit log. Requires `admin`.
         pub async fn change(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeAccessRequest>,
@@ -2940,7 +2968,7 @@ pub mod access_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Access", "Change"));
             self.inner.unary(req, path, codec).await
         }
-        /// Waits until the node that is called judges by a version of the rules, and has it on its disk.
+        /// Waits until the called node has applied a version of the access rules, and has stored it on disk.
         pub async fn await_rules(
             &mut self,
             request: impl tonic::IntoRequest<super::AwaitRulesRequest>,
@@ -2965,7 +2993,8 @@ pub mod access_client {
                 .insert(GrpcMethod::new("kontiki.v1.Access", "AwaitRules"));
             self.inner.unary(req, path, codec).await
         }
-        /// Fails as a write to every key of a range would. A client asks before it deletes a range of several partitions.
+        /// Checks that the caller may write every key in a range, and otherwise fails as such a write would. Clients call it before they
+        /// delete a range that spans partitions.
         pub async fn check_write(
             &mut self,
             request: impl tonic::IntoRequest<super::CheckWriteRequest>,
@@ -2990,7 +3019,7 @@ pub mod access_client {
                 .insert(GrpcMethod::new("kontiki.v1.Access", "CheckWrite"));
             self.inner.unary(req, path, codec).await
         }
-        /// What the node that is called has refused. Needs admin.
+        /// Lists the calls that the called node has denied. Requires `admin`.
         pub async fn refusals(
             &mut self,
             request: impl tonic::IntoRequest<super::RefusalsRequest>,
@@ -3015,7 +3044,7 @@ pub mod access_client {
                 .insert(GrpcMethod::new("kontiki.v1.Access", "Refusals"));
             self.inner.unary(req, path, codec).await
         }
-        /// The keys of nodes that were removed, for a backup. Needs admin and cluster level 10.
+        /// Lists the certificate keys of removed nodes, for use in a backup. Requires `admin` and cluster level 10.
         pub async fn revoked_keys(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokedKeysRequest>,
@@ -3040,7 +3069,7 @@ pub mod access_client {
                 .insert(GrpcMethod::new("kontiki.v1.Access", "RevokedKeys"));
             self.inner.unary(req, path, codec).await
         }
-        /// The administrative changes, the oldest first. Needs admin.
+        /// Streams the audit log of administrative changes, oldest first. Requires `admin`.
         pub async fn audit(
             &mut self,
             request: impl tonic::IntoRequest<super::AuditRequest>,
@@ -3077,12 +3106,12 @@ pub mod access_server {
     /// Generated trait containing gRPC methods that should be implemented for use with AccessServer.
     #[async_trait]
     pub trait Access: std::marker::Send + std::marker::Sync + 'static {
-        /// The mode and the users: all for an administrator, else the caller itself.
+        /// Returns the access mode and the users. An administrator sees all users, and any other user sees only itself.
         async fn users(
             &self,
             request: tonic::Request<super::UsersRequest>,
         ) -> std::result::Result<tonic::Response<super::UsersResponse>, tonic::Status>;
-        /// Changes the rules, and writes an audit row with the change. Needs admin.
+        /// Changes the access rules, and records the change in the audit log. Requires `admin`.
         async fn change(
             &self,
             request: tonic::Request<super::ChangeAccessRequest>,
@@ -3090,7 +3119,7 @@ pub mod access_server {
             tonic::Response<super::ChangeAccessResponse>,
             tonic::Status,
         >;
-        /// Waits until the node that is called judges by a version of the rules, and has it on its disk.
+        /// Waits until the called node has applied a version of the access rules, and has stored it on disk.
         async fn await_rules(
             &self,
             request: tonic::Request<super::AwaitRulesRequest>,
@@ -3098,7 +3127,8 @@ pub mod access_server {
             tonic::Response<super::AwaitRulesResponse>,
             tonic::Status,
         >;
-        /// Fails as a write to every key of a range would. A client asks before it deletes a range of several partitions.
+        /// Checks that the caller may write every key in a range, and otherwise fails as such a write would. Clients call it before they
+        /// delete a range that spans partitions.
         async fn check_write(
             &self,
             request: tonic::Request<super::CheckWriteRequest>,
@@ -3106,7 +3136,7 @@ pub mod access_server {
             tonic::Response<super::CheckWriteResponse>,
             tonic::Status,
         >;
-        /// What the node that is called has refused. Needs admin.
+        /// Lists the calls that the called node has denied. Requires `admin`.
         async fn refusals(
             &self,
             request: tonic::Request<super::RefusalsRequest>,
@@ -3114,7 +3144,7 @@ pub mod access_server {
             tonic::Response<super::RefusalsResponse>,
             tonic::Status,
         >;
-        /// The keys of nodes that were removed, for a backup. Needs admin and cluster level 10.
+        /// Lists the certificate keys of removed nodes, for use in a backup. Requires `admin` and cluster level 10.
         async fn revoked_keys(
             &self,
             request: tonic::Request<super::RevokedKeysRequest>,
@@ -3128,13 +3158,13 @@ pub mod access_server {
             >
             + std::marker::Send
             + 'static;
-        /// The administrative changes, the oldest first. Needs admin.
+        /// Streams the audit log of administrative changes, oldest first. Requires `admin`.
         async fn audit(
             &self,
             request: tonic::Request<super::AuditRequest>,
         ) -> std::result::Result<tonic::Response<Self::AuditStream>, tonic::Status>;
     }
-    /// Access control. Changes need cluster level 3.
+    /// Manages the access rules: the users, their keys and grants, and the access mode. Changes require cluster level 3.
     #[derive(Debug)]
     pub struct AccessServer<T> {
         inner: Arc<T>,
@@ -3559,20 +3589,20 @@ pub mod access_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// Asks for the node's status; has no fields.
+/// Requests the node's status.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusRequest {}
-/// The answer to `Status`.
+/// The response to `Status`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StatusResponse {
     /// The node's status.
     #[prost(message, optional, tag = "1")]
     pub status: ::core::option::Option<NodeStatus>,
 }
-/// How one node does.
+/// The status of one node.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeStatus {
-    /// Who it is.
+    /// The node's identity and address.
     #[prost(message, optional, tag = "1")]
     pub node: ::core::option::Option<NodeInfo>,
     /// The cluster, as a UUID in text form.
@@ -3584,156 +3614,161 @@ pub struct NodeStatus {
     /// Time since the node was started, in ms.
     #[prost(uint64, tag = "4")]
     pub uptime_ms: u64,
-    /// Whether it serves: its replicas are open and it knows the map.
+    /// Whether the node is ready to serve: it knows the partition map, its replicas have caught up at least once since it started,
+    /// and none of them has a fault.
     #[prost(bool, tag = "5")]
     pub ready: bool,
-    /// Its replicas, by partition id.
+    /// The node's replicas, ordered by partition id.
     #[prost(message, repeated, tag = "6")]
     pub partitions: ::prost::alloc::vec::Vec<PartitionStatus>,
-    /// Bytes of the raft log on disk.
+    /// The size of the Raft log on disk, in bytes.
     #[prost(uint64, tag = "7")]
     pub log_bytes: u64,
-    /// Bytes of the data on disk, estimated.
+    /// The estimated size of the data on disk, in bytes.
     #[prost(uint64, tag = "8")]
     pub data_bytes: u64,
-    /// Why the node as a whole does not work any more, such as a log that could not be written. Absent: nothing wrong.
+    /// Why the whole node has stopped working, such as a failed write to its log. Absent if it works.
     #[prost(string, optional, tag = "9")]
     pub fault: ::core::option::Option<::prost::alloc::string::String>,
-    /// How long the raft log's disk takes for one fsync, in us: the median of the last ones. 0: none yet.
+    /// The median duration of recent fsyncs of the Raft log, in microseconds, or 0 if there has been none. While the disk is
+    /// stalled, it is at least the duration of the stall.
     #[prost(uint64, tag = "10")]
     pub fsync_us: u64,
-    /// How long the other members take to answer it.
+    /// The round-trip times to the other members.
     #[prost(message, repeated, tag = "11")]
     pub round_trips: ::prost::alloc::vec::Vec<RoundTrip>,
-    /// The cluster's name. Empty: the node does not tell it.
+    /// The cluster's name. Empty if the node is too old to report it.
     #[prost(string, tag = "12")]
     pub cluster_name: ::prost::alloc::string::String,
-    /// The newest level of commands and formats that its program knows; 0: the first, it does not say.
+    /// The highest cluster level that the node's binary supports. 0 means level 1, whose nodes do not report it.
     #[prost(uint32, tag = "13")]
     pub known_level: u32,
-    /// The cluster level, as it knows it: what every member knows, and so what may be used. 0: the first.
+    /// The current cluster level, as known to this node. The cluster level is the cluster's version: the set of features and formats
+    /// that all members support, and that may therefore be used. 0 means level 1.
     #[prost(uint32, tag = "14")]
     pub cluster_level: u32,
-    /// The starts of its data directory that the present one descends from, as long as the cluster has not registered that, the oldest first. Empty: it does
-    /// not tell.
+    /// The earlier starts from this data directory, oldest first. They are reported until the cluster has registered the current
+    /// start. Empty if the node is too old to report them.
     #[prost(message, repeated, tag = "15")]
     pub earlier_starts: ::prost::alloc::vec::Vec<Start>,
-    /// How many replicas each partition is to have, as was settled when the cluster was created. 0: this node holds no replica of the system partition, or does
-    /// not tell it.
+    /// The replication factor that was set when the cluster was created. 0 if this node has no replica of the system partition, or
+    /// is too old to report it.
     #[prost(uint32, tag = "16")]
     pub replicas: u32,
-    /// Encryption and rules. Absent: the program knows neither.
+    /// The state of the node's encryption and access rules. Absent if its binary supports neither.
     #[prost(message, optional, tag = "17")]
     pub access: ::core::option::Option<AccessStatus>,
 }
 /// One start of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Start {
-    /// How often the node had been started, and counted on while it ran.
+    /// The node's start counter. It grows with each start, and periodically while the node runs.
     #[prost(uint64, tag = "1")]
     pub starts: u64,
-    /// Random, drawn at the start.
+    /// A random number chosen at the start.
     #[prost(uint64, tag = "2")]
     pub nonce: u64,
 }
-/// How far another node is.
+/// The round-trip time to another node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoundTrip {
     /// The other node.
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// What a call that asks for nothing takes, in us: a moving average.
+    /// A moving average of the duration of a ping, in microseconds.
     #[prost(uint64, tag = "2")]
     pub took_us: u64,
 }
-/// How one replica does.
+/// The status of one replica.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PartitionStatus {
     /// The partition.
     #[prost(uint64, tag = "1")]
     pub partition_id: u64,
-    /// This replica's id inside its group.
+    /// The replica's id in its Raft group.
     #[prost(uint64, tag = "2")]
     pub replica_id: u64,
-    /// The node that leads the group, as known here; absent: none known.
+    /// The leader's node, as known to this replica. Absent if unknown.
     #[prost(uint64, optional, tag = "3")]
     pub leader_node_id: ::core::option::Option<u64>,
-    /// The raft term.
+    /// The Raft term.
     #[prost(uint64, tag = "4")]
     pub term: u64,
-    /// The last log entry applied here.
+    /// The index of the last log entry that this replica has applied.
     #[prost(uint64, tag = "5")]
     pub applied_index: u64,
-    /// The last log entry known here to be committed.
+    /// The index of the last log entry that this replica knows to be committed.
     #[prost(uint64, tag = "6")]
     pub committed_index: u64,
-    /// The last log entry here.
+    /// The index of this replica's last log entry.
     #[prost(uint64, tag = "7")]
     pub last_index: u64,
     /// The version of the newest write applied here.
     #[prost(uint64, tag = "8")]
     pub clock: u64,
-    /// About how many keys it holds; absent: not known.
+    /// The approximate number of keys. Absent if unknown.
     #[prost(uint64, optional, tag = "9")]
     pub keys_hint: ::core::option::Option<u64>,
-    /// Why this replica stopped; absent: it works.
+    /// Why this replica has stopped. Absent if it works.
     #[prost(string, optional, tag = "10")]
     pub fault: ::core::option::Option<::prost::alloc::string::String>,
-    /// If this replica leads, or believes so: the partition's own descriptor, which the map is a copy of.
+    /// The partition's own descriptor, of which the partition map holds a copy. Set only if this replica believes that it is the
+    /// leader.
     #[prost(message, optional, tag = "11")]
     pub descriptor: ::core::option::Option<Descriptor>,
-    /// If this replica leads, as a majority has confirmed just now: the nodes that vote by now. While replicas are changed, that may be others than the descriptor says.
+    /// The nodes of the current voters. Set only if a quorum has just confirmed this replica as the leader. During a membership
+    /// change, they may differ from the voters in the descriptor.
     #[prost(uint64, repeated, tag = "12")]
     pub voter_node_ids: ::prost::alloc::vec::Vec<u64>,
 }
 /// One node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeInfo {
-    /// Its id, from 1.
+    /// The node id, starting at 1.
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
     /// Its data directory's id, as a UUID in text form; empty until the node has registered itself.
     #[prost(string, tag = "2")]
     pub store_id: ::prost::alloc::string::String,
-    /// Where it serves gRPC to clients and peers: `host:port`.
+    /// The address at which the node serves gRPC to clients and peers, as `host:port`.
     #[prost(string, tag = "3")]
     pub addr: ::prost::alloc::string::String,
-    /// Where it stands (a rack, a data centre); empty: nowhere in particular.
+    /// The node's failure domain, such as a rack or a data centre. Empty if not set.
     #[prost(string, tag = "4")]
     pub zone: ::prost::alloc::string::String,
-    /// How often it was started; 0: not known.
+    /// The node's start counter (see `Start.starts`), or 0 if unknown.
     #[prost(uint64, tag = "5")]
     pub starts: u64,
-    /// Random, drawn at its newest start.
+    /// A random number chosen at the node's latest start.
     #[prost(uint64, tag = "6")]
     pub start_nonce: u64,
-    /// What is to become of it.
+    /// The node's membership state.
     #[prost(enumeration = "NodeState", tag = "7")]
     pub state: i32,
 }
-/// Asks for the nodes; has no fields.
+/// Requests the list of nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodesRequest {}
-/// The answer to `Nodes`.
+/// The response to `Nodes`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodesResponse {
-    /// By node id.
+    /// The nodes, ordered by id.
     #[prost(message, repeated, tag = "1")]
     pub nodes: ::prost::alloc::vec::Vec<NodeInfo>,
 }
-/// Asks for the partitions; has no fields.
+/// Requests the partition map.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PartitionsRequest {}
-/// The answer to `Partitions`: the whole map, taken at one moment.
+/// A snapshot of the whole partition map.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PartitionsResponse {
     /// In key order. Empty while the cluster is being created.
     #[prost(message, repeated, tag = "1")]
     pub partitions: ::prost::alloc::vec::Vec<Descriptor>,
-    /// The nodes that the replicas name, by node id.
+    /// The nodes to which the replicas refer, ordered by id.
     #[prost(message, repeated, tag = "2")]
     pub nodes: ::prost::alloc::vec::Vec<NodeInfo>,
-    /// Who leads, by partition id, as known at the called node; partitions without a known leader are left out.
+    /// The leader's node id for each partition id, as known to the called node. Partitions without a known leader are omitted.
     #[prost(btree_map = "uint64, uint64", tag = "3")]
     pub leaders: ::prost::alloc::collections::BTreeMap<u64, u64>,
     /// The cluster level: see `NodeStatus`.
@@ -3746,16 +3781,17 @@ pub struct Descriptor {
     /// The partition. 1 is the system partition, which holds the map itself.
     #[prost(uint64, tag = "1")]
     pub partition_id: u64,
-    /// Its first internal key: the namespace id (4 bytes, big endian; 1 is the default namespace), then the user key. May be empty.
+    /// The start of the range, inclusive. May be empty. It is an internal key: the namespace id (4 bytes, big-endian, 1 for
+    /// `default`), followed by the user key.
     #[prost(bytes = "bytes", tag = "2")]
     pub start: ::prost::bytes::Bytes,
-    /// The first internal key behind it. Empty: no upper bound.
+    /// The end of the range, exclusive, as an internal key. If empty, the range has no upper bound.
     #[prost(bytes = "bytes", tag = "3")]
     pub end: ::prost::bytes::Bytes,
-    /// Which shape this is.
+    /// The partition's epoch.
     #[prost(message, optional, tag = "4")]
     pub epoch: ::core::option::Option<Epoch>,
-    /// How it numbers its writes.
+    /// How the partition assigns versions to writes.
     #[prost(enumeration = "ClockKind", tag = "5")]
     pub clock: i32,
     /// Its replicas.
@@ -3764,37 +3800,38 @@ pub struct Descriptor {
     /// The id that the next replica gets.
     #[prost(uint64, tag = "7")]
     pub next_replica_id: u64,
-    /// The range for a human, such as `default:m .. end`. Output only; bytes that are not printable are shown as \xNN.
+    /// The range in human-readable form, such as `default:m .. end`. Unprintable bytes are shown as `\xNN`. Output only.
     #[prost(string, tag = "8")]
     pub range_text: ::prost::alloc::string::String,
 }
 /// One node's copy of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Replica {
-    /// The id inside the group; never reused.
+    /// The replica's id in its Raft group. It is never reused.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
     /// The node that holds it.
     #[prost(uint64, tag = "2")]
     pub node_id: u64,
-    /// What it is in the group, or on its way to be.
+    /// The replica's role.
     #[prost(enumeration = "Role", tag = "3")]
     pub role: i32,
 }
-/// Moves a leadership.
+/// Transfers the leadership of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferLeaderRequest {
     /// The partition.
     #[prost(uint64, tag = "1")]
     pub partition_id: u64,
-    /// The node that is to lead it.
+    /// The node that should become the leader.
     #[prost(uint64, tag = "2")]
     pub to_node_id: u64,
-    /// For smart clients: do not forward; UNAVAILABLE (NOT_LEADER, naming the leader) if the called node does not lead.
+    /// For smart clients only. If set, the call is not forwarded. A node that is not the leader returns UNAVAILABLE (NOT_LEADER,
+    /// which names the leader).
     #[prost(bool, tag = "3")]
     pub local_only: bool,
 }
-/// The answer to `TransferLeader`; has no fields.
+/// The response to `TransferLeader`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferLeaderResponse {}
 /// Asks to become a member.
@@ -3806,35 +3843,36 @@ pub struct JoinRequest {
     /// Its data directory's id, as a UUID in text form.
     #[prost(string, tag = "2")]
     pub store_id: ::prost::alloc::string::String,
-    /// Where it stands; empty: nowhere in particular.
+    /// The new node's failure domain, such as a rack or a data centre. May be empty.
     #[prost(string, tag = "3")]
     pub zone: ::prost::alloc::string::String,
-    /// The name of the cluster that it means to join.
+    /// The name of the cluster to join.
     #[prost(string, tag = "4")]
     pub cluster_name: ::prost::alloc::string::String,
-    /// The node that it was before it lost its disk; that one is given up. Absent: none.
+    /// The node's former id, if it has lost its disk. The node with that id is removed from the cluster.
     #[prost(uint64, optional, tag = "5")]
     pub former_node_id: ::core::option::Option<u64>,
-    /// For smart clients: do not forward; UNAVAILABLE (NOT_LEADER, naming the leader) if the called node does not lead the system partition.
+    /// For smart clients only. If set, the call is not forwarded. A node that does not lead the system partition returns UNAVAILABLE
+    /// (NOT_LEADER, which names the leader).
     #[prost(bool, tag = "6")]
     pub local_only: bool,
-    /// The newest level of commands and formats that its program knows; 0: the first.
+    /// The highest cluster level that the new node's binary supports. 0 means level 1.
     #[prost(uint32, tag = "7")]
     pub known_level: u32,
 }
-/// The answer to `Join`.
+/// The response to `Join`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinResponse {
     /// The cluster, as a UUID in text form.
     #[prost(string, tag = "1")]
     pub cluster_id: ::prost::alloc::string::String,
-    /// The number of the new node.
+    /// The id of the new node.
     #[prost(uint64, tag = "2")]
     pub node_id: u64,
     /// The cluster's name.
     #[prost(string, tag = "3")]
     pub cluster_name: ::prost::alloc::string::String,
-    /// The nodes of the cluster, the new one too.
+    /// The cluster's nodes, including the new one.
     #[prost(message, repeated, tag = "4")]
     pub nodes: ::prost::alloc::vec::Vec<NodeInfo>,
 }
@@ -3844,64 +3882,64 @@ pub struct ChangeReplicasRequest {
     /// The partition.
     #[prost(uint64, tag = "1")]
     pub partition_id: u64,
-    /// `epoch.conf` of the descriptor that was looked at: if it has changed since, nothing is done. 0: whatever it is now.
+    /// The expected `epoch.conf` of the partition. If it has changed, no replica is moved. 0 skips this check.
     #[prost(uint64, tag = "2")]
     pub conf: u64,
-    /// Nodes that get a replica.
+    /// The nodes on which to add a replica.
     #[prost(uint64, repeated, tag = "3")]
     pub add_node_ids: ::prost::alloc::vec::Vec<u64>,
-    /// Replicas that go. While a change is under way: all that are JOINING, and nothing to add, calls it off.
+    /// The replicas to remove. To cancel a change in progress, list all JOINING replicas and add none.
     #[prost(uint64, repeated, tag = "4")]
     pub remove_replica_ids: ::prost::alloc::vec::Vec<u64>,
-    /// For smart clients: do not forward.
+    /// For smart clients only. If set, the call is not forwarded to the leader.
     #[prost(bool, tag = "5")]
     pub local_only: bool,
 }
-/// The answer to `ChangeReplicas`; has no fields.
+/// The response to `ChangeReplicas`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeReplicasResponse {}
-/// Asks to empty a node.
+/// Decommissions a node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DecommissionRequest {
     /// The node.
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// For smart clients: do not forward.
+    /// For smart clients only. If set, the call is not forwarded to the leader.
     #[prost(bool, tag = "2")]
     pub local_only: bool,
 }
-/// The answer to `Decommission`; has no fields.
+/// The response to `Decommission`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DecommissionResponse {}
-/// Asks to give up a node.
+/// Removes a failed node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeRequest {
     /// The node.
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// For smart clients: do not forward.
+    /// For smart clients only. If set, the call is not forwarded to the leader.
     #[prost(bool, tag = "2")]
     pub local_only: bool,
-    /// Also if it answers.
+    /// Removes the node even if it responds.
     #[prost(bool, tag = "3")]
     pub force: bool,
 }
-/// The answer to `RemoveNode`; has no fields.
+/// The response to `RemoveNode`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeResponse {}
-/// What is to become of a node.
+/// The membership state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum NodeState {
     /// Not set; read as active.
     Unspecified = 0,
-    /// It takes part.
+    /// The node is a full member.
     Active = 1,
-    /// It is being decommissioned: it serves what it has until that has moved elsewhere.
+    /// The node is being decommissioned. It serves its replicas until they have moved to other nodes.
     Leaving = 2,
-    /// It will not come back; what it held is rebuilt elsewhere.
+    /// The node has failed permanently. Its replicas are rebuilt on other nodes.
     Lost = 3,
-    /// It holds nothing any more. The entry stays, so that its id is never given again.
+    /// The node has left the cluster and holds no replicas. The entry is kept, so that its id is never reused.
     Gone = 4,
 }
 impl NodeState {
@@ -3930,15 +3968,15 @@ impl NodeState {
         }
     }
 }
-/// How a partition numbers its writes.
+/// How a partition assigns versions to writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ClockKind {
     /// Not set; read as hybrid.
     Unspecified = 0,
-    /// 48 bits of milliseconds, 16 bits of counter: comparable between partitions.
+    /// A hybrid logical clock, with 48 bits of milliseconds and a 16-bit counter. Versions are comparable across partitions.
     Hybrid = 1,
-    /// Last + 1: dense, comparable only inside the partition.
+    /// A counter that increases by 1. Versions have no gaps, and are comparable only within the partition.
     Counter = 2,
 }
 impl ClockKind {
@@ -3963,17 +4001,17 @@ impl ClockKind {
         }
     }
 }
-/// What a replica is in its group, and what it is on its way to be.
+/// The role of a replica in its Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Role {
     /// Not set; read as a voter.
     Unspecified = 0,
-    /// Votes.
+    /// A voter.
     Voter = 1,
-    /// A learner that is being caught up, to become a voter.
+    /// A learner that becomes a voter once it has caught up.
     Joining = 2,
-    /// Votes still, and is removed as soon as those who join have been caught up.
+    /// A voter that is removed once the joining replicas have caught up.
     Leaving = 3,
 }
 impl Role {
@@ -4011,7 +4049,7 @@ pub mod cluster_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// The cluster's shape and health.
+    /// Reports and changes the cluster's membership and replica placement.
     #[derive(Debug, Clone)]
     pub struct ClusterClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4081,7 +4119,7 @@ pub mod cluster_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// How the node that is called does. Never forwarded, never blocks: answers also while the node has no quorum.
+        /// Returns the status of the called node. The call is never forwarded and never blocks, so it works even without a quorum.
         ///   grpcurl -plaintext 127.0.0.1:7601 kontiki.v1.Cluster/Status
         pub async fn status(
             &mut self,
@@ -4103,7 +4141,7 @@ pub mod cluster_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Cluster", "Status"));
             self.inner.unary(req, path, codec).await
         }
-        /// The nodes of the cluster, as the called node knows them.
+        /// Lists the cluster's nodes, as known to the called node.
         pub async fn nodes(
             &mut self,
             request: impl tonic::IntoRequest<super::NodesRequest>,
@@ -4122,7 +4160,8 @@ pub mod cluster_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Cluster", "Nodes"));
             self.inner.unary(req, path, codec).await
         }
-        /// The partitions and who holds them, as the called node knows them. A hint: the truth is each partition's own.
+        /// Returns the called node's copy of the partition map. It may be stale, because each partition's own descriptor is
+        /// authoritative. Split keys in namespaces that the caller may not see are replaced by placeholders.
         pub async fn partitions(
             &mut self,
             request: impl tonic::IntoRequest<super::PartitionsRequest>,
@@ -4147,8 +4186,9 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("kontiki.v1.Cluster", "Partitions"));
             self.inner.unary(req, path, codec).await
         }
-        /// Moves the leadership of a partition to another of its replicas. Answers when the new leader has been told to take over;
-        /// INVALID_ARGUMENT if that node holds no voting replica; UNAVAILABLE if it lags too far behind or no leader is known.
+        /// Transfers the leadership of a partition to another of its replicas. Returns once the new leader has taken over. Fails with
+        /// INVALID_ARGUMENT if the target node has no voting replica, and with UNAVAILABLE if it lags too far behind or no leader is
+        /// known.
         pub async fn transfer_leader(
             &mut self,
             request: impl tonic::IntoRequest<super::TransferLeaderRequest>,
@@ -4173,9 +4213,9 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("kontiki.v1.Cluster", "TransferLeader"));
             self.inner.unary(req, path, codec).await
         }
-        /// Makes a new node a member of the cluster and gives it its number. `kontiki server --join` calls it. Asking again with the same store
-        /// gives the same number. FAILED_PRECONDITION or INVALID_ARGUMENT say why not: another cluster's name, an address that a living node
-        /// has, a store that was removed.
+        /// Adds a node to the cluster and assigns its id. `kontiki server --join` calls it. A retry with the same `store_id` returns the
+        /// same node id. Fails with INVALID_ARGUMENT if, for example, the cluster name is wrong, a live node has the address, the store
+        /// was removed, or the node does not support the cluster level.
         pub async fn join(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
@@ -4194,8 +4234,9 @@ pub mod cluster_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Cluster", "Join"));
             self.inner.unary(req, path, codec).await
         }
-        /// Moves replicas of one partition. Answers when the change is decided; the partition's leader, or its successor, then carries it out.
-        /// `Partitions` shows its progress (roles JOINING and LEAVING). The cluster moves replicas by itself; this call overrides its choice.
+        /// Moves replicas of one partition, overriding the cluster's automatic placement. Returns once the change is committed. The
+        /// partition's leader, or its successor, then carries it out. `Partitions` shows the progress through the roles JOINING and
+        /// LEAVING.
         pub async fn change_replicas(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeReplicasRequest>,
@@ -4220,8 +4261,9 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("kontiki.v1.Cluster", "ChangeReplicas"));
             self.inner.unary(req, path, codec).await
         }
-        /// Begins to empty a node, so that it can be switched off: its leaderships and replicas move to other nodes, then its state is GONE.
-        /// Answers when that is decided. INVALID_ARGUMENT if what it holds has nowhere to go. Asking again is no mistake.
+        /// Starts draining a node, so that it can be shut down. Its leaderships and replicas move to other nodes, and then its state
+        /// becomes GONE. Returns once the decision is committed. Fails with INVALID_ARGUMENT if no other node can take its replicas, or
+        /// with UNAVAILABLE if the nodes that could do not respond. The call is idempotent.
         pub async fn decommission(
             &mut self,
             request: impl tonic::IntoRequest<super::DecommissionRequest>,
@@ -4246,9 +4288,9 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("kontiki.v1.Cluster", "Decommission"));
             self.inner.unary(req, path, codec).await
         }
-        /// Gives up a node that does not answer and will not come back, such as one whose disk is lost: its state is LOST at once, and what it
-        /// held is rebuilt on other nodes. INVALID_ARGUMENT if it answers (unless force is set), or if a partition would lose its last majority.
-        /// Asking again is no mistake.
+        /// Removes a node that has failed permanently, for example by losing its disk. Its state becomes LOST immediately, and its
+        /// replicas are rebuilt on other nodes. Fails with INVALID_ARGUMENT if the node responds (unless `force` is set), or if a
+        /// partition could never regain a quorum without it. The call is idempotent.
         pub async fn remove_node(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveNodeRequest>,
@@ -4288,18 +4330,19 @@ pub mod cluster_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ClusterServer.
     #[async_trait]
     pub trait Cluster: std::marker::Send + std::marker::Sync + 'static {
-        /// How the node that is called does. Never forwarded, never blocks: answers also while the node has no quorum.
+        /// Returns the status of the called node. The call is never forwarded and never blocks, so it works even without a quorum.
         ///   grpcurl -plaintext 127.0.0.1:7601 kontiki.v1.Cluster/Status
         async fn status(
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status>;
-        /// The nodes of the cluster, as the called node knows them.
+        /// Lists the cluster's nodes, as known to the called node.
         async fn nodes(
             &self,
             request: tonic::Request<super::NodesRequest>,
         ) -> std::result::Result<tonic::Response<super::NodesResponse>, tonic::Status>;
-        /// The partitions and who holds them, as the called node knows them. A hint: the truth is each partition's own.
+        /// Returns the called node's copy of the partition map. It may be stale, because each partition's own descriptor is
+        /// authoritative. Split keys in namespaces that the caller may not see are replaced by placeholders.
         async fn partitions(
             &self,
             request: tonic::Request<super::PartitionsRequest>,
@@ -4307,8 +4350,9 @@ pub mod cluster_server {
             tonic::Response<super::PartitionsResponse>,
             tonic::Status,
         >;
-        /// Moves the leadership of a partition to another of its replicas. Answers when the new leader has been told to take over;
-        /// INVALID_ARGUMENT if that node holds no voting replica; UNAVAILABLE if it lags too far behind or no leader is known.
+        /// Transfers the leadership of a partition to another of its replicas. Returns once the new leader has taken over. Fails with
+        /// INVALID_ARGUMENT if the target node has no voting replica, and with UNAVAILABLE if it lags too far behind or no leader is
+        /// known.
         async fn transfer_leader(
             &self,
             request: tonic::Request<super::TransferLeaderRequest>,
@@ -4316,15 +4360,16 @@ pub mod cluster_server {
             tonic::Response<super::TransferLeaderResponse>,
             tonic::Status,
         >;
-        /// Makes a new node a member of the cluster and gives it its number. `kontiki server --join` calls it. Asking again with the same store
-        /// gives the same number. FAILED_PRECONDITION or INVALID_ARGUMENT say why not: another cluster's name, an address that a living node
-        /// has, a store that was removed.
+        /// Adds a node to the cluster and assigns its id. `kontiki server --join` calls it. A retry with the same `store_id` returns the
+        /// same node id. Fails with INVALID_ARGUMENT if, for example, the cluster name is wrong, a live node has the address, the store
+        /// was removed, or the node does not support the cluster level.
         async fn join(
             &self,
             request: tonic::Request<super::JoinRequest>,
         ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status>;
-        /// Moves replicas of one partition. Answers when the change is decided; the partition's leader, or its successor, then carries it out.
-        /// `Partitions` shows its progress (roles JOINING and LEAVING). The cluster moves replicas by itself; this call overrides its choice.
+        /// Moves replicas of one partition, overriding the cluster's automatic placement. Returns once the change is committed. The
+        /// partition's leader, or its successor, then carries it out. `Partitions` shows the progress through the roles JOINING and
+        /// LEAVING.
         async fn change_replicas(
             &self,
             request: tonic::Request<super::ChangeReplicasRequest>,
@@ -4332,8 +4377,9 @@ pub mod cluster_server {
             tonic::Response<super::ChangeReplicasResponse>,
             tonic::Status,
         >;
-        /// Begins to empty a node, so that it can be switched off: its leaderships and replicas move to other nodes, then its state is GONE.
-        /// Answers when that is decided. INVALID_ARGUMENT if what it holds has nowhere to go. Asking again is no mistake.
+        /// Starts draining a node, so that it can be shut down. Its leaderships and replicas move to other nodes, and then its state
+        /// becomes GONE. Returns once the decision is committed. Fails with INVALID_ARGUMENT if no other node can take its replicas, or
+        /// with UNAVAILABLE if the nodes that could do not respond. The call is idempotent.
         async fn decommission(
             &self,
             request: tonic::Request<super::DecommissionRequest>,
@@ -4341,9 +4387,9 @@ pub mod cluster_server {
             tonic::Response<super::DecommissionResponse>,
             tonic::Status,
         >;
-        /// Gives up a node that does not answer and will not come back, such as one whose disk is lost: its state is LOST at once, and what it
-        /// held is rebuilt on other nodes. INVALID_ARGUMENT if it answers (unless force is set), or if a partition would lose its last majority.
-        /// Asking again is no mistake.
+        /// Removes a node that has failed permanently, for example by losing its disk. Its state becomes LOST immediately, and its
+        /// replicas are rebuilt on other nodes. Fails with INVALID_ARGUMENT if the node responds (unless `force` is set), or if a
+        /// partition could never regain a quorum without it. The call is idempotent.
         async fn remove_node(
             &self,
             request: tonic::Request<super::RemoveNodeRequest>,
@@ -4352,7 +4398,7 @@ pub mod cluster_server {
             tonic::Status,
         >;
     }
-    /// The cluster's shape and health.
+    /// Reports and changes the cluster's membership and replica placement.
     #[derive(Debug)]
     pub struct ClusterServer<T> {
         inner: Arc<T>,
@@ -4823,93 +4869,96 @@ pub mod cluster_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// Calls that travel together.
+/// A batch of calls.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PeerCalls {
-    /// One or more.
+    /// At least one call.
     #[prost(message, repeated, tag = "1")]
     pub calls: ::prost::alloc::vec::Vec<PeerCall>,
 }
-/// One message that wants an answer.
+/// One message that expects a response.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerCall {
-    /// Chosen by the sender: no other call without an answer has it on this stream.
+    /// The call's number. The sender chooses it, and it must be unique among the unanswered calls on this stream.
     #[prost(uint64, tag = "1")]
     pub number: u64,
     /// The message.
     #[prost(message, optional, boxed, tag = "2")]
     pub message: ::core::option::Option<::prost::alloc::boxed::Box<Envelope>>,
-    /// How long the sender waits for the answer, in ms. Afterwards the receiver gives the work up.
+    /// The call's timeout, in ms. The receiver abandons the call after this time.
     #[prost(uint32, tag = "3")]
     pub within_ms: u32,
 }
-/// Answers that travel together.
+/// A batch of responses.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PeerAnswers {
-    /// One or more, in any order.
+    /// At least one response, in any order.
     #[prost(message, repeated, tag = "1")]
     pub answers: ::prost::alloc::vec::Vec<PeerAnswer>,
 }
-/// What became of one call.
+/// The outcome of one call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerAnswer {
     /// The call's number.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// How it ended.
+    /// A response or an error.
     #[prost(oneof = "peer_answer::Outcome", tags = "2, 3")]
     pub outcome: ::core::option::Option<peer_answer::Outcome>,
 }
 /// Nested message and enum types in `PeerAnswer`.
 pub mod peer_answer {
-    /// How it ended.
+    /// A response or an error.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Outcome {
-        /// With an answer.
+        /// The response.
         #[prost(message, tag = "2")]
         Message(super::Envelope),
-        /// Without one.
+        /// The error.
         #[prost(message, tag = "3")]
         Failure(super::PeerFailure),
     }
 }
-/// Why a call has no answer.
+/// Why a call failed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerFailure {
-    /// The number of the reason for which it was refused (see kontiki-raft, `Refusal`); 0: it was not refused, the replica could not answer.
+    /// The code of the reason for rejecting the call (see `Refusal` in kontiki-raft). 0 if the call was not rejected, but the
+    /// replica could not respond.
     #[prost(uint32, tag = "1")]
     pub refused: u32,
-    /// The same in words.
+    /// The error message.
     #[prost(string, tag = "2")]
     pub why: ::prost::alloc::string::String,
 }
-/// Asks for an answer.
+/// A ping.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PingRequest {
     /// The cluster's id, 16 bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub cluster_id: ::prost::bytes::Bytes,
-    /// The node that is meant.
+    /// The intended receiver.
     #[prost(uint64, tag = "2")]
     pub to_node_id: u64,
 }
-/// An answer.
+/// The response to `Ping`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PingResponse {
-    /// How long the raft log's disk takes for one fsync, in us: as in NodeStatus. Where it is long, everybody measures: disks are compared.
+    /// The duration of an fsync of the Raft log, in microseconds, as in `NodeStatus`. If it is long, the other nodes measure their
+    /// disks too, so that the disks can be compared.
     #[prost(uint64, tag = "1")]
     pub fsync_us: u64,
-    /// The version of the node's rules, as in AccessStatus. A caller with an older one fetches them.
+    /// The version of the node's access rules, as in `AccessStatus`. A caller with an older version fetches the rules.
     #[prost(uint64, tag = "2")]
     pub rules_version: u64,
-    /// Their age, as in AccessStatus.
+    /// The age of those rules, as in `AccessStatus`.
     #[prost(uint64, optional, tag = "3")]
     pub rules_age_ms: ::core::option::Option<u64>,
-    /// Why the node does not take the caller's certificate for that of a node. Such a cluster must not be closed.
+    /// Why the node does not accept the caller's certificate as a node certificate. While this is set, the cluster must not be
+    /// switched to `ACCESS_MODE_CLOSED`.
     #[prost(string, optional, tag = "4")]
     pub distrust: ::core::option::Option<::prost::alloc::string::String>,
 }
-/// Asks for the rules.
+/// Requests the access rules.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RulesRequest {
     /// The cluster's id, 16 bytes.
@@ -4919,10 +4968,10 @@ pub struct RulesRequest {
     #[prost(uint64, tag = "2")]
     pub known_version: u64,
 }
-/// The rules.
+/// The response to `Rules`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RulesResponse {
-    /// In the encoding of the file ACCESS; empty: the node has no newer ones.
+    /// The access rules, encoded as in the file `ACCESS`. Empty if the node's rules are not newer than the caller's.
     #[prost(bytes = "bytes", tag = "1")]
     pub rules: ::prost::bytes::Bytes,
 }
@@ -4935,25 +4984,26 @@ pub struct RecordRequest {
     /// The user that made it.
     #[prost(string, tag = "2")]
     pub user: ::prost::alloc::string::String,
-    /// The change, in words.
+    /// A description of the change.
     #[prost(string, tag = "3")]
     pub change: ::prost::alloc::string::String,
 }
-/// The row is written.
+/// The audit entry has been written.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordResponse {}
-/// Which start of a node: a directory that was replaced by an older copy of itself is told by it.
+/// Identifies one start of a node. It is used to detect a data directory that was replaced by an older copy of itself.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Incarnation {
-    /// How often the node was started; 0: not known.
+    /// The node's start counter, or 0 if unknown. It grows with each start, and periodically while the node runs.
     #[prost(uint64, tag = "1")]
     pub starts: u64,
-    /// Drawn at the start: two copies of one directory differ in it.
+    /// A random number chosen at the start. It distinguishes two started copies of one directory.
     #[prost(uint64, tag = "2")]
     pub nonce: u64,
 }
-/// One message between two replicas. The receiver refuses it unless cluster, node and store are its own and the sender is a member, as
-/// the map knows it: with FAILED_PRECONDITION, and the number of the reason in the metadata `kontiki-refused` (see kontiki-raft, `Refusal`).
+/// One message between two replicas. The receiver checks that the cluster, node and store ids are its own, and that its partition
+/// map lists the sender as a member. Otherwise it returns FAILED_PRECONDITION, with the code of the reason in the metadata
+/// `kontiki-refused` (see `Refusal` in kontiki-raft).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Envelope {
     /// The cluster's id, 16 bytes.
@@ -4965,10 +5015,10 @@ pub struct Envelope {
     /// The receiver.
     #[prost(uint64, tag = "3")]
     pub to_node_id: u64,
-    /// The receiver's data directory, 16 bytes; empty if the sender does not know it yet.
+    /// The id of the receiver's data directory, 16 bytes. Empty if the sender does not know it yet.
     #[prost(bytes = "bytes", tag = "4")]
     pub to_store_id: ::prost::bytes::Bytes,
-    /// The partition, and so the group.
+    /// The partition, which identifies the Raft group.
     #[prost(uint64, tag = "5")]
     pub partition_id: u64,
     /// The sending replica.
@@ -4977,7 +5027,7 @@ pub struct Envelope {
     /// The receiving replica.
     #[prost(uint64, tag = "7")]
     pub to_replica_id: u64,
-    /// What the payload is; numbered by kontiki-raft.
+    /// The type of the payload. kontiki-raft defines the values.
     #[prost(uint32, tag = "8")]
     pub kind: u32,
     /// The payload's format.
@@ -4986,19 +5036,19 @@ pub struct Envelope {
     /// The message without its entries.
     #[prost(bytes = "bytes", tag = "10")]
     pub payload: ::prost::bytes::Bytes,
-    /// The bodies of the entries, as the leader encoded them. With the payload at most 5 MiB.
+    /// The bodies of the log entries, as the leader encoded them. The whole gRPC message may have at most 6400 KiB.
     #[prost(bytes = "bytes", repeated, tag = "11")]
     pub attachments: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// The sender's data directory, 16 bytes; empty if it does not say.
+    /// The id of the sender's data directory, 16 bytes. Empty if the sender does not report it.
     #[prost(bytes = "bytes", tag = "12")]
     pub from_store_id: ::prost::bytes::Bytes,
-    /// The sender's start.
+    /// The sender's incarnation.
     #[prost(message, optional, tag = "13")]
     pub from_incarnation: ::core::option::Option<Incarnation>,
-    /// The newest start of the receiver that the sender has heard of.
+    /// The receiver's latest incarnation, as known to the sender.
     #[prost(message, optional, tag = "14")]
     pub to_incarnation: ::core::option::Option<Incarnation>,
-    /// The newest level of commands and formats that the sender's program knows; 0: the first, it does not say.
+    /// The highest cluster level that the sender's binary supports. 0 means level 1, whose nodes do not report it.
     #[prost(uint32, tag = "15")]
     pub from_level: u32,
 }
@@ -5008,20 +5058,20 @@ pub struct OpenReplicaRequest {
     /// The cluster's id, 16 bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub cluster_id: ::prost::bytes::Bytes,
-    /// Who asks: the node that leads the partition.
+    /// The sender, which leads the partition.
     #[prost(uint64, tag = "2")]
     pub from_node_id: u64,
-    /// The node that it is meant for.
+    /// The intended receiver.
     #[prost(uint64, tag = "3")]
     pub to_node_id: u64,
-    /// The data directory that it is meant for, 16 bytes; empty if it is not known.
+    /// The id of the receiver's data directory, 16 bytes. Empty if the sender does not know it.
     #[prost(bytes = "bytes", tag = "4")]
     pub to_store_id: ::prost::bytes::Bytes,
     /// The partition's own descriptor.
     #[prost(message, optional, tag = "5")]
     pub descriptor: ::core::option::Option<Descriptor>,
 }
-/// The answer to `OpenReplica`; has no fields.
+/// The response to `OpenReplica`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenReplicaResponse {}
 /// Generated client implementations.
@@ -5035,7 +5085,7 @@ pub mod peer_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Raft messages of all partitions, in opaque envelopes over one connection per peer.
+    /// Carries the Raft messages of all partitions in opaque envelopes, over one connection per peer.
     #[derive(Debug, Clone)]
     pub struct PeerClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -5105,8 +5155,8 @@ pub mod peer_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Messages of all partitions that need no order between them: heartbeats, votes, transfers of leadership. Each is answered under its
-        /// number as soon as it is handled; as many as are there travel together, both ways.
+        /// Multiplexes the messages of all partitions that need no ordering: heartbeats, votes and leadership transfers. Each response
+        /// carries the number of its call, and is sent as soon as it is ready. Messages are batched in both directions.
         pub async fn converse(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::PeerCalls>,
@@ -5128,8 +5178,8 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Peer", "Converse"));
             self.inner.streaming(req, path, codec).await
         }
-        /// A pipeline: appends of one group go up in order, answers come down in the same order. From cluster level 4 on, a stream may
-        /// carry the appends of many groups, each answered under its number.
+        /// Pipelines the appends of one Raft group. Responses arrive in the order of the appends. From cluster level 4, one stream may
+        /// carry the appends of many groups, and each response carries the number of its append.
         pub async fn append(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::Envelope>,
@@ -5151,7 +5201,8 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Peer", "Append"));
             self.inner.streaming(req, path, codec).await
         }
-        /// One snapshot, on a connection of its own: an offer, chunks and an end go up; what was taken comes down.
+        /// Transfers one snapshot, over a separate connection. The sender streams an offer, the chunks and an end marker, and the
+        /// receiver acknowledges them.
         pub async fn snapshot(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::Envelope>,
@@ -5173,9 +5224,10 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Peer", "Snapshot"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Opens an empty replica of a partition on the called node, as the descriptor names it, so that the partition's leader can add it.
-        /// Asking again is no mistake. FAILED_PRECONDITION if it is meant for another node, if the descriptor gives this node no replica, or if
-        /// this replica has been here and is gone; UNAVAILABLE while a former replica of the partition is still here.
+        /// Creates the empty replica that the descriptor assigns to the called node, so that the partition's leader can add it. The call
+        /// is idempotent. Fails with FAILED_PRECONDITION if it is addressed to another node, if the descriptor assigns no replica to
+        /// this node, or if the replica has already been removed from this node. Fails with UNAVAILABLE while the node still has a
+        /// former replica of the partition.
         pub async fn open_replica(
             &mut self,
             request: impl tonic::IntoRequest<super::OpenReplicaRequest>,
@@ -5200,7 +5252,8 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("kontiki.v1.Peer", "OpenReplica"));
             self.inner.unary(req, path, codec).await
         }
-        /// Answers at once: how far away a node is. FAILED_PRECONDITION if it is meant for another node.
+        /// Responds immediately, so that the caller can measure the round-trip time. Fails with FAILED_PRECONDITION if it is addressed
+        /// to another node or cluster.
         pub async fn ping(
             &mut self,
             request: impl tonic::IntoRequest<super::PingRequest>,
@@ -5219,7 +5272,7 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Peer", "Ping"));
             self.inner.unary(req, path, codec).await
         }
-        /// The node's copy of the rules, if it is newer than the caller's.
+        /// Returns the node's copy of the access rules, if it is newer than the caller's.
         pub async fn rules(
             &mut self,
             request: impl tonic::IntoRequest<super::RulesRequest>,
@@ -5238,7 +5291,7 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Peer", "Rules"));
             self.inner.unary(req, path, codec).await
         }
-        /// Has the leader of the system partition write an audit row for a change of another partition.
+        /// Asks the leader of the system partition to record a change to another partition in the audit log.
         pub async fn record(
             &mut self,
             request: impl tonic::IntoRequest<super::RecordRequest>,
@@ -5278,8 +5331,8 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// Messages of all partitions that need no order between them: heartbeats, votes, transfers of leadership. Each is answered under its
-        /// number as soon as it is handled; as many as are there travel together, both ways.
+        /// Multiplexes the messages of all partitions that need no ordering: heartbeats, votes and leadership transfers. Each response
+        /// carries the number of its call, and is sent as soon as it is ready. Messages are batched in both directions.
         async fn converse(
             &self,
             request: tonic::Request<tonic::Streaming<super::PeerCalls>>,
@@ -5290,8 +5343,8 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// A pipeline: appends of one group go up in order, answers come down in the same order. From cluster level 4 on, a stream may
-        /// carry the appends of many groups, each answered under its number.
+        /// Pipelines the appends of one Raft group. Responses arrive in the order of the appends. From cluster level 4, one stream may
+        /// carry the appends of many groups, and each response carries the number of its append.
         async fn append(
             &self,
             request: tonic::Request<tonic::Streaming<super::Envelope>>,
@@ -5302,14 +5355,16 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// One snapshot, on a connection of its own: an offer, chunks and an end go up; what was taken comes down.
+        /// Transfers one snapshot, over a separate connection. The sender streams an offer, the chunks and an end marker, and the
+        /// receiver acknowledges them.
         async fn snapshot(
             &self,
             request: tonic::Request<tonic::Streaming<super::Envelope>>,
         ) -> std::result::Result<tonic::Response<Self::SnapshotStream>, tonic::Status>;
-        /// Opens an empty replica of a partition on the called node, as the descriptor names it, so that the partition's leader can add it.
-        /// Asking again is no mistake. FAILED_PRECONDITION if it is meant for another node, if the descriptor gives this node no replica, or if
-        /// this replica has been here and is gone; UNAVAILABLE while a former replica of the partition is still here.
+        /// Creates the empty replica that the descriptor assigns to the called node, so that the partition's leader can add it. The call
+        /// is idempotent. Fails with FAILED_PRECONDITION if it is addressed to another node, if the descriptor assigns no replica to
+        /// this node, or if the replica has already been removed from this node. Fails with UNAVAILABLE while the node still has a
+        /// former replica of the partition.
         async fn open_replica(
             &self,
             request: tonic::Request<super::OpenReplicaRequest>,
@@ -5317,23 +5372,24 @@ pub mod peer_server {
             tonic::Response<super::OpenReplicaResponse>,
             tonic::Status,
         >;
-        /// Answers at once: how far away a node is. FAILED_PRECONDITION if it is meant for another node.
+        /// Responds immediately, so that the caller can measure the round-trip time. Fails with FAILED_PRECONDITION if it is addressed
+        /// to another node or cluster.
         async fn ping(
             &self,
             request: tonic::Request<super::PingRequest>,
         ) -> std::result::Result<tonic::Response<super::PingResponse>, tonic::Status>;
-        /// The node's copy of the rules, if it is newer than the caller's.
+        /// Returns the node's copy of the access rules, if it is newer than the caller's.
         async fn rules(
             &self,
             request: tonic::Request<super::RulesRequest>,
         ) -> std::result::Result<tonic::Response<super::RulesResponse>, tonic::Status>;
-        /// Has the leader of the system partition write an audit row for a change of another partition.
+        /// Asks the leader of the system partition to record a change to another partition in the audit log.
         async fn record(
             &self,
             request: tonic::Request<super::RecordRequest>,
         ) -> std::result::Result<tonic::Response<super::RecordResponse>, tonic::Status>;
     }
-    /// Raft messages of all partitions, in opaque envelopes over one connection per peer.
+    /// Carries the Raft messages of all partitions in opaque envelopes, over one connection per peer.
     #[derive(Debug)]
     pub struct PeerServer<T> {
         inner: Arc<T>,
@@ -5754,10 +5810,10 @@ pub mod peer_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// All that is known about an error, typed.
+/// The data of an error, in typed fields.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ErrorDetail {
-    /// By reason.
+    /// The error's reason determines which field is set.
     #[prost(
         oneof = "error_detail::Detail",
         tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 20, 21, 22, 23, 40, 60, 61, 62, 63, 80, 81, 82, 83"
@@ -5766,7 +5822,7 @@ pub struct ErrorDetail {
 }
 /// Nested message and enum types in `ErrorDetail`.
 pub mod error_detail {
-    /// By reason.
+    /// The error's reason determines which field is set.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Detail {
         /// CONDITION_FAILED, NOT_A_NUMBER, OVERFLOW, OUT_OF_BOUNDS
@@ -5853,14 +5909,15 @@ pub struct ErrorKey {
 /// A condition of a write did not hold.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConditionFailed {
-    /// Which condition, from 0. The highest numbers stand for implicit conditions, and come without a version: 4294967295 for an
-    /// expired lease, 4294967294 for NOT_A_NUMBER, 4294967293 for OVERFLOW, and 4294967292 for OUT_OF_BOUNDS.
+    /// The index of the failed condition, starting at 0. The highest values stand for implicit conditions, and have no `version`:
+    /// 4294967295 for an expired or revoked lease, 4294967294 for NOT_A_NUMBER, 4294967293 for OVERFLOW, and 4294967292 for
+    /// OUT_OF_BOUNDS.
     #[prost(uint32, tag = "1")]
     pub index: u32,
-    /// Its key. A key of about 3 KiB or more is left out; for an add, its first 2 KiB are given.
+    /// The condition's key. A key of about 3 KiB or more is omitted, or truncated to 2 KiB for an add.
     #[prost(message, optional, tag = "2")]
     pub key: ::core::option::Option<ErrorKey>,
-    /// The key's present version; absent: the key has no value.
+    /// The key's current version. Absent if the key has no value.
     #[prost(uint64, optional, tag = "3")]
     pub version: ::core::option::Option<u64>,
 }
@@ -5870,14 +5927,14 @@ pub struct TooLarge {
     /// What was measured, with its unit.
     #[prost(string, tag = "1")]
     pub what: ::prost::alloc::string::String,
-    /// The size found.
+    /// The actual size.
     #[prost(uint64, tag = "2")]
     pub actual: u64,
     /// The limit.
     #[prost(uint64, tag = "3")]
     pub limit: u64,
 }
-/// The request makes no sense.
+/// The request is invalid.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Invalid {
     /// What is wrong and what to do.
@@ -5900,63 +5957,63 @@ pub struct CrossPartition {
     #[prost(uint64, tag = "4")]
     pub second_partition_id: u64,
 }
-/// The session, or this request of it, is older than what the store remembers.
+/// The session has expired, or the cluster no longer remembers this request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SessionExpired {
     /// The session.
     #[prost(message, optional, tag = "1")]
     pub session: ::core::option::Option<Session>,
-    /// The request.
+    /// The request's sequence number.
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
 }
-/// Another request was made under the same session and number.
+/// A different request has already used this session and sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SessionConflict {
     /// The session.
     #[prost(message, optional, tag = "1")]
     pub session: ::core::option::Option<Session>,
-    /// The number used twice.
+    /// The sequence number that was used twice.
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
 }
-/// The partition's shape is not the one by which the request was routed.
+/// The request was routed with an outdated epoch of the partition.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StaleEpoch {
-    /// The partition asked.
+    /// The partition to which the request was routed.
     #[prost(uint64, tag = "1")]
     pub partition_id: u64,
-    /// What holds its old range now, as far as known.
+    /// The partitions that now hold its former range, as far as the node knows.
     #[prost(message, repeated, tag = "2")]
     pub descriptors: ::prost::alloc::vec::Vec<Descriptor>,
 }
-/// A snapshot older than what is kept.
+/// The requested version is older than the retained history.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VersionTooOld {
-    /// The version asked.
+    /// The requested version.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// The oldest kept.
+    /// The oldest retained version.
     #[prost(uint64, tag = "2")]
     pub oldest: u64,
 }
-/// A snapshot that the partition's clock has not reached.
+/// The requested version is ahead of the partition's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VersionInFuture {
-    /// The version asked.
+    /// The requested version.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// The newest here.
+    /// The newest version that the replica accepts.
     #[prost(uint64, tag = "2")]
     pub newest: u64,
 }
-/// The caller, or its token, means another cluster.
+/// The call, or its read token, is meant for a different cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OtherCluster {
-    /// The cluster that the caller means.
+    /// The cluster that the caller expected.
     #[prost(string, tag = "1")]
     pub asked_cluster_id: ::prost::alloc::string::String,
-    /// The one that was called.
+    /// The cluster that received the call.
     #[prost(string, tag = "2")]
     pub here_cluster_id: ::prost::alloc::string::String,
 }
@@ -5966,7 +6023,7 @@ pub struct NotLeader {
     /// The partition.
     #[prost(uint64, tag = "1")]
     pub partition_id: u64,
-    /// Who leads it; absent: not known.
+    /// The partition's leader. Absent if unknown.
     #[prost(uint64, optional, tag = "2")]
     pub leader_node_id: ::core::option::Option<u64>,
 }
@@ -5977,37 +6034,37 @@ pub struct UnknownPartition {
     #[prost(uint64, tag = "1")]
     pub partition_id: u64,
 }
-/// Nothing can be reached or decided at present.
+/// The call cannot be served at the moment, for example because there is no quorum.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Unavailable {
-    /// Why.
+    /// The cause.
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
 }
-/// A bound was reached.
+/// A queue, budget or rate limit is exhausted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Overloaded {
-    /// Which queue or budget.
+    /// The resource that is exhausted.
     #[prost(string, tag = "1")]
     pub what: ::prost::alloc::string::String,
     /// Its limit.
     #[prost(uint64, tag = "2")]
     pub limit: u64,
-    /// When to come back, in ms.
+    /// How long to wait before retrying, in ms.
     #[prost(uint64, tag = "3")]
     pub retry_after_ms: u64,
 }
-/// The outcome is not known.
+/// The outcome is unknown: the write may have been applied.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Ambiguous {
     /// What happened.
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
 }
-/// A broken replica: the operating system failed an operation.
+/// A replica has failed because of an I/O error.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FaultIo {
-    /// What was being done.
+    /// The operation that failed.
     #[prost(string, tag = "1")]
     pub action: ::prost::alloc::string::String,
     /// The operating system's message.
@@ -6017,7 +6074,7 @@ pub struct FaultIo {
     #[prost(bool, tag = "3")]
     pub disk_full: bool,
 }
-/// A broken replica: bytes on disk are not what was written.
+/// A replica has failed because its data on disk is corrupt.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FaultCorrupt {
     /// File and offset, or key.
@@ -6027,7 +6084,7 @@ pub struct FaultCorrupt {
     #[prost(string, tag = "2")]
     pub detail: ::prost::alloc::string::String,
 }
-/// A broken replica: written by a newer version.
+/// A replica has failed because its data was written by a newer version of Kontiki.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FaultFormat {
     /// The file or key.
@@ -6036,110 +6093,111 @@ pub struct FaultFormat {
     /// The format byte found.
     #[prost(uint32, tag = "2")]
     pub found: u32,
-    /// The newest format known.
+    /// The newest format that the node supports.
     #[prost(uint32, tag = "3")]
     pub known: u32,
     /// What to do.
     #[prost(string, tag = "4")]
     pub advice: ::prost::alloc::string::String,
 }
-/// A broken replica: something that must always hold does not.
+/// A replica has failed because an internal invariant was violated.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FaultInvariant {
-    /// What.
+    /// A description of the violation.
     #[prost(string, tag = "1")]
     pub message: ::prost::alloc::string::String,
 }
-/// The caller lacks an identity, a right, a namespace or room in it.
+/// The caller is not authenticated or lacks a right, or the namespace does not exist or has reached its quota.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Denied {
-    /// What is missing.
+    /// Why the call was denied.
     #[prost(string, tag = "1")]
     pub message: ::prost::alloc::string::String,
 }
 /// Asks for a split or a merge.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReshapeRequest {
-    /// The bound: the first key of the right partition. 1 B to 1 KiB for a split.
+    /// The split key, which is the start of the right partition. 1 B to 1 KiB for a split.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// Answer only if the called node leads the system partition; never forward.
+    /// If set, the call is not forwarded, and fails unless this node leads the system partition.
     #[prost(bool, tag = "2")]
     pub local_only: bool,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
-/// The bounds are as asked.
+/// The response to `Split` and `Merge`. The boundaries are now as requested.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReshapeResponse {
-    /// Whether this call has changed them.
+    /// Whether this call changed the boundaries.
     #[prost(bool, tag = "1")]
     pub changed: bool,
-    /// In key order: after a split the partitions on both sides of the key, after a merge the one that holds it.
+    /// After a split, the partitions on both sides of the key, in key order. After a merge, the partition that contains the key.
     #[prost(message, repeated, tag = "2")]
     pub partitions: ::prost::alloc::vec::Vec<Descriptor>,
-    /// The partition that this call has merged away.
+    /// The partition that this call removed by merging it into its neighbour.
     #[prost(uint64, optional, tag = "3")]
     pub gone_partition_id: ::core::option::Option<u64>,
 }
 /// A limit above which a partition is split.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SplitLimit {
-    /// Absent: the cluster chooses it.
+    /// If absent, the cluster chooses the limit (`auto`).
     #[prost(oneof = "split_limit::Limit", tags = "1, 2")]
     pub limit: ::core::option::Option<split_limit::Limit>,
 }
 /// Nested message and enum types in `SplitLimit`.
 pub mod split_limit {
-    /// Absent: the cluster chooses it.
+    /// If absent, the cluster chooses the limit (`auto`).
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Limit {
-        /// No partition is split for this reason. False has the same effect as true: to switch splits on again, leave `limit` out.
+        /// Disables splits for this reason. False has the same effect as true. To enable splits again, leave `limit` unset.
         #[prost(bool, tag = "1")]
         Off(bool),
-        /// This figure.
+        /// An explicit limit, in the unit of the setting.
         #[prost(uint64, tag = "2")]
         At(u64),
     }
 }
-/// When partitions split and merge by themselves.
+/// The settings for automatic splits and merges.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PartitionSettings {
-    /// An explicit limit is in bytes of the newest versions; at least 1 MiB.
+    /// The size limit. An explicit limit is in bytes, counts only the newest version of each key, and is at least 1 MiB.
     #[prost(message, optional, tag = "1")]
     pub split_size: ::core::option::Option<SplitLimit>,
-    /// In ms of processor time per second; at least 1.
+    /// The load limit. An explicit limit is in ms of CPU time per second, and is at least 1.
     #[prost(message, optional, tag = "2")]
     pub split_load: ::core::option::Option<SplitLimit>,
-    /// Whether neighbours are merged once there is no reason to keep them apart. On in clusters created at level 13 or later.
+    /// Whether neighbours are merged once there is no reason to keep them apart. On by default in a new cluster whose creating
+    /// binary supports cluster level 13.
     #[prost(bool, optional, tag = "3")]
     pub merge: ::core::option::Option<bool>,
 }
 /// Reads or changes the settings.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PartitionSettingsRequest {
-    /// The fields that are present are set; the others stay.
+    /// The settings to change. Absent fields keep their values.
     #[prost(message, optional, tag = "1")]
     pub change: ::core::option::Option<PartitionSettings>,
-    /// As in `ReshapeRequest`.
+    /// If set, the call is not forwarded, and fails unless this node leads the system partition.
     #[prost(bool, tag = "2")]
     pub local_only: bool,
 }
 /// Asks for the node's replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportRequest {
-    /// For nodes only: the settings, for a node without a replica of the system partition.
+    /// For nodes only. Passes the settings to a node that has no replica of the system partition.
     #[prost(message, optional, tag = "1")]
     pub settings: ::core::option::Option<PartitionSettings>,
 }
-/// The answer to `Report`.
+/// The response to `Report`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportResponse {
-    /// The replicas that run.
+    /// The running replicas.
     #[prost(message, repeated, tag = "1")]
     pub replicas: ::prost::alloc::vec::Vec<ReplicaReport>,
 }
@@ -6155,19 +6213,20 @@ pub struct ReplicaReport {
     /// False while it waits for its first snapshot.
     #[prost(bool, tag = "3")]
     pub has_state: bool,
-    /// Present while the partition waits to be absorbed.
+    /// Present while the partition is sealed, waiting to be merged into its left neighbour.
     #[prost(message, optional, tag = "4")]
     pub seal: ::core::option::Option<Seal>,
-    /// Present on a leader that has measured them.
+    /// The partition's size and load. Present only on a leader that has measured them.
     #[prost(message, optional, tag = "5")]
     pub figures: ::core::option::Option<Figures>,
     /// The resources of its node.
     #[prost(message, optional, tag = "6")]
     pub capacity: ::core::option::Option<Capacity>,
-    /// Why each user partition but the first begins where it does. Only the leader of the system partition reports this.
+    /// The reason for each boundary between user partitions. Only the leader of the system partition reports this.
     #[prost(message, repeated, tag = "7")]
     pub boundaries: ::prost::alloc::vec::Vec<Boundary>,
-    /// With `boundaries`: whether an operator has allowed merges to treat those of unknown origin like the cluster's own.
+    /// Whether an operator has allowed automatic merges to treat boundaries of unknown origin like those of automatic splits.
+    /// Reported together with `boundaries`.
     #[prost(bool, tag = "8")]
     pub merges_unknown: bool,
 }
@@ -6190,7 +6249,8 @@ pub struct Boundary {
     /// The first internal key of the right partition.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// manual, pinned, namespace, size, balance, leases, load, apply or unknown. Later versions may add reasons.
+    /// Why the boundary exists: `manual`, `pinned`, `namespace`, `size`, `balance`, `leases`, `load`, `apply` or `unknown`. Later
+    /// versions may add reasons.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
 }
@@ -6200,32 +6260,33 @@ pub struct Seal {
     /// The left partition.
     #[prost(uint64, tag = "1")]
     pub into_partition_id: u64,
-    /// `conf` of the only epoch at which that may absorb this one.
+    /// The `Epoch.conf` that the left partition must have for the merge to proceed.
     #[prost(uint64, tag = "2")]
     pub into_conf: u64,
-    /// `bounds` of that epoch.
+    /// The `Epoch.bounds` that the left partition must have for the merge to proceed.
     #[prost(uint64, tag = "3")]
     pub into_bounds: u64,
-    /// The log entry that has sealed it.
+    /// The index of the log entry that sealed the right partition.
     #[prost(uint64, tag = "4")]
     pub index: u64,
 }
-/// Size and load of a partition. Loads are processor time by a price list, in us per second. Keys are internal keys, as in `Descriptor`.
+/// The size and load of a partition. Loads are microseconds of CPU time per second, estimated with a cost model. Keys are internal
+/// keys, as in `Descriptor`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Figures {
-    /// Bytes of the newest versions, estimated.
+    /// The estimated total size of the newest version of each key.
     #[prost(uint64, tag = "1")]
     pub size_bytes: u64,
     /// A key near the middle of the data.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub size_cut: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The load now.
+    /// The current load, including the cost of log entries.
     #[prost(uint64, tag = "3")]
     pub load_us: u64,
-    /// The highest load of the last ten minutes, once the leader has watched for so long.
+    /// The highest `load_us` of the last ten minutes. Absent until the leader has observed the partition for that long.
     #[prost(uint64, optional, tag = "4")]
     pub peak_load_us: ::core::option::Option<u64>,
-    /// With `hot_cut`: the load of the left half.
+    /// The load to the left of `hot_cut`, if that is set.
     #[prost(uint64, tag = "7")]
     pub left_load_us: u64,
     /// Whether writes go to the end of the range.
@@ -6237,13 +6298,13 @@ pub struct Figures {
     /// The time that each replica spends applying writes.
     #[prost(uint64, tag = "10")]
     pub apply_us: u64,
-    /// Its highest value of the last ten minutes, once the leader has watched for so long.
+    /// The highest `apply_us` of the last ten minutes. Absent until the leader has observed the partition for that long.
     #[prost(uint64, optional, tag = "11")]
     pub peak_apply_us: ::core::option::Option<u64>,
-    /// The use of the fullest of the partition's limits on leases, in percent.
+    /// The highest utilization among the partition's limits on leases, leased keys and their size, in percent.
     #[prost(uint64, tag = "12")]
     pub lease_percent: u64,
-    /// A key that divides what counts towards that limit, once more than half of it is used.
+    /// A split key that divides the usage of that limit. Present once more than half of the limit is used.
     #[prost(bytes = "bytes", optional, tag = "13")]
     pub lease_cut: ::core::option::Option<::prost::bytes::Bytes>,
     /// A key near the middle of the stored bytes, if at least a fifth of them lies on each side.
@@ -6252,46 +6313,46 @@ pub struct Figures {
     /// The load of calls without the cost of log entries. The `auto` load limit is compared with it.
     #[prost(uint64, tag = "15")]
     pub calls_us: u64,
-    /// Its highest value of the last ten minutes, once the leader has watched for so long.
+    /// The highest `calls_us` of the last ten minutes. Absent until the leader has observed the partition for that long.
     #[prost(uint64, optional, tag = "16")]
     pub peak_calls_us: ::core::option::Option<u64>,
-    /// A key that divides `calls_us` well. Only under the `auto` load limit, and for calls that overlap in time.
+    /// A split key that divides `calls_us` well. Reported only under the `auto` load limit, and only if calls overlap in time.
     #[prost(bytes = "bytes", optional, tag = "17")]
     pub calls_cut: ::core::option::Option<::prost::bytes::Bytes>,
-    /// With `calls_cut`: the part of `calls_us` to its left.
+    /// The part of `calls_us` to the left of `calls_cut`, if that is set.
     #[prost(uint64, tag = "18")]
     pub left_calls_us: u64,
-    /// Where the load of a hot partition lies.
+    /// Where the load of a hot partition is concentrated.
     #[prost(oneof = "figures::Hot", tags = "5, 6")]
     pub hot: ::core::option::Option<figures::Hot>,
 }
 /// Nested message and enum types in `Figures`.
 pub mod figures {
-    /// Where the load of a hot partition lies.
+    /// Where the load of a hot partition is concentrated.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Hot {
-        /// A cut at this key divides it well.
+        /// A split key that divides the load well.
         #[prost(bytes, tag = "5")]
         HotCut(::prost::bytes::Bytes),
-        /// No cut divides it: most of it is on this key.
+        /// The key that receives most of the load, if no split can divide it.
         #[prost(bytes, tag = "6")]
         HotKey(::prost::bytes::Bytes),
     }
 }
-/// One step, from the leader of the system partition.
+/// One step of a split or merge, sent by the leader of the system partition.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReshapeStepRequest {
     /// The partition.
     #[prost(uint64, tag = "1")]
     pub partition_id: u64,
-    /// The step, in the encoding of the log.
+    /// The step, encoded as in the Raft log.
     #[prost(bytes = "bytes", tag = "2")]
     pub step: ::prost::bytes::Bytes,
 }
-/// The answer to `Step`.
+/// The response to `Step`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReshapeStepResponse {
-    /// The reply, in the encoding of the log.
+    /// The reply, encoded as in the Raft log.
     #[prost(bytes = "bytes", tag = "1")]
     pub reply: ::prost::bytes::Bytes,
 }
@@ -6306,7 +6367,7 @@ pub mod partitioning_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// The bounds of partitions. Needs cluster level 6.
+    /// Manages partition boundaries. Requires cluster level 6.
     #[derive(Debug, Clone)]
     pub struct PartitioningClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -6376,8 +6437,8 @@ pub mod partitioning_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Lets a partition begin at a key, and keeps automatic merges from removing that bound. Asking again is no mistake.
-        /// UNAVAILABLE while the partition moves a replica, or its replicas are catching up.
+        /// Splits a partition at a key. Automatic merges never remove this boundary. The call is idempotent. Fails with UNAVAILABLE
+        /// while the partition is moving a replica, or its replicas are catching up.
         ///   grpcurl -plaintext -d '{"key": "bQ=="}' 127.0.0.1:7601 kontiki.v1.Partitioning/Split
         pub async fn split(
             &mut self,
@@ -6403,8 +6464,9 @@ pub mod partitioning_client {
                 .insert(GrpcMethod::new("kontiki.v1.Partitioning", "Split"));
             self.inner.unary(req, path, codec).await
         }
-        /// Joins the partition that begins at a key with the one before. Moves its replicas to the other's nodes first, if need be, which
-        /// may take longer than a call: asking again is no mistake. UNAVAILABLE while a member of the cluster does not answer.
+        /// Merges the partition that starts at a key into its left neighbour. If necessary, it first moves the replicas to the
+        /// neighbour's nodes, which may outlast the call's deadline. The call is idempotent, so you can repeat it. Fails with
+        /// UNAVAILABLE while any member of the cluster does not respond.
         pub async fn merge(
             &mut self,
             request: impl tonic::IntoRequest<super::ReshapeRequest>,
@@ -6429,7 +6491,7 @@ pub mod partitioning_client {
                 .insert(GrpcMethod::new("kontiki.v1.Partitioning", "Merge"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes the settings that the request names, and returns all.
+        /// Changes the settings that are present in the request, and returns all settings.
         pub async fn settings(
             &mut self,
             request: impl tonic::IntoRequest<super::PartitionSettingsRequest>,
@@ -6454,7 +6516,7 @@ pub mod partitioning_client {
                 .insert(GrpcMethod::new("kontiki.v1.Partitioning", "Settings"));
             self.inner.unary(req, path, codec).await
         }
-        /// The replicas of the node that is called, with size and load of those that lead. Never forwarded.
+        /// Lists the called node's replicas, with the size and load of those that are leaders. The call is never forwarded.
         pub async fn report(
             &mut self,
             request: impl tonic::IntoRequest<super::ReportRequest>,
@@ -6516,20 +6578,21 @@ pub mod partitioning_server {
     /// Generated trait containing gRPC methods that should be implemented for use with PartitioningServer.
     #[async_trait]
     pub trait Partitioning: std::marker::Send + std::marker::Sync + 'static {
-        /// Lets a partition begin at a key, and keeps automatic merges from removing that bound. Asking again is no mistake.
-        /// UNAVAILABLE while the partition moves a replica, or its replicas are catching up.
+        /// Splits a partition at a key. Automatic merges never remove this boundary. The call is idempotent. Fails with UNAVAILABLE
+        /// while the partition is moving a replica, or its replicas are catching up.
         ///   grpcurl -plaintext -d '{"key": "bQ=="}' 127.0.0.1:7601 kontiki.v1.Partitioning/Split
         async fn split(
             &self,
             request: tonic::Request<super::ReshapeRequest>,
         ) -> std::result::Result<tonic::Response<super::ReshapeResponse>, tonic::Status>;
-        /// Joins the partition that begins at a key with the one before. Moves its replicas to the other's nodes first, if need be, which
-        /// may take longer than a call: asking again is no mistake. UNAVAILABLE while a member of the cluster does not answer.
+        /// Merges the partition that starts at a key into its left neighbour. If necessary, it first moves the replicas to the
+        /// neighbour's nodes, which may outlast the call's deadline. The call is idempotent, so you can repeat it. Fails with
+        /// UNAVAILABLE while any member of the cluster does not respond.
         async fn merge(
             &self,
             request: tonic::Request<super::ReshapeRequest>,
         ) -> std::result::Result<tonic::Response<super::ReshapeResponse>, tonic::Status>;
-        /// Changes the settings that the request names, and returns all.
+        /// Changes the settings that are present in the request, and returns all settings.
         async fn settings(
             &self,
             request: tonic::Request<super::PartitionSettingsRequest>,
@@ -6537,7 +6600,7 @@ pub mod partitioning_server {
             tonic::Response<super::PartitionSettings>,
             tonic::Status,
         >;
-        /// The replicas of the node that is called, with size and load of those that lead. Never forwarded.
+        /// Lists the called node's replicas, with the size and load of those that are leaders. The call is never forwarded.
         async fn report(
             &self,
             request: tonic::Request<super::ReportRequest>,
@@ -6551,7 +6614,7 @@ pub mod partitioning_server {
             tonic::Status,
         >;
     }
-    /// The bounds of partitions. Needs cluster level 6.
+    /// Manages partition boundaries. Requires cluster level 6.
     #[derive(Debug)]
     pub struct PartitioningServer<T> {
         inner: Arc<T>,
@@ -6893,136 +6956,141 @@ pub mod partitioning_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// One message of a watcher.
+/// A message from the client on a watch stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchRequest {
-    /// The watch, numbered by the caller. No two running watches of a stream have the same number.
+    /// The watch id, which the caller chooses. Creating a watch with the id of an active one ends the whole stream with
+    /// INVALID_ARGUMENT.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// The caller's own monotonic clock, if it wants to know how long responses were on their way: see `WatchResponse.stamp_ms`.
+    /// An optional timestamp from the caller's monotonic clock, for measuring how long responses were in transit. See
+    /// `WatchResponse.stamp_ms`.
     #[prost(uint64, tag = "5")]
     pub stamp_ms: u64,
-    /// Left out: the message only carries `stamp_ms`.
+    /// May be absent, if the message only carries `stamp_ms`.
     #[prost(oneof = "watch_request::Request", tags = "2, 3, 4")]
     pub request: ::core::option::Option<watch_request::Request>,
 }
 /// Nested message and enum types in `WatchRequest`.
 pub mod watch_request {
-    /// Left out: the message only carries `stamp_ms`.
+    /// May be absent, if the message only carries `stamp_ms`.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Request {
-        /// Begins the watch.
+        /// Starts the watch.
         #[prost(message, tag = "2")]
         Create(super::CreateWatch),
-        /// Gives back the `cost` of responses that the caller has taken.
+        /// Adds flow-control credit. Return the `cost` of each response after you have consumed it.
         #[prost(uint64, tag = "3")]
         Credit(u64),
-        /// Ends the watch. Responses that are on their way may still name it.
+        /// Cancels the watch. Responses that are already in flight may still contain its id.
         #[prost(message, tag = "4")]
         Cancel(super::CancelWatch),
     }
 }
-/// What to watch, and from where. Without `mark`, `after_version` and `rows_first`: from now on.
+/// The keys to watch, and the starting point. Without `mark`, `after_version` or `rows_first`, only new writes are delivered.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateWatch {
-    /// The first key. Empty: from the first key.
+    /// The start of the range, inclusive. If empty, the range has no lower bound.
     #[prost(bytes = "bytes", tag = "1")]
     pub start: ::prost::bytes::Bytes,
-    /// The first key outside. Empty: to the last key.
+    /// The end of the range, exclusive. If empty, the range has no upper bound.
     #[prost(bytes = "bytes", tag = "2")]
     pub end: ::prost::bytes::Bytes,
-    /// In place of `start` and `end`: all keys that begin with this.
+    /// Watches the keys that start with this prefix. Cannot be combined with `start` or `end`.
     #[prost(bytes = "bytes", tag = "3")]
     pub prefix: ::prost::bytes::Bytes,
-    /// Begins with all rows, unless `from` is given; and begins anew with them if the history behind the mark is gone.
+    /// Starts with an initial snapshot of all rows, unless `from` is set. Also sends a new snapshot if the history needed to resume
+    /// is gone.
     #[prost(bool, tag = "6")]
     pub rows_first: bool,
-    /// Leaves values out.
+    /// Omits values.
     #[prost(bool, tag = "7")]
     pub keys_only: bool,
-    /// Leaves puts out.
+    /// Omits put events.
     #[prost(bool, tag = "8")]
     pub without_puts: bool,
-    /// Leaves deletions out.
+    /// Omits delete events.
     #[prost(bool, tag = "9")]
     pub without_deletes: bool,
-    /// Adds the row before each write.
+    /// Adds the key's previous row to each event.
     #[prost(bool, tag = "10")]
     pub with_previous: bool,
-    /// Lets a watcher that is behind miss values that were overwritten, never the last one.
+    /// Lets a watcher that has fallen behind skip overwritten values. The latest value is always delivered.
     #[prost(bool, tag = "11")]
     pub newest_only: bool,
-    /// Lets versions rise over the whole range, and keeps the events of one version together.
+    /// Delivers events in version order across the whole range, and all events of one version in a single update.
     #[prost(bool, tag = "12")]
     pub in_order: bool,
-    /// The node sends while this, plus all credit, exceeds the `cost` that it has sent. 0: no bound but that of the connection.
+    /// The initial flow-control credit. The node sends responses while this, plus all credit added later, exceeds the total `cost`
+    /// that it has sent. With 0, only the connection's flow control applies.
     #[prost(uint64, tag = "13")]
     pub credit: u64,
-    /// With a route: the watch tells nothing above this version. 0: no bound.
+    /// With a route, the highest version to deliver. 0 means no limit.
     #[prost(uint64, tag = "14")]
     pub until_version: u64,
-    /// For clients that route by themselves: this node's replica serves, or refuses. Needs `from`, and takes neither
-    /// `rows_first` nor `in_order`.
+    /// For smart clients only. If set, this node's replica serves or rejects the watch. Requires `from`, and cannot be combined with
+    /// `rows_first` or `in_order`.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// As in `StreamCall`: the callers on whose behalf a node watches.
+    /// The original caller, if a node forwards the watch. See `StreamCall.on_behalf`.
     #[prost(bytes = "bytes", tag = "16")]
     pub caller: ::prost::bytes::Bytes,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "17")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "18")]
     pub namespace_id: u32,
-    /// Where to go on.
+    /// Where to resume.
     #[prost(oneof = "create_watch::From", tags = "4, 5")]
     pub from: ::core::option::Option<create_watch::From>,
 }
 /// Nested message and enum types in `CreateWatch`.
 pub mod create_watch {
-    /// Where to go on.
+    /// Where to resume.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum From {
-        /// The mark of a response to a watch of the same keys, from any node.
+        /// The resume token (`WatchResponse.mark`) of an earlier watch of the same keys, from any node.
         #[prost(bytes, tag = "4")]
         Mark(::prost::bytes::Bytes),
-        /// The version of a scan of these keys.
+        /// Delivers the writes after this version, such as the `snapshot_version` of a scan of the same keys.
         #[prost(uint64, tag = "5")]
         AfterVersion(u64),
     }
 }
-/// Ends a watch.
+/// Cancels a watch.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancelWatch {}
 /// One update. Each watch gets at least one a second while it has credit.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchResponse {
-    /// The watches that it is for: equal ones share a message.
+    /// The watches to which this response applies. Watches with identical updates may share a message.
     #[prost(uint64, repeated, tag = "1")]
     pub ids: ::prost::alloc::vec::Vec<u64>,
-    /// The writes. Those of one key come in their order.
+    /// The writes. Events for the same key arrive in order.
     #[prost(message, repeated, tag = "2")]
     pub events: ::prost::alloc::vec::Vec<Event>,
-    /// Everything up to here was delivered. Empty with `continues` and `failure`.
+    /// The resume token: all events up to this point have been delivered. Empty if `continues` or `failure` is set.
     #[prost(bytes = "bytes", tag = "3")]
     pub mark: ::prost::bytes::Bytes,
-    /// Everything that was acknowledged longer ago was delivered. Left out until the watch has caught up once.
+    /// The staleness in ms: every write acknowledged longer ago than this has been delivered. Absent until the watch has caught up
+    /// for the first time, and if `continues` or `failure` is set.
     #[prost(uint64, optional, tag = "4")]
     pub age_ms: ::core::option::Option<u64>,
-    /// All rows follow: forget what was told before.
+    /// A snapshot of all rows starts with this response. Discard the state built from earlier events.
     #[prost(bool, tag = "5")]
     pub restarts: bool,
-    /// The update is too large for one message, and the next one for this watch belongs to it.
+    /// The update is too large for one message, and continues in the next response for this watch.
     #[prost(bool, tag = "6")]
     pub continues: bool,
-    /// What the message has taken of the credit of each of its watches.
+    /// The credit that this message has consumed from each of its watches.
     #[prost(uint64, tag = "7")]
     pub cost: u64,
-    /// The last `stamp_ms` of the caller, plus the time since it has arrived. The caller's clock was at least there when this
-    /// was sent.
+    /// The caller's latest `stamp_ms`, plus the time since the node received it. This is a lower bound on the caller's clock when
+    /// the response was sent.
     #[prost(uint64, tag = "8")]
     pub stamp_ms: u64,
-    /// The watches have ended. After UNAVAILABLE, create them again with their last mark.
+    /// The error that has ended the watches. After UNAVAILABLE, create them again with their last resume tokens.
     #[prost(message, optional, tag = "15")]
     pub failure: ::core::option::Option<Failure>,
 }
@@ -7032,16 +7100,16 @@ pub struct Event {
     /// The key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// What it was set to. Left out: it was deleted.
+    /// The new value. Absent if the key was deleted.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub value: ::core::option::Option<::prost::bytes::Bytes>,
     /// The version of the write.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// The store has deleted it, because its time or its lease has ended.
+    /// True if the key was deleted because its TTL passed, or its lease expired or was revoked.
     #[prost(bool, tag = "4")]
     pub expired: bool,
-    /// With `with_previous`: the row before, without its key, if there was one.
+    /// With `with_previous`, the previous row, if there was one. Its `key` is empty.
     #[prost(message, optional, tag = "5")]
     pub previous: ::core::option::Option<Row>,
 }
@@ -7056,7 +7124,7 @@ pub mod watch_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// News of keys and of the map. Needs cluster level 7.
+    /// Streams changes to keys and to the partition map. Requires cluster level 7.
     #[derive(Debug, Clone)]
     pub struct WatchClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -7126,7 +7194,8 @@ pub mod watch_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Carries up to 16,384 watches. They go on after the caller has closed its side. The first response of each comes at once.
+        /// Multiplexes up to 16,384 watches over one stream. Each watch gets its first response immediately. Watches continue after the
+        /// caller has closed its side of the stream.
         ///   grpcurl -plaintext -d '{"id": 1, "create": {"prefix": "c3ZjLw=="}}' 127.0.0.1:7601 kontiki.v1.Watch/Stream
         pub async fn stream(
             &mut self,
@@ -7149,7 +7218,7 @@ pub mod watch_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Watch", "Stream"));
             self.inner.streaming(req, path, codec).await
         }
-        /// The map as this node knows it, now and after each change.
+        /// Streams this node's copy of the partition map, immediately and after each change.
         pub async fn partitions(
             &mut self,
             request: impl tonic::IntoRequest<super::PartitionsRequest>,
@@ -7195,7 +7264,8 @@ pub mod watch_server {
             >
             + std::marker::Send
             + 'static;
-        /// Carries up to 16,384 watches. They go on after the caller has closed its side. The first response of each comes at once.
+        /// Multiplexes up to 16,384 watches over one stream. Each watch gets its first response immediately. Watches continue after the
+        /// caller has closed its side of the stream.
         ///   grpcurl -plaintext -d '{"id": 1, "create": {"prefix": "c3ZjLw=="}}' 127.0.0.1:7601 kontiki.v1.Watch/Stream
         async fn stream(
             &self,
@@ -7207,13 +7277,13 @@ pub mod watch_server {
             >
             + std::marker::Send
             + 'static;
-        /// The map as this node knows it, now and after each change.
+        /// Streams this node's copy of the partition map, immediately and after each change.
         async fn partitions(
             &self,
             request: tonic::Request<super::PartitionsRequest>,
         ) -> std::result::Result<tonic::Response<Self::PartitionsStream>, tonic::Status>;
     }
-    /// News of keys and of the map. Needs cluster level 7.
+    /// Streams changes to keys and to the partition map. Requires cluster level 7.
     #[derive(Debug)]
     pub struct WatchServer<T> {
         inner: Arc<T>,
@@ -7425,54 +7495,54 @@ pub mod watch_server {
 /// Renews leases.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RenewRequest {
-    /// At most 4096.
+    /// The leases, at most 4096.
     #[prost(message, repeated, tag = "1")]
     pub leases: ::prost::alloc::vec::Vec<LeaseRef>,
-    /// Renews nothing, and only tells which leases are there.
+    /// Only reports which leases exist, without renewing them.
     #[prost(bool, tag = "2")]
     pub only_look: bool,
-    /// For clients that route by themselves: all leases lie in this partition.
+    /// For smart clients only. If set, all home keys must be in this partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
-/// The answer to `Renew`.
+/// The response to `Renew`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewResponse {
-    /// For each lease its TTL, or 0 if it has ended.
+    /// The TTL of each lease, in request order. 0 if the lease has expired or was revoked.
     #[prost(uint64, repeated, tag = "1")]
     pub ttl_ms: ::prost::alloc::vec::Vec<u64>,
 }
-/// Asks for leases.
+/// Lists leases.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListLeasesRequest {
-    /// For clients that route by themselves: only what this partition knows.
+    /// For smart clients only. If set, only this partition's leases and attached keys are listed.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
-    /// Left out: the first page.
+    /// If absent, the first page is returned.
     #[prost(oneof = "list_leases_request::Which", tags = "1, 2")]
     pub which: ::core::option::Option<list_leases_request::Which>,
 }
 /// Nested message and enum types in `ListLeasesRequest`.
 pub mod list_leases_request {
-    /// Left out: the first page.
+    /// If absent, the first page is returned.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Which {
-        /// One page of leases, from this number on.
+        /// Lists one page of leases, starting at this id.
         #[prost(fixed64, tag = "1")]
         FromId(u64),
-        /// One lease, with its keys.
+        /// Lists only this lease, with its keys.
         #[prost(fixed64, tag = "2")]
         OnlyId(u64),
     }
@@ -7480,52 +7550,52 @@ pub mod list_leases_request {
 /// One page of leases.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListLeasesResponse {
-    /// By number. The list is complete when a page is empty.
+    /// The leases, ordered by id. An empty page marks the end of the list.
     #[prost(message, repeated, tag = "1")]
     pub leases: ::prost::alloc::vec::Vec<LeaseStatus>,
 }
 /// One lease.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseStatus {
-    /// Its number, and where it lies.
+    /// The lease's id and home key.
     #[prost(message, optional, tag = "1")]
     pub lease: ::core::option::Option<LeaseRef>,
-    /// Its TTL; 0 from a partition that only holds keys of it.
+    /// The lease's TTL. A partition that holds attached keys, but not the home key, reports 0.
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
-    /// The time until it ends, unless it is renewed.
+    /// The time until the lease expires, unless it is renewed.
     #[prost(uint64, tag = "3")]
     pub left_ms: u64,
-    /// How many keys end with it.
+    /// The number of keys attached to the lease.
     #[prost(uint64, tag = "4")]
     pub key_count: u64,
-    /// With `only_id`: those of them that the caller may read, up to 1 MiB.
+    /// With `only_id`, the attached keys that the caller may read, up to 1 MiB in total.
     #[prost(bytes = "bytes", repeated, tag = "5")]
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
-/// Asks for one page of the rows that end.
+/// Requests one page of the keys that have a TTL or a lease.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LifetimesRequest {
-    /// The first key. Empty: from the first key.
+    /// The start of the range, inclusive. If empty, the range has no lower bound.
     #[prost(bytes = "bytes", tag = "1")]
     pub start: ::prost::bytes::Bytes,
-    /// The first key outside. Empty: to the last key.
+    /// The end of the range, exclusive. If empty, the range has no upper bound.
     #[prost(bytes = "bytes", tag = "2")]
     pub end: ::prost::bytes::Bytes,
-    /// The version of a scan of these keys.
+    /// The version to read at, such as the `snapshot_version` of a scan of the same keys.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// For clients that route by themselves: the range lies in this partition.
+    /// For smart clients only. If set, the range must be in this partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
-/// One page of the rows that end.
+/// One page of the keys that have a TTL or a lease.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LifetimesResponse {
     /// In key order. May be empty.
@@ -7535,25 +7605,25 @@ pub struct LifetimesResponse {
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub resume: ::core::option::Option<::prost::bytes::Bytes>,
 }
-/// How a row ends.
+/// How a key expires.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Lifetime {
-    /// Its key.
+    /// The key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// By what.
+    /// A TTL or a lease.
     #[prost(oneof = "lifetime::End", tags = "2, 3")]
     pub end: ::core::option::Option<lifetime::End>,
 }
 /// Nested message and enum types in `Lifetime`.
 pub mod lifetime {
-    /// By what.
+    /// A TTL or a lease.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum End {
-        /// The time that it was given when it was written.
+        /// The full TTL with which the key was written, not the remaining time.
         #[prost(uint64, tag = "2")]
         TtlMs(u64),
-        /// Its lease.
+        /// The lease to which the key is attached.
         #[prost(fixed64, tag = "3")]
         LeaseId(u64),
     }
@@ -7564,32 +7634,32 @@ pub struct TtlRequest {
     /// The key. 1 B to 16 KiB.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// For clients that route by themselves: the key lies in this partition.
+    /// For smart clients only: the partition that holds the key.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
-    /// The namespace of its keys, by name; empty: `default`, unless `namespace_id` is given.
+    /// The name of the namespace. If neither this nor `namespace_id` is set, the namespace is `default`.
     #[prost(string, tag = "12")]
     pub namespace: ::prost::alloc::string::String,
-    /// The same by id, which a rename does not change. Give one of the two at most.
+    /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
-/// The answer to `Ttl`.
+/// The response to `Ttl`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TtlResponse {
     /// Whether the key has a value.
     #[prost(bool, tag = "1")]
     pub exists: bool,
-    /// Left out if the key is absent or never expires.
+    /// Absent if the key does not exist or never expires.
     #[prost(oneof = "ttl_response::End", tags = "2, 3")]
     pub end: ::core::option::Option<ttl_response::End>,
 }
 /// Nested message and enum types in `TtlResponse`.
 pub mod ttl_response {
-    /// Left out if the key is absent or never expires.
+    /// Absent if the key does not exist or never expires.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum End {
-        /// The remaining TTL. 0: the key is about to be deleted.
+        /// The remaining TTL. 0 means that the key is about to be deleted.
         #[prost(uint64, tag = "2")]
         LeftMs(u64),
         /// The lease with which the key expires. `List` gives the lease's remaining time.
@@ -7608,7 +7678,7 @@ pub mod leases_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Keeps leases alive, and shows them. Needs cluster level 7.
+    /// Renews and inspects leases. Requires cluster level 7.
     #[derive(Debug, Clone)]
     pub struct LeasesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -7678,7 +7748,7 @@ pub mod leases_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Gives leases their whole TTL again, counted from a moment after the call was sent. Needs write on the keys at which they lie.
+        /// Renews leases for their full TTL, counted from no earlier than when the call was sent. Requires `write` on their home keys.
         pub async fn renew(
             &mut self,
             request: impl tonic::IntoRequest<super::RenewRequest>,
@@ -7697,7 +7767,7 @@ pub mod leases_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Leases", "Renew"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the leases that lie at keys which the caller may read.
+        /// Lists the leases whose home keys the caller may read.
         pub async fn list(
             &mut self,
             request: impl tonic::IntoRequest<super::ListLeasesRequest>,
@@ -7719,7 +7789,7 @@ pub mod leases_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Leases", "List"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the rows of a range that end by themselves, at a version: a backup treats them apart.
+        /// Lists the keys in a range that have a TTL or a lease at a given version. Backups need this to handle such keys separately.
         pub async fn lifetimes(
             &mut self,
             request: impl tonic::IntoRequest<super::LifetimesRequest>,
@@ -7744,7 +7814,8 @@ pub mod leases_client {
                 .insert(GrpcMethod::new("kontiki.v1.Leases", "Lifetimes"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads a key's remaining TTL from its leader. Needs read on the key, and cluster level 12. An older node answers UNIMPLEMENTED.
+        /// Reads a key's remaining TTL from its partition's leader. Requires `read` on the key, and cluster level 12. An older node
+        /// returns UNIMPLEMENTED.
         pub async fn ttl(
             &mut self,
             request: impl tonic::IntoRequest<super::TtlRequest>,
@@ -7778,12 +7849,12 @@ pub mod leases_server {
     /// Generated trait containing gRPC methods that should be implemented for use with LeasesServer.
     #[async_trait]
     pub trait Leases: std::marker::Send + std::marker::Sync + 'static {
-        /// Gives leases their whole TTL again, counted from a moment after the call was sent. Needs write on the keys at which they lie.
+        /// Renews leases for their full TTL, counted from no earlier than when the call was sent. Requires `write` on their home keys.
         async fn renew(
             &self,
             request: tonic::Request<super::RenewRequest>,
         ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>;
-        /// Lists the leases that lie at keys which the caller may read.
+        /// Lists the leases whose home keys the caller may read.
         async fn list(
             &self,
             request: tonic::Request<super::ListLeasesRequest>,
@@ -7791,7 +7862,7 @@ pub mod leases_server {
             tonic::Response<super::ListLeasesResponse>,
             tonic::Status,
         >;
-        /// Lists the rows of a range that end by themselves, at a version: a backup treats them apart.
+        /// Lists the keys in a range that have a TTL or a lease at a given version. Backups need this to handle such keys separately.
         async fn lifetimes(
             &self,
             request: tonic::Request<super::LifetimesRequest>,
@@ -7799,13 +7870,14 @@ pub mod leases_server {
             tonic::Response<super::LifetimesResponse>,
             tonic::Status,
         >;
-        /// Reads a key's remaining TTL from its leader. Needs read on the key, and cluster level 12. An older node answers UNIMPLEMENTED.
+        /// Reads a key's remaining TTL from its partition's leader. Requires `read` on the key, and cluster level 12. An older node
+        /// returns UNIMPLEMENTED.
         async fn ttl(
             &self,
             request: tonic::Request<super::TtlRequest>,
         ) -> std::result::Result<tonic::Response<super::TtlResponse>, tonic::Status>;
     }
-    /// Keeps leases alive, and shows them. Needs cluster level 7.
+    /// Renews and inspects leases. Requires cluster level 7.
     #[derive(Debug)]
     pub struct LeasesServer<T> {
         inner: Arc<T>,
@@ -8094,10 +8166,11 @@ pub mod leases_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// What a namespace may take. In a change, an absent field stays as it is; 18446744073709551615 removes a limit.
+/// The quotas of a namespace. In a change, absent fields keep their values, and 18446744073709551615 removes the limit on `bytes`,
+/// `reads` or `writes`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Quotas {
-    /// Bytes of keys and values of the newest versions.
+    /// The total size of the newest version of all keys and values, plus about 18 bytes per key.
     #[prost(uint64, optional, tag = "1")]
     pub bytes: ::core::option::Option<u64>,
     /// Reads per second in the whole cluster; a read counts once for each 4 KiB.
@@ -8106,72 +8179,73 @@ pub struct Quotas {
     /// Writes per second in the whole cluster; a write counts once for each KiB.
     #[prost(uint64, optional, tag = "3")]
     pub writes: ::core::option::Option<u64>,
-    /// Its share of a busy node, relative to those of the others: 1 to 1000.
+    /// The namespace's share of a busy node, relative to the weights of other namespaces: 1 to 1000.
     #[prost(uint32, optional, tag = "4")]
     pub weight: ::core::option::Option<u32>,
 }
 /// One namespace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Namespace {
-    /// Never given twice; 1 is `default`.
+    /// The id, which is never reused. 1 is `default`.
     #[prost(uint32, tag = "1")]
     pub id: u32,
-    /// 1 to 64 characters of a-z 0-9 . _ -
+    /// The name: 1 to 64 characters from `a-z 0-9 . _ -`.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// Former names that still find it.
+    /// Former names that still resolve to this namespace, at most 3.
     #[prost(string, repeated, tag = "3")]
     pub aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Its weight, and the limits that it has.
+    /// The namespace's weight, and the limits that are set.
     #[prost(message, optional, tag = "4")]
     pub quotas: ::core::option::Option<Quotas>,
-    /// If it is deleted: when its keys go, in ms since the Unix epoch.
+    /// If the namespace is deleted, the time at which its keys are removed, in ms since the Unix epoch.
     #[prost(uint64, optional, tag = "5")]
     pub gone_at_ms: ::core::option::Option<u64>,
-    /// If it has taken over a name from another namespace: requests that give its name, and not its id, may use no version or
-    /// session below this version. Otherwise 0.
+    /// The version at which this namespace took over a name from another namespace, or 0 if it never did. Requests that select the
+    /// namespace by name rather than by id may not use an older version or session.
     #[prost(uint64, tag = "6")]
     pub named_at: u64,
 }
-/// What a namespace takes.
+/// A namespace's resource usage.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Usage {
-    /// An estimate.
+    /// The estimated size, counted as for `Quotas.bytes`.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
-    /// Asked for in the last second.
+    /// The reads requested in the last second, counted as for `Quotas.reads`.
     #[prost(uint64, tag = "2")]
     pub reads: u64,
-    /// Asked for in the last second.
+    /// The writes requested in the last second, counted as for `Quotas.writes`.
     #[prost(uint64, tag = "3")]
     pub writes: u64,
-    /// Processor time by the price list of partitions, in us per second.
+    /// CPU time in microseconds per second, estimated with the cost model for partition load.
     #[prost(uint64, tag = "4")]
     pub load_us: u64,
 }
-/// Asks for namespaces.
+/// Lists namespaces.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListNamespacesRequest {
-    /// Only the one with this name; NO_NAMESPACE unless it is in use and the caller may see it.
+    /// Lists only the namespace with this name. Fails with NO_NAMESPACE if it does not exist, is deleted, or is not visible to the
+    /// caller.
     #[prost(string, optional, tag = "1")]
     pub name: ::core::option::Option<::prost::alloc::string::String>,
-    /// Without a name: ask all nodes for the usage.
+    /// Also collects the usage from all nodes. Ignored if `name` is set.
     #[prost(bool, tag = "2")]
     pub with_usage: bool,
-    /// Answer only if this node leads the system partition.
+    /// If set, the call is not forwarded, and fails unless this node leads the system partition.
     #[prost(bool, tag = "3")]
     pub local_only: bool,
 }
-/// The newest namespaces.
+/// The current namespaces.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListNamespacesResponse {
-    /// The version of the rules.
+    /// The version of the access rules, which include the namespaces.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// By id.
+    /// The namespaces, ordered by id.
     #[prost(message, repeated, tag = "2")]
     pub namespaces: ::prost::alloc::vec::Vec<Namespace>,
-    /// By id, summed over the nodes that answer.
+    /// The usage by namespace id, summed over the nodes that responded.
     #[prost(btree_map = "uint32, message", tag = "3")]
     pub usages: ::prost::alloc::collections::BTreeMap<u32, Usage>,
     /// The leader's wall clock, in ms since the Unix epoch.
@@ -8184,7 +8258,7 @@ pub struct ChangeNamespaceRequest {
     /// The namespace.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// As in ChangeAccessRequest.
+    /// See `ChangeAccessRequest.after_version`.
     #[prost(uint64, optional, tag = "15")]
     pub after_version: ::core::option::Option<u64>,
     /// What is changed.
@@ -8202,14 +8276,14 @@ pub mod change_namespace_request {
         /// The name.
         #[prost(string, tag = "1")]
         pub to: ::prost::alloc::string::String,
-        /// The former names stay valid too.
+        /// Keeps the former names valid as aliases.
         #[prost(bool, tag = "2")]
         pub keep: bool,
     }
     /// A deletion.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Delete {
-        /// The keys go at once, and not after a day.
+        /// Removes the keys immediately instead of after 24 hours.
         #[prost(bool, tag = "1")]
         pub now: bool,
     }
@@ -8228,23 +8302,23 @@ pub mod change_namespace_request {
         /// Changes its quotas.
         #[prost(message, tag = "4")]
         SetQuotas(super::Quotas),
-        /// Refuses its callers, and has its keys go.
+        /// Deletes it. Calls to it fail immediately, and its keys are removed after 24 hours unless `now` is set.
         #[prost(message, tag = "5")]
         Delete(Delete),
-        /// Takes a deletion back.
+        /// Reverses a deletion, if the keys have not been removed yet.
         #[prost(message, tag = "6")]
         Undelete(Empty),
-        /// Removes it if it is deleted and its day is over, as the cluster does by itself.
+        /// Removes it permanently if it was deleted at least 24 hours ago. The cluster does this automatically.
         #[prost(message, tag = "7")]
         Expire(Empty),
-        /// Creates it as a pinned namespace, unless it is one (docs/etcd.md). Needs cluster level 9.
+        /// Creates it as a pinned (etcd-compatible) namespace, unless it already is one (docs/etcd.md). Requires cluster level 9.
         #[prost(message, tag = "8")]
         Pin(Empty),
-        /// In one step, gives its names, quotas and grants to the namespace that is named here, and deletes it under the name
-        /// `replaced-ID`. Needs cluster level 10.
+        /// Atomically transfers its names, quotas and grants to the namespace named in this field. The replaced namespace is renamed
+        /// to `replaced-ID` and deleted. Requires cluster level 10.
         #[prost(string, tag = "9")]
         ReplaceWith(::prost::alloc::string::String),
-        /// As `pin`, but refused if a pinned namespace had the name before. Needs cluster level 10.
+        /// Like `pin`, but fails if a pinned namespace had this name before. Requires cluster level 10.
         #[prost(message, tag = "10")]
         PinOnce(Empty),
     }
@@ -8252,27 +8326,27 @@ pub mod change_namespace_request {
 /// The change is committed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeNamespaceResponse {
-    /// The version of the rules that has it.
+    /// The version of the access rules that includes the change.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// As in ChangeAccessResponse.
+    /// The members that did not confirm the change in time. See `ChangeAccessResponse.unconfirmed_node_ids`.
     #[prost(uint64, repeated, tag = "2")]
     pub unconfirmed_node_ids: ::prost::alloc::vec::Vec<u64>,
 }
 /// Asks for the usage on one node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UsageRequest {
-    /// Only namespaces with a limit.
+    /// Reports only the namespaces that have a limit.
     #[prost(bool, tag = "1")]
     pub only_limited: bool,
-    /// The bytes of these are estimated again if they may have changed.
+    /// The namespaces whose size is estimated again if it may have changed.
     #[prost(uint32, repeated, tag = "2")]
     pub fresh_namespace_ids: ::prost::alloc::vec::Vec<u32>,
 }
-/// The calls that the node was asked, and the bytes of the partitions that it leads.
+/// The usage on one node: the calls that it has received, and the size of the data in the partitions that it leads.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UsageResponse {
-    /// By id.
+    /// The usage by namespace id.
     #[prost(btree_map = "uint32, message", tag = "1")]
     pub usages: ::prost::alloc::collections::BTreeMap<u32, Usage>,
 }
@@ -8287,8 +8361,8 @@ pub mod namespaces_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Needs cluster level 8. A node below it ignores the fields `namespace` and `namespace_id` of requests: a caller that may
-    /// meet one calls `List` first.
+    /// Manages namespaces. Requires cluster level 8. An older node ignores the `namespace` and `namespace_id` fields of requests, so
+    /// call `List` first if you might reach such a node.
     #[derive(Debug, Clone)]
     pub struct NamespacesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -8358,7 +8432,7 @@ pub mod namespaces_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// The namespaces in which the caller has a right; all, if it may observe.
+        /// Lists the namespaces in which the caller has a right. A caller with `observe` sees all namespaces.
         pub async fn list(
             &mut self,
             request: impl tonic::IntoRequest<super::ListNamespacesRequest>,
@@ -8383,7 +8457,7 @@ pub mod namespaces_client {
                 .insert(GrpcMethod::new("kontiki.v1.Namespaces", "List"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes one namespace, and writes an audit row. Needs admin.
+        /// Changes one namespace, and records the change in the audit log. Requires `admin` on the whole store.
         pub async fn change(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeNamespaceRequest>,
@@ -8408,7 +8482,7 @@ pub mod namespaces_client {
                 .insert(GrpcMethod::new("kontiki.v1.Namespaces", "Change"));
             self.inner.unary(req, path, codec).await
         }
-        /// What namespaces take of the node that is called. For nodes.
+        /// Returns each namespace's resource usage on the called node. For nodes only.
         pub async fn usage(
             &mut self,
             request: impl tonic::IntoRequest<super::UsageRequest>,
@@ -8445,7 +8519,7 @@ pub mod namespaces_server {
     /// Generated trait containing gRPC methods that should be implemented for use with NamespacesServer.
     #[async_trait]
     pub trait Namespaces: std::marker::Send + std::marker::Sync + 'static {
-        /// The namespaces in which the caller has a right; all, if it may observe.
+        /// Lists the namespaces in which the caller has a right. A caller with `observe` sees all namespaces.
         async fn list(
             &self,
             request: tonic::Request<super::ListNamespacesRequest>,
@@ -8453,7 +8527,7 @@ pub mod namespaces_server {
             tonic::Response<super::ListNamespacesResponse>,
             tonic::Status,
         >;
-        /// Changes one namespace, and writes an audit row. Needs admin.
+        /// Changes one namespace, and records the change in the audit log. Requires `admin` on the whole store.
         async fn change(
             &self,
             request: tonic::Request<super::ChangeNamespaceRequest>,
@@ -8461,14 +8535,14 @@ pub mod namespaces_server {
             tonic::Response<super::ChangeNamespaceResponse>,
             tonic::Status,
         >;
-        /// What namespaces take of the node that is called. For nodes.
+        /// Returns each namespace's resource usage on the called node. For nodes only.
         async fn usage(
             &self,
             request: tonic::Request<super::UsageRequest>,
         ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status>;
     }
-    /// Needs cluster level 8. A node below it ignores the fields `namespace` and `namespace_id` of requests: a caller that may
-    /// meet one calls `List` first.
+    /// Manages namespaces. Requires cluster level 8. An older node ignores the `namespace` and `namespace_id` fields of requests, so
+    /// call `List` first if you might reach such a node.
     #[derive(Debug)]
     pub struct NamespacesServer<T> {
         inner: Arc<T>,
@@ -8729,7 +8803,7 @@ pub mod pinned_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Needs cluster level 9.
+    /// Serves calls to pinned namespaces. Requires cluster level 9.
     #[derive(Debug, Clone)]
     pub struct PinnedClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -8799,7 +8873,8 @@ pub mod pinned_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Answers one call at this node's replica. The answer has no limit of size: `Kv.Stream` takes only calls with small ones.
+        /// Executes one call on this node's replica. The response may exceed the usual message limit, so `Kv.Stream` carries only calls
+        /// with small responses.
         pub async fn call(
             &mut self,
             request: impl tonic::IntoRequest<super::PinnedRequest>,
@@ -8833,13 +8908,14 @@ pub mod pinned_server {
     /// Generated trait containing gRPC methods that should be implemented for use with PinnedServer.
     #[async_trait]
     pub trait Pinned: std::marker::Send + std::marker::Sync + 'static {
-        /// Answers one call at this node's replica. The answer has no limit of size: `Kv.Stream` takes only calls with small ones.
+        /// Executes one call on this node's replica. The response may exceed the usual message limit, so `Kv.Stream` carries only calls
+        /// with small responses.
         async fn call(
             &self,
             request: tonic::Request<super::PinnedRequest>,
         ) -> std::result::Result<tonic::Response<super::PinnedResponse>, tonic::Status>;
     }
-    /// Needs cluster level 9.
+    /// Serves calls to pinned namespaces. Requires cluster level 9.
     #[derive(Debug)]
     pub struct PinnedServer<T> {
         inner: Arc<T>,
