@@ -63,9 +63,9 @@ async fn followers_serve_embedded_and_plain_callers_the_latest_write() {
         let put = Put { key: "k".into(), value: Some(value.clone().into()), lease: Some(NO_LEASE), with_previous: false };
         let change = Change::Txn(Op::Put(put).into());
         pinned.pinned(Call::Change(PinnedStep { request: None, change })).await.expect("written");
-        let all = Query::Read(Op::Range(Range { range: KeyRange::all(), ..Range::default() }).into());
+        let get = Query::Read(Op::Range(Range { range: KeyRange::of_key(b"k"), ..Range::default() }).into());
         let reader = node.client().in_namespace(pinned.namespace_id());
-        let found = reader.pinned(Call::Query(all, Freshness::Linearizable)).await.expect("read");
+        let found = reader.pinned(Call::Query(get, Freshness::Linearizable)).await.expect("read");
         assert_eq!(found.into_page().expect("a page").pairs[0].value, value);
     })
     .await;
