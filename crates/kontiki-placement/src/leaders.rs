@@ -35,7 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_types::{Descriptor, NodeId, PartitionId};
 
-use crate::{Step, View};
+use crate::{Step, View, merges};
 
 /// The maximum load that the target may lead after a transfer, as a percentage of the source's load before it. A smaller
 /// gain is not worth an election.
@@ -85,8 +85,13 @@ pub(crate) fn spread(view: &View) -> Option<Step> {
     if view.awaits_figures() {
         return None;
     }
-    let is_fit = |of: &Descriptor, from| view.is_fit_to_lead(from) && view.load_us(of.id) == 0 && !view.is_filling(of);
-    let evens_out = best(view, is_fit, |gain| gain.evenness > 0).or_else(|| chain(view));
+    // The leader of the system partition remembers the peak loads of merged partitions. Its successor would have to observe
+    // them for ten minutes before it could go on merging.
+    let is_merging = !merges::pairs(view).is_empty();
+    let may_move =
+        |of: &Descriptor| view.load_us(of.id) == 0 && !view.is_filling(of) && !(is_merging && of.id == PartitionId::SYSTEM);
+    let is_fit = |of: &Descriptor, from| view.is_fit_to_lead(from) && may_move(of);
+    let evens_out = best(view, is_fit, |gain| gain.evenness > 0).or_else(|| chain(view, may_move));
     evens_out.or_else(|| best(view, is_fit, |gain| gain.evenness == 0 && gain.home > 0))
 }
 
@@ -96,15 +101,13 @@ type Transfers = BTreeMap<NodeId, Vec<(PartitionId, NodeId)>>;
 /// Returns the last transfer of the shortest chain from some node to a node that leads at least two partitions fewer. The
 /// nodes in between lead one more than the last node, or there would be a shorter chain. The transfer therefore leaves the
 /// distribution equally even, and shortens the remaining chain.
-fn chain(view: &View) -> Option<Step> {
+fn chain(view: &View, may_move: impl Fn(&Descriptor) -> bool) -> Option<Step> {
     let counts = view.leads();
     let fewest = counts.values().min()?;
     let mut crowded = counts.iter().filter(|(node, count)| **count >= fewest + 2 && view.is_fit_to_lead(**node)).peekable();
     crowded.peek()?;
     let mut transfers = Transfers::new();
-    for descriptor in
-        view.by_id().into_iter().filter(|descriptor| view.load_us(descriptor.id) == 0 && !view.is_filling(descriptor))
-    {
+    for descriptor in view.by_id().into_iter().filter(|descriptor| may_move(descriptor)) {
         let Some(from) = view.leaders.get(&descriptor.id) else { continue };
         transfers.entry(*from).or_default().extend(view.takers(descriptor).map(|to| (descriptor.id, to)));
     }

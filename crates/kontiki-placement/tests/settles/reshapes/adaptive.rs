@@ -3,7 +3,7 @@
 
 use kontiki_placement::{Step, plan};
 use kontiki_types::partitioning::{BoundaryReason, Capacity, SplitLimit};
-use kontiki_types::{Level, NodeId};
+use kontiki_types::{Bytes, KeyRange, Level, NodeId, PartitionId};
 use proptest::prelude::*;
 use proptest::sample::subsequence;
 
@@ -197,6 +197,24 @@ fn the_result_of_a_merge_need_not_be_observed_again_and_one_pair_is_merged_at_a_
         }
     }
     assert_eq!(world.view.map.partitions.len(), 1);
+}
+
+#[test]
+fn the_system_partition_keeps_its_leader_while_merges_are_due() {
+    let moved_first = |merge| {
+        let mut world = World::adaptive(3, &[30, 60, 90]);
+        world.view.settings.merge = merge;
+        let figures = world.all_figures();
+        world.plan(&figures, 1);
+        let mut system = world.view.map.partitions[0].clone();
+        (system.id, system.range) = (PartitionId::SYSTEM, KeyRange::new(Bytes::new(), system.range.start.clone()));
+        world.view.map.partitions.insert(0, system);
+        world.view.leaders = world.view.map.partitions.iter().map(|descriptor| (descriptor.id, NodeId(2))).collect();
+        let Some(Step::TransferLeader { partition, .. }) = world.plan(&figures, 0) else { panic!("one node leads all") };
+        partition
+    };
+    assert_eq!(moved_first(false), PartitionId::SYSTEM);
+    assert_ne!(moved_first(true), PartitionId::SYSTEM);
 }
 
 #[test]
