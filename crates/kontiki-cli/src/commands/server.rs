@@ -106,7 +106,7 @@ async fn survive(mut signals: Signals) {
     }
 }
 
-/// Serves the console on the node's HTTP port. Whoever may read the metrics gets it, so it shows no keys.
+/// Serves the console on the node's HTTP port. Every caller that may read the metrics gets it, so it shows no keys.
 fn serve_console(node: &Node, options: &NodeOptions, hosts: &[String]) {
     let Some(http) = &options.http_listen else { return };
     let own = [http.trim_start_matches("https://").to_owned(), node.status().node.addr];

@@ -1,5 +1,5 @@
 //! The metrics of the node's identity, its peers, the redundancy of partitions, and its disk. Each scrape collects them
-//! anew, so a former member leaves no series behind.
+//! again, so a former member leaves no series behind.
 
 use std::collections::BTreeMap;
 use std::fmt;
