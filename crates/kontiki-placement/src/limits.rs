@@ -2,8 +2,8 @@
 //! time per second.
 //!
 //! From `Level::FEW_PARTITIONS` on, an `Auto` limit is *adaptive*: it follows the machines, because each further partition
-//! makes batches smaller and transactions more expensive. `merges` says how far below
-//! the limits two neighbours must be.
+//! makes batches smaller and transactions more expensive. `merges` says how far below the limits two neighbours
+//! must be.
 //!
 //! ```text
 //!   size    stored bytes above 16 GiB, or above an eighth of the smallest disk
