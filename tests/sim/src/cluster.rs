@@ -20,6 +20,7 @@ use kontiki_types::{Bytes, NodeId, PartitionMap};
 
 use crate::faults::{Fault, Kind, Lost, Set, What, has};
 use crate::host::{Death, Hang, Host};
+use crate::invariants::flapping::Asked;
 use crate::plan::{Extra, PERIODS, Plan};
 use crate::story::Story;
 use crate::workload::{self, Order, Shared};
@@ -128,9 +129,9 @@ impl Cluster {
         self.shared.note_bounds(map);
     }
 
-    /// The internal keys at which the operator has asked for a merge.
-    pub fn merges_asked(&self) -> BTreeSet<Bytes> {
-        self.shared.merged_at.lock().clone()
+    /// Returns the splits and merges that the operator has asked for.
+    pub(crate) fn asked(&self) -> Asked {
+        self.shared.asked.lock().clone()
     }
 
     /// Records a fault's effect on time for the expiry checker.

@@ -34,6 +34,12 @@ pub const PERIODS: Periods =
 /// The first seed that may have small budgets or small machines. The fixed seeds and those that search for planted bugs are below it.
 const SMALL_BUDGETS_FROM: u64 = 1_000;
 
+/// On small machines, the clients alternate between a busy period and a quiet one, which outlasts the memory of peak loads.
+const BUSY_MS: u64 = 4_000;
+const QUIET_MS: u64 = 6_000;
+/// The value of [`Plan::think_ms_max`] in a quiet period.
+const QUIET_THINK_MS_MAX: u64 = 1_500;
+
 /// An optional workload or setting that some seeds have in addition to the standard clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Extra {
@@ -204,6 +210,7 @@ impl Plan {
             }
         }
         plan.draw_extras(cuts, &mut own);
+        own.extend(plan.draw_millicores().map(|_| Kind::Automatic));
         if Dice::of(seed, "hangs alone").chance(1, 16) {
             // The time within which writes must resume is known only if there are no other faults.
             own = Kind::all().filter(|kind| kind.hangs()).collect();
@@ -221,6 +228,10 @@ impl Plan {
             // With rare client calls, groups quiesce and wake up constantly.
             plan.raft.rest_after_ms = *dice.pick(&[0, 100, 500]);
             plan.think_ms_max = *dice.pick(&[1_000, 3_000]);
+        }
+        if plan.millicores().is_some() {
+            // A split by load needs one busy node beside idle ones.
+            (plan.partitions, plan.think_ms_max) = (cuts.partitions.map_or(1, |_| plan.partitions), 60);
         }
         // Draw the faults for the seed's full duration, so that a shortened run has a prefix of them.
         plan.faults = draw::faults(&plan).into_iter().enumerate().collect();
@@ -366,11 +377,21 @@ impl Plan {
     }
 
     /// Returns the processor cores of each node, in thousandths, if partitions split and merge with the default settings.
-    /// There are so few that the calls of a run make a node busy. Half of the later seeds with automatic splits have them.
+    /// There are so few that the calls of a run make a node busy. A quarter of the later seeds have such small machines.
     pub fn millicores(&self) -> Option<u32> {
+        self.draw_millicores().filter(|_| self.kinds.contains(&Kind::Automatic))
+    }
+
+    fn draw_millicores(&self) -> Option<u32> {
         let mut dice = Dice::of(self.seed, "cores");
-        let has_defaults = self.kinds.contains(&Kind::Automatic) && self.seed >= SMALL_BUDGETS_FROM && dice.chance(1, 2);
-        has_defaults.then(|| *dice.pick(&[1, 2]))
+        (self.seed >= SMALL_BUDGETS_FROM && dice.chance(1, 4)).then(|| *dice.pick(&[2, 3]))
+    }
+
+    /// Returns [`Plan::think_ms_max`] at a simulated time. On small machines the load comes and goes, so that the planner
+    /// both splits and merges.
+    pub fn think_ms_max_at(&self, now_ms: u64) -> u64 {
+        let is_quiet = now_ms % (BUSY_MS + QUIET_MS) >= BUSY_MS && self.millicores().is_some();
+        if is_quiet { QUIET_THINK_MS_MAX } else { self.think_ms_max }
     }
 
     /// Returns the minimum time before a new split key may be merged away automatically. It is zero if the plan has pauses,
@@ -436,6 +457,9 @@ impl fmt::Display for Plan {
         )?;
         if self.is_closed {
             writeln!(f, "the cluster is closed: nodes have a secret, clients have tokens")?;
+        }
+        if let Some(millicores) = self.millicores() {
+            writeln!(f, "small machines of {millicores} millicores: partitions split and merge with the default settings")?;
         }
         if !self.extras.is_empty() {
             let extras: Vec<&str> = self.extras.iter().map(|extra| extra.name()).collect();

@@ -41,6 +41,8 @@ pub struct Report {
     pub looks: u64,
     /// The numbers of splits and merges that were applied.
     pub reshapes: (usize, usize),
+    /// How many of those the planner has decided on, at least.
+    pub planned: (usize, usize),
     /// The number of linearizable reads that followers served, at least.
     pub follower_reads: u64,
     /// How often the limits were reached, in a run with small budgets.
@@ -61,6 +63,7 @@ impl fmt::Display for Report {
         writeln!(f, "{} linearizable reads on followers", self.follower_reads)?;
         if let (splits @ 1.., merges) | (splits, merges @ 1..) = self.reshapes {
             writeln!(f, "{splits} splits, {merges} merges")?;
+            writeln!(f, "{} splits by the planner\n{} merges by the planner", self.planned.0, self.planned.1)?;
         }
         if let Some(after) = self.served_after_ms {
             writeln!(f, "after the heal every partition served within {after} ms")?;
@@ -196,6 +199,7 @@ impl Run {
             served_after_ms,
             looks: self.watch.looks,
             reshapes: self.watch.bounds.counts(),
+            planned: self.watch.bounds.counts_by_planner(),
             follower_reads: self.by_followers.total(),
             reached: self.pressure.as_ref().map(Pressure::reached),
             judged: judgement.judged,

@@ -116,7 +116,7 @@ impl Watch {
         // Injected disk errors are meant for the nodes, so the checks must not consume them.
         cluster.hosts().iter().for_each(|host| host.log.observed(true));
         let held = seen.shapes().flat_map(|(_, shapes)| shapes).map(|shape| &shape.descriptor);
-        let flapping = ("no flapping", self.bounds.check(held, &cluster.merges_asked(), cluster.plan().bounds_stay_ms()));
+        let flapping = ("no flapping", self.bounds.check(held, &cluster.asked(), cluster.plan().bounds_stay_ms()));
         for (name, checked) in due.into_iter().map(|invariant| (invariant.name(), invariant.check(&seen))).chain([flapping]) {
             if let Err(why) = checked {
                 let why = format!("{name}: {why}");

@@ -35,7 +35,7 @@ pub(crate) mod stale;
 mod tenants;
 pub(crate) mod watchers;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
@@ -44,7 +44,7 @@ use std::time::Duration;
 use kontiki_checker::history::{Operation, Outcome, Recorder, Ticket, Transaction};
 use kontiki_client::{Client, ClientOptions, UserToken};
 use kontiki_testing::machines::{Ended, PORT};
-use kontiki_types::{Bytes, NodeId, PartitionId, PartitionMap};
+use kontiki_types::{NodeId, PartitionId, PartitionMap};
 pub use kontiki_workload::STALE_MS_MAX;
 use kontiki_workload::{counter, register, session, txn};
 use parking_lot::{Mutex, MutexGuard};
@@ -56,6 +56,7 @@ use self::ledger::Ledger;
 use crate::clock;
 use crate::dice::Dice;
 use crate::env::SimulatedDial;
+use crate::invariants::flapping::Asked;
 use crate::plan::{Extra, Plan};
 use crate::story::Story;
 
@@ -144,8 +145,7 @@ pub struct Shared {
     served: Mutex<BTreeMap<char, u64>>,
     /// The number of keys that the final read has left, or `None` before it starts.
     unread: Mutex<Option<usize>>,
-    /// The keys at which the operator has asked for a merge.
-    pub(crate) merged_at: Mutex<BTreeSet<Bytes>>,
+    pub(crate) asked: Mutex<Asked>,
     violations: Mutex<Vec<String>>,
 }
 
@@ -168,7 +168,7 @@ impl Shared {
             newest_map: watch::Sender::default(),
             served: Mutex::default(),
             unread: Mutex::default(),
-            merged_at: Mutex::default(),
+            asked: Mutex::default(),
             violations: Mutex::default(),
         })
     }
@@ -398,7 +398,7 @@ impl kontiki_workload::Caller for Caller {
             return false;
         }
         // Most waits are short, so calls come in bursts.
-        let most = self.shared.plan.think_ms_max;
+        let most = self.shared.plan.think_ms_max_at(clock::now_ms());
         let most = if self.chance(1, 4) { most * 3 } else { most / 2 };
         sleep(Duration::from_millis(self.dice.between(0, most))).await;
         !self.shared.is(Phase::Stopping)

@@ -21,14 +21,18 @@ fn sim(args: &[&str]) -> Output {
 }
 
 /// Runs a sweep. A failing seed is printed with the command that replays it.
-fn sweep(from: u64, seeds: u64, more: &[&str]) {
+fn sweep(from: u64, seeds: u64, more: &[&str]) -> String {
     let (from, seeds) = (from.to_string(), seeds.to_string());
     let output = sim(&[&["sweep", "--from", &from, "--seeds", &seeds, "--jobs", "2"][..], more].concat());
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-    let on_followers = said.lines().find_map(|line| line.strip_suffix(" linearizable reads on followers")?.parse::<u64>().ok());
-    assert!(on_followers > Some(0), "no follower has served a read: {said}");
+    assert!(total(&said, " linearizable reads on followers") > 0, "no follower has served a read: {said}");
     println!("{said}");
+    said.into_owned()
+}
+
+fn total(said: &str, what: &str) -> u64 {
+    said.lines().find_map(|line| line.strip_suffix(what)?.parse().ok()).unwrap_or(0)
 }
 
 #[test]
@@ -47,6 +51,13 @@ fn fixed_seeds_find_nothing() {
 #[test]
 fn writes_resume_beside_a_disk_that_hangs() {
     sweep(1, 6, &["--only", "sync-hang,write-hang,read-hang"]);
+}
+
+#[test]
+fn on_small_machines_the_planner_splits_and_merges_with_its_defaults() {
+    let seed = (0..).find(|seed| Plan::draw(*seed, &Cuts::default()).millicores().is_some()).expect("a quarter have them");
+    let said = sweep(seed, 1, &["--only", "automatic", "--extras", "none", "--ms", "10000"]);
+    assert!(total(&said, " splits by the planner") > 0 && total(&said, " merges by the planner") > 0, "{said}");
 }
 
 #[test]

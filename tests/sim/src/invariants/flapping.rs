@@ -5,9 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_types::{Bytes, Descriptor, PartitionMap, key};
+use kontiki_types::{Bytes, Descriptor, NamespaceId, PartitionMap, key};
 
 use crate::clock;
+
+/// The internal keys at which the operator has asked for a split or a merge.
+#[derive(Clone, Default)]
+pub(crate) struct Asked {
+    pub(crate) splits: BTreeSet<Bytes>,
+    pub(crate) merges: BTreeSet<Bytes>,
+}
 
 /// Tracks split keys as they appear and disappear.
 #[derive(Default)]
@@ -18,15 +25,17 @@ pub(crate) struct Flapping {
     since_us: BTreeMap<Bytes, u64>,
     splits: usize,
     merges: usize,
+    /// The splits and merges in the default namespace that nobody has asked for.
+    by_planner: (usize, usize),
     has_news: bool,
 }
 
 impl Flapping {
-    /// Checks the descriptors of all replicas. `asked` holds the split keys at which the operator has requested a merge.
+    /// Checks the descriptors of all replicas.
     pub(crate) fn check<'a>(
         &mut self,
         descriptors: impl Iterator<Item = &'a Descriptor>,
-        asked: &BTreeSet<Bytes>,
+        asked: &Asked,
         stays_ms: u64,
     ) -> Result<(), String> {
         let mut has_changed = false;
@@ -38,12 +47,16 @@ impl Flapping {
         let (is_first, counts) = (before.is_empty(), self.counts());
         for bound in self.map.partitions.iter().map(|descriptor| &descriptor.range.start) {
             let since = before.remove(bound);
-            self.splits += usize::from(since.is_none() && !is_first);
+            if since.is_none() && !is_first {
+                self.splits += 1;
+                self.by_planner.0 += usize::from(is_planned(bound, &asked.splits));
+            }
             self.since_us.insert(bound.clone(), since.unwrap_or(if is_first { 0 } else { now }));
         }
         self.merges += before.len();
+        self.by_planner.1 += before.keys().filter(|bound| is_planned(bound, &asked.merges)).count();
         self.has_news |= is_first || counts != self.counts();
-        match before.iter().find(|(bound, since)| !asked.contains(*bound) && now - **since < stays_ms * 1000) {
+        match before.iter().find(|(bound, since)| !asked.merges.contains(*bound) && now - **since < stays_ms * 1000) {
             Some((bound, since)) => Err(format!(
                 "the bound {} is merged away {} ms after it came",
                 key::display_internal(bound),
@@ -62,4 +75,14 @@ impl Flapping {
     pub(crate) fn counts(&self) -> (usize, usize) {
         (self.splits, self.merges)
     }
+
+    /// Returns how many of those the planner has decided on, at least.
+    pub(crate) fn counts_by_planner(&self) -> (usize, usize) {
+        self.by_planner
+    }
+}
+
+/// Other namespaces are left out, because their workloads split without recording it.
+fn is_planned(bound: &Bytes, asked: &BTreeSet<Bytes>) -> bool {
+    key::namespace_of(bound) == NamespaceId::DEFAULT && !asked.contains(bound)
 }

@@ -19,7 +19,7 @@ use super::bounds::Bounds;
 use super::committed::Committed;
 use super::content::SameContent;
 use super::durable::Durable;
-use super::flapping::Flapping;
+use super::flapping::{Asked, Flapping};
 use super::leaders::OneLeader;
 use super::levels::Levels;
 use super::matching::LogMatching;
@@ -233,7 +233,7 @@ fn a_map_has_a_hole_or_goes_back() {
 fn a_bound_goes_right_after_it_came() {
     let halves = vec![partition(2, "", "m", 2), partition(3, "m", "", 2)];
     let history = |asked: &[Bytes]| {
-        let (mut flapping, asked) = (Flapping::default(), asked.iter().cloned().collect());
+        let (mut flapping, asked) = (Flapping::default(), Asked { merges: asked.iter().cloned().collect(), ..Asked::default() });
         for partitions in [vec![partition(2, "", "", 1)], halves.clone(), vec![partition(2, "", "", 3)]] {
             flapping.check(partitions.iter(), &asked, 1000)?;
         }

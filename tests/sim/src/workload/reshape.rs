@@ -19,8 +19,9 @@ pub(super) async fn split(shared: &Shared, client: &Client, at: &str) -> Result<
     if client.map().partitions.len() > shared.plan.partitions + MORE_PARTITIONS_MAX {
         return Ok("left out, there are partitions enough".to_owned());
     }
-    let split = client.with_timeout(ANSWER_WITHIN).split_at(at.to_owned()).await?;
     let bound = key::internal(NamespaceId::DEFAULT, at.as_bytes());
+    shared.asked.lock().splits.insert(bound.clone());
+    let split = client.with_timeout(ANSWER_WITHIN).split_at(at.to_owned()).await?;
     if !matches!(&split.partitions[..], [left, right] if left.range.end == bound && right.range.start == bound) {
         shared.violated(format!("a split at {at} is answered with {}", outcome(&split)));
     }
@@ -43,7 +44,7 @@ pub(super) async fn bound(client: &Client, number: usize) -> Option<Bytes> {
 
 pub(super) async fn merge(shared: &Shared, client: &Client, at: &Bytes) -> Result<String, Error> {
     let bound = key::internal(NamespaceId::DEFAULT, at);
-    shared.merged_at.lock().insert(bound.clone());
+    shared.asked.lock().merges.insert(bound.clone());
     let merged = client.with_timeout(ANSWER_WITHIN).merge_at(at.clone()).await?;
     if !matches!(&merged.partitions[..], [joint] if joint.range.start < bound && joint.range.contains(&bound)) {
         shared.violated(format!("a merge at {} is answered with {}", key::display(at), outcome(&merged)));

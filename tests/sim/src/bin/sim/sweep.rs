@@ -11,6 +11,9 @@ use crate::single::replay;
 /// A run that takes longer than this is considered hung.
 const RUN_WITHIN: Duration = Duration::from_secs(600);
 
+/// The lines of a run's report that a sweep adds up, to show that the seeds reach these paths.
+const COUNTED: [&str; 3] = [" linearizable reads on followers", " splits by the planner", " merges by the planner"];
+
 /// The result of a finished run.
 pub(crate) struct Ended {
     seed: u64,
@@ -29,7 +32,7 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
     let in_time = || sweep.within.is_none_or(|seconds| begun.elapsed() < Duration::from_secs(seconds));
     let (done, ended) = mpsc::channel();
     let (mut running, mut failed, mut count, mut simulated_ms) = (0, Vec::new(), 0_u64, 0);
-    let mut follower_reads = 0;
+    let mut totals = COUNTED.map(|what| (what, 0));
     loop {
         while running < jobs && (failed.is_empty() || sweep.all) && in_time() {
             let Some(seed) = waiting.next() else { break };
@@ -44,7 +47,7 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
         running -= 1;
         count += 1;
         simulated_ms += figure(&output, " ms simulated");
-        follower_reads += figure(&output, " linearizable reads on followers");
+        totals.iter_mut().for_each(|(what, total)| *total += figure(&output, what));
         if !fine {
             println!("seed {seed} FAILED\n{}", output.trim_end());
             // A run that was killed or panicked could not print its own replay command.
@@ -64,7 +67,7 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
         simulated_s / wall_s / jobs as f64,
         count as f64 / wall_s * 3600.0
     );
-    println!("{follower_reads} linearizable reads on followers");
+    totals.iter().for_each(|(what, total)| println!("{total}{what}"));
     if !failed.is_empty() {
         println!("failed: {failed:?}");
     }
