@@ -73,7 +73,11 @@ fn pinned_machine(engine: Arc<dyn Engine>) -> Machine {
 }
 
 fn pinned_txn(ops: Vec<pinned::Op>) -> Command<Bytes> {
-    let change = Change::Txn(pinned::Block { success: ops, ..pinned::Block::default() }.into());
+    pinned_block(pinned::Block { success: ops, ..pinned::Block::default() })
+}
+
+fn pinned_block(block: pinned::Block) -> Command<Bytes> {
+    let change = Change::Txn(block.into());
     Command::Steps {
         stamp_ms: 0,
         after: Version::ZERO,
@@ -266,6 +270,22 @@ fn no_step_of_a_pinned_apply_passes_many_tombstones() {
     let (_, most) = apply_bounded(&mut machine, &[pinned_txn(vec![pinned_delete(0, KEYS)])], 500);
     assert!(most < 2000, "{most} steps");
     assert_eq!(pinned_page(&machine, pinned_range(0, KEYS)).count, 0);
+}
+
+#[test]
+fn a_pinned_transaction_pays_little_for_ranges_that_it_does_not_read() {
+    let (_folder, engine) = rocks();
+    let (mut machine, keys) = (pinned_machine(engine), 3 * KEYS);
+    pinned_fill(&mut machine, keys);
+    let exist = |to, relation| pinned::Compare { range: pinned_range(0, to).range, relation, target: pinned::Target::Version(0) };
+    let (put, list) = (vec![pinned_put(0)], vec![pinned::Op::Range(pinned_range(0, keys))]);
+    for block in [
+        pinned::Block { compares: vec![exist(1, pinned::Relation::Greater)], success: put.clone(), failure: list },
+        pinned::Block { compares: vec![exist(keys, pinned::Relation::Equal)], success: vec![], failure: put },
+    ] {
+        let (_, most) = apply_bounded(&mut machine, &[pinned_block(block)], usize::MAX);
+        assert!(most < KEYS, "{most} steps");
+    }
 }
 
 /// One replica surveys, keeps its gaps and is compacted now and then. The other forgets its gaps before each command.

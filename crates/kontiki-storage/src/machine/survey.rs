@@ -24,6 +24,10 @@ use crate::engine::Engine;
 use crate::mvcc::{Forward, Gaps};
 use crate::record::is_tombstone;
 
+/// The number of live keys after which the survey leaves a range that an etcd transaction may not read to its end, or at
+/// all. Without this limit, a branch that is not taken would cost as much as one that is.
+const UNCERTAIN_KEYS_MAX: usize = 4096;
+
 /// The parts of ranges that remain to be surveyed before some commands are applied.
 #[derive(Clone, Debug, Default)]
 pub struct Survey {
@@ -97,20 +101,22 @@ impl Survey {
 
     fn add_pinned(&mut self, descriptor: &Descriptor, change: &pinned::Change) {
         let namespace = key::namespace_of(&descriptor.range.start);
-        let mut add = |range: &KeyRange| {
+        let mut add = |range: &KeyRange, live_max| {
             if !range.is_one_key() {
-                self.add(KeyRange::in_namespace(namespace, &range.start, &range.end), Version::MAX, usize::MAX);
+                self.add(KeyRange::in_namespace(namespace, &range.start, &range.end), Version::MAX, live_max);
             }
         };
         match change {
-            pinned::Change::Import(pinned::Import::Copy { range, .. }) => add(range),
+            pinned::Change::Import(pinned::Import::Copy { range, .. }) => add(range, usize::MAX),
             pinned::Change::Txn(txn) => {
-                for block in &txn.blocks {
-                    block.compares.iter().for_each(|compare| add(&compare.range));
-                    for op in block.success.iter().chain(&block.failure) {
+                for (at, block) in txn.blocks.iter().enumerate() {
+                    block.compares.iter().for_each(|compare| add(&compare.range, UNCERTAIN_KEYS_MAX));
+                    let is_unconditional = block.compares.is_empty();
+                    let live_max = if at == 0 && is_unconditional { usize::MAX } else { UNCERTAIN_KEYS_MAX };
+                    for op in block.success.iter().chain(block.failure.iter().filter(|_| !is_unconditional)) {
                         match op {
-                            pinned::Op::Range(asked) => add(&asked.range),
-                            pinned::Op::Delete(delete) => add(&delete.range),
+                            pinned::Op::Range(asked) => add(&asked.range, live_max),
+                            pinned::Op::Delete(delete) => add(&delete.range, live_max),
                             pinned::Op::Put(_) | pinned::Op::Block(_) => {}
                         }
                     }
