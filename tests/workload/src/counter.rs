@@ -1,9 +1,9 @@
-//! Counters. Callers that share a counter read it and then compare-and-swap on its version. A caller that owns a counter
-//! never reads it, so a retry that was applied twice is detected at once.
+//! Counters. Callers that share a counter alternate between an atomic add and a read followed by a compare-and-swap on its
+//! version. A caller that owns a counter never reads it, so a retry that was applied twice is detected at once.
 
 use kontiki_checker::history::{Call, Outcome, Reply};
 use kontiki_client::WriteBatch;
-use kontiki_types::{Error, ErrorKind, Version};
+use kontiki_types::{Error, ErrorKind, Level, OpResult, Version};
 
 use crate::{Caller, failed_read, failed_write};
 
@@ -12,9 +12,18 @@ const ATTEMPTS: usize = 5;
 
 /// Increments and reads random counters that other callers use too.
 pub async fn run(mut caller: impl Caller) {
+    let mut increments = 0_u64;
     while caller.turn().await {
         let key = caller.key('c');
-        let fine = if caller.chance(1, 4) { count(&caller, &key).await } else { increment(&caller, &key).await };
+        let fine = if caller.chance(1, 4) {
+            count(&caller, &key).await
+        } else {
+            // Below its cluster level, an add waits and then fails without effect. The first is tried regardless, because it
+            // refreshes the level that the client knows.
+            let adds = increments == 0 || (increments.is_multiple_of(2) && caller.client().map().level >= Level::COUNTERS);
+            increments += 1;
+            increment(&caller, &key, adds).await
+        };
         if !fine {
             caller.breathe().await;
         }
@@ -77,15 +86,28 @@ fn set(key: &str, number: u64, version: Version) -> WriteBatch {
     WriteBatch::new().if_version(key.to_owned(), version).put(key.to_owned(), number.to_string())
 }
 
-async fn increment(caller: &impl Caller, key: &str) -> bool {
+async fn increment(caller: &impl Caller, key: &str, adds: bool) -> bool {
     let ticket = caller.invoke(key, Call::Increment, |_| {});
-    let outcome = try_increment(caller, key).await;
+    let outcome = if adds { add(caller, key).await } else { swap(caller, key).await };
     let fine = matches!(outcome, Outcome::Ok { .. });
     caller.end(ticket, outcome);
     fine
 }
 
-async fn try_increment(caller: &impl Caller, key: &str) -> Outcome {
+async fn add(caller: &impl Caller, key: &str) -> Outcome {
+    let wrong = match caller.client().write(WriteBatch::new().add(key.to_owned(), 1_i64)).await {
+        Ok(reply) => match reply.results.first().and_then(OpResult::number).map(u64::try_from) {
+            Some(Ok(number)) => return Outcome::Ok { reply: Reply::Number(number), version: Some(reply.version.0) },
+            _ => format!("an add to the counter {key} returned {:?}", reply.results),
+        },
+        Err(error) if error.refused_add().is_some() => format!("an add to the counter {key} was refused: {error}"),
+        Err(error) => return failed_write(&error),
+    };
+    caller.violated(wrong.clone());
+    Outcome::Unknown { error: wrong }
+}
+
+async fn swap(caller: &impl Caller, key: &str) -> Outcome {
     for _ in 0..ATTEMPTS {
         let (number, version) = match read(caller, key).await {
             Ok(read) => read,
