@@ -211,6 +211,18 @@ impl Cluster {
     pub fn etcd(&self, machine: u64, dice: &mut Dice) -> Result<Channel, String> {
         let nodes: Vec<&Node> = self.nodes.values().collect();
         let addr = dice.pick(&nodes).etcd.clone().ok_or("the nodes do not serve clients of etcd")?;
+        self.channel(machine, addr)
+    }
+
+    /// Returns a channel from a client machine to the gRPC port of a random node. It connects on the first call.
+    ///
+    /// # Errors
+    /// If TLS cannot be set up.
+    pub fn plain(&self, machine: u64, dice: &mut Dice) -> Result<Channel, String> {
+        self.channel(machine, dice.pick(&self.addrs()).clone())
+    }
+
+    fn channel(&self, machine: u64, addr: String) -> Result<Channel, String> {
         let from = DialFrom(self.client_address(machine));
         let credentials = self.common.secret.clone().map(|secret| Credentials { secret: Some(secret), ..Credentials::default() });
         let guard = credentials.map(|credentials| from.guard(credentials)).transpose().map_err(|error| error.to_string())?;

@@ -163,6 +163,8 @@ impl Node {
             .env("LD_PRELOAD", &self.common.library)
             .env(preload::VARIABLE, self.told.path());
         command.envs(self.common.secret.iter().map(|secret| ("KONTIKI_SECRET", secret.expose())));
+        // The harness reads the metrics without a certificate.
+        command.envs(self.common.secret.is_some().then_some(("KONTIKI_HTTP_OPEN", "true")));
         if self.proxy.is_some() {
             command.env(preload::ADDRESS, &self.host).env(preload::PARENT, std::process::id().to_string());
         }

@@ -182,7 +182,7 @@ pub async fn run(
         operator.ready(number).await?;
     }
     let record = Record::begin_now();
-    let clients = Clients::start(&*operator.cluster().await, &order.load, order.seed, &record).await?;
+    let clients = Clients::start(&operator, &order.load, order.seed, &record).await?;
     let witnesses = Witnesses::start(&operator, &order.load, order.seed, &record).await?;
     tell(format!("{} nodes serve; {} callers begin", order.nodes, order.load.callers));
     sleep(WARM_UP).await;
@@ -220,8 +220,10 @@ pub async fn run(
         notes.push(running.reshapes_again(reshaper).await);
     }
     running.serves(&order.load, healed_us).await;
+    let follower_reads = clients.follower_reads(&operator).await;
     let stopped_us = record.now_us();
-    let (stopped, testimonies) = tokio::join!(clients.stop(STOP_WITHIN), witnesses.stop(HEALED_WITHIN));
+    let (stopped, mut testimonies) = tokio::join!(clients.stop(STOP_WITHIN), witnesses.stop(HEALED_WITHIN));
+    testimonies.extend(follower_reads);
     running.troubles.lock().extend(stopped.err());
     tell(format!("{:6.1} s  clients have stopped; everything is read", seconds(record.now_us())));
     if let Err(why) = read_everything(operator.client(), &order.load, &record, READ_WITHIN).await {

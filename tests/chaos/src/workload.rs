@@ -6,7 +6,8 @@
 //! ```
 //!
 //! Each caller has its own client, as separate processes would. A read-only caller therefore does not learn of a new leader
-//! from the failed writes of other callers.
+//! from the failed writes of other callers. With the register workload, each client machine also has a reader that uses plain
+//! gRPC, to reach followers (`followers`).
 //!
 //! The keys of partition `b` are `br/3-0` (a register of epoch 3), `bc/..` (counters), `be/..` (counters with one writer)
 //! and `bs/..` (sets, in which each element is a key). `b/0` to `b/9` are the registers for scans. They span two
@@ -18,6 +19,7 @@
 //! Each epoch uses new keys, because a call with an unknown outcome slows the linearizability search for the rest of that
 //! key's history. All keys are read at the end.
 
+mod followers;
 mod last;
 mod loops;
 
@@ -36,9 +38,10 @@ use tokio::time::sleep;
 
 pub use last::read_everything;
 
-use crate::cluster::Cluster;
 use crate::dice::Dice;
+use crate::operator::Operator;
 use crate::record::Record;
+use crate::witness::Testimony;
 
 /// After an error a client breathes.
 const AFTER_ERROR: Duration = Duration::from_millis(50);
@@ -53,7 +56,7 @@ const SCANNED: u64 = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// Get, put, delete, compare-and-set on few keys: linearizable
+    /// Get, put, delete, compare-and-set on few keys, and plain gRPC gets that reach followers: linearizable
     Register,
     /// Many add to the same counters: no update is lost
     Counter,
@@ -151,6 +154,7 @@ struct Scene {
     seed: u64,
     stopping: AtomicBool,
     next_process: AtomicU64,
+    tally: followers::Tally,
 }
 
 impl Clients {
@@ -158,15 +162,16 @@ impl Clients {
     ///
     /// # Errors
     /// If a client cannot connect.
-    pub async fn start(cluster: &Cluster, load: &Load, seed: u64, record: &Record) -> Result<Self, String> {
+    pub async fn start(operator: &Operator, load: &Load, seed: u64, record: &Record) -> Result<Self, String> {
         let scene = Scene {
             record: record.clone(),
             load: load.clone(),
             seed,
             stopping: AtomicBool::new(false),
             next_process: AtomicU64::new(1),
+            tally: followers::Tally::default(),
         };
-        let scene = Arc::new(scene);
+        let (scene, cluster) = (Arc::new(scene), operator.cluster().await);
         let machines = cluster.client_addresses().len() as u64;
         let mut running = JoinSet::new();
         // Witnesses are not callers. If only witnesses are selected, run the register workload so that they have writes to
@@ -191,7 +196,19 @@ impl Clients {
                 Kind::Watch | Kind::Lease | Kind::Lock | Kind::Namespace | Kind::Etcd | Kind::Backup => continue,
             };
         }
+        if kinds.contains(&Kind::Register) {
+            for machine in 1..=machines {
+                // These readers make no calls through their client.
+                running.spawn(followers::read(Caller::new(&scene, operator.client().clone()), operator.clone(), machine));
+            }
+            running.spawn(followers::sample(Arc::clone(&scene), operator.clone()));
+        }
         Ok(Self { scene, running })
+    }
+
+    /// Reports how many reads followers have served so far, if the run has readers for them.
+    pub async fn follower_reads(&self, operator: &Operator) -> Option<Testimony> {
+        self.scene.tally.testimony(operator).await
     }
 
     /// Lets them end what they do. What those do that do not, in time, stays unknown.

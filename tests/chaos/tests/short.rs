@@ -82,6 +82,7 @@ fn a_short_run_finds_nothing_wrong_and_leaves_a_report() {
         "events of its counter",
         "incremental backups restored",
         "restored rows compared",
+        "reads served by followers",
     ] {
         let is_none = [' ', '>'].iter().any(|before| page.contains(&format!("{before}0 {counted}")));
         assert!(page.contains(counted) && !is_none, "no {counted}: {out}");

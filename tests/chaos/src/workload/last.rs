@@ -10,7 +10,7 @@ use kontiki_workload::object::{self, Kind};
 use kontiki_workload::{Caller as _, scan};
 use tokio::time::Instant;
 
-use super::{Caller, Load, Scene, loops};
+use super::{Caller, Load, Scene, followers, loops};
 use crate::record::Record;
 
 /// The number of concurrent readers.
@@ -30,6 +30,7 @@ pub async fn read_everything(client: &Client, load: &Load, record: &Record, with
         seed: 0,
         stopping: AtomicBool::new(false),
         next_process: AtomicU64::new(from_process),
+        tally: followers::Tally::default(),
     });
     let until = Instant::now() + within;
     let read = |part: Vec<(String, Kind)>| {
