@@ -4,13 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use kontiki_types::read::ReadData;
 use kontiki_types::reshape::Split;
-use kontiki_types::{CallError, ClusterLevel, Level, NodeId, PartitionId, Read, Reject, Retry, Version};
+use kontiki_types::txn::{self, Branch, Decision, StepReply, TxnId, TxnStep};
+use kontiki_types::{CallError, ClusterLevel, Level, NodeId, PartitionId, Read, Reject, Retry, SessionId, Version};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::storage::RaftLogStorage;
 use tokio::sync::watch;
+use tokio::task::yield_now;
+use tokio::time::timeout;
 
 use crate::base::codec::{batched, kind};
 use crate::base::type_config::{LeaderId, LogId, Vote};
@@ -67,6 +70,28 @@ fn sent(cluster: &Cluster, kind: u32) -> Vec<Bytes> {
     cluster.wires.kept().into_iter().filter(|(_, message)| message.kind == kind).map(|(_, message)| message.payload).collect()
 }
 
+/// Holds back the reply to one read, awaits `meanwhile`, and begins a second read just before it releases the reply. Returns
+/// the result of the second read. On a runtime with one thread, the leader answers a request as soon as it is delivered.
+async fn late_read(
+    cluster: &Cluster,
+    leader: &Group,
+    follower: &Group,
+    meanwhile: impl Future,
+) -> Result<Option<Bytes>, CallError> {
+    let hold_replies = |hold| cluster.wires.hold((leader.node(), follower.node(), Part::Answers), hold);
+    hold_replies(true);
+    cluster.wires.keep();
+    let second = async {
+        // A sleep would outlast the time for which a round keeps later reads in the queue.
+        while sent(cluster, kind::READ_INDEXES).is_empty() {
+            yield_now().await;
+        }
+        meanwhile.await;
+        join(read(follower, "k"), async { hold_replies(false) }).await.0
+    };
+    timeout(6 * WAIT, join(read(follower, "k"), second)).await.expect("in time").1
+}
+
 #[tokio::test]
 async fn one_message_to_the_leader_serves_all_waiting_reads_of_all_groups() {
     let cluster = Cluster::start_patient().await;
@@ -88,6 +113,21 @@ async fn one_message_to_the_leader_serves_all_waiting_reads_of_all_groups() {
     let asked: Vec<_> = sent(&cluster, kind::READ_INDEXES).iter().map(|sent| batched::decode_addresses(sent)).collect();
     assert!(matches!(&asked[..], [Ok(addresses)] if addresses.len() == 2), "{asked:?}");
     assert!(sent(&cluster, kind::VOTES).is_empty(), "the two are a majority");
+}
+
+#[tokio::test]
+async fn a_late_read_does_not_take_the_reply_to_an_earlier_request() {
+    let cluster = Cluster::start_patient().await;
+    let (leader, followers) = settled(&cluster).await;
+    let found = late_read(&cluster, &leader, &followers[0], async {}).await;
+    assert!(found.is_err() || sent(&cluster, kind::READ_INDEXES).len() > 1, "served without a request of its own");
+
+    // The follower lacks the write, so only an index from before the write lets it serve a read.
+    hold_appends(&cluster, &leader, &followers[0], true);
+    let found = late_read(&cluster, &leader, &followers[0], cluster.write("k", "new")).await;
+    assert!(matches!(found, Err(CallError::Retry(Retry::NotLeader { .. }))), "{found:?}");
+    hold_appends(&cluster, &leader, &followers[0], false);
+    serves(&followers[0], "new").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -207,6 +247,23 @@ async fn the_reply_brings_the_commit_index_to_the_follower() {
     hold_replies(&followers[1], false);
     writing.await.expect("ends").expect("written");
     assert_eq!(followers[0].status().applied_next, last_next, "no append has brought the commit index");
+    serves(&followers[0], "new").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_redirects_a_read_that_meets_a_write_intent() {
+    let cluster = Cluster::start_patient().await;
+    let (leader, followers) = settled(&cluster).await;
+    let session = SessionId { partition: PartitionId(3), opened: Version(1) };
+    let txn = TxnId { session, sequence: 1, fingerprint: 0, attempt: 0 };
+    let part = txn::Part { ops: [(0..).zip(put("k", "new", None).ops).collect(), vec![]], ..txn::Part::default() };
+    let step = async |step| leader.step(descriptor().epoch, step, WAIT).await.expect("applied");
+    let StepReply::Voted(vote) = step(TxnStep::Prepare { txn, anchor: user("anchor"), part }).await else { panic!("no vote") };
+    eventually("the follower serves other keys", async || read(&followers[0], "other").await.is_ok()).await;
+    // The anchor's partition may have acknowledged the commit by now.
+    redirects(&followers[0]).await;
+    let decision = Some(Decision { version: Version(vote.version.0 + 1), branch: Branch::Then });
+    step(TxnStep::Resolve { txn, decision }).await;
     serves(&followers[0], "new").await;
 }
 
