@@ -97,6 +97,8 @@ fn zipfian_load_that_saturates_a_leader_is_spread_and_merged_again_when_it_ends(
             Outcome::Ok(())
         };
         let observer = async {
+            // An unfinished spread can look even in one window by chance, so it must last for three with the same partitions.
+            let (mut partitions, mut even_windows) = (Vec::new(), 0);
             loop {
                 counts.take();
                 sleep(2 * SECOND).await;
@@ -109,11 +111,14 @@ fn zipfian_load_that_saturates_a_leader_is_spread_and_merged_again_when_it_ends(
                 }
                 cluster.tell(format!("{} partitions, and these puts by leader: {led:?}", map.partitions.len() - 1));
                 let all: u64 = led.values().sum();
-                if !led.contains_key(&None) && led.values().all(|count| (*count as f64) < 1.5 * all as f64 / 3.0) {
+                let is_even = !led.contains_key(&None) && led.values().all(|count| (*count as f64) < 1.5 * all as f64 / 3.0);
+                let before = std::mem::replace(&mut partitions, map.partitions.iter().map(|own| own.id).collect());
+                even_windows = if is_even && before == partitions { even_windows + 1 } else { 0 };
+                if even_windows == 3 {
                     is_over.set(true);
                     return Outcome::Ok(());
                 }
-                assert!(cluster.now() < 6 * PLANNED_WITHIN, "the load is not spread: {led:?}");
+                assert!(even_windows > 0 || cluster.now() < 6 * PLANNED_WITHIN, "the load is not spread: {led:?}");
             }
         };
         tokio::try_join!(try_join_all((0..20).map(|_| caller())), observer)?;
