@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::fill::fill;
-use super::{Cluster, Run};
+use super::{Cluster, LARGE_VALUE_BYTES, Run};
 use crate::connection::Connection;
 use crate::figure::{Figure, Limit};
 use crate::keys::Keyspace;
@@ -43,6 +43,8 @@ pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result
     let tally = Load { callers: LARGE_PUTS, ..run.turn(&plain, &few_keys, Operation::Put, 2) }.run().await?;
     figures.push(run.figure("budget", "large puts", tally.per_second(), "per second", Limit::None));
     figures.push(peak_memory(run, &cluster, "large puts")?);
+    // The large puts have overwritten some of the rows that later parts read.
+    fill(run, &library[0], &Keyspace::new(few_keys.loaded(), LARGE_VALUE_BYTES), 0).await?;
     *kept = Some(cluster);
     Ok(figures)
 }
