@@ -44,7 +44,8 @@ pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result
         let received = watch::gauge(&cluster.http(node), "snapshots_received_bytes").await? as f64 / 1e9;
         let of = |name: &str, value, unit, limit| run.figure("catch-up", format!("{what}: {name}"), value, unit, limit);
         // A transfer also holds old versions: those of the retention, a minute, and those that the horizon has yet to pass.
-        let one_transfer = run.plan.gigabytes * 1.05 + 90.0 * WRITTEN_BYTES_PER_SECOND / 1e9;
+        // Older ones may fill a quarter of the tables before they are reclaimed.
+        let one_transfer = run.plan.gigabytes * 1.05 / 0.75 + 90.0 * WRITTEN_BYTES_PER_SECOND / 1e9;
         figures.extend([
             of("from its start until it has caught up", took.as_secs_f64(), "s", Limit::None),
             of("snapshots received", received, "GB", Limit::AtMost(if is_wiped { one_transfer } else { 0.0 })),
