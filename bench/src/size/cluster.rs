@@ -16,7 +16,7 @@ use crate::nodes::watch;
 use crate::processes::{self, ClusterSettings, Members, Servers};
 use crate::usage::Usage;
 
-/// Servers have finished the compactions of a fill once they use less than a tenth of a processor for this long.
+/// Servers have finished the compactions of a fill once each uses, on average, less than a thirtieth of a processor for this long.
 const QUIET_FOR: Duration = Duration::from_secs(3);
 /// The longest wait for that.
 const QUIET_WITHIN: Duration = Duration::from_secs(600);
@@ -114,7 +114,7 @@ impl Cluster {
         while start.elapsed() < QUIET_WITHIN {
             let before = Usage::of(&pids)?;
             sleep(QUIET_FOR).await;
-            if Usage::of(&pids)?.since(before).cpu < QUIET_FOR / 10 {
+            if Usage::of(&pids)?.since(before).cpu < QUIET_FOR * pids.len() as u32 / 30 {
                 break;
             }
         }
