@@ -35,10 +35,10 @@ pub const PERIODS: Periods =
 const SMALL_BUDGETS_FROM: u64 = 1_000;
 
 /// On small machines, the clients alternate between a busy period and a quiet one, which outlasts the memory of peak loads.
-const BUSY_MS: u64 = 4_000;
-const QUIET_MS: u64 = 6_000;
+const BUSY_MS: u64 = 4_500;
+const QUIET_MS: u64 = 9_500;
 /// The value of [`Plan::think_ms_max`] in a quiet period.
-const QUIET_THINK_MS_MAX: u64 = 1_500;
+const QUIET_THINK_MS_MAX: u64 = 3_000;
 
 /// An optional workload or setting that some seeds have in addition to the standard clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -232,6 +232,7 @@ impl Plan {
         if plan.millicores().is_some() {
             // A split by load needs one busy node beside idle ones.
             (plan.partitions, plan.think_ms_max) = (cuts.partitions.map_or(1, |_| plan.partitions), 60);
+            plan.safety_ms = plan.safety_ms.max(BUSY_MS + QUIET_MS);
         }
         // Draw the faults for the seed's full duration, so that a shortened run has a prefix of them.
         plan.faults = draw::faults(&plan).into_iter().enumerate().collect();

@@ -56,7 +56,7 @@ fn writes_resume_beside_a_disk_that_hangs() {
 #[test]
 fn on_small_machines_the_planner_splits_and_merges_with_its_defaults() {
     let seed = (0..).find(|seed| Plan::draw(*seed, &Cuts::default()).millicores().is_some()).expect("a quarter have them");
-    let said = sweep(seed, 1, &["--only", "automatic", "--extras", "none", "--ms", "10000"]);
+    let said = sweep(seed, 1, &["--only", "automatic", "--extras", "none", "--nodes", "3", "--ms", "14000"]);
     assert!(total(&said, " splits by the planner") > 0 && total(&said, " merges by the planner") > 0, "{said}");
 }
 
