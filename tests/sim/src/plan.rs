@@ -209,6 +209,10 @@ impl Plan {
                 own.retain(|kind| kind.reshapes() || *kind == Kind::Stall || dice.chance(1, 4));
             }
         }
+        if plan.draw_millicores().is_some() {
+            // The operator's splits would spread the load before the planner does, and the planner waits for calm.
+            own.retain(|kind| !kind.reshapes() && dice.chance(1, 2));
+        }
         plan.draw_extras(cuts, &mut own);
         own.extend(plan.draw_millicores().map(|_| Kind::Automatic));
         if Dice::of(seed, "hangs alone").chance(1, 16) {
