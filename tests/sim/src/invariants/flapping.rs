@@ -25,7 +25,7 @@ pub(crate) struct Flapping {
     since_us: BTreeMap<Bytes, u64>,
     splits: usize,
     merges: usize,
-    /// The splits and merges in the default namespace that nobody has asked for.
+    /// The splits and merges in the default namespace that the operator has not asked for.
     by_planner: (usize, usize),
     has_news: bool,
 }
