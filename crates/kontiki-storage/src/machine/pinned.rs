@@ -227,6 +227,8 @@ impl ApplyContext<'_, '_> {
         self.state.clock = version_of(first.pair.modified);
         events.iter().for_each(|event| self.write_pair(&event.pair));
         pinned::write_history(self.state.descriptor.id, &events, &mut self.changed.pinned, &mut self.batch);
+        self.changed.pinned.previous_bytes +=
+            events.iter().flat_map(|event| &event.previous).map(Pair::size_bytes).sum::<usize>();
         self.changed.pinned.revisions.push(events.into());
     }
 
@@ -244,6 +246,7 @@ impl ApplyContext<'_, '_> {
                 table.attach(&key, version, (LeaseId(pair.lease.cast_unsigned()), at), &mut self.batch);
             }
         }
-        self.changed.pinned.keys.entry(pair.key.clone()).or_default().push(pair.clone());
+        // Most keys change once in an apply, and a vector would reserve room for four pairs.
+        self.changed.pinned.keys.entry(pair.key.clone()).or_insert_with(|| Vec::with_capacity(1)).push(pair.clone());
     }
 }

@@ -1,7 +1,6 @@
 //! The events of a pinned namespace by revision: an index in the engine, and the newest events in memory.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_types::limits::{PINNED_ANSWER_BYTES_MAX, SCAN_KEYS_LOOKED_AT_MAX, UPDATE_BYTES_MAX};
@@ -167,7 +166,7 @@ pub(crate) fn read_history(
 /// nothing.
 #[derive(Debug, Default)]
 pub(crate) struct Recent {
-    revisions: VecDeque<Arc<[Event]>>,
+    revisions: VecDeque<Box<[Event]>>,
     bytes: usize,
 }
 
@@ -181,7 +180,7 @@ fn size_bytes(events: &[Event]) -> usize {
 
 impl Recent {
     /// Adds the revisions of an apply.
-    pub(crate) fn extend(&mut self, revisions: Vec<Arc<[Event]>>) {
+    pub(crate) fn extend(&mut self, revisions: Vec<Box<[Event]>>) {
         for events in revisions {
             let is_whole = events.iter().all(|event| !event.previous.as_ref().is_some_and(Pair::is_deleted));
             if !is_whole || self.revisions.back().is_some_and(|last| number(last) + 1 != number(&events)) {

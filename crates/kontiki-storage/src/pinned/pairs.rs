@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_types::key::{self, NAMESPACE_PREFIX_BYTES};
@@ -21,7 +20,9 @@ pub(crate) struct Pending {
     /// The changes of each key, the oldest first.
     pub(crate) keys: BTreeMap<Bytes, Vec<Pair>>,
     /// The events of each new revision.
-    pub(crate) revisions: Vec<Arc<[Event]>>,
+    pub(crate) revisions: Vec<Box<[Event]>>,
+    /// The size of the previous pairs in these events.
+    pub(crate) previous_bytes: usize,
     /// The revision and part number of each new history record.
     pub(crate) parts: Vec<(Revision, u32)>,
     /// Whether an import has moved the revision or changed pairs without events.

@@ -54,6 +54,8 @@ struct Run<'a> {
     places: BTreeMap<Bytes, usize>,
     /// Bytes of the pairs that were kept for the reply.
     bytes: usize,
+    /// Bytes of the pairs that were deleted.
+    deleted_bytes: usize,
 }
 
 /// Runs a transaction.
@@ -61,7 +63,7 @@ pub(crate) fn run(stage: &Stage<'_>, txn: &Txn) -> Result<Ran, Fault> {
     if let Err(refusal) = txn.check() {
         return Ok(Err(refusal));
     }
-    let mut run = Run { stage, txn, events: Vec::new(), places: BTreeMap::new(), bytes: 0 };
+    let mut run = Run { stage, txn, events: Vec::new(), places: BTreeMap::new(), bytes: 0, deleted_bytes: 0 };
     match run.block(0) {
         Ok(reply) => Ok(Ok((reply, run.events))),
         Err(Stop::Refused(refusal)) => Ok(Err(refusal)),
@@ -206,14 +208,16 @@ impl Run<'_> {
 
     fn delete(&mut self, delete: &Delete) -> Result<OpReply, Stop> {
         let (mut found, mut bytes, modified) = (Vec::new(), 0, self.stage.revision + 1);
+        let buffer_left = RECENT_BYTES_MAX.saturating_sub(self.deleted_bytes);
         self.each(&delete.range, 0, |pair| {
             bytes += pair.size_bytes();
             // These events will not fit in the event buffer anyway, so watchers will read the previous pairs from the
             // engine.
-            let keeps_value = delete.with_previous || bytes <= RECENT_BYTES_MAX;
+            let keeps_value = delete.with_previous || bytes <= buffer_left;
             found.push(if keeps_value { pair.copied() } else { Pair::deleted(Bytes::copy_from_slice(pair.key), 0) });
             !delete.with_previous || bytes <= PINNED_ANSWER_BYTES_MAX
         })?;
+        self.deleted_bytes += bytes;
         self.keep(if delete.with_previous { bytes } else { 0 })?;
         let (count, returned) = (found.len() as u64, if delete.with_previous { found.clone() } else { Vec::new() });
         self.events.extend(
