@@ -251,6 +251,38 @@ impl Txn {
         self.ops().any(|op| matches!(op, Op::Put(_) | Op::Delete(_)))
     }
 
+    /// Returns a transaction that takes the same branches and does nothing else. Comparisons never see the writes of their
+    /// transaction.
+    pub fn only_compares(&self) -> Self {
+        let nested = |ops: &[Op]| ops.iter().filter(|op| matches!(op, Op::Block(_))).cloned().collect();
+        let strip = |block: &Block| Block {
+            compares: block.compares.clone(),
+            success: nested(&block.success),
+            failure: nested(&block.failure),
+        };
+        Self { blocks: self.blocks.iter().map(strip).collect() }
+    }
+
+    /// Returns the operations that would run, given the reply to [`Txn::only_compares`]. The transaction must have passed
+    /// [`Txn::check`].
+    pub fn chosen_ops(&self, reply: &TxnReply) -> Vec<&Op> {
+        self.chosen_in(0, reply)
+    }
+
+    fn chosen_in(&self, block: usize, reply: &TxnReply) -> Vec<&Op> {
+        let (block, mut nested, mut chosen) = (&self.blocks[block], reply.replies.iter(), Vec::new());
+        for op in if reply.succeeded { &block.success } else { &block.failure } {
+            if let Op::Block(inner) = op
+                && let Some(OpReply::Block(reply)) = nested.next()
+            {
+                chosen.extend(self.chosen_in(*inner, reply));
+            } else {
+                chosen.push(op);
+            }
+        }
+        chosen
+    }
+
     /// Payload bytes.
     pub fn size_bytes(&self) -> usize {
         let of_range = |range: &KeyRange| range.start.len() + range.end.len();

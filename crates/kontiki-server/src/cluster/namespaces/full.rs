@@ -15,7 +15,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki_client::{Client, ScanOptions};
 use kontiki_raft::Group;
 use kontiki_types::limits::{DELETE_RANGE_KEYS_MAX, FULL_JOB_GROWTH_BYTES_MAX, FULL_LEASED_VALUE_BYTES_MAX};
-use kontiki_types::pinned::{self, Body, Freshness, OpReply, Query, TxnReply};
+use kontiki_types::pinned::{self, Body, Freshness, OpReply, Query};
 use kontiki_types::txn::Txn;
 use kontiki_types::{Bytes, CallError, Condition, Error, KeyRange, Op, Row, key};
 use tokio::time::timeout;
@@ -144,9 +144,9 @@ async fn makes_room_pinned(group: &Group, txn: &pinned::Txn, within: Duration) -
         let answer = group.query_pinned(Query::Read(txn), (Freshness::Linearizable, false), within).await?;
         Ok::<_, CallError>(if let Ok(Body::Txn(reply)) = answer.body { Some(reply) } else { None })
     };
-    let Some(branches) = read(only_compares(txn)).await? else { return Ok(false) };
+    let Some(branches) = read(txn.only_compares()).await? else { return Ok(false) };
     let (mut added, mut replaced) = (0, Vec::new());
-    for op in chosen_ops(txn, 0, &branches) {
+    for op in txn.chosen_ops(&branches) {
         match op {
             pinned::Op::Put(pinned::Put { key, value: Some(value), .. }) => {
                 added += key.len() + value.len() + FRAMING_BYTES;
@@ -174,32 +174,6 @@ async fn makes_room_pinned(group: &Group, txn: &pinned::Txn, within: Duration) -
         }
     }
     Ok(false)
-}
-
-/// A transaction that takes the same branches and does nothing else. Compares never see the writes of their transaction.
-fn only_compares(txn: &pinned::Txn) -> pinned::Txn {
-    let nested = |ops: &[pinned::Op]| ops.iter().filter(|op| matches!(op, pinned::Op::Block(_))).cloned().collect();
-    let strip = |block: &pinned::Block| pinned::Block {
-        compares: block.compares.clone(),
-        success: nested(&block.success),
-        failure: nested(&block.failure),
-    };
-    pinned::Txn { blocks: txn.blocks.iter().map(strip).collect() }
-}
-
-/// The operations that a block and its nested blocks would run, given the reply of that block in [`only_compares`].
-fn chosen_ops<'t>(txn: &'t pinned::Txn, block: usize, reply: &TxnReply) -> Vec<&'t pinned::Op> {
-    let (block, mut nested, mut chosen) = (&txn.blocks[block], reply.replies.iter(), Vec::new());
-    for op in if reply.succeeded { &block.success } else { &block.failure } {
-        if let pinned::Op::Block(inner) = op
-            && let Some(OpReply::Block(reply)) = nested.next()
-        {
-            chosen.extend(chosen_ops(txn, *inner, reply));
-        } else {
-            chosen.push(op);
-        }
-    }
-    chosen
 }
 
 fn user_key(internal: &[u8]) -> Bytes {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use kontiki_raft::Group;
 use kontiki_types::lease::EndStep;
 use kontiki_types::limits::LEASE_CALL_MAX;
-use kontiki_types::pinned::{self, Change, Delete, Import, PinnedStep};
+use kontiki_types::pinned::{self, Body, Change, Delete, Freshness, Import, OpReply, PinnedStep, Query};
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::{Bytes, CallError, KeyRange, Level, Op, OpResult, Read, Write};
 use tokio::time::sleep;
@@ -100,9 +100,24 @@ async fn drop_expiry_records(this: &ThisNode, group: &Group, range: &KeyRange) -
 async fn empty(group: &Group) -> Result<(), CallError> {
     let change = async |change| group.change_pinned(PinnedStep { request: None, change }).await;
     change(Change::Import(Import::Finish)).await?;
-    let all = pinned::Op::Delete(Delete { range: KeyRange::all(), with_previous: false });
-    change(Change::Compact(change(Change::Txn(all.into())).await?.revision)).await?;
+    // One delete of all keys might not fit in memory.
+    let (mut next, mut revision) = (Some(pinned::Range { keys_only: true, ..pinned::Range::first_page(0) }), 0);
+    while let Some(asked) = next {
+        next = page_after(group, &asked).await?;
+        let range = KeyRange::new(asked.range.start, next.as_ref().map(|next| next.range.start.clone()).unwrap_or_default());
+        revision = change(Change::Txn(pinned::Op::Delete(Delete { range, with_previous: false }).into())).await?.revision;
+    }
+    change(Change::Compact(revision)).await?;
     pinning::trim(group).await
+}
+
+/// Reads a page of a pinned partition's keys, and returns the request for the next page if there is one.
+async fn page_after(group: &Group, asked: &pinned::Range) -> Result<Option<pinned::Range>, CallError> {
+    let read = Query::Read(pinned::Op::Range(asked.clone()).into());
+    let answer = group.query_pinned(read, (Freshness::AtLeast(0), false), Duration::ZERO).await?;
+    let Ok(Body::Txn(mut reply)) = answer.body else { return Ok(None) };
+    let Some(OpReply::Range(_, page)) = reply.replies.pop() else { return Ok(None) };
+    Ok(asked.next_page(&page))
 }
 
 /// Returns the first key in `range`. It reads without writing a log entry, because most ranges are already empty.
