@@ -20,6 +20,8 @@ use crate::host::Host;
 const IMPOSE_EVERY_STEPS: u64 = 10;
 /// The number of steps between two samples. Without faults, it is longer than a commit or a trim of the log takes.
 const SAMPLE_EVERY_STEPS: u64 = 250;
+/// The memory for range deletes. It makes leaders count the keys of etcd transactions, but no workload may exceed it.
+const RANGE_BYTES: usize = 256 * 1024;
 
 /// The limits of each node, apart from those in the plan's log retention and snapshot options.
 #[derive(Clone, Debug)]
@@ -57,6 +59,7 @@ impl Budgets {
     fn impose(&self, host: &Host, node: &Node) {
         let Some(groups) = node.groups() else { return };
         groups.limit_log_cache(self.log_cache_bytes);
+        groups.limit_range_memory(RANGE_BYTES);
         groups.keep_log_for_catch_up(self.away_max);
         host.engine().cache_budget().set_bytes_max(self.row_cache_bytes);
         for group in groups.all().iter().filter(|group| group.reader().tail_bytes() > self.tail_bytes) {

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::wire::{Etcd, to_wire};
+use super::wire::{Etcd, number, to_wire};
 use super::{Fronts, until};
 
 /// Sends a gateway request with a content length of `bytes`, followed by `body`, which may be incomplete.
@@ -49,6 +49,37 @@ async fn many_large_lists_at_once_are_all_answered_within_the_budget() {
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     let peak_mib = peak.trim().trim_end_matches(" kB").parse::<usize>().unwrap() / 1024;
     assert!(peak_mib <= 256, "the peak of resident memory is {peak_mib} MiB");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_whose_ranges_exceed_half_of_the_budget_is_rejected_and_succeeds_in_parts() {
+    let fronts = Fronts::start(1, &[("--memory", "128MiB")]).await;
+    let etcd = &fronts.at[0];
+    // Long keys reach the limit of 64 MiB with few requests.
+    for first in (0..2000).step_by(100) {
+        let put = |at| json!({ "request_put": { "key": format!("k{at:04}{}", "-".repeat(10_000)), "value": "v" } });
+        etcd.ok("KV.Txn", json!({ "success": (first..first + 100).map(put).collect::<Vec<_>>() })).await;
+    }
+    let (all, put) = (json!({ "key": "k", "range_end": "l" }), json!({ "request_put": { "key": "other", "value": "v" } }));
+    let delete_if_version = |version: &str| {
+        let compare = json!({ "key": "absent", "target": "VERSION", "version": version });
+        json!({ "compare": [compare], "success": [{ "request_txn": { "success": [{ "request_delete_range": all }] } }] })
+    };
+    for (method, request) in [
+        ("KV.DeleteRange", all.clone()),
+        ("KV.Txn", delete_if_version("0")),
+        ("KV.Txn", json!({ "success": [put, { "request_range": all }] })),
+    ] {
+        let error = etcd.call(method, request).await.unwrap_err();
+        let message = error["message"].as_str().unwrap();
+        assert!(error["code"] == 3 && message.contains("64 MiB") && message.contains("divide the range"), "{error}");
+    }
+    etcd.ok("KV.Txn", delete_if_version("1")).await;
+    let first = json!({ "request_range": { "key": "k", "range_end": "l", "limit": "1" } });
+    etcd.ok("KV.Txn", json!({ "success": [put, first] })).await;
+    for (key, range_end) in [("k0", "k1"), ("k1", "k2")] {
+        assert_eq!(number(&etcd.ok("KV.DeleteRange", json!({ "key": key, "range_end": range_end })).await["deleted"]), 1000);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -69,6 +69,11 @@ impl Applier {
         })
     }
 
+    /// Returns the memory after which an apply leaves further entries to the next batch: 16 MiB, and little in a simulation.
+    pub(super) fn batch_bytes_max(&self) -> usize {
+        2048 * self.disk.keys_per_survey_step()
+    }
+
     /// Applies entries and sends the machine back. A held-back batch is finished here, unless it [is
     /// exclusive](Held::is_exclusive), in which case the caller must finish it.
     pub(super) fn apply(self: &Arc<Self>, lent: Lent, entries: Vec<Prepared>) -> oneshot::Receiver<(Lent, Outcome)> {
@@ -101,12 +106,12 @@ impl Applier {
         outcome
     }
 
-    /// Runs one step of a survey, and sends the machine back with what remains of the survey.
-    pub(super) fn survey(&self, mut lent: Lent, mut survey: Survey) -> oneshot::Receiver<(Lent, Option<Survey>)> {
+    /// Runs one step of a survey, and sends the machine and the survey back.
+    pub(super) fn survey(&self, mut lent: Lent, mut survey: Survey) -> oneshot::Receiver<(Lent, Survey)> {
         let (done, outcome) = oneshot::channel();
         self.spawn(move |disk| {
-            let is_over = lent.machine.survey(&mut survey, disk.keys_per_survey_step());
-            let _ = done.send((lent, (!is_over).then_some(survey)));
+            lent.machine.survey(&mut survey, disk.keys_per_survey_step());
+            let _ = done.send((lent, survey));
         });
         outcome
     }

@@ -24,6 +24,7 @@ use crate::snapshot::registry::{Outgoing, Pin};
 use crate::snapshot::wire::TransferId;
 
 type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
+type Chunk = Vec<(Entry, Option<ApplyResponder<TypeConfig>>)>;
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// openraft's handle to a snapshot. It never holds the data itself.
@@ -132,6 +133,7 @@ impl StateMachine {
             reshaped,
         } = parts;
         machine.set_prefetcher(applier.prefetcher());
+        machine.limit_batches(applier.batch_bytes_max());
         let next = machine.position().map_or(0, |_| machine.applied_index() + 1);
         let (applied, watched) = watch::channel(next);
         let machine = Some(Box::new(machine));
@@ -251,12 +253,12 @@ impl StateMachine {
         Fault::Invariant(format!("the task that applied entries of {} has ended; see the node's log", self.partition))
     }
 
-    /// Runs one step of a survey between two applies, and returns what remains of it.
+    /// Runs one step of a survey between two applies. Returns `None` if the machine is lost.
     pub(crate) async fn survey(&mut self, survey: Survey) -> Option<Survey> {
         let lent = self.take().ok()?;
-        let (lent, rest) = self.applier.survey(lent, survey).await.ok()?;
+        let (lent, survey) = self.applier.survey(lent, survey).await.ok()?;
         self.machine = Some(lent.machine);
-        rest
+        Some(survey)
     }
 
     /// Applies entries together with those of the other groups.
@@ -282,16 +284,26 @@ impl StateMachine {
         .await
     }
 
-    /// Applies one chunk in one engine batch, then publishes the applied index and sends the replies.
-    async fn apply_chunk(&mut self, chunk: Vec<(Entry, Option<ApplyResponder<TypeConfig>>)>) -> Result<(), Fault> {
+    /// Applies one chunk, in one engine batch unless it changes very many keys.
+    async fn apply_chunk(&mut self, mut chunk: Chunk) -> Result<(), Fault> {
         let Some((last, _)) = chunk.last() else { return Ok(()) };
-        let (last_id, last_index) = (last.log_id, last.log_id.index);
-        self.log.wait_durable(last_index).await?;
+        self.log.wait_durable(last.log_id.index).await?;
         if let Some(delay) = self.exec.before_apply(self.partition) {
             delay.await;
         }
-        let prepared: Vec<Prepared> = chunk.iter().map(|(entry, _)| Prepared::new(entry)).collect();
-        let outcome = self.apply_prepared(prepared).await?;
+        while !chunk.is_empty() {
+            let prepared: Vec<Prepared> = chunk.iter().map(|(entry, _)| Prepared::new(entry)).collect();
+            let outcome = self.apply_prepared(prepared).await?;
+            let rest = chunk.split_off(outcome.replies.len());
+            self.complete(std::mem::replace(&mut chunk, rest), outcome).await?;
+        }
+        Ok(())
+    }
+
+    /// Publishes the index of applied entries, and sends their replies.
+    async fn complete(&mut self, chunk: Chunk, outcome: machine::Applied) -> Result<(), Fault> {
+        let Some((last, _)) = chunk.last() else { return Ok(()) };
+        let (last_id, last_index) = (last.log_id, last.log_id.index);
         let membership = chunk.iter().rev().find_map(|(entry, _)| membership_of(entry));
         let bears = outcome.effects.iter().any(|effect| matches!(effect, Effect::Born(_)));
         let _unopened = bears.then(|| self.progress.unopened_child());
@@ -315,7 +327,7 @@ pub(crate) fn applied_state(machine: &Machine) -> Result<AppliedState, Fault> {
     Ok((position, membership.unwrap_or_default()))
 }
 
-/// The maximum number of entries per chunk. A chunk is applied in one engine batch.
+/// The maximum number of entries per chunk.
 const CHUNK_ENTRIES_MAX: usize = 256;
 
 impl RaftStateMachine<TypeConfig> for StateMachine {

@@ -38,6 +38,7 @@ use crate::node::heartbeat::Heartbeats;
 use crate::node::laggards::Laggards;
 use crate::replica::group::Group;
 use crate::replica::proposer::WallMs;
+use crate::replica::range_memory::RangeMemory;
 use crate::replica::read_index::rounds::Rounds;
 use crate::snapshot::rate::LogLoad;
 use crate::snapshot::{self, SnapshotOptions, SnapshotStats};
@@ -116,6 +117,7 @@ pub struct Groups {
     worker: Worker,
     links: Arc<Links>,
     rounds: Rounds,
+    range_memory: Arc<OnceLock<RangeMemory>>,
     /// Watches the version of the access rules that this node enforces.
     rules_version: OnceLock<tokio::sync::watch::Receiver<u64>>,
     applier: Arc<Applier>,
@@ -182,6 +184,7 @@ impl Groups {
             worker: Worker::start(config.options.tick()),
             links: Arc::new(Links::new(identity.clone(), config.transport.clone())),
             rounds: Rounds::start(identity.clone(), config.transport.clone()),
+            range_memory: Arc::default(),
             rules_version: OnceLock::new(),
             applier: Arc::new(Applier::new(watch.clone())),
             identity,
@@ -348,6 +351,12 @@ impl Groups {
     /// always cached.
     pub fn limit_log_cache(&self, bytes: usize) {
         self.queue.cached.set_bytes_max(bytes);
+    }
+
+    /// Limits the memory that the writes which this node proposes need for the keys of their ranges. Writes wait for their
+    /// turn, and an etcd transaction that exceeds the limit by itself is rejected. Only the first call has an effect.
+    pub fn limit_range_memory(&self, bytes: usize) {
+        self.range_memory.get_or_init(|| RangeMemory::new(bytes));
     }
 
     /// Returns statistics of snapshot transfers.

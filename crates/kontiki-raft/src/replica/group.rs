@@ -10,8 +10,8 @@ mod survey;
 mod write;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use kontiki_storage::machine::MachineReader;
@@ -40,6 +40,7 @@ use crate::replica::leadership::Leadership;
 use crate::replica::led_time::LedTime;
 use crate::replica::proposer::{Held, Proposer, WallMs};
 use crate::replica::quiescence::Quiescence;
+use crate::replica::range_memory::RangeMemory;
 use crate::replica::read_index::ReadIndex;
 use crate::replica::read_index::rounds::Rounds;
 use crate::replica::status::GroupStatus;
@@ -89,6 +90,8 @@ struct Inner {
     claims: Claims,
     expiry_claims: Claims,
     led_time: LedTime,
+    /// Not set on a node without a memory budget.
+    range_memory: Arc<OnceLock<RangeMemory>>,
     opened_at: Instant,
 }
 
@@ -103,6 +106,7 @@ pub(crate) struct Parts {
     pub(crate) applied: watch::Receiver<u64>,
     pub(crate) acknowledged: Arc<Acknowledged>,
     pub(crate) rounds: Rounds,
+    pub(crate) range_memory: Arc<OnceLock<RangeMemory>>,
     pub(crate) log: GroupLog,
     pub(crate) progress: Arc<ReplicaProgress>,
     pub(crate) flush: Arc<FlushBarrier>,
@@ -135,6 +139,7 @@ impl Group {
         let leadership = Leadership::follow(&raft, replica);
         let inner = Inner {
             led_time: LedTime::new(quiescence.lease()),
+            range_memory: parts.range_memory,
             opened_at: Instant::now(),
             node,
             partition,

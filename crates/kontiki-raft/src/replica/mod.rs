@@ -13,6 +13,7 @@ pub(crate) mod led_time;
 pub(crate) mod membership;
 pub(crate) mod proposer;
 pub(crate) mod quiescence;
+pub(crate) mod range_memory;
 pub(crate) mod read_index;
 pub(crate) mod status;
 pub(crate) mod step_down;

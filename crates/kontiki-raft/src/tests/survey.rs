@@ -1,5 +1,6 @@
 //! Tests that a write over many deleted keys delays only itself.
 
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -38,6 +39,34 @@ async fn a_put_overtakes_a_range_delete_over_many_deleted_keys() {
         cluster.running().all(|group| group.reader().clock() >= deleted.version)
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn range_deletes_take_turns_when_their_keys_do_not_fit_in_memory_together() {
+    let cluster = Cluster::start_patient().await;
+    let leader = cluster.leader().await;
+    cluster.groups(cluster.place_of(&leader)).limit_range_memory(1);
+    for first in ["a", "b"] {
+        let puts = (0..200).map(|number| Op::Put { key: user(&format!("{first}{number}")), value: "v".into() });
+        leader.write(write_of(puts.collect())).await.expect("puts");
+    }
+    let delete = |start, end| write_of(vec![Op::DeleteRange { start: user(start), end: user(end) }]);
+    let paused = leader.hold_proposals().await;
+    // The first delete keeps its reservation while it is queued.
+    let mut first = pin!(leader.write(delete("a", "b")));
+    let waits_for_memory = async || {
+        let second = leader.write_after(delete("b", "c"), Version::ZERO, Duration::from_millis(100)).await;
+        matches!(second, Err(CallError::Retry(Retry::Overloaded { what, .. })) if what.contains("other range deletes"))
+    };
+    tokio::select! {
+        biased;
+        early = &mut first => panic!("nothing is proposed, but the reply was {early:?}"),
+        () = eventually("the second delete waits for memory", waits_for_memory) => {}
+    }
+    drop(paused);
+    for deleted in [first.await, leader.write(delete("b", "c")).await] {
+        assert_eq!(deleted.expect("deletes").results, [OpResult::DeletedRange { count: 200, resume: None }]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -32,6 +32,9 @@ pub(crate) struct Shares {
     pub(crate) log_cache_bytes: usize,
     pub(crate) tail_bytes: usize,
     pub(crate) response_bytes: usize,
+    /// The memory for the keys of range deletes while they are applied. It is rarely used and only briefly, so no other share
+    /// is reduced for it.
+    pub(crate) range_bytes: usize,
 }
 
 impl MemorySettings {
@@ -52,6 +55,7 @@ impl MemorySettings {
             log_cache_bytes: divided / 32,
             tail_bytes: (divided / 32).min(TAIL_BYTES_MAX),
             response_bytes: divided / 16,
+            range_bytes: budget / 2,
         };
 
         let usual = RocksOptions::default();

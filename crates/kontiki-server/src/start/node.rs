@@ -178,6 +178,7 @@ impl Node {
         if let Some(shares) = shares {
             ground.engine().cache_budget().set_bytes_max(shares.row_cache_bytes);
             ground.groups.limit_log_cache(shares.log_cache_bytes);
+            ground.groups.limit_range_memory(shares.range_bytes);
         }
         ground.groups.report_rules_version(access.adopted.subscribe());
         let tail_bytes = shares.map_or(TAIL_BYTES_MAX, |shares| shares.tail_bytes);

@@ -16,7 +16,9 @@ use kontiki_proto::v1::watch_client::WatchClient;
 use kontiki_proto::{error, v1};
 use kontiki_server::Node;
 use kontiki_types::limits::{MEMORY_BYTES_MIN, REQUEST_ITEMS_MAX, VALUE_BYTES_MAX};
-use kontiki_types::{CallError, ErrorKind, Retry};
+use kontiki_types::namespace::NamespaceChange;
+use kontiki_types::pinned::{Block, Call, Change, Delete, NO_LEASE, Op, PinnedStep, Put, Query, Range};
+use kontiki_types::{CallError, ErrorKind, KeyRange, Retry};
 use tokio::task::JoinHandle;
 use tonic::body::Body;
 use tonic::codegen::Service as _;
@@ -112,6 +114,32 @@ async fn requests_count_from_their_first_bytes_and_stalled_ones_give_their_room_
 
     let too_large = stalled_put(&node, 1 << 30).await.await.expect("no panic");
     assert_eq!(too_large.code(), Code::OutOfRange, "a message above the limit gets no advice to retry");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_etcd_namespace_is_purged_although_one_delete_of_its_keys_exceeds_the_budget() {
+    let root = tempfile::tempdir().expect("a folder");
+    let node = start(root.path()).await;
+    let pinned = node.client().with_timeout(PATIENCE).pin_namespace("etcd").await.expect("pinned");
+    let run = async |success| {
+        let change = Change::Txn(Block { success, ..Block::default() }.into());
+        pinned.pinned(Call::Change(PinnedStep { request: None, change })).await
+    };
+    for first in (0..2000).step_by(100) {
+        let key = |at| format!("{at:04}{}", "-".repeat(10_000)).into();
+        let put = |at| Op::Put(Put { key: key(at), value: Some("v".into()), lease: Some(NO_LEASE), with_previous: false });
+        run((first..first + 100).map(put).collect()).await.expect("written");
+    }
+    let refused = run(vec![Op::Delete(Delete { range: KeyRange::all(), with_previous: false })]).await.expect_err("too large");
+    assert!(refused.to_string().contains("divide the range"), "{refused}");
+
+    let group = node.groups().expect("runs").all().into_iter().find(|group| group.descriptor().is_pinned()).expect("is there");
+    let count = Query::Read(Op::Range(Range { range: KeyRange::all(), count_only: true, ..Range::default() }).into());
+    let keys = || group.reader().query(&count, None).expect("read").into_page().expect("a page").count;
+    assert_eq!(keys(), 2000);
+    node.client().change_namespace(NamespaceChange::Delete { name: "etcd".into(), now: true }).await.expect("deleted");
+    eventually("its keys are purged", async || keys() == 0).await;
     node.stop().await;
 }
 

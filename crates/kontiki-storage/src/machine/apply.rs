@@ -18,6 +18,9 @@ use crate::mvcc::PointReads;
 use crate::pinned::Pending;
 use crate::schema::Key;
 
+/// The memory that a change takes during an apply, in addition to its bytes in the batch.
+const CHANGE_OVERHEAD_BYTES: usize = 256;
+
 /// The context of one apply: the state that it changes and the batch that it fills. `'e` is the lifetime of the entries,
 /// from which the commands and the overlay borrow.
 pub(super) struct ApplyContext<'m, 'e> {
@@ -213,7 +216,10 @@ impl Machine {
             self.survey = Some(survey);
             return Ok(None);
         }
-        self.run(entries, &commands, last).map(Some)
+        let done = self.run(entries, &commands, last)?;
+        // The remaining entries have been surveyed already.
+        self.survey = (done.replies.len() < entries.len()).then(Survey::default);
+        Ok(Some(done))
     }
 
     /// Updates the in-memory state, and builds the batch that persists the changes.
@@ -237,7 +243,12 @@ impl Machine {
         let mut replies = Vec::with_capacity(commands.len());
         for (entry, command) in entries.iter().zip(commands) {
             replies.push(command.as_ref().map_or(Ok(Reply::None), |command| context.command(entry.index, command))?);
+            if context.memory_bytes() >= self.batch_bytes_max {
+                break;
+            }
         }
+        let entries = &entries[..replies.len()];
+        let last = entries.last().unwrap_or(last);
         let ApplyContext { mut batch, changed, .. } = context;
         self.state.gaps.follow(&batch);
         if changed.descriptor || changed.horizon {
@@ -343,6 +354,11 @@ fn of_writes(replies: Vec<StepReply>) -> Reply {
 }
 
 impl<'e> ApplyContext<'_, 'e> {
+    /// Estimates the memory that the entries so far hold until their batch is written.
+    fn memory_bytes(&self) -> usize {
+        self.batch.size_bytes() + CHANGE_OVERHEAD_BYTES * self.batch.len() + self.changed.pinned.previous_bytes
+    }
+
     fn command(&mut self, index: u64, command: &Command<&'e [u8]>) -> Result<Reply, Fault> {
         match command {
             Command::Reshape(reshape) => self.reshape(index, reshape).or_else(|stop| match stop.into_reply()? {

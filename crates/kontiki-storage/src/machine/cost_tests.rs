@@ -288,6 +288,22 @@ fn a_pinned_transaction_pays_little_for_ranges_that_it_does_not_read() {
     }
 }
 
+#[test]
+fn an_apply_stops_after_the_entry_that_fills_its_batch_and_surveys_once() {
+    let (_folder, engine) = rocks();
+    let mut machine = machine(&engine);
+    fill(&mut machine, KEYS);
+    machine.limit_batches(512 * 1024);
+    let commands: Vec<_> = (0..10).map(|at| write(vec![], vec![delete_range(at * 1000, (at + 1) * 1000)])).collect();
+    for (round, rest) in (0..10).step_by(2).map(|done| &commands[done..]).enumerate() {
+        let before = machine.applied_index();
+        let (replies, steps) = apply_bounded(&mut machine, rest, usize::MAX);
+        assert_eq!((replies.len(), machine.applied_index()), (2, before + 2));
+        assert!(round == 0 || steps < 2500, "{steps} steps in round {round}");
+    }
+    assert!(steps(|| drop(apply(&mut machine, &[write(vec![], vec![delete_range(0, KEYS)])]))) < 100, "keys are left");
+}
+
 /// One replica surveys, keeps its gaps and is compacted now and then. The other forgets its gaps before each command.
 fn compare_replicas(
     rounds: usize,

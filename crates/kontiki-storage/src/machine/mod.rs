@@ -134,6 +134,7 @@ pub struct Machine {
     prefetcher: Option<Prefetcher>,
     /// What remains to be surveyed for the entries that [`Machine::apply_bounded`] has postponed.
     survey: Option<Survey>,
+    batch_bytes_max: usize,
 }
 
 impl std::fmt::Debug for Machine {
@@ -252,13 +253,20 @@ impl Machine {
         let Opened { replica, state } = opened;
         let published = Arc::new(Published::new(&state, Arc::clone(&engine)));
         state.announce_horizon(&*engine);
-        Self { engine, replica, state, published, fault: None, prefetcher: None, survey: None }
+        Self { engine, replica, state, published, fault: None, prefetcher: None, survey: None, batch_bytes_max: usize::MAX }
     }
 
     /// Sets the prefetcher, which loads the keys of an apply after a cache miss. Without one, an apply reads its keys one
     /// by one.
     pub fn set_prefetcher(&mut self, prefetcher: Prefetcher) {
         self.prefetcher = Some(prefetcher);
+    }
+
+    /// Lets an apply stop after the entry with which its batch takes this much memory. A few small entries can delete
+    /// millions of keys. [`Applied::replies`] then has fewer replies than there were entries, and the caller must apply the
+    /// remaining entries next.
+    pub fn limit_batches(&mut self, bytes_max: usize) {
+        self.batch_bytes_max = bytes_max;
     }
 
     /// The partition.

@@ -235,6 +235,7 @@ impl Groups {
             applied,
             acknowledged,
             rounds: self.rounds.clone(),
+            range_memory: self.range_memory.clone(),
             log,
             progress,
             flush: self.flush.clone(),

@@ -1,10 +1,14 @@
 //! The leader surveys the ranges of a step before it proposes the step. Other writes are applied between the steps of the
-//! survey, so they do not wait while a range delete or a range condition passes many deleted keys.
+//! survey, so they do not wait while a range delete or a range condition passes many deleted keys. With a memory budget, the
+//! step then reserves [the memory](crate::replica::range_memory) that its apply will need.
 
+use bytes::Bytes;
 use futures::FutureExt;
 use kontiki_storage::machine::Survey;
 use kontiki_types::CallError;
-use tokio::sync::oneshot;
+use kontiki_types::pinned::{self, Body, Change, Freshness, PinnedStep, Query};
+use kontiki_types::txn::Step;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Duration, Instant, timeout};
 
 use super::Group;
@@ -13,35 +17,82 @@ use crate::replica::proposer::overloaded;
 
 /// Ranges with at most this many keys are left to the apply. Visiting them costs less than waking a thread.
 const SHORT_KEYS_MAX: usize = 64;
+/// A step that needs at most this much memory does not queue behind large range deletes.
+const UNRESERVED_BYTES_MAX: usize = 64 * 1024;
 /// The minimum time that a survey is given, so that an impatient caller's retries make progress.
 const PATIENCE_MIN: Duration = Duration::from_millis(100);
 
 impl Group {
-    /// Runs a survey, and returns how much of `patience` is left. If that runs out, the step is refused, and its retry skips
-    /// the deleted keys that have been found so far.
-    pub(super) async fn survey(&self, survey: Survey, patience: Option<Duration>) -> Result<Option<Duration>, CallError> {
+    /// Runs the survey of a step, and returns how much of `patience` is left, and the reserved memory. If the time runs out,
+    /// the step is refused, and its retry skips the deleted keys that have been found so far.
+    pub(super) async fn survey(
+        &self,
+        step: &Step<Bytes>,
+        survey: Survey,
+        patience: Option<Duration>,
+    ) -> Result<(Option<Duration>, Option<OwnedSemaphorePermit>), CallError> {
         if self.reader().is_short(&survey, SHORT_KEYS_MAX.min(self.disk().keys_per_survey_step())) {
-            return Ok(patience);
+            return Ok((patience, None));
         }
         let (began, limit) = (Instant::now(), patience.map_or(Duration::MAX, |patience| patience.max(PATIENCE_MIN)));
-        if timeout(limit, self.run_survey(survey)).await.is_err() {
+        let late = |what| {
             let limit_ms = usize::try_from(limit.as_millis()).unwrap_or(usize::MAX);
-            let what = "the time in ms that a write waits for its ranges to be searched for deleted keys";
-            return Err(self.outage().unwrap_or_else(|| overloaded(what, limit_ms)));
-        }
-        Ok(patience.map(|patience| patience.saturating_sub(began.elapsed()).max(patience.min(PATIENCE_MIN))))
+            self.outage().unwrap_or_else(|| overloaded(what, limit_ms))
+        };
+        let bytes = timeout(limit, self.memory_for(step, survey))
+            .await
+            .map_err(|_| late("the time in ms that a write waits for its ranges to be searched for deleted keys"))??;
+        let reserved = match self.inner.range_memory.get().filter(|_| bytes > UNRESERVED_BYTES_MAX) {
+            Some(memory) => timeout(limit.saturating_sub(began.elapsed()), memory.reserve(bytes))
+                .await
+                .map_err(|_| late("the time in ms that a write waits for the memory that other range deletes use"))?,
+            None => None,
+        };
+        Ok((patience.map(|patience| patience.saturating_sub(began.elapsed()).max(patience.min(PATIENCE_MIN))), reserved))
     }
 
-    /// Ends early if the replica stops, which the proposal then reports.
-    async fn run_survey(&self, survey: Survey) {
-        let mut rest = Some(survey);
-        while let Some(survey) = rest {
+    /// Runs the survey, and returns the memory that the step needs. Only an etcd transaction can need too much, because
+    /// other writes delete a limited number of keys.
+    async fn memory_for(&self, step: &Step<Bytes>, mut survey: Survey) -> Result<usize, CallError> {
+        let (Some(memory), Step::Pinned(pinned)) = (self.inner.range_memory.get(), step) else {
+            return Ok(self.run_survey(survey, usize::MAX).await.kept_bytes());
+        };
+        if let Change::Txn(txn) = &pinned.change
+            && (txn.blocks.len() > 1 || txn.compares().next().is_some())
+        {
+            if self.run_survey(survey, usize::MAX).await.kept_bytes() == 0 {
+                return Ok(0);
+            }
+            survey = self.survey_of_chosen_branches(txn).await?;
+        }
+        let found = self.run_survey(survey, memory.bytes_max).await;
+        if found.kept_bytes() > memory.bytes_max {
+            Err(memory.exceeded(found.kept_keys()).into())
+        } else {
+            Ok(found.kept_bytes())
+        }
+    }
+
+    /// Returns a survey of the operations that a transaction would run now. A write that overtakes it can change that.
+    async fn survey_of_chosen_branches(&self, txn: &pinned::Txn) -> Result<Survey, CallError> {
+        let answer = self.query_pinned(Query::Read(txn.only_compares()), (Freshness::AtLeast(0), false), Duration::ZERO).await?;
+        let Ok(Body::Txn(branches)) = answer.body else { return Ok(Survey::default()) };
+        let block = pinned::Block { success: txn.chosen_ops(&branches).into_iter().cloned().collect(), ..Default::default() };
+        let step = Step::<Bytes>::Pinned(Box::new(PinnedStep { request: None, change: Change::Txn(block.into()) }));
+        Ok(Survey::of(&self.descriptor(), &step).unwrap_or_default())
+    }
+
+    /// Runs a survey until it is over or has found more than `kept_bytes_max`. Returns an empty survey if the replica stops,
+    /// which the proposal then reports.
+    async fn run_survey(&self, mut survey: Survey, kept_bytes_max: usize) -> Survey {
+        while !survey.is_over() && survey.kept_bytes() <= kept_bytes_max {
             let (done, stepped) = oneshot::channel();
             let _ = self
                 .raft()
                 .external_state_machine_request(|machine| machine.survey(survey).map(|rest| drop(done.send(rest))).boxed())
                 .await;
-            rest = stepped.await.ok().flatten();
+            survey = stepped.await.ok().flatten().unwrap_or_default();
         }
+        survey
     }
 }

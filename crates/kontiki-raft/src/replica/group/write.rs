@@ -91,8 +91,9 @@ impl Group {
             Box::pin(self.track_grants()).await;
         }
         let mut patience = patience.filter(|_| self.partition() != PartitionId::SYSTEM);
+        let mut reserved = None;
         if let Some(survey) = Survey::of(&self.inner.reader.descriptor(), &step) {
-            patience = Box::pin(self.survey(survey, patience)).await?;
+            (patience, reserved) = Box::pin(self.survey(&step, survey, patience)).await?;
         }
         let mut waiting = None;
         loop {
@@ -110,6 +111,8 @@ impl Group {
                 Err(error @ CallError::Retry(Retry::Overloaded { .. })) => return Err(self.outage().unwrap_or(error)),
                 Err(error) => return Err(self.named(error).await),
             };
+            // The lock's holder may need this memory in order to finish.
+            drop(reserved.take());
             let claim = || match &step {
                 Step::Write(write) => Some(self.claim(write.ops.iter())),
                 Step::Txn(_, step) => step.part().map(|part| self.claim(part.ops())),
