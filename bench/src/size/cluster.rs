@@ -16,13 +16,26 @@ use crate::nodes::watch;
 use crate::processes::{self, ClusterSettings, Members, Servers};
 use crate::usage::Usage;
 
-/// Servers have finished the compactions of a fill once each uses, on average, less than a thirtieth of a processor for this long.
+/// Servers have finished their background work once each uses, on average, less than a thirtieth of a processor for this long.
 const QUIET_FOR: Duration = Duration::from_secs(3);
 /// The longest wait for that.
 const QUIET_WITHIN: Duration = Duration::from_secs(600);
 /// The time limit for a node to catch up, and for a merge.
 const BACK_WITHIN: Duration = Duration::from_secs(3600);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// Waits until these processes have finished their background work, and returns how long that took.
+pub(super) async fn await_quiet(pids: &[u32]) -> Result<Duration, Failure> {
+    let start = Instant::now();
+    while start.elapsed() < QUIET_WITHIN {
+        let before = Usage::of(pids)?;
+        sleep(QUIET_FOR).await;
+        if Usage::of(pids)?.since(before).cpu < QUIET_FOR * pids.len() as u32 / 30 {
+            break;
+        }
+    }
+    Ok(start.elapsed())
+}
 
 /// Three servers, each on its own loopback address. They are killed, and their data is removed, when this is dropped.
 pub(super) struct Cluster {
@@ -110,15 +123,8 @@ impl Cluster {
 
     /// Waits for the compactions that earlier writes have caused. They would take the processors from the next turns.
     pub(super) async fn await_compactions(&self, run: &Run<'_>) -> Result<(), Failure> {
-        let (start, pids) = (Instant::now(), self.servers.pids());
-        while start.elapsed() < QUIET_WITHIN {
-            let before = Usage::of(&pids)?;
-            sleep(QUIET_FOR).await;
-            if Usage::of(&pids)?.since(before).cpu < QUIET_FOR * pids.len() as u32 / 30 {
-                break;
-            }
-        }
-        (run.say)(&format!("waited {} s for compactions", start.elapsed().as_secs()));
+        let waited = await_quiet(&self.servers.pids()).await?;
+        (run.say)(&format!("waited {} s for compactions", waited.as_secs()));
         Ok(())
     }
 

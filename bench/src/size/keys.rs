@@ -1,10 +1,12 @@
 //! Measures gets, puts and memory with millions of small keys against etcd, then with more keys, and under a long steady
 //! load.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::cluster::await_quiet;
 use super::fill::fill;
 use super::{Cluster, Run, SMALL_VALUE_BYTES, page_cache, rate};
 use crate::connection::Connection;
@@ -28,6 +30,14 @@ struct Way<'a> {
     connections: &'a [Connection],
     /// The directories of the store's data files.
     data: Vec<PathBuf>,
+    /// The processes of its servers.
+    pids: Vec<u32>,
+}
+
+impl<'a> Way<'a> {
+    fn to(cluster: &Cluster, connections: &'a [Connection]) -> Self {
+        Self { connections, data: cluster.tables(), pids: cluster.servers.pids() }
+    }
 }
 
 /// The throughput of one access path in each round.
@@ -44,7 +54,7 @@ impl Rates {
     }
 }
 
-/// Measures each access path once per round.
+/// Measures each access path once per round. A turn begins when the background work of the previous one has ended.
 async fn in_turns(
     run: &Run<'_>,
     ways: &[Way<'_>],
@@ -52,11 +62,13 @@ async fn in_turns(
     operation: Operation,
 ) -> Result<Vec<Rates>, Failure> {
     let mut rates: Vec<Rates> = ways.iter().map(|_| Rates(Vec::new())).collect();
-    let mut turn = 0;
+    let (mut turn, pids) = (0, ways.iter().flat_map(|way| way.pids.iter().copied()).collect::<BTreeSet<_>>());
+    let pids = Vec::from_iter(pids);
     for round in 1..=run.plan.rounds {
         (run.say)(&format!("{}, round {round}", operation.name()));
         for (way, rates) in ways.iter().zip(&mut rates) {
             turn += 1;
+            await_quiet(&pids).await?;
             page_cache::load(&way.data)?;
             rates.0.push(rate(&run.turn(way.connections, keyspace, operation, turn).run().await?)?);
         }
@@ -67,7 +79,7 @@ async fn in_turns(
 /// Returns the median rate of the client library.
 async fn library_rate(run: &Run<'_>, cluster: &Cluster, keyspace: &Arc<Keyspace>, operation: Operation) -> Result<f64, Failure> {
     let library = cluster.library();
-    let rates = in_turns(run, &[Way { connections: &library, data: cluster.tables() }], keyspace, operation).await?;
+    let rates = in_turns(run, &[Way::to(cluster, &library)], keyspace, operation).await?;
     Ok(rates[0].median())
 }
 
@@ -123,9 +135,8 @@ async fn beside_etcd(run: &Run<'_>, cluster: &Cluster, keyspace: &Arc<Keyspace>)
     let leader = leader.and_then(|node| cluster.servers.settings().members.addr(node));
     let leader = leader.ok_or_else(|| Failure::new("the partition has no leader"))?;
     let (library, plain) = (cluster.library(), connections(async || Connection::grpc(leader).await).await?);
-    let mut ways =
-        vec![Way { connections: &library, data: cluster.tables() }, Way { connections: &plain, data: cluster.tables() }];
-    ways.extend(etcd.as_ref().map(|etcd| Way { connections: &theirs, data: etcd.databases() }));
+    let mut ways = vec![Way::to(cluster, &library), Way::to(cluster, &plain)];
+    ways.extend(etcd.as_ref().map(|etcd| Way { connections: &theirs, data: etcd.databases(), pids: etcd.pids() }));
 
     let gets = in_turns(run, &ways, keyspace, Operation::Get).await?;
     let puts = in_turns(run, &ways, keyspace, Operation::Put).await?;
