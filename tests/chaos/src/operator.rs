@@ -5,6 +5,7 @@
 //! concurrently. A node may therefore leave the cluster while another fault targets it. Operations on such a node succeed
 //! immediately and do nothing.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,8 @@ use crate::node::Node;
 
 /// The time limit for a node to become ready or to exit.
 const WITHIN: Duration = Duration::from_secs(60);
+/// What `/readyz` says, after the partition's name, while a node waits for a replica.
+const LACKS_REPLICA: &str = "lacks a replica";
 /// How long a node may fail its liveness probe after its fault is healed, before it is restarted.
 const UNWELL_MAX: Duration = Duration::from_secs(5);
 /// The polling interval.
@@ -107,12 +110,13 @@ impl Operator {
         self.ended(numbers).await
     }
 
-    /// Waits until a node reports that it is ready.
+    /// Waits until a node reports that it is ready. The deadline restarts whenever it waits for another replica, because a
+    /// wiped node gets them one after the other, and a long run has over a hundred partitions.
     ///
     /// # Errors
     /// If its process exits first or the deadline passes. The message includes the end of its log.
     pub async fn ready(&self, number: u64) -> Result<(), String> {
-        let until = Instant::now() + WITHIN;
+        let (mut until, mut reasons) = (Instant::now() + WITHIN, BTreeSet::new());
         loop {
             let Some(http) = self.cluster().await.nodes.get(&number).map(|node| node.http.clone()) else { return Ok(()) };
             let said = match processes::get(&http, "/readyz").await {
@@ -120,6 +124,9 @@ impl Operator {
                 Ok((code, body)) => format!("/readyz said {code}: {body}"),
                 Err(error) => format!("/readyz: {error}"),
             };
+            if said.contains(LACKS_REPLICA) && reasons.insert(said.clone()) {
+                until = Instant::now() + WITHIN;
+            }
             let mut cluster = self.cluster().await;
             let Some(node) = cluster.nodes.get_mut(&number) else { return Ok(()) };
             let ended = !node.is_running();

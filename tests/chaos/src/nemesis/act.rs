@@ -18,6 +18,8 @@ use crate::preload::Suffering;
 const STORM_EVERY: Duration = Duration::from_millis(150);
 /// The time limit for a node to join or leave.
 const MEMBERS_WITHIN: Duration = Duration::from_secs(90);
+/// The additional time for each partition, because replicas move one after the other while other faults continue.
+const MOVE_WITHIN: Duration = Duration::from_secs(2);
 /// The number of attempts to find the leader before a fault aimed at it falls back to a random node.
 const LEADER_ATTEMPTS: u32 = 10;
 /// The interval for polling the membership.
@@ -311,14 +313,16 @@ async fn restart_each(operator: &Operator, numbers: &[u64]) -> Result<(), String
 
 /// Waits until the partition map satisfies `holds`.
 async fn until(operator: &Operator, what: &str, holds: impl Fn(&kontiki_types::PartitionMap) -> bool) -> Result<(), String> {
-    let deadline = Instant::now() + MEMBERS_WITHIN;
+    let (began, mut partitions) = (Instant::now(), 0);
     loop {
         let map = operator.client().refresh_map().await;
         if map.as_ref().is_ok_and(|map| holds(map)) {
             return Ok(());
         }
-        if Instant::now() > deadline {
-            return Err(format!("after {MEMBERS_WITHIN:?} still not: {what}; the map: {map:?}"));
+        partitions = map.as_ref().map_or(0, |map| map.partitions.len() as u32).max(partitions);
+        let within = MEMBERS_WITHIN + MOVE_WITHIN * partitions;
+        if began.elapsed() > within {
+            return Err(format!("after {within:?} still not: {what}; the map: {map:?}"));
         }
         sleep(ASK_EVERY).await;
     }
