@@ -28,9 +28,10 @@ pub use target::Target;
 
 use crate::failure::Failure;
 
-/// The folder of the parts.
+/// The subfolder of a backup that holds its data files, which are called parts.
 pub const PARTS: &str = "parts";
-/// The size at which a part is closed. It balances the work lost in an interruption against the number of files.
+/// The size at which a part file is closed and the next is started. Larger parts mean fewer files, but more work lost in an
+/// interruption.
 pub const PART_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Converts an I/O error into a failure, adding advice if the disk is full.

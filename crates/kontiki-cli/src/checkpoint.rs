@@ -1,6 +1,6 @@
-//! The checkpoint of an import: a small JSON file, replaced atomically. It identifies the input by a fingerprint of the
-//! part that was imported, and the cluster and namespace by their ids, so that it is never applied to another file or
-//! to a store that lacks the rows.
+//! The checkpoint from which an interrupted import resumes: a small JSON file, replaced atomically. It records a hash of the
+//! input consumed so far, and the ids of the cluster and namespace. It is therefore never used with another input file, or with a
+//! store that lacks the imported rows.
 
 use std::path::{Path, PathBuf};
 
@@ -49,7 +49,7 @@ impl Checkpoint {
         }
     }
 
-    /// Returns this position with the cluster and namespace of `earlier`.
+    /// Returns this checkpoint with its cluster and namespace ids copied from `earlier`.
     pub fn with_target_of(self, earlier: &Self) -> Self {
         Self { format: FORMAT, target: earlier.target, ..self }
     }
@@ -92,7 +92,7 @@ impl Checkpoint {
     /// Removes the checkpoint once the import is complete.
     pub fn remove(path: &Path) -> Result<(), Failure> {
         match std::fs::remove_file(path) {
-            // An error is harmless if the file does not exist, as on a read-only file system.
+            // Ignore the error if the file does not exist. On a read-only file system, even removing a missing file fails.
             Err(error) if path.exists() => Err(Failure::file(format!("removing the checkpoint {}", path.display()), &error)),
             _ => Ok(()),
         }

@@ -19,11 +19,11 @@ pub enum Exit {
     Unavailable = 3,
     /// The request may have been applied, or its session has expired. Check before retrying.
     Ambiguous = 4,
-    /// A file or the data directory failed, or an address is in use.
+    /// An operation on a file or the data directory failed, or an address is in use.
     Storage = 5,
-    /// The caller is not known or lacks a right, or no node is trusted.
+    /// The caller is not authenticated or lacks a permission, or the client trusts none of the nodes.
     Denied = 6,
-    /// The namespace has reached its quota of bytes.
+    /// The namespace has reached its storage quota.
     Quota = 7,
     /// A bug in Kontiki.
     Internal = 70,

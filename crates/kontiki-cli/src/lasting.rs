@@ -1,6 +1,6 @@
-//! How copies of a store (backups, exports, recoveries) treat keys that expire. A key with a TTL keeps its TTL, which
-//! restarts when the copy is written to a store. A key attached to a lease is left out, because the lease's holder is
-//! unknown there and would never release it.
+//! How backups, exports and recoveries treat keys that expire. A key with a TTL keeps its TTL, which restarts when the key is
+//! written to the new store. A key attached to a lease is left out, because the lease's holder is unknown to the new store and
+//! would never release it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use bytes::{Buf as _, Bytes};
 use kontiki::pinned::{NO_LEASE, Pair, Revision};
 use kontiki::{Client, Error, Lifetime, NamespaceId, Version, WriteBatch, key};
 
-/// The pinned namespaces of a copy, each with the revision at which it was read.
+/// The pinned (etcd-compatible) namespaces in a backup or recovery, each with the revision at which it was read.
 pub type Pinned = BTreeMap<NamespaceId, Revision>;
 
-/// A row of a copy.
+/// A row in a backup, export or recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kept {
     /// The user key.
@@ -33,8 +33,8 @@ impl Kept {
         }
     }
 
-    /// Converts a key-value pair of a pinned namespace, prefixing the value with `created`, `modified` and `version`.
-    /// Returns `None` for a key attached to a lease.
+    /// Converts a key-value pair of a pinned (etcd-compatible) namespace to a row. The pair's create revision, mod revision and
+    /// version are prepended to the value. Returns `None` for a key attached to a lease.
     pub fn of_pair(pair: Pair) -> Option<Self> {
         let numbers = [pair.created, pair.modified, pair.version].map(i64::to_le_bytes);
         let value = [numbers.as_flattened(), &pair.value].concat().into();
@@ -57,7 +57,8 @@ impl Kept {
     }
 }
 
-/// Returns the TTL or lease of each expiring key in a page. `keys` must be in ascending order, and read at `version`.
+/// Returns the TTL or lease of each expiring key from the first to the last of `keys`. They must be in ascending order, and have
+/// been read at `version`.
 pub async fn lifetimes(client: &Client, keys: Vec<Bytes>, version: Version) -> Result<BTreeMap<Bytes, Lifetime>, Error> {
     let Some((first, last)) = keys.first().zip(keys.last()) else { return Ok(BTreeMap::new()) };
     Ok(client.lifetimes(first.clone(), key::successor(last), version).await?.into_iter().collect())

@@ -20,8 +20,8 @@ static QUEUE: OnceLock<Queue> = OnceLock::new();
 /// How long the program waits at exit for the queue to drain.
 const READER_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Starts logging. The filter is a level, or targets with levels: `info,kontiki_raft=debug`. With `never_blocks`, a reader
-/// that stalls cannot hold up a server or the holder of a lock.
+/// Starts logging. The filter is a level, or targets with levels: `info,kontiki_raft=debug`. With `never_blocks`, lines go
+/// through a queue, so that a stalled reader of standard error cannot block a server or a lock holder.
 pub fn start(filter: &str, format: LogFormat, never_blocks: bool) -> Result<(), Failure> {
     let parsed = EnvFilter::builder().parse(directives(filter)).map_err(|error| {
         Failure::usage(format!("the log filter `{filter}` does not parse ({error}); give a level (error, warn, info, debug, trace) or info,kontiki_raft=debug"))
@@ -31,7 +31,7 @@ pub fn start(filter: &str, format: LogFormat, never_blocks: bool) -> Result<(), 
         Some(queue) => BoxMakeWriter::new(move || queue.clone()),
         None => BoxMakeWriter::new(io::stderr),
     };
-    // By default, write errors would be reported on standard error too, with a panic if that fails.
+    // By default, `tracing_subscriber` would report write errors on standard error too, and panic if that fails.
     let builder = tracing_subscriber::fmt().log_internal_errors(false).with_env_filter(parsed).with_writer(writer);
     let started = match format {
         LogFormat::Text => builder.with_ansi(io::stderr().is_terminal()).try_init(),
@@ -40,8 +40,8 @@ pub fn start(filter: &str, format: LogFormat, never_blocks: bool) -> Result<(), 
     started.map_err(|error| Failure::internal(format!("logging could not be started: {error}")))
 }
 
-/// Translates the level names of other programs in a filter. They would otherwise be parsed as target names, and nothing
-/// would be logged.
+/// Translates log level names that other programs use into those of `tracing`. They would otherwise be parsed as target names,
+/// and nothing would be logged.
 fn directives(filter: &str) -> String {
     let each =
         bare(filter).split(',').map(str::trim).filter(|directive| !directive.is_empty()).map(|directive| match directive {

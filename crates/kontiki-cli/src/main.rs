@@ -1,5 +1,5 @@
-//! `kontiki`: the one binary. It runs a node, and it is the client and the admin tool of a cluster. It is the only part
-//! of Kontiki that reads files and the environment, and the only one that ends its process.
+//! The `kontiki` binary. It runs a node, and is also a cluster's client and administration tool. It is the only part of Kontiki
+//! that reads settings from files and the environment, and the only part that exits the process.
 //!
 //! ```text
 //!   argv, env ── LowArgs (typed) ── HighArgs (checked; settings file) ── commands ── stdout: results
@@ -64,15 +64,15 @@ fn main() -> ExitCode {
     code
 }
 
-/// Kills the process if its exit does not finish. On exit RocksDB joins its threads, and one of them may be waiting for
-/// a disk that hangs. Everything that was acknowledged is in the raft log.
+/// Kills the process if exiting takes too long. On exit RocksDB joins its threads, and one of them may be blocked on a hung disk.
+/// Killing is safe, because every acknowledged write is in the Raft log.
 fn limit_exit() {
     const EXIT_WITHIN: std::time::Duration = std::time::Duration::from_secs(3);
     // If the thread cannot be spawned, the exit merely has no time limit.
     let _ = std::thread::Builder::new().spawn(|| {
         std::thread::sleep(EXIT_WITHIN);
         let _ = nix::sys::signal::raise(nix::sys::signal::Signal::SIGKILL);
-        // The first process of a container cannot kill itself.
+        // Reached only as PID 1 of a container, which cannot kill itself with SIGKILL.
         std::process::abort();
     });
 }

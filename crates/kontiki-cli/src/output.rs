@@ -76,8 +76,8 @@ pub fn bytes(bytes: &[u8]) -> Result<(), Stop> {
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| Stop::of_stdout(&error))
 }
 
-/// Waits until standard output is a pipe or socket without a reader, as `tail -f` does. A write would find that out too, but
-/// there may never be one.
+/// Waits until the reader of standard output has gone away, if that is a pipe or socket. `tail -f` does the same. The next write
+/// would detect it too, but there may never be another write.
 pub async fn reader_gone() {
     let wait = || {
         let stdout = io::stdout();
@@ -85,7 +85,8 @@ pub async fn reader_gone() {
         if kind != Ok(SFlag::S_IFIFO) && kind != Ok(SFlag::S_IFSOCK) {
             return false;
         }
-        // Errors and hangups are always reported, but on macOS only if some event is requested. This one never occurs on a pipe.
+        // `poll` always reports errors and hangups, but on macOS only if some event is requested. So request `POLLRDBAND`, which
+        // never occurs on a pipe.
         let mut polled = [PollFd::new(stdout.as_fd(), PollFlags::POLLRDBAND)];
         while poll(&mut polled, PollTimeout::NONE) == Err(Errno::EINTR) {}
         polled[0].revents().is_some_and(|events| events.intersects(PollFlags::POLLERR | PollFlags::POLLHUP))
@@ -123,8 +124,8 @@ impl Output {
         }
     }
 
-    /// Confirms a completed change. If standard output fails, the change still stands: the human-readable text goes to
-    /// standard error instead, and only JSON output returns an error.
+    /// Prints the confirmation of a completed change. The change has been applied even if writing to standard output fails, so
+    /// human-readable text then goes to standard error instead. Only with JSON output is that failure an error.
     pub fn confirm(self, human: impl Fn() -> String, json: impl FnOnce() -> Value) -> Result<(), Stop> {
         match (self.print(&human, json), self.format) {
             (Err(Stop::Failed(failure)), OutputFormat::Table) => {

@@ -1,5 +1,5 @@
-//! Parses paths as users type them, even where no shell has expanded them: `~` means the home directory in a settings file
-//! and after `--data=` too. A URL is rejected, because `s3://bucket` would otherwise silently become a local folder.
+//! Parses paths that no shell may have expanded. `~` means the home directory even in a settings file or after `--data=`. A URL
+//! is rejected, because `s3://bucket` would otherwise silently become a local folder.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ pub fn setting(typed: &OsStr, folder: &Path) -> Result<PathBuf, String> {
 
 fn from_folder(typed: &OsStr, folder: &Path) -> Result<PathBuf, String> {
     refuse_remote(typed)?;
-    // Existing files and data directories with such a name stay usable.
+    // A name that looks like a remote, such as `s3:bucket`, is still accepted if it exists locally.
     if !folder.join(typed).exists() {
         refuse_named_remote(&typed.to_string_lossy())?;
     }
@@ -40,7 +40,7 @@ fn from_folder(typed: &OsStr, folder: &Path) -> Result<PathBuf, String> {
 fn refuse_remote(typed: &OsStr) -> Result<(), String> {
     let typed = typed.to_string_lossy();
     let Some(prefix) = typed.split_once('/').map(|(first, _)| first).filter(|first| first.ends_with(':')) else { return Ok(()) };
-    // The message omits the rest, because a URL may hold a password.
+    // The message shows only the prefix, because the rest of a URL may contain a password.
     Err(format!(
         "`{prefix}/...` is a URL or a path on another host, and only local paths are supported; give a local or mounted path, \
          and copy from or to there (for a local folder with this name, write `./{prefix}/...`)"
@@ -52,7 +52,7 @@ fn refuse_named_remote(typed: &str) -> Result<(), String> {
     const USUAL_REMOTES: [&str; 12] = ["", "az", "azure", "b2", "gcs", "gdrive", "gs", "minio", "r2", "remote", "s3", "sftp"];
     let first = typed.split_once('/').map_or(typed, |(first, _)| first);
     let Some((remote, rest)) = first.split_once(':') else { return Ok(()) };
-    // A name such as `backup@12:30` ends in a time of day.
+    // Do not mistake a name that ends in a time of day, such as `backup@12:30`, for `user@host:path`.
     let is_login = remote.contains('@') && !rest.starts_with(|first: char| first.is_ascii_digit());
     if !is_login && !USUAL_REMOTES.contains(&remote) {
         return Ok(());

@@ -41,15 +41,15 @@ use crate::settings::Cut;
 pub const UNFINISHED: &str = "restoring";
 /// The directory, inside `UNFINISHED`, of the node being filled.
 const NODE: &str = "node";
-/// The directory, inside `UNFINISHED`, of the copies that `recover` makes of its sources.
+/// The directory, inside `UNFINISHED`, that holds the copies that `recover` makes of the surviving data directories.
 pub const SOURCES: &str = "sources";
-/// The entries of a node's directory that are moved into place before `IDENTITY`.
+/// The files and folders of a node's directory that are moved into the final data directory before `IDENTITY`.
 const NODE_ENTRIES: [&str; 8] = ["data", "log", "ACCESS", "LINEAGE", "MEMBERS", "OPENED", "STARTS", RESTORED];
 /// The folder that a new file system already contains.
 const LOST_AND_FOUND: &str = "lost+found";
 /// The file that is moved into place last.
 const IDENTITY: &str = "IDENTITY";
-/// The marker file that lets the node start with the options of any member of the old cluster.
+/// The marker file of a restored directory. It lets the node start with the settings of any member of the old cluster.
 const RESTORED: &str = "RESTORED";
 /// The lock file, which belongs to the process and is not moved with the data.
 const LOCK: &str = "LOCK";
@@ -58,7 +58,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// The interval at which the new node is polled.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// A data directory that is marked as incomplete.
+/// The data directory that is being built. It is marked as incomplete until the rebuild finishes.
 #[derive(Debug)]
 pub struct Place {
     data: PathBuf,
@@ -96,20 +96,20 @@ pub struct Plan {
     pub cluster_name: String,
     /// The initial partitioning.
     pub cut: Cut,
-    /// Whether `cut` comes from the old cluster, which may have chosen the split keys by itself. They then do not count as
-    /// requested, and merging is on only if `partitioning` says so.
+    /// Whether `cut` was inherited from the old cluster, whose splits may have been automatic. If so, the split keys are not
+    /// treated as requested by a user, and merging is enabled only if `partitioning` says so.
     pub inherits_cut: bool,
     /// The number of replicas per partition, once there are enough nodes.
     pub replicas: u32,
-    /// The level of the new cluster. `None` selects the newest.
+    /// The cluster level (feature version) of the new cluster. `None` selects the newest.
     pub level_max: Option<Level>,
-    /// All versions of the new cluster are above this one.
+    /// Every write in the new cluster gets a version above this one.
     pub above: Version,
     /// The users, and whether authentication is required.
     pub rules: Rules,
     /// The namespaces, with the old ids that rows, grants and split keys refer to.
     pub namespaces: Vec<Namespace>,
-    /// The pinned namespaces among them.
+    /// The namespaces that are pinned (etcd-compatible), with their revisions.
     pub pinned: Pinned,
     /// The settings for splits and merges, and the split keys that users set. Partitions are renumbered, so the next
     /// partition id is not carried over.
@@ -131,8 +131,8 @@ impl Rebuild {
             Cut::Even(count) => (count, Vec::new()),
             Cut::At(keys) => (1, keys),
         };
-        // A cluster created with a secret requires authentication. The directory stores nothing derived from the secret, so
-        // any secret will do.
+        // Passing a secret makes the new cluster require authentication. The data directory stores nothing derived from the
+        // secret, so a throwaway one will do.
         let secret = (plan.rules.head.mode == Mode::Closed).then(Secret::generate).transpose()?;
         let options = NodeOptions {
             data_dir: place.scratch(NODE),
@@ -167,7 +167,8 @@ impl Rebuild {
 
     async fn add_users(&self, targets: &Targets) -> Result<(), Failure> {
         self.node.revoke_node_keys(&self.plan.rules.head.revoked).await?;
-        // A grant in a namespace that is not restored must not pass to the one that gets its id.
+        // Translate each grant to the namespace's new id. Drop it if the namespace is not restored, so that it cannot apply to
+        // another namespace that gets the old id.
         let moved = |grant: &Grant| match grant.namespace() {
             Some(old) => Some(grant.clone().within(targets.known(old)?.namespace_id())),
             None => Some(grant.clone()),
@@ -194,8 +195,8 @@ impl Rebuild {
         Ok(sessions::refuse_up_to(&self.node, above).await?)
     }
 
-    /// Applies the plan, then writes rows in key order until the channel closes or a row fails. Calls `took` with the
-    /// number of durable rows.
+    /// Creates the plan's namespaces, users and partitions, then writes rows in key order until the channel closes or a row
+    /// fails. Reports progress by calling `took` with the number of durable rows.
     pub async fn fill(&self, rows: mpsc::Receiver<Found>, took: impl FnMut(u64)) -> Result<u64, Failure> {
         let filled = async {
             self.prepare(self.plan.above).await?;
@@ -206,7 +207,8 @@ impl Rebuild {
             targets.finish().await?;
             // Enable merging only now, because until they were filled the partitions looked small enough to merge.
             if let Some(settings) = self.plan.partitioning.settings.filter(|settings| settings.merge) {
-                // A change of `merge` alone would count as the operator's permission to merge across all inherited boundaries.
+                // Set `split_size` as well. A change of only `merge` would count as the operator's permission to merge across all
+                // boundaries inherited from the old cluster.
                 let change = SettingsChange::default().split_size(settings.split_size).merge(true);
                 self.client.change_partition_settings(change).await?;
             }
@@ -272,10 +274,12 @@ fn not_empty(data: &Path, held: impl std::fmt::Display) -> Failure {
     Failure::bad_file(format!("{} is not empty: it holds {held}; give a new directory for the new cluster", data.display()))
 }
 
-/// Whether a top-level entry was left by an interrupted rebuild, whose node's directory holds the entries `below`.
+/// Whether the entry `name` of the data directory was left by an interrupted rebuild. `below` lists the entries of the rebuild's
+/// temporary node directory.
 fn is_left_over(name: &str, below: &[String]) -> bool {
     let is_below = |name: &str| below.iter().any(|other| other == name);
-    // `data` and `log` are common names. They are the node's only if the node was complete and no longer has them.
+    // `data` and `log` are common names, so they may be the user's. Treat them as leftovers only if the temporary node directory
+    // is complete and they have been moved out of it.
     let is_moving = is_below(IDENTITY);
     let is_moved = is_moving && !is_below(name) && NODE_ENTRIES.contains(&name.strip_suffix(".new").unwrap_or(name));
     is_moved || [UNFINISHED, LOCK].contains(&name)

@@ -36,13 +36,13 @@ use crate::values::{amounts, node};
 const DEAD_AFTER: Duration = Duration::from_secs(600);
 /// The default time for which old versions remain readable.
 const RETENTION: Duration = Duration::from_millis(limits::RETENTION_MS);
-/// The accepted heartbeat intervals. Two fixed limits of a node leave no room for a longer one: the access rules count as
-/// current for 5 s but appear at least ten heartbeats old, and the etcd front end reports no leader after 2.5 s while an
-/// idle follower appears up to six heartbeats stale.
+/// The accepted heartbeat intervals. Two fixed timeouts rule out a longer one. A node's copy of the access rules counts as
+/// current for 5 s, but always appears at least ten heartbeats old. And the etcd front end reports "no leader" after 2.5 s, while
+/// an idle follower can appear up to six heartbeats stale.
 const HEARTBEATS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_millis(300);
-/// The minimum of `rules_max_age`, in heartbeats.
+/// The minimum of the setting `rules_max_age`, in heartbeat intervals.
 const RULES_AGE_HEARTBEATS_MIN: u64 = 50;
-/// The default port of etcd clients.
+/// The default port of the etcd API.
 const ETCD_PORT: u16 = 2379;
 
 /// The merged settings of one node.
@@ -58,9 +58,9 @@ pub struct ServerSettings {
     pub advertise: Option<String>,
     /// The address to serve HTTP on, if any.
     pub http: Option<String>,
-    /// More names under which the console is served, each with a port that means nothing.
+    /// Additional host names under which the web console is served. Each is stored with a port, which is ignored.
     pub console_hosts: Vec<String>,
-    /// The front end for clients of etcd.
+    /// The settings of the etcd-compatible API.
     pub etcd: EtcdOptions,
     /// The initial members. Empty for a single-node cluster.
     pub members: Vec<(NodeId, String)>,
@@ -86,7 +86,7 @@ pub struct ServerSettings {
     pub cache_size: Option<usize>,
     /// The number of the engine's background threads. `None` derives it from the number of cores.
     pub background_jobs: Option<u32>,
-    /// The highest cluster level that the node agrees to. `None` means the newest.
+    /// The highest cluster level (feature version) that the node agrees to. `None` means the newest.
     pub level_max: Option<Level>,
     /// The initial partitioning of a new cluster, if given.
     pub cut: Option<Cut>,
@@ -185,7 +185,7 @@ impl ServerSettings {
         let is_tls_only = [&listen, &advertise, &members, &join].into_iter().any(is_https);
         let listen = read(listen, |typed| addresses::listened(typed, Some(PORT)))?;
         let listen = listen.unwrap_or_else(|| format!("127.0.0.1:{PORT}"));
-        // The advertised address defaults to the same port.
+        // If the advertised address has no port, it gets the port of the listen address.
         let port = addresses::port_of(&listen).filter(|port| *port > 0);
         let http = from.one("http", args.http, file.http);
         let is_http_tls_only = is_https(&http);
@@ -272,7 +272,8 @@ fn raft_timers(typed: &str) -> Result<RaftOptions, String> {
     })
 }
 
-/// Parses `rules_max_age`, which must outlast an election. The node itself checks the minimum for the default timers.
+/// Parses `rules_max_age`, which must be longer than a Raft election. With the default Raft timers, the node checks that minimum
+/// itself.
 fn rules_age(typed: &str, raft: &RaftOptions) -> Result<Duration, String> {
     let (age, heartbeat_ms) = (amounts::duration(typed)?, raft.heartbeat_ms);
     let least = Duration::from_millis(RULES_AGE_HEARTBEATS_MIN * heartbeat_ms);
@@ -310,8 +311,8 @@ fn read<T>(given: Option<Given>, parser: impl Fn(&str) -> Result<T, String>) -> 
     given.map(|given| given.parse(parser)).transpose()
 }
 
-/// Returns a warning if a name is in quotes. The quotes are kept, because they may have been part of the name since the
-/// cluster was created.
+/// Returns a warning if a name is enclosed in quotes. The quotes are not stripped, because they may have been part of the name
+/// since the cluster was created.
 fn quoted(name: &Given) -> Option<String> {
     unquoted(name.line().trim())?;
     Some(format!("{name} is {}, and the quotes are a part of the name", name.line()))

@@ -1,9 +1,8 @@
 //! Handles the signals by which users and supervisors control a command. `docs/command-line.md` lists them.
 //!
-//! No handler is installed. Every thread blocks the signals, and one thread receives them and passes them to the current
-//! listeners. A signal without a listener has its default effect. The process therefore keeps the dispositions that it was
-//! started with: it can still be terminated by a signal, and the command of `lock` inherits the signals that `nohup`
-//! ignores.
+//! No signal handler is installed. Every thread blocks the signals, and one thread receives them and passes them to the current
+//! listeners. A signal without a listener has its default effect. The process therefore keeps the signal dispositions that it
+//! started with. A signal can still terminate it, and under `nohup`, SIGHUP stays ignored in the command that `lock` runs.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,10 +14,11 @@ use tokio::sync::mpsc;
 
 /// All signals that a command can listen for.
 pub const HANDLED: [Signal; 8] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM];
-/// The signals that stop a command. After cleaning up, the process re-raises the signal, because only then does a shell
-/// break out of its loop.
+/// The signals that stop a command. After cleaning up, the process re-raises the signal, because a shell aborts a running loop
+/// only if the command died from the signal.
 pub const STOPPING: [Signal; 3] = [SIGHUP, SIGINT, SIGTERM];
-/// Repetitions of a stopping signal within this time count once. `timeout` signals its child and then its process group.
+/// Repeats of a stopping signal within this time count as one, because the `timeout` command signals first its child and then the
+/// whole process group.
 const REPEATED_WITHIN: Duration = Duration::from_millis(100);
 /// How long [`Signals::listen_with_deadline`] lets a command clean up.
 const CLEANUP_TIME: Duration = Duration::from_secs(3);
@@ -48,7 +48,7 @@ pub struct Received {
     pub is_typed: bool,
 }
 
-/// A listener. Its signals do not end the process until it is dropped.
+/// A signal listener. While it exists, the signals that it listens for do not terminate the process.
 pub struct Signals(mpsc::Receiver<Received>);
 
 impl Signals {
@@ -62,8 +62,8 @@ impl Signals {
         Self::register(&STOPPING, false)
     }
 
-    /// Listens for [`STOPPING`] in a command that may block on its output. If the process still runs [`CLEANUP_TIME`] after
-    /// a signal, the signal ends it.
+    /// Listens for [`STOPPING`] in a command that may block while writing its output. If the process is still running
+    /// [`CLEANUP_TIME`] after a signal, that signal terminates it.
     pub fn listen_with_deadline() -> Self {
         Self::register(&STOPPING, true)
     }
@@ -96,8 +96,7 @@ pub fn exit_code(signal: Signal) -> u8 {
     128 + signal as u8
 }
 
-/// Raises a signal with its default effect. Returns if the signal is ignored, as all signals are for the first process of a
-/// container.
+/// Raises a signal with its default effect. Returns only if the signal is ignored, as every signal is for PID 1 of a container.
 pub fn raise_default(signal: Signal) {
     let only = SigSet::from(signal);
     let _ = only.thread_unblock().and_then(|()| raise(signal));
@@ -113,7 +112,8 @@ pub fn start() -> io::Result<()> {
         let mut previous = None::<(Signal, Instant)>;
         loop {
             let Some(received @ Received { signal, is_typed }) = source.next() else { continue };
-            // A script starts its background commands with SIGINT ignored, to protect them from Ctrl-C. It may still use `kill -INT`.
+            // A script starts its background commands with SIGINT ignored, to protect them from Ctrl-C. An explicit `kill -INT`
+            // must still work, so only a SIGINT from the terminal is ignored.
             let is_ignored = ignored.contains(signal) && (signal != SIGINT || is_typed);
             let is_repeated = previous.is_some_and(|(last, at)| last == signal && at.elapsed() < REPEATED_WITHIN);
             if !is_ignored && !is_repeated {
@@ -146,8 +146,8 @@ fn deliver(received: Received) {
     }
 }
 
-/// Returns the signals that were ignored when the process started. Linux queues them while they are blocked, whereas other
-/// systems discard them.
+/// Returns the signals that were ignored when the process started. They must be filtered out on Linux, which queues an ignored
+/// signal while it is blocked. Other systems discard it.
 fn ignored() -> SigSet {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
@@ -181,7 +181,8 @@ impl Source {
         Ok(Self(*signals))
     }
 
-    /// The sender is not known here. The terminal is assumed if this process is in its foreground.
+    /// On this system the sender of a signal is unknown. The terminal is assumed to be the sender if this process is in the
+    /// foreground process group.
     fn next(&self) -> Option<Received> {
         use nix::unistd::{getpgrp, tcgetpgrp};
         let signal = self.0.wait().ok()?;

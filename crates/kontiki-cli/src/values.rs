@@ -1,4 +1,4 @@
-//! Parses small values: ids, read levels, tokens; its modules parse amounts and addresses.
+//! Parses small values such as ids, read levels and read tokens. The submodules parse amounts and addresses.
 
 pub mod addresses;
 pub mod amounts;
@@ -72,7 +72,7 @@ pub fn level(typed: &str) -> Result<ReadLevel, String> {
     }
 }
 
-/// A token as text: `PARTITION@VERSION`, separated by commas, after `CLUSTER/` if that is known.
+/// Parses a read token: a comma-separated list of `PARTITION@VERSION`, optionally preceded by `CLUSTER/`.
 pub fn token(typed: &str) -> Result<Token, String> {
     let mut token = Token::default();
     let seen = match typed.split_once('/') {
@@ -97,7 +97,7 @@ pub fn token(typed: &str) -> Result<Token, String> {
     Ok(token)
 }
 
-/// Formats a token in the syntax that `token` parses.
+/// Formats a read token in the syntax that `token` parses.
 pub fn show_token(token: &Token) -> String {
     let parts: Vec<_> = token.seen.iter().map(|(partition, version)| format!("{}@{version}", partition.0)).collect();
     let cluster = token.cluster.map(|cluster| format!("{cluster}/")).unwrap_or_default();

@@ -23,11 +23,11 @@ pub fn level_max(typed: &str) -> Result<Level, String> {
 pub struct BackupTo {
     /// The directory to write the backup to.
     pub to: PathBuf,
-    /// The base of an incremental backup.
+    /// For an incremental backup, the directory of the earlier backup that it builds on.
     pub base: Option<PathBuf>,
     /// Whether to verify that the base and all earlier backups in its chain are complete and undamaged.
     pub checks_chain: bool,
-    /// Overrides the default size of a part, in bytes.
+    /// Overrides the default size of each of the backup's data files (parts), in bytes.
     pub part_bytes: Option<u64>,
 }
 
@@ -46,7 +46,7 @@ pub struct Restore {
     pub replicas: u32,
     /// The new cluster's name. `None` keeps the old name.
     pub cluster_name: Option<String>,
-    /// The level of the new cluster. `None` selects the newest.
+    /// The cluster level (feature version) of the new cluster. `None` selects the newest.
     pub level_max: Option<Level>,
 }
 
@@ -78,6 +78,6 @@ pub struct Recover {
     pub replicas: u32,
     /// The new cluster's name. `None` keeps the old name.
     pub cluster_name: Option<String>,
-    /// The level of the new cluster. `None` selects the newest.
+    /// The cluster level (feature version) of the new cluster. `None` selects the newest.
     pub level_max: Option<Level>,
 }

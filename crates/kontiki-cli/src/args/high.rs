@@ -1,5 +1,5 @@
-//! The validated arguments: keys and values are decoded to bytes, ranges have both bounds, and settings are merged. They
-//! are built once from `low`, and commands do not validate them again.
+//! The validated arguments: keys and values are decoded to bytes, ranges have both bounds, and settings are merged. They are
+//! built once from the raw arguments of the module `low`, and commands do not validate them again.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::failure::Failure;
 use crate::settings::{Cut, Lines, ServerSettings};
 use crate::values::addresses::Addresses;
 
-/// The default log filter of a server. At `info`, openraft would log every step of every group.
+/// The default log filter of a server. At `info`, openraft would log every action of every Raft group.
 const SERVER_LOG: &str = "info,openraft=error";
 /// The default log filter of the other commands. It names openraft because a restore also runs a node.
 const CLIENT_LOG: &str = "warn,openraft=error";
@@ -29,7 +29,7 @@ const CLIENT_LOG: &str = "warn,openraft=error";
 /// The validated arguments of one invocation.
 #[derive(Debug)]
 pub struct HighArgs {
-    /// The addresses to try.
+    /// The node addresses to connect to.
     pub endpoints: Vec<String>,
     /// The client's credentials. Only the commands that need them load them.
     pub credentials: CredentialArgs,
@@ -58,7 +58,7 @@ pub enum Task {
     Secret,
     /// Show or change users.
     User(UserCommand),
-    /// Show or change whether the rules are enforced.
+    /// Show or change whether the cluster enforces access control.
     Access(AccessCommand),
     /// Change a namespace, or list all namespaces if `None`.
     Namespace(Option<NamespaceChange>),
@@ -83,16 +83,16 @@ pub enum Task {
         value: Source,
         /// When the key expires.
         expiry: Expiry,
-        /// Conditions on that key.
+        /// The conditions that the key must meet for the write to be applied.
         conditions: Vec<Condition>,
     },
     /// Add to a counter.
     Add {
         /// The key.
         key: Bytes,
-        /// The amount, the bounds and the TTL.
+        /// The amount to add, the counter's allowed range, and the TTL.
         increment: Increment,
-        /// Conditions on that key.
+        /// The conditions that the key must meet for the write to be applied.
         conditions: Vec<Condition>,
     },
     /// Print the remaining TTL of a key.
@@ -101,25 +101,25 @@ pub enum Task {
     Delete {
         /// The key.
         key: Bytes,
-        /// Conditions on that key.
+        /// The conditions that the key must meet for the delete to be applied.
         conditions: Vec<Condition>,
     },
     /// Remove a range.
     DeleteRange(KeySpan),
     /// List rows.
     Scan(Scan),
-    /// Print writes.
+    /// Watch keys, and print each write to them.
     Watch {
         /// The keys to watch, and how.
         options: WatchOptions,
         /// Whether to omit values.
         keys_only: bool,
     },
-    /// Run a command under the lock of this name.
+    /// Run a command while holding the distributed lock with this name.
     Lock(Bytes, LockArgs),
     /// Show or revoke leases.
     Lease(LeaseCommand),
-    /// Put the rows of a file.
+    /// Import rows from a file.
     Import(Import),
     /// Write rows to a file.
     Export(Export),
@@ -142,7 +142,7 @@ pub enum Task {
     Status,
     /// Show or change the partitions.
     Partition(PartitionTask),
-    /// Serve the console at this address.
+    /// Serve the web console at this address.
     Console(std::net::SocketAddr),
     /// List the transactions in progress.
     Transactions,
@@ -152,7 +152,7 @@ pub enum Task {
     CanStop {
         /// The nodes that would stop together.
         nodes: Vec<NodeId>,
-        /// Whether to wait until they can.
+        /// Whether to wait until the nodes can be stopped safely.
         wait: bool,
     },
     /// Move all replicas off a node.
@@ -169,7 +169,7 @@ pub enum Task {
         /// Whether to remove the node even if it responds.
         force: bool,
     },
-    /// Move leadership.
+    /// Transfer the leadership of a partition to another node.
     TransferLeader {
         /// The partition.
         partition: PartitionId,
@@ -228,11 +228,11 @@ pub struct Export {
 /// When the key of a put expires.
 #[derive(Clone, Copy, Debug)]
 pub enum Expiry {
-    /// It does not.
+    /// The key never expires.
     Never,
     /// After this TTL.
     After(Duration),
-    /// When it would have without the put.
+    /// The key keeps the expiry that it had before the put.
     Kept,
 }
 
@@ -494,7 +494,8 @@ fn watch(args: WatchArgs, encoding: Encoding) -> Result<Task, Failure> {
 fn import(args: ImportArgs, namespace: Option<&str>) -> Task {
     let file = (args.file != Path::new("-")).then_some(args.file);
     let beside = || {
-        // A checkpoint cannot be stored next to a pipe, even one that has a path, as in process substitution.
+        // The checkpoint file is stored next to the input. That is impossible for a pipe, even one with a path such as
+        // `/dev/fd/63`.
         let file = file.as_ref().filter(|file| !["/dev", "/proc"].iter().any(|folder| file.starts_with(folder)))?;
         if file.exists() && !file.is_file() {
             return None;

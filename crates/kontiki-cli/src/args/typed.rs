@@ -67,7 +67,8 @@ fn takes_any_text(arg: &Arg) -> bool {
     !arg.is_positional() && name.is_some_and(|name| ["KEY", "KEYS", "PREFIX", "START", "VALUE"].contains(&name.as_str()))
 }
 
-/// Lets keys and values begin with a dash. A positional one must then be a number, so that a mistyped option is still refused.
+/// Lets keys and values begin with a dash. A positional argument may do so only if it is a negative number, so that a mistyped
+/// option is still rejected.
 fn with_dashed_values(command: Command, in_options: bool) -> Command {
     let settle = |arg: Arg| {
         if arg.is_positional() {
@@ -78,8 +79,8 @@ fn with_dashed_values(command: Command, in_options: bool) -> Command {
     command.mut_args(settle).mut_subcommands(|command| with_dashed_values(command, in_options))
 }
 
-/// Finds a key or value option that is followed by another option instead of its value, as in `--prefix $EMPTY --count`.
-/// Returns both words.
+/// Finds an option that expects a key or value but is followed by another option, as in `--prefix $EMPTY --count`. Returns both
+/// options.
 fn forgotten_value<'a>(command: &Command, typed: &'a [OsString]) -> Option<(&'a str, &'a str)> {
     let options = options(command);
     let is_option = |word: &str| {

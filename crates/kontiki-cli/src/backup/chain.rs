@@ -11,7 +11,8 @@ use super::{Base, Entry, Manifest, PARTS};
 use crate::failure::Failure;
 use crate::lasting::Kept;
 
-/// The maximum length of a chain. Each backup in it needs an open file during a restore, and none can be deleted.
+/// The maximum number of backups in a chain. A restore keeps a file open for each of them, and none can be deleted while the
+/// chain is needed.
 const LINKS_MAX: usize = 1000;
 
 /// One complete backup.
@@ -34,7 +35,7 @@ impl Backup {
 
     /// Describes this backup as the base of a new backup in the directory `to`, which must exist.
     pub fn as_base_of(&self, to: &Path) -> Result<Base, Failure> {
-        // A symbolic link such as `latest` will point to another backup tomorrow.
+        // Resolve symbolic links, because a link such as `latest` may later point to another backup.
         let (own, to) = (resolved(&self.dir)?, resolved(to)?);
         // A relative path lets sibling backups find each other even after their parent folder has moved.
         let beside = own.parent().is_some() && own.parent() == to.parent();
@@ -61,11 +62,11 @@ pub fn resolved(path: &Path) -> Result<PathBuf, Failure> {
     std::fs::canonicalize(path).map_err(|error| Failure::file(format!("looking for {}", path.display()), &error))
 }
 
-/// Returns the expected directory of the base of the backup in `dir`. Older programs recorded the path of a symbolic link,
-/// which may since have been repointed. In that case, the siblings of the link's target are searched too.
+/// Returns the directory in which the base of the incremental backup in `dir` is expected. Older Kontiki versions could record a
+/// symbolic link, which may now point to another backup. In that case, the siblings of the link's target are searched too.
 fn recorded_place(dir: &Path, base: &Base) -> PathBuf {
     let recorded = dir.join(&base.directory);
-    // Unresolved, the path would grow with each backup of a chain, until it is too long to open.
+    // Canonicalize the path. Otherwise it would grow with each backup of a chain, until it is too long to open.
     let Ok(place) = resolved(&recorded) else { return recorded };
     if !recorded.is_symlink() {
         return place;
@@ -183,9 +184,9 @@ impl Chain {
         self.links.last().map(|backup| &backup.manifest)
     }
 
-    /// Iterates over the rows of `namespaces` at the version of the newest backup, in key order. Yields the newest entry of
-    /// each key, unless that entry is a deletion. If a backup lacks a namespace, older backups are ignored for that
-    /// namespace, because the next backup that has it contains it in full.
+    /// Iterates in key order over the rows of `namespaces`, as of the newest backup. Yields the newest entry of each key, unless
+    /// that entry is a deletion. If a backup lacks a namespace, all older backups are ignored for that namespace, because the
+    /// first later backup that includes the namespace has a full copy.
     pub fn rows(&self, mut namespaces: BTreeSet<NamespaceId>) -> Rows<'_> {
         let mut sources = Vec::new();
         for backup in self.links.iter().rev() {
@@ -201,12 +202,12 @@ impl Chain {
     }
 }
 
-/// Entries with internal keys.
+/// An iterator over the entries of one backup, with keys in internal form (prefixed with the namespace id).
 type Source<'a> = Box<dyn Iterator<Item = Result<Entry, Failure>> + 'a>;
 
 /// The rows of a chain.
 pub struct Rows<'a> {
-    /// Oldest first.
+    /// One iterator for each backup of the chain, oldest first.
     sources: Vec<std::iter::Peekable<Source<'a>>>,
     failed: bool,
 }
@@ -230,7 +231,7 @@ impl Rows<'_> {
 }
 
 impl Iterator for Rows<'_> {
-    /// A row with its namespace, and the version that set it.
+    /// A row with its namespace id, and the version at which the row was written.
     type Item = Result<((NamespaceId, Kept), Version), Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {

@@ -20,9 +20,9 @@ use crate::lasting::Pinned;
 const DEFAULT_NAME: &str = "kontiki";
 const MANIFEST: &str = "MANIFEST";
 pub(super) const PROGRESS: &str = "PROGRESS";
-/// The newest supported format. Only backups with revoked node keys use it.
+/// The newest supported backup format. It is written only if the backup lists the revoked public keys of removed nodes.
 const FORMAT: u32 = 6;
-/// The format of a backup with a pinned namespace.
+/// The format version of a backup that contains a pinned (etcd-compatible) namespace.
 const FORMAT_WITH_PINNED: u32 = 5;
 /// The format of a backup with namespaces or users.
 const FORMAT_WITH_TENANTS: u32 = 4;
@@ -30,14 +30,14 @@ const FORMAT_WITH_TENANTS: u32 = 4;
 const FORMAT_WITH_TTLS: u32 = 3;
 /// The format of a backup with a `cluster_name`.
 const FORMAT_WITH_NAME: u32 = 2;
-/// The format of a backup without a `cluster_name`, which programs that support only the first format can read.
+/// The format version of a backup without a `cluster_name`. Even a Kontiki release that supports only format 1 can read it.
 const FORMAT_WITHOUT_NAME: u32 = 1;
 
 /// A reference to the base of an incremental backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Base {
-    /// The version of the base.
+    /// The snapshot version of the base backup.
     #[serde(with = "as_text")]
     pub version: Version,
     /// The checksum of the base's manifest, which identifies the base regardless of its location.
@@ -51,12 +51,12 @@ pub struct Base {
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
     format: u32,
-    /// The version of the program that made it.
+    /// The Kontiki release that made the backup.
     pub made_by: String,
     /// The cluster.
     #[serde(with = "as_uuid")]
     pub cluster: ClusterId,
-    /// The cluster's name, if it has one of its own.
+    /// The cluster's name, unless it is the default name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cluster_name: Option<String>,
     /// The version of the snapshot that the backup holds.
@@ -68,7 +68,7 @@ pub struct Manifest {
     /// namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     namespaces: Option<Vec<SavedNamespace>>,
-    /// Whether a single namespace was requested rather than all.
+    /// Whether the user asked to back up a single namespace rather than all namespaces.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     of_one: bool,
     /// The users, if the cluster had any or required authentication.
@@ -77,7 +77,7 @@ pub struct Manifest {
     /// The split keys of the namespace `default`, in hex.
     #[serde(with = "as_hex")]
     pub boundaries: Vec<Bytes>,
-    /// The parts, in key order.
+    /// The backup's data files (parts), in key order.
     pub parts: Vec<Part>,
 }
 
@@ -109,8 +109,8 @@ impl Manifest {
         self
     }
 
-    /// Records the namespaces in the backup. `of_one` means that a single namespace was requested. A cluster that has only
-    /// `default`, without quotas, needs neither the list nor a newer format.
+    /// Records the namespaces in the backup. `of_one` means that a single namespace was requested. If a whole cluster is backed
+    /// up and has only the namespace `default`, without quotas, nothing is recorded and the format version is not raised.
     #[must_use]
     pub fn of_namespaces(mut self, namespaces: &[Namespace], of_one: bool) -> Self {
         if of_one || namespaces != self.namespaces() {
@@ -120,7 +120,7 @@ impl Manifest {
         self
     }
 
-    /// Records the revisions of the pinned namespaces.
+    /// Records the revision at which each pinned (etcd-compatible) namespace is read.
     #[must_use]
     pub fn with_pinned(mut self, pinned: &Pinned) -> Self {
         for saved in self.namespaces.iter_mut().flatten() {
@@ -130,7 +130,8 @@ impl Manifest {
         self
     }
 
-    /// Returns the pinned namespaces. Even an incremental backup contains each of them in full.
+    /// Returns the pinned (etcd-compatible) namespaces with their revisions. Even an incremental backup contains each of them in
+    /// full.
     pub fn pinned(&self) -> Pinned {
         self.namespaces.iter().flatten().filter_map(|saved| Some((Namespace::from(saved).id, saved.revision?))).collect()
     }
@@ -154,7 +155,7 @@ impl Manifest {
         self
     }
 
-    /// Records the keys of removed nodes, so that a restored cluster rejects them too. Call this after
+    /// Records the revoked public keys of removed nodes, so that a restored cluster rejects them too. Call this after
     /// [`Manifest::with_users`].
     #[must_use]
     pub fn with_revoked(mut self, revoked: &BTreeMap<Fingerprint, NodeId>) -> Self {
@@ -181,7 +182,8 @@ impl Manifest {
         self.rules.as_ref().map(Into::into)
     }
 
-    /// Returns whether the parts hold internal keys rather than user keys of `default`.
+    /// Returns whether the keys in the part files are internal keys, prefixed with a namespace id. If not, they are plain keys of
+    /// the namespace `default`.
     pub fn has_internal_keys(&self) -> bool {
         self.namespaces.is_some()
     }
@@ -241,9 +243,9 @@ impl Manifest {
 #[serde(deny_unknown_fields)]
 pub struct Progress {
     format: u32,
-    /// The manifest, listing the finished parts.
+    /// The manifest so far, which lists the part files that are finished.
     pub manifest: Manifest,
-    /// The key to resume at, in hex, which follows the last key of the finished parts. An empty list means that all parts
+    /// The key to resume at, stored in hex. It follows the last key of the finished part files. The list is empty once all parts
     /// are finished.
     #[serde(with = "as_hex")]
     next: Vec<Bytes>,
@@ -260,7 +262,7 @@ impl Progress {
         self.next.first().cloned()
     }
 
-    /// Records a durable part and the key that follows it. An empty `next` marks the last part.
+    /// Records that a part file is durable, and that the backup continues at the key `next`. An empty `next` marks the last part.
     pub fn done(&mut self, part: Part, next: Bytes) {
         if part.timed > 0 {
             let format = self.format.max(FORMAT_WITH_TTLS);

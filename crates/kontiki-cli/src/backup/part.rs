@@ -36,19 +36,20 @@ const BLOCK_BYTES: usize = 256 * 1024;
 const BLOCK_BYTES_MAX: usize = BLOCK_BYTES + ENTRY_HEAD_BYTES + TTL_BYTES + ROW_BYTES_MAX;
 const PUT: u8 = 1;
 const REMOVED: u8 = 2;
-/// The kind of a put with a TTL. It requires manifest format 3 or later.
+/// The entry kind of a put with a TTL. It requires manifest format 3 or later.
 const TIMED: u8 = 3;
-/// The maximum combined size of a key and its value. A pinned namespace has no separate limits for the two.
+/// The maximum combined size of a key and its value. The limit is combined because a pinned (etcd-compatible) namespace does not
+/// limit them separately.
 const ROW_BYTES_MAX: usize = limits::PINNED_REQUEST_BYTES_MAX;
 
 /// A backup's entry for one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The user key or the internal key, as the manifest specifies.
+    /// The key. The manifest specifies whether it is prefixed with its namespace id.
     pub key: Bytes,
     /// Its value; `None` if it was removed.
     pub value: Option<Bytes>,
-    /// The version of that write.
+    /// The version at which the key was written or removed.
     pub version: Version,
     /// The TTL that the value was written with, or `None` if it never expires.
     pub ttl_ms: Option<u64>,
@@ -68,8 +69,8 @@ pub struct Header {
 }
 
 impl Header {
-    /// Returns the versions that an entry may have. The range is never empty, because an increment at the same version as
-    /// its base may still add a namespace.
+    /// Returns the range of versions that an entry may have. The range is never empty, because an incremental backup with the
+    /// same version as its base may still contain the entries of a new namespace.
     pub fn versions(&self) -> std::ops::RangeInclusive<Version> {
         Version(self.after.0.saturating_add(1)).min(self.version)..=self.version
     }
@@ -89,7 +90,7 @@ impl Header {
     }
 }
 
-/// A part as the manifest lists it.
+/// The manifest's description of one part file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Part {
@@ -117,7 +118,7 @@ fn name_of(number: u32) -> String {
     format!("{number:06}")
 }
 
-/// Whether a file has the name of a part, finished or not.
+/// Whether `name` is the name of a part file, either final or temporary.
 pub(super) fn is_file_name(name: &str) -> bool {
     let name = name.strip_suffix(".new").unwrap_or(name);
     name.parse().is_ok_and(|number| name_of(number) == name)
@@ -134,7 +135,7 @@ pub struct PartWriter {
 }
 
 impl PartWriter {
-    /// Begins a part in the folder of parts.
+    /// Creates a new part file in `folder`.
     pub fn create(folder: &Path, header: &Header) -> Result<Self, Failure> {
         let file = name_of(header.number);
         let (path, temporary) = (folder.join(&file), folder.join(format!("{file}.new")));

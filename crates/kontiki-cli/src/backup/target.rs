@@ -15,7 +15,7 @@ use crate::log::say;
 
 /// Temporary files that a killed backup may leave behind.
 const TEMPORARY: [&str; 2] = ["PROGRESS.new", "MANIFEST.new"];
-/// The root of a new ext4 volume holds this folder.
+/// A folder that the root of a new ext4 volume contains, and that is therefore tolerated in the backup directory.
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// A locked directory that is empty, or holds an unfinished backup.
@@ -32,8 +32,8 @@ impl Target {
         let (shown, was_created) = (dir.display(), !dir.exists());
         let opened = create_dir(dir).and_then(|()| File::open(dir));
         let lock = opened.map_err(|error| Failure::file(format!("making {shown}"), &error))?;
-        // Some network file systems cannot lock a directory. There, the final read-back detects interference by a second
-        // backup.
+        // Some network file systems cannot lock a directory. On those, interference by a second backup is detected when the
+        // finished backup is read back.
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             return Err(Failure::bad_file(format!("another backup is writing to {shown}; wait for it, or give a new directory")));
         }
@@ -75,7 +75,8 @@ impl Target {
         Ok(progress)
     }
 
-    /// Removes an unfinished backup. The progress file is removed first, so that no run resumes without the parts.
+    /// Removes an unfinished backup. The progress file is removed first, so that a later run cannot resume a backup whose part
+    /// files are gone.
     pub fn clear(&self) -> Result<(), Failure> {
         Progress::remove(&self.dir)?;
         let folder = self.dir.join(PARTS);

@@ -19,7 +19,7 @@ pub struct SavedNamespace {
     reads: Option<u64>,
     writes: Option<u64>,
     weight: u32,
-    /// For a pinned namespace, the revision at which its key-value pairs were read.
+    /// For a pinned (etcd-compatible) namespace, the revision at which its key-value pairs were read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<i64>,
 }
@@ -63,7 +63,7 @@ pub struct SavedRules {
 }
 
 impl SavedRules {
-    /// Adds the keys of removed nodes.
+    /// Adds the revoked public keys of removed nodes.
     pub fn revoke(&mut self, keys: &BTreeMap<Fingerprint, NodeId>) {
         self.revoked.extend(keys.iter().map(|(key, node)| RevokedKey { sha256: key.0, node: node.0 }));
     }

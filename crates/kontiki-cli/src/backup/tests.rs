@@ -18,7 +18,7 @@ fn removed(key: &'static str, version: u64) -> Entry {
     Entry { key: key.into(), value: None, version: Version(version), ttl_ms: None }
 }
 
-/// A complete backup, one part for each slice.
+/// Writes a complete backup, with one part file for each slice in `parts`.
 fn made(dir: &Path, version: u64, base: Option<&Backup>, parts: &[&[Entry]]) -> Backup {
     std::fs::create_dir_all(dir.join(PARTS)).expect("made");
     let base = base.map(|base| base.as_base_of(dir).expect("a base"));
@@ -204,7 +204,7 @@ fn the_longest_chain_opens_and_cannot_be_continued() {
     for number in 0..=1000 {
         std::fs::create_dir(at(number)).expect("made");
         let recorded = base.map(|base: Backup| base.as_base_of(&at(number)).expect("a base"));
-        // Written without the syncs of `save`, which would take long.
+        // Write the manifest directly, because the fsyncs in `save` would make the test slow.
         let json = serde_json::to_string(&Manifest::new(CLUSTER, Version(number), recorded, vec![])).expect("JSON") + "\n";
         std::fs::write(at(number).join("MANIFEST"), format!("{json}crc32 {:08x}\n", crc32fast::hash(json.as_bytes())))
             .expect("written");

@@ -1,5 +1,5 @@
-//! `access`: shows whether a cluster requires authentication (is closed), turns that on and off, and lists refused calls
-//! and audit rows.
+//! The `access` command. It shows whether a cluster requires authentication (a "closed" cluster), turns authentication on and
+//! off, and lists denied calls and the audit log.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -31,7 +31,7 @@ pub async fn run(client: &Client, output: Output, command: AccessCommand) -> Res
             "the cluster refuses nothing yet; `kontiki access refusals` shows what it would refuse".to_owned(),
         ),
         AccessCommand::Close { force, .. } => {
-            // List the administrators, because any caller could have made itself one while the cluster was open.
+            // List the administrators, because any caller could have made itself one while authentication was off.
             let admins =
                 client.users().await?.users.into_iter().filter(|(_, user)| user.grants.contains(&Right::Admin.everywhere()));
             let admins: String = admins.map(|(name, _)| format!(", {name}")).collect();
@@ -95,7 +95,8 @@ async fn status(client: &Client, output: Output) -> Result<(), Stop> {
         nodes.push(json);
         rows.push([vec![node.id.to_string()], cells].concat());
     }
-    // This list is unavailable from older nodes, and to callers that have only the observe right.
+    // List the hosts that have called without credentials. Older nodes do not report them, and callers with only the `observe`
+    // permission may not see them.
     let reports = client.refusals().await?.into_iter().filter_map(|(node, report)| Some((node, report.ok()?.keyless)));
     let keyless: Vec<_> = reports.flat_map(|(node, hosts)| hosts.into_iter().map(move |host| (node, host))).collect();
     let human = || {

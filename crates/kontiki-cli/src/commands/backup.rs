@@ -29,7 +29,7 @@ use crate::log::say;
 use crate::output::{self, Output, Stop};
 use crate::values::{show_bytes, show_rows};
 
-/// The maximum number of pages queued for the writer. Each is at most 1 MiB.
+/// The maximum number of pages of rows queued for the thread that writes the files. Each page is at most 1 MiB.
 const PAGES_WAITING_MAX: usize = 4;
 
 /// Makes a backup of one namespace or of all, or completes one that was interrupted.
@@ -82,7 +82,8 @@ impl Job<'_> {
         }
         let progress = self.begin().await?;
         let ended = match self.complete(progress).await {
-            // Start over only once, so that frequent replacements cause an error instead of an endless backup.
+            // A namespace was replaced during the backup. Start over only once, so that frequent replacements cause an error
+            // instead of an endless backup.
             Err(failure) if self.only.is_none() && failure.kind == ErrorKind::NoNamespace.name() => {
                 say(&format!("kontiki: {failure}; starting over"));
                 self.complete(self.begin().await?).await
@@ -96,7 +97,8 @@ impl Job<'_> {
     fn resumable(&self) -> Result<Option<Progress>, Failure> {
         let Some(progress) = self.target.progress()? else { return Ok(None) };
         let (manifest, to) = (&progress.manifest, self.target.dir().display());
-        // A backup of different namespaces belongs to another job, which may still resume it.
+        // An interrupted backup of other namespaces belongs to another backup job, which may still resume it, so do not discard
+        // it.
         if !self.only.map_or(manifest.only().is_none(), |name| manifest.only().is_some_and(|held| held.is_called(name))) {
             return Err(Failure::bad_file(format!(
                 "{to} holds an interrupted backup with another --namespace; give a new directory"
@@ -115,7 +117,8 @@ impl Job<'_> {
     async fn begin(&self) -> Result<Progress, Failure> {
         let Self { client, cluster, only, base, target, .. } = *self;
         let manifest = contents::manifest(client, only, cluster, self.recorded_base()?).await?;
-        // The base must cover the same namespaces. Otherwise a restore would lack everything that the increment omits.
+        // The base backup must have the same `--namespace` selection. Otherwise a restore would lack the data that the
+        // incremental backup omits as unchanged.
         let asked = |manifest: &Manifest| manifest.only().map(|only| only.id);
         if let Some(base) = base.filter(|base| asked(&base.manifest) != asked(&manifest)) {
             if let (Some(was), Some(now)) = (base.manifest.only(), manifest.only())
@@ -166,8 +169,8 @@ impl Job<'_> {
         read.map(|()| manifest)
     }
 
-    /// Verifies the new parts and the chain. This is done last, so that the cluster's retention need not cover the time it
-    /// takes, and because a base may be pruned while the backup runs.
+    /// Reads back and verifies the new part files and the chain of earlier backups. This is done last for two reasons: the
+    /// cluster need not retain the snapshot version meanwhile, and an earlier backup may be deleted while this one runs.
     async fn read_back(&self, mut manifest: Manifest) -> Result<Manifest, Failure> {
         // The base may have moved since the backup was interrupted.
         manifest.base = self.recorded_base()?;
@@ -220,8 +223,8 @@ async fn read(mut pages: impl Stream<Item = Result<Page, Error>> + Unpin, sender
     ended
 }
 
-/// Writes pages into parts until the channel closes. Only complete parts are recorded, so an interruption loses at most
-/// one.
+/// Writes pages of rows into part files until the channel closes. Progress is recorded after each complete part, so an
+/// interruption loses at most one part.
 fn write(
     to: &Path,
     folder: &Path,

@@ -30,13 +30,13 @@ fn needed(secret: Option<Secret>) -> Result<Secret, Failure> {
     secret.ok_or_else(|| Failure::config("this needs the cluster's secret; give --secret-file or KONTIKI_SECRET"))
 }
 
-/// Prints the certificate of the authority.
+/// Prints the CA certificate that is derived from the cluster's secret.
 pub fn authority(output: Output, secret: Option<Secret>) -> Result<(), Stop> {
     let pem = needed(secret)?.authority_pem()?;
     output.print(|| pem.trim_end().to_owned(), || json!({ "certificate": pem }))
 }
 
-/// Writes the files of a node.
+/// Writes the certificate and private key files for a node.
 pub fn node(output: Output, secret: Option<Secret>, args: &CertArgs, hosts: &[String]) -> Result<(), Stop> {
     let secret = needed(secret)?;
     let hosts = [&args.name].into_iter().chain(hosts).map(|host| host.trim().trim_matches(['[', ']']).to_owned());
@@ -46,7 +46,7 @@ pub fn node(output: Output, secret: Option<Secret>, args: &CertArgs, hosts: &[St
     files.write(output, &secret.issue_node(&args.name, &hosts, now_ms(), until_ms)?, Some(&secret))
 }
 
-/// Creates a key for a user, and writes its certificate files.
+/// Creates a key pair for a user, and writes the user's certificate files.
 pub async fn user(secret: Option<Secret>, client: &Client, output: Output, args: &CertArgs) -> Result<(), Stop> {
     let files = Files::claim(args)?;
     let (token, changed) = client.add_user(&args.name, args.valid).await?;

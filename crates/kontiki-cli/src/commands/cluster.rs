@@ -30,7 +30,8 @@ fn state(status: &Result<NodeStatus, Error>) -> &'static str {
     }
 }
 
-/// Fails with exit code 3 unless every node serves and every partition has a leader, so that scripts can wait for it.
+/// Fails with exit code 3 unless every node is serving and every partition has a leader, so that scripts can wait for a healthy
+/// cluster.
 fn all_serve(statuses: &Statuses) -> Result<(), Stop> {
     let mut bad: Vec<String> = statuses
         .iter()
@@ -87,8 +88,8 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     all_serve(&statuses).and(printed)
 }
 
-/// Warns of each zone or host whose failure would cost partitions their quorum. The cluster serves all the same, so this
-/// changes neither the standard output nor the exit code.
+/// Warns about each zone or host whose failure would leave a partition without a quorum. The cluster is still serving, so this
+/// affects neither standard output nor the exit code.
 fn warn_of_zone_risks(client: &Client) {
     for (domain, partitions) in client.map().zone_risks() {
         let named = match partitions.as_slice() {
@@ -103,8 +104,8 @@ fn warn_of_zone_risks(client: &Client) {
     }
 }
 
-/// Formats the cluster level that a node uses, and the highest level that its program supports if that differs. The node
-/// with the lowest supported level holds the cluster level back.
+/// Formats the cluster level (feature version) that a node uses, and the highest level that its binary supports if that differs.
+/// The cluster level cannot exceed what the oldest binary supports.
 fn level(status: &NodeStatus) -> String {
     match (status.cluster_level, status.known_level) {
         (now, known) if now == known => now.to_string(),
@@ -154,7 +155,7 @@ fn replica_json(status: &PartitionStatus) -> Value {
 struct View<'a> {
     descriptor: &'a Descriptor,
     replicas: BTreeMap<NodeId, &'a PartitionStatus>,
-    /// Why the partition begins where it does, if that was reported.
+    /// The reason for the split at the partition's start key, if one was reported.
     boundary: Option<BoundaryReason>,
 }
 
@@ -193,7 +194,7 @@ impl<'a> View<'a> {
         self.descriptor.replicas.iter().map(of).collect::<Vec<_>>().join(", ")
     }
 
-    /// Returns the leader's measurements, if they are for the partition's current range.
+    /// Returns the size and load that the leader has measured, if they are for the partition's current key range.
     fn figures<'r>(&self, reports: &'r [ReplicaReport]) -> Option<&'r Figures> {
         let leader = self.leader()?;
         let is_same = |other: &Descriptor| other.id == self.descriptor.id && other.range == self.descriptor.range;
@@ -240,12 +241,13 @@ impl<'a> View<'a> {
     }
 }
 
-/// Returns a partition's bytes with old versions. A leader that runs an older program reports none.
+/// Returns a partition's size in bytes, including old versions of its keys. A leader that runs an older Kontiki release does not
+/// report it.
 fn stored_bytes(figures: Option<&Figures>) -> Option<u64> {
     figures?.stored_bytes
 }
 
-/// Returns the single user key that causes most of a hot partition's load, which no split can spread.
+/// Returns the key that causes most of a hot partition's load, if there is one. Splitting cannot spread such a load.
 fn hot_key(figures: Option<&Figures>) -> Option<&[u8]> {
     match figures?.hot.as_ref()? {
         Hot::Key(key) => Some(user_bound(key)),
@@ -283,12 +285,13 @@ fn role(role: Role) -> &'static str {
     }
 }
 
-/// The namespace of a bound, unless that is `default` or the bound is an end of the key space.
+/// Returns the namespace of a partition boundary, or `None` if it is in `default` or at either end of the key space.
 pub fn other_namespace(internal: &[u8]) -> Option<NamespaceId> {
     Some(key::namespace_of(internal)).filter(|id| *id > NamespaceId::DEFAULT)
 }
 
-/// Returns the user key of a bound. It is empty at the ends of the key space and at the start of a namespace.
+/// Returns a partition boundary without its namespace prefix. The result is empty at the ends of the key space and at the start
+/// of a namespace.
 pub fn user_bound(internal: &[u8]) -> &[u8] {
     key::split_internal(internal).map_or(&[], |(_, user)| user)
 }
@@ -314,7 +317,7 @@ pub fn show_range(descriptor: &Descriptor, encoding: Encoding) -> String {
     if descriptor.id == PartitionId::SYSTEM { "(system)".to_owned() } else { show_keys(&descriptor.range, encoding) }
 }
 
-/// The partitions, with leader, size, load and progress.
+/// Prints the partitions, each with its leader, size, load and replication progress.
 pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
     let map = client.refresh_map().await?;
     let reports = async { if map.level >= Level::SPLITS { client.replica_reports().await } else { Ok(Vec::new()) } };
@@ -351,7 +354,8 @@ fn capacities_json(reports: &[ReplicaReport]) -> Value {
     nodes.collect()
 }
 
-/// Tells how to merge across the boundaries that an older program or a restore has left, unless that happens already.
+/// Prints advice on merging away partition boundaries of unknown origin, which come from an older Kontiki release or a restore.
+/// Prints nothing if the cluster already merges them.
 async fn advise_merging(client: &Client, unknown: usize, merges_unknown: bool) {
     if let Ok(settings) = client.partition_settings().await
         && !(settings.merge && merges_unknown)
@@ -360,7 +364,7 @@ async fn advise_merging(client: &Client, unknown: usize, merges_unknown: bool) {
     }
 }
 
-/// Moves leadership.
+/// Transfers the leadership of a partition to `node`.
 pub async fn transfer_leader(client: &Client, output: Output, partition: PartitionId, node: NodeId) -> Result<(), Stop> {
     client.transfer_leader(partition, node).await?;
     output.confirm(|| format!("{node} leads {partition}"), || json!({ "partition": partition.0, "leader": node.0 }))

@@ -5,7 +5,8 @@
 //!   /PATH/open/KEY ── once ──> cookie, redirect ──> /PATH/
 //! ```
 //!
-//! Browsers send a cookie to all ports of its host. The random path keeps it from other servers on this machine.
+//! Browsers send a cookie to every port of a host. Scoping the cookie to a random path keeps it from being sent to other servers
+//! on this machine.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,9 +32,9 @@ use crate::signals::Signals;
 
 struct Gate {
     console: Console,
-    /// The path of all pages.
+    /// The random URL path under which all pages are served.
     path: String,
-    /// The path of the one-time link.
+    /// The URL path of the one-time login link.
     link: String,
     is_link_used: AtomicBool,
     /// The name and the value of the cookie.
@@ -76,7 +77,7 @@ async fn answer(State(gate): State<Arc<Gate>>, request: Request) -> Response {
     gate.console.respond(&request).await.map(Body::from)
 }
 
-/// Compares in a time that does not depend on where the texts differ.
+/// Compares two secrets in constant time, so that the timing does not reveal where they differ.
 fn is_same_secret(given: &str, secret: &str) -> bool {
     given.len() == secret.len() && given.bytes().zip(secret.bytes()).fold(0, |differing, (a, b)| differing | (a ^ b)) == 0
 }

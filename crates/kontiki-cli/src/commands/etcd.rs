@@ -1,4 +1,5 @@
-//! `etcd import`: imports the data of a running etcd, and reports progress and when its clients can be switched over.
+//! `etcd import`: imports the data of a running etcd. It reports its progress, and when etcd's clients can be switched to
+//! Kontiki.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -53,7 +54,7 @@ async fn protection_warning(client: &Client, asked: &EtcdImport) -> Option<&'sta
     if asked.from_cert.is_none() && asked.from_user.as_ref().is_none_or(String::is_empty) {
         return None;
     }
-    // Only a cluster that requires authentication refuses to report its status.
+    // A node's status shows whether it requires authentication. A node that denies the request requires it too.
     let statuses = client.status().await.unwrap_or_default();
     let is_open = statuses.iter().any(|(_, status)| status.as_ref().is_ok_and(|status| status.access.mode != Mode::Closed));
     Some(if is_open {
@@ -79,7 +80,8 @@ fn line(progress: &Progress, once: bool) -> (u8, String, Duration) {
     }
 }
 
-/// Imports and follows etcd until a signal ends the import or, with `--once`, until it has caught up.
+/// Copies etcd's data and keeps replaying its changes, until a signal ends the import or, with `--once`, until the import has
+/// caught up.
 pub async fn import(client: &Client, namespace: Option<&str>, output: Output, asked: EtcdImport) -> Result<(), Stop> {
     let (mut source, name) = (source(&asked)?, namespace.map_or_else(|| EtcdOptions::default().namespace, str::to_owned));
     let warning = protection_warning(client, &asked).await;

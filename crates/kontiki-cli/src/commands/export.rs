@@ -93,7 +93,7 @@ impl Sink {
 
     /// Adds advice to the failure that ended the export.
     fn advised(&self, failure: Failure, encoding: Encoding) -> Failure {
-        // Resuming by name could append the rows of the namespace's successor.
+        // Do not advise resuming. The name may now refer to a replacement namespace, whose rows would be appended to this one's.
         if failure.kind == ErrorKind::NoNamespace.name() && self.last.is_some() {
             return failure
                 .with_advice("the export is incomplete; if the namespace was replaced, export it again from the start");

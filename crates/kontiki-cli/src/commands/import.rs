@@ -1,11 +1,12 @@
-//! `import`: concurrent puts in a bounded window, and a checkpoint of the acknowledged ones.
+//! `import`: writes rows with a bounded number of concurrent puts, and saves a checkpoint from which an interrupted import can
+//! resume.
 //!
 //! ```text
 //!   lines ──► window of puts (at most `concurrency`, one for each key) ──► acknowledged, in input order ──► checkpoint
 //! ```
 //!
-//! A put may be repeated without harm, so a checkpoint may be behind, but never ahead: it advances only over rows whose
-//! puts are all acknowledged. Two rows with the same key are never written concurrently, so the later one wins.
+//! Repeating a put is harmless, so the checkpoint may lag. It is never ahead, because it advances past a row only once that row
+//! and all earlier ones are acknowledged. Two rows with the same key are never written concurrently, so the later one wins.
 
 use std::collections::HashSet;
 use std::future::Future;
@@ -37,16 +38,16 @@ const SAVE_EVERY: Duration = Duration::from_millis(500);
 /// The pause between two attempts to put a row, in addition to the client's own backoff.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The initial and minimum limit on bytes in flight: about one second of a slow link.
+/// The initial and minimum limit on bytes in flight: about what a slow link carries in one second.
 const WINDOW_BYTES_MIN: usize = 64 * 1024;
-/// A put that takes longer than this shrinks the window, and a faster one grows it.
+/// A put that takes longer than this lowers the limit on bytes in flight, and a faster put raises it.
 const PUT_TIME_TARGET: Duration = Duration::from_secs(1);
 
 /// A put in flight. It yields the input line, the result and the time taken.
 type Flight = JoinHandle<(Line, Result<(), Error>, Duration)>;
 
-/// Bounds the bytes in flight by what the network carries in about a second. Too many large rows would share a slow
-/// link until every one of them had timed out.
+/// Limits the bytes in flight to what the network carries in about a second. Otherwise many large rows could compete for a slow
+/// link until all of them time out.
 struct ByteWindow {
     in_flight: usize,
     limit: usize,
@@ -181,7 +182,7 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     )
 }
 
-/// Waits for `times` termination signals, counted from this call.
+/// Waits until `times` termination signals have arrived since this call.
 fn interrupted(times: usize) -> impl Future<Output = ()> {
     let mut signals = Signals::listen();
     async move {
@@ -216,8 +217,8 @@ fn putter(client: Client, patience: Duration) -> impl Fn(Kept) -> futures::futur
     }
 }
 
-/// Moves rows from the input through the window until the input ends, a row fails, or `stop` completes. After an
-/// interruption it waits for the puts in flight, so that they need not be repeated.
+/// Puts the input rows concurrently until the input ends, a row fails, or `stop` completes. After an interruption it waits for
+/// the puts in flight, so that they need not be repeated.
 async fn pump<F>(
     lines: &mut Lines,
     put: &F,

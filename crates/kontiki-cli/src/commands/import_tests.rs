@@ -1,4 +1,4 @@
-//! Tests the import's window and checkpoint, with puts that the tests control.
+//! Tests the import's concurrency limit and checkpoint, using fake puts that the tests control.
 
 use std::sync::{Arc, Mutex};
 
@@ -94,7 +94,7 @@ async fn all_rows_arrive_and_the_window_holds() {
     let files = Files::new(&text);
     let (store, mut progress) = (Store::new(0), files.progress());
     let (put, mut lines) = (store.put(), files.lines().await);
-    // No put completes until the window is full.
+    // No put completes until the maximum number of puts is in flight.
     let full = async {
         while store.under_way.lock().expect("not poisoned").len() < 16 {
             tokio::task::yield_now().await;
@@ -182,7 +182,7 @@ async fn an_interruption_waits_for_what_is_under_way_and_keeps_it() {
 async fn a_checkpoint_on_disk_is_never_ahead_of_the_puts() {
     let text: String = (0..20).map(|at| row(&format!("k{at}"), "v")).collect();
     let files = Files::new(&text);
-    // Block the first put of the window. Later puts complete, but are not acknowledged because that happens in input order.
+    // Block the first put. Later puts complete, but the checkpoint does not pass them, because it advances in input order.
     let (store, mut progress) = (Store::new(100), files.progress());
     let put = store.put();
     let first_waits = move |row: Kept| -> BoxFuture<'static, Result<(), Error>> {

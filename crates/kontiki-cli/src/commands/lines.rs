@@ -1,5 +1,5 @@
-//! The input of an import: lines of bounded length, each with the offset after it and the fingerprint up to it, so that
-//! a checkpoint can record them once the line is acknowledged.
+//! Reads the input of an import as lines of bounded length. Each line carries its end offset and a hash of the input up to that
+//! offset, which become the checkpoint once the line's put is acknowledged.
 
 use std::path::Path;
 
@@ -29,7 +29,7 @@ pub struct Line {
     pub value: Bytes,
     /// The row's TTL.
     pub ttl_ms: Option<u64>,
-    /// The checkpoint once this row, and all before it, are acknowledged.
+    /// The checkpoint to save once this row and all earlier rows are acknowledged.
     pub after: Checkpoint,
 }
 

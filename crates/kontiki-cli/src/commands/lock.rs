@@ -1,12 +1,14 @@
-//! `lock`: runs a command while a lock is held, and stops it before another holder can begin.
+//! `lock`: runs a command while holding a distributed lock. If the lock is lost, the command is stopped before another holder can
+//! start.
 //!
 //! ```text
 //!   shell ── kontiki lock (relay) ── supervisor ── command ── its descendants
 //!            passes signals on       holds the lock, in a session of its own
 //! ```
 //!
-//! A process that is stopped or killed can neither renew a lease nor stop a command. The lock is therefore held by a second
-//! process, which Ctrl-Z and signals to the job do not reach. If either of the two is killed, the other stops the command.
+//! A suspended or killed process can neither renew a lease nor stop a command. The lock is therefore held by a second process,
+//! the supervisor, which Ctrl-Z and other signals to the shell job do not reach. If either the relay or the supervisor is killed,
+//! the other stops the command.
 
 mod job;
 mod processes;
@@ -31,9 +33,11 @@ use crate::signals::{self, Received, Signals};
 use job::{CHECK_EVERY, Job};
 use processes::Ended;
 
-/// The variable that makes this program the supervisor. It holds the process id of the relay.
+/// The environment variable that makes this program run as the lock supervisor. It holds the process id of the parent, called the
+/// relay.
 const PARENT: &str = "KONTIKI_LOCK_PARENT";
-/// The signal by which the relay reports Ctrl-C or Ctrl-\, which the command has already received from the terminal.
+/// The signal with which the parent process (the relay) tells the supervisor about Ctrl-C or Ctrl-\. The command has already
+/// received that signal from the terminal.
 const TYPED_INTERRUPT: Signal = Signal::SIGVTALRM;
 /// How long to wait silently before printing what is being waited for.
 const TELL_AFTER: Duration = Duration::from_secs(1);
@@ -42,17 +46,17 @@ const KILL_TAKES: Duration = Duration::from_millis(500);
 /// The time allowed for an interrupted waiter to leave the wait queue. If that takes longer, its entry expires after the
 /// TTL.
 const LEAVING_TAKES: Duration = Duration::from_millis(500);
-/// How long the release of a lost lock may take. Its result explains the loss.
+/// The timeout for releasing a lock that was lost. The result of the release shows why it was lost.
 const EXPLAINING_TAKES: Duration = Duration::from_secs(2);
 
-/// The process id of the relay, if this process is the supervisor.
+/// Returns the process id of the parent (the relay), if this process was started as the lock supervisor.
 pub fn parent() -> Option<Pid> {
     std::env::var(PARENT).ok()?.parse().ok().map(Pid::from_raw)
 }
 
 /// Runs as the supervisor: waits for the lock, runs the command, and exits with the command's status.
 pub async fn run(client: &Client, output: Output, name: Bytes, asked: LockArgs, relay: Pid) -> Result<(), Stop> {
-    // Under another name, `killall kontiki` reaches only the relay.
+    // Rename this process, so that `killall kontiki` kills only its parent, the relay.
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_name(c"lock-supervisor");
     let mut signals = Signals::listen_for(&signals::HANDLED);
@@ -85,7 +89,7 @@ pub async fn run(client: &Client, output: Output, name: Bytes, asked: LockArgs, 
     Err(stop)
 }
 
-/// Waits for a signal, or for the relay to exit.
+/// Waits for a signal, or for the parent process (the relay) to exit.
 async fn interrupted(signals: &mut Signals, relay: Pid) {
     while Pid::parent() == relay && timeout(CHECK_EVERY, signals.next()).await.is_err() {}
 }
@@ -142,7 +146,7 @@ struct Supervisor<'a> {
 }
 
 impl Supervisor<'_> {
-    /// Passes signals on until all processes have ended or the lock may be lost.
+    /// Forwards signals to the command until all its processes have exited or the lock may have been lost.
     async fn wait(&mut self, held: &Held, acquired_at: Instant, signals: &mut Signals) -> Outcome {
         let mut lost = std::pin::pin!(held.lost());
         let (mut checked_at, mut ended_at, mut interrupted_at) = (acquired_at, None, None::<Instant>);
@@ -150,7 +154,8 @@ impl Supervisor<'_> {
         loop {
             let is_over = self.job.is_over();
             let result = self.job.ended().filter(|_| is_over || (self.asked.only_command && !is_abandoned));
-            // After a pause of this process, other events may be noticed before the timer of the lease fires.
+            // Check the lock explicitly. If this process was suspended, it may notice other events before the lease's expiry
+            // timer fires.
             if (result.is_some() || checked_at.elapsed() > 2 * CHECK_EVERY) && held.lost().now_or_never().is_some() {
                 break;
             }
@@ -168,7 +173,7 @@ impl Supervisor<'_> {
                 if ended_at.get_or_insert(checked_at).elapsed() >= TELL_AFTER && !std::mem::replace(&mut has_explained, true) {
                     self.explain_waiting();
                 }
-                // Shells start background processes with SIGINT and SIGQUIT ignored.
+                // Escalate to SIGTERM, because shells start background processes with SIGINT and SIGQUIT ignored.
                 if interrupted_at.take_if(|at| at.elapsed() >= self.asked.kill_after).is_some() {
                     self.job.signal_all(Signal::SIGTERM);
                 }
@@ -200,16 +205,18 @@ impl Supervisor<'_> {
         match signal {
             _ if is_typed || signal == TYPED_INTERRUPT => {}
             Signal::SIGHUP | Signal::SIGINT | Signal::SIGQUIT | Signal::SIGTERM => self.job.signal_all(signal),
-            // These signals have a meaning specific to one program, and would kill the other processes.
+            // Other signals, such as SIGUSR1, go only to the command. Their meaning is specific to it, and they would kill its
+            // descendants.
             _ => self.job.signal_command(signal),
         }
     }
 
-    /// Stops the command after the lock was lost, and finds out why it was.
+    /// Stops the command after the lock was lost, and returns a failure that explains the loss.
     async fn stop(mut self, held: Held, lost_since: Instant) -> Failure {
         let (name, ttl) = (self.name, self.asked.ttl);
         if !self.job.stop(lost_since + self.asked.kill_after).await {
-            // Dropping the guard would revoke the lease, and let the next holder start sooner.
+            // Leak the guard. Dropping it would revoke the lease, and let the next holder start sooner while these processes
+            // still run.
             std::mem::forget(held);
             let left = self.job.show_processes();
             return lost(format!("the lock `{name}` was lost, and these processes of the command could not be killed: {left}"));

@@ -7,12 +7,12 @@ use tikv_jemalloc_ctl::{Access as _, AsName as _, arenas};
 
 use crate::settings::Budget;
 
-/// A budget below this has no room for the unused parts of huge pages, or for freed memory that the allocator keeps. Each
-/// can take about 100 MB.
+/// A memory budget below this counts as small: it has no room for the unused parts of huge pages, or for freed memory that the
+/// allocator retains. Each of the two can waste about 100 MB.
 const SMALL_BELOW_BYTES: usize = 512 << 20;
 
-/// Half of the memory that the process may use. The rest is for the page cache, through which the engine reads its files.
-/// `None` on a system that has neither control groups nor `/proc/meminfo`.
+/// Returns the default memory budget: half of the memory that the process may use. The rest is left for the page cache, through
+/// which the storage engine reads its files. Returns `None` on a system with neither cgroups nor `/proc/meminfo`.
 pub(super) fn default_budget() -> Option<Budget> {
     budget_by(|path| std::fs::read_to_string(path).ok())
 }
@@ -30,8 +30,8 @@ fn machine_bytes(read: &impl Fn(&Path) -> Option<String>) -> Option<usize> {
     total.trim().strip_suffix("kB")?.trim().parse::<usize>().ok()?.checked_mul(1024)
 }
 
-/// The lowest limit of the process's control group and its ancestors, in either version of the interface. A container
-/// may see its own group at the root, under a path that does not exist for it.
+/// Returns the lowest memory limit of the process's cgroup (v1 or v2) and its ancestors. In a container, the cgroup's listed path
+/// may not exist, and its limit is then found at the root.
 fn cgroup_bytes(read: &impl Fn(&Path) -> Option<String>) -> Option<usize> {
     let mut limits = Vec::new();
     for line in read(Path::new("/proc/self/cgroup"))?.lines() {
@@ -42,7 +42,7 @@ fn cgroup_bytes(read: &impl Fn(&Path) -> Option<String>) -> Option<usize> {
             _ => continue,
         };
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            // A group without a limit says `max`.
+            // A cgroup without a limit reports `max`, which does not parse as a number and is skipped.
             limits.extend(
                 files.iter().filter_map(|file| read(&Path::new(root).join(group).join(file))?.trim().parse::<usize>().ok()),
             );
@@ -56,7 +56,7 @@ pub(super) fn default_background_jobs() -> u32 {
     std::thread::available_parallelism().map_or(2, |cores| (cores.get() / 2).clamp(2, 16) as u32)
 }
 
-/// Switches huge pages off for a process with a small budget.
+/// Disables transparent huge pages if the memory budget is small.
 #[cfg(target_os = "linux")]
 pub(super) fn fit_pages_to(budget: &Budget) {
     if budget.bytes < SMALL_BELOW_BYTES
@@ -70,7 +70,7 @@ pub(super) fn fit_pages_to(budget: &Budget) {
 #[cfg(not(target_os = "linux"))]
 pub(super) fn fit_pages_to(_: &Budget) {}
 
-/// Makes the allocator of a process with a small budget return freed memory at once.
+/// If the memory budget is small, makes the allocator return freed memory to the system immediately.
 pub(super) fn fit_allocator_to(budget: &Budget) {
     if budget.bytes >= SMALL_BELOW_BYTES {
         return;
@@ -79,7 +79,7 @@ pub(super) fn fit_allocator_to(budget: &Budget) {
         tracing::warn!(%error, "the allocator could not be configured; the process may exceed its memory budget");
     }
     for arena in 0..arenas::narenas::read().unwrap_or(0) {
-        // This fails for an arena that does not exist yet. It will take the setting above.
+        // This fails for a jemalloc arena that does not exist yet. Such an arena will use the default that was set above.
         let _ = format!("arena.{arena}.dirty_decay_ms\0").name().write(0_isize);
     }
 }

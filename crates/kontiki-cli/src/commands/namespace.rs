@@ -10,7 +10,7 @@ use crate::log::say;
 use crate::output::{self, Output, Stop};
 use crate::values::show_bytes;
 
-/// Makes a change, or lists the namespaces.
+/// Applies a change to a namespace, or lists the namespaces if `change` is `None`.
 pub async fn run(client: &Client, output: Output, change: Option<NamespaceChange>) -> Result<(), Stop> {
     let Some(change) = change else { return list(&client.namespaces().await?, output) };
     let changed = client.change_namespace(change.clone()).await?;
@@ -45,8 +45,8 @@ async fn warn_of_wide_grants(client: &Client) {
     }
 }
 
-/// Warns that a renamed pinned namespace keeps its revision, which may be below the revisions that etcd clients have seen
-/// under its new name. A failure here does not affect the change.
+/// Warns that a renamed pinned (etcd-compatible) namespace keeps its own revision, which may be lower than revisions that etcd
+/// clients have already seen under the new name. A failure here does not affect the rename.
 async fn warn_of_revisions(client: &Client, name: &str) {
     let Ok(all) = client.list_namespaces(Selection::All).await else { return };
     let Some(renamed) = all.namespaces.iter().find(|one| one.is_called(name)) else { return };

@@ -21,17 +21,18 @@ fn holds(map: &PartitionMap, node: NodeId) -> usize {
     map.partitions.iter().filter(|descriptor| descriptor.replica_on(node).is_some()).count()
 }
 
-/// If `node` is lost or gone and a member has its address now, returns a sentence that names that member.
+/// If `node` is no longer a member and another member now has its address, returns a message that names that member.
 ///
-/// A server whose disk was replaced keeps its `--node-id` setting but joins under a new id, so an operator who gives the old
-/// id probably means the running server.
+/// A server whose disk was replaced keeps its `--node-id` setting but rejoins under a new id. An operator who gives the old id
+/// therefore probably means the running server.
 fn replacement(map: &PartitionMap, node: NodeId) -> Option<String> {
     let old = map.node(node).filter(|info| !info.state.is_member())?;
     let new = map.nodes.iter().find(|info| info.state.is_member() && info.addr == old.addr)?;
     Some(format!("{node} is {}, and the server at its address {} is now {}", old.state, old.addr, new.id))
 }
 
-/// Refuses the id of a replaced node, so that no answer about it is taken as permission to stop the server at its address.
+/// Fails if `node` has been replaced by a new member at the same address. Otherwise a result about the old id could be mistaken
+/// for permission to stop the running server.
 fn refuse_replaced(map: &PartitionMap, node: NodeId) -> Result<(), Failure> {
     replacement(map, node).map_or(Ok(()), |found| Err(Failure::usage(format!("{found}; give that id if you mean this server"))))
 }
@@ -87,7 +88,7 @@ pub async fn decommission(client: &Client, output: Output, node: NodeId, wait: b
         // Keep waiting through transient errors.
         map = client.refresh_map().await.unwrap_or(map);
     }
-    // The disk may have been replaced during the wait.
+    // Check again, because the node may have rejoined under a new id with a new disk during the wait.
     refuse_replaced(&map, node)?;
     let (gone, left) = (is_gone(&map), holds(&map, node));
     output.confirm(
@@ -101,7 +102,8 @@ pub async fn decommission(client: &Client, output: Output, node: NodeId, wait: b
     )
 }
 
-/// Removes a node from the cluster permanently. Accepts a replaced node with a warning, because this revokes its keys.
+/// Removes a node from the cluster permanently. A node that was replaced by a new member at its address is accepted with a
+/// warning, because removal revokes the old node's credentials.
 pub async fn remove(client: &Client, output: Output, node: NodeId, force: bool) -> Result<(), Stop> {
     client.remove_node(node, force).await?;
     if let Some(found) = replacement(&client.map(), node) {

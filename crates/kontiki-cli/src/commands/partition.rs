@@ -1,4 +1,4 @@
-//! `partition`: splits and merges partitions, and shows or changes when the cluster does so by itself.
+//! `partition`: splits and merges partitions, and shows or changes the settings for automatic splits and merges.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,9 +16,9 @@ use crate::failure::Failure;
 use crate::output::{self, Output, Stop};
 use crate::values::show_bytes;
 
-/// How long `split` waits for the new partitions to elect leaders, in order to print them.
+/// How long `split` waits for the new partitions to elect leaders, so that it can print the leaders.
 const LED_WITHIN: Duration = Duration::from_secs(1);
-/// The polling interval during that wait.
+/// The polling interval while waiting for the new partitions' leaders.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// Runs a `partition` subcommand.
@@ -42,8 +42,8 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
         })?;
         done.push((key, reshaped));
     }
-    // A later split may have narrowed a partition that an earlier one created. Both descriptors then have the same start,
-    // and the later one wins.
+    // A later split may have narrowed a partition that an earlier split created. Both descriptors then have the same start key,
+    // and the map keeps the later one.
     let touched = done.iter().flat_map(|(_, reshaped)| &reshaped.partitions);
     let touched: BTreeMap<&Bytes, &Descriptor> = touched.map(|descriptor| (&descriptor.range.start, descriptor)).collect();
     let statuses = once_led(client, touched.values().copied()).await;
@@ -105,7 +105,7 @@ async fn merge(client: &Client, output: Output, key: Bytes) -> Result<(), Stop> 
     )
 }
 
-/// Adds the advice `again` to errors that may be transient. Splits and merges are idempotent.
+/// Appends the retry advice `again` to errors that may be transient. Retrying is safe, because splits and merges are idempotent.
 fn unfinished(error: Error, again: &str) -> Failure {
     let may_pass = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Ambiguous);
     if may_pass { Failure::from(error).with_advice(again) } else { error.into() }
@@ -156,7 +156,7 @@ fn settings_json(settings: PartitionSettings) -> Value {
     json!({ "split_size_bytes": limit(settings.split_size), "split_load_ms": limit(settings.split_load), "merge": settings.merge })
 }
 
-/// Returns the advice for a cluster whose merges do not remove its `unknown` boundaries yet.
+/// Returns advice on how to merge away partition boundaries of unknown origin. `unknown` is the number of such boundaries.
 pub fn merge_advice(settings: PartitionSettings, unknown: usize) -> String {
     let state = if settings.merge { "merges remove them only between very small, idle partitions" } else { "merging is off" };
     let mut advice = format!(

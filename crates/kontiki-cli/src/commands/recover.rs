@@ -1,5 +1,5 @@
-//! `recover`: creates a new cluster from the surviving data directories of one in which a partition has lost its quorum. It
-//! works offline. The directories are locked and copied, and stay unchanged.
+//! `recover`: creates a new cluster from the surviving data directories of an old cluster in which a partition has lost its
+//! quorum. It works offline, on copies. The original directories are locked while they are copied, and stay unchanged.
 //!
 //! ```text
 //!   survivors ── copy ──> survey: logs replayed ── choice: per key, the newest range epoch and log ──> rows ──> a new cluster
@@ -77,7 +77,7 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     let reading = tokio::task::spawn_blocking(move || {
         // The keys of a deleted namespace may not have been purged yet.
         send(survey.rows().filter(|row| !row.as_ref().is_ok_and(|(id, _)| policy.namespaces().is_gone(*id))), &sender);
-        // The copies are closed before they are removed.
+        // Close the copied data directories before they are removed.
         drop(survey);
     });
     let bar = bar(None);
@@ -122,8 +122,8 @@ fn check(survey: &Survey, asked: &Recover) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the split keys in `default` of the newest known partitions. The partitions may date from different times, so the
-/// list is truncated to the number that a cluster can have.
+/// Returns the split keys of the namespace `default`, from the newest known partitions. The partitions may date from different
+/// times and so be too many, in which case the list is truncated to the cluster's partition limit.
 fn boundaries(pieces: &[Piece]) -> Vec<Bytes> {
     let id = |piece: &Piece| piece.partition.as_ref().map(|known| known.id);
     let starts = pieces.windows(2).filter(|pair| id(&pair[0]) != id(&pair[1])).map(|pair| &pair[1].keys.start);

@@ -27,7 +27,7 @@ use crate::settings::Cut;
 use crate::text::for_shell;
 use crate::values::show_rows;
 
-/// The maximum number of rows queued between the files and the node.
+/// The maximum number of rows that have been read from the backup files and are waiting to be written.
 const ROWS_WAITING_MAX: usize = 1024;
 /// The maximum number of namespace names listed in one message.
 const NAMES_SHOWN_MAX: usize = 20;
@@ -106,8 +106,8 @@ async fn feed(
     Ok(rows)
 }
 
-/// Creates a namespace with the rows and quotas of a namespace in a backup, or replaces an existing one, which keeps its
-/// own quotas. It is filled under a temporary name, so that no caller sees it partly restored.
+/// Restores one namespace of a backup into a running cluster. A new namespace gets the quotas from the backup, and a replaced
+/// namespace keeps its own. The rows are written under a temporary namespace name, so that no caller sees a partial restore.
 pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: RestoreInto) -> Result<(), Stop> {
     let (chain, name) = (Chain::open(&asked.from, &asked.bases)?, asked.name);
     let Some(newest) = chain.newest().cloned() else { return Err(Failure::internal("a chain has a link").into()) };
@@ -141,7 +141,7 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
     };
     let filling = async {
         if pinned.is_empty() {
-            // The backup may be of a cluster whose clocks were ahead of this one's.
+            // The backup may come from a cluster whose clocks were ahead of this cluster's.
             raise_clocks(&target, newest.version).await?;
         }
         let write = async |rows, took: &dyn Fn(u64)| fill(rows, &pinned, async |_| Ok(target.clone()), took).await;
@@ -184,16 +184,17 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
     )
 }
 
-/// Removes the temporary namespace after a failure, and adds the outcome to the failure. `may_be_done` says that the last
-/// step, which gives the namespace its real name, may have been applied.
+/// Deletes the temporary namespace after a failed restore, and appends the resulting state to the failure's message.
+/// `may_be_done` means that the final rename of the temporary namespace may have been applied.
 ///
-/// Removing it is safe even then: that step frees the temporary name, so at most one of the two changes succeeds.
+/// Deleting is safe even then: the rename frees the temporary name, so the rename and the delete cannot both succeed.
 async fn abandon(client: &Client, draft: &str, failure: Failure, may_be_done: bool) -> Failure {
     let removed = client.change_namespace(NamespaceChange::Delete { name: draft.to_owned(), now: true }).await;
     failure.with_advice(outcome(draft, removed.err().map(|error| error.kind()), may_be_done))
 }
 
-/// Describes the state after a failed restore, given the error, if any, of removing its temporary namespace.
+/// Describes the cluster's state after a failed restore. `not_removed` is the error from deleting the temporary namespace, if
+/// that failed.
 fn outcome(draft: &str, not_removed: Option<ErrorKind>, may_be_done: bool) -> String {
     const NOTHING: &str = "nothing is restored; the same command starts over";
     match (not_removed, may_be_done) {

@@ -17,7 +17,8 @@ use crate::signals::{Received, Signals};
 fn options(settings: ServerSettings) -> NodeOptions {
     let mut options = NodeOptions::default();
     if let Some(bytes) = settings.snapshot_rate {
-        // A node may exceed the default rate, but an explicit rate is a hard limit, so it must differ from the default.
+        // A node treats the default rate as a soft limit and any other rate as a hard limit. An explicit rate must be hard, so
+        // lower it by one if it equals the default.
         options.snapshots.bytes_per_second = bytes - u64::from(bytes == options.snapshots.bytes_per_second);
     }
     if let Some(bytes) = settings.disk_reserve {
@@ -54,7 +55,7 @@ fn options(settings: ServerSettings) -> NodeOptions {
     }
 }
 
-/// A builder with the memory settings. Logs the budget and its source.
+/// Returns a node builder with the memory settings applied. Logs the memory budget and where it came from.
 fn budgeted(settings: &ServerSettings) -> NodeBuilder {
     let mut builder = Node::builder(&settings.data);
     if let Some(budget) = settings.memory.clone().or_else(machine::default_budget) {
@@ -96,7 +97,8 @@ pub(super) fn raise_open_files() {
     }
 }
 
-/// Logs the signals that log rotation and certificate renewal send to other servers, and which would otherwise end this one.
+/// Logs and otherwise ignores the signals that log rotation and certificate renewal tools commonly send to servers. By default,
+/// they would terminate the process.
 async fn survive(mut signals: Signals) {
     loop {
         let signal = signals.next().await.signal;
@@ -106,7 +108,7 @@ async fn survive(mut signals: Signals) {
     }
 }
 
-/// Serves the console on the node's HTTP port. Every caller that may read the metrics gets it, so it shows no keys.
+/// Serves the web console on the node's HTTP port. Anyone who may read the metrics can open it, so it shows no stored keys.
 fn serve_console(node: &Node, options: &NodeOptions, hosts: &[String]) {
     let Some(http) = &options.http_listen else { return };
     let own = [http.trim_start_matches("https://").to_owned(), node.status().node.addr];

@@ -38,13 +38,14 @@ impl Notifier {
         false
     }
 
-    /// Reports what the node waits for, and then that it is ready. Never returns.
+    /// Tells systemd what the node is waiting for, and then that the node is ready. Never returns.
     pub async fn report_readiness(&self, node: &Node) -> Infallible {
         if self.0.is_some() {
             let mut reported = String::new();
             while let Err(error) = node.ready(REPORT_EVERY).await {
                 let text = error.to_string().replace('\n', " ");
-                // The text begins with how long this call has waited, which means nothing to the reader.
+                // Strip the start of the message, which says how long this one poll has waited and would mean nothing to an
+                // operator.
                 let why = text.split_once(" ms: ").map_or(text.as_str(), |(_, why)| why);
                 if why != reported && !self.send(&format!("STATUS=not ready: {why}")) {
                     why.clone_into(&mut reported);

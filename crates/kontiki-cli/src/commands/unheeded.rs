@@ -15,7 +15,7 @@ use crate::settings::Credentials;
 
 /// The polling interval while the cluster is being created or cannot respond yet.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// The maximum number of polls. Nodes of the first version never report the replication factor.
+/// The maximum number of polls. A limit is needed because nodes of the first Kontiki version never report the replication factor.
 const ASKED_MAX: usize = 600;
 
 /// Warns about `KONTIKI_` variables that are not settings. A typo would otherwise silently leave a setting at its default.
@@ -30,13 +30,13 @@ fn unknown(names: impl Iterator<Item = OsString>) -> Vec<String> {
     let settings: Vec<_> =
         command.get_arguments().chain(command.get_subcommands().flat_map(clap::Command::get_arguments)).collect();
     let is_setting = |name: &String| settings.iter().any(|arg| arg.get_env().is_some_and(|known| known == name.as_str()));
-    // Kubernetes sets such variables in every process if there is a service named kontiki.
+    // Ignore the variables that Kubernetes sets in every container if there is a service named `kontiki`.
     let is_of_service = |name: &String| name.contains("_SERVICE_") || name.contains("_PORT_") || name.ends_with("_PORT");
     let names = names.filter_map(|name| name.into_string().ok()).filter(|name| name.starts_with("KONTIKI_"));
     names.filter(|name| !is_setting(name) && !Credentials::VARIABLES.contains(&name.as_str()) && !is_of_service(name)).collect()
 }
 
-/// The given settings that take effect only when a cluster is created.
+/// The settings that the user specified and that take effect only when a cluster is created.
 #[derive(Debug, Default)]
 pub struct Given {
     /// The number of replicas per partition.
@@ -45,7 +45,7 @@ pub struct Given {
     pub cuts: Option<Vec<Bytes>>,
 }
 
-/// Waits until the cluster exists, and warns about given settings that differ from those it was created with.
+/// Waits until the cluster exists, and warns about each setting in `given` that differs from what the cluster was created with.
 pub async fn settled(client: Client, given: Given) {
     if given.replicas.is_none() && given.cuts.is_none() {
         return;

@@ -51,7 +51,7 @@ pub async fn apply(client: &Client, output: Output, change: AccessChange, done: 
     output.confirm(|| done.to_owned(), || json!({ "change": text, "rules_version": changed.version, "unconfirmed": unconfirmed }))
 }
 
-/// Warns of the nodes that have not confirmed a change, and returns their numbers.
+/// Warns about the nodes that have not confirmed a change of the access rules, and returns their ids.
 pub fn unconfirmed(changed: &AccessChanged) -> Vec<u64> {
     for node in &changed.unconfirmed {
         say(&format!("kontiki: {node} has not confirmed the change; it enforces the previous access rules until it reconnects"));

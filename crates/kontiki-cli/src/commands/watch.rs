@@ -12,11 +12,11 @@ use crate::log::say;
 use crate::output::{self, Output, Stop};
 use crate::signals::Signals;
 
-/// How often JSON output includes a resume token while there are no writes. A saved token must stay within the retained
-/// history.
+/// How often JSON output includes a resume token while there are no writes. This keeps a saved token from becoming older than the
+/// retained history.
 const QUIET_MARK_EVERY: Duration = Duration::from_secs(5);
-/// The lag at which the user is warned that the watch is behind, so that an absence of output does not imply an absence of
-/// writes.
+/// The lag at which the user is warned that the watch is behind. Without the warning, a lack of output could be mistaken for a
+/// lack of writes.
 const STALE: Duration = Duration::from_secs(5);
 
 /// Prints updates, and tracks what has been printed.

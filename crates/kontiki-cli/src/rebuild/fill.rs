@@ -23,8 +23,8 @@ const WRITES_AT_ONCE: usize = 16;
 /// A row, with the id of its namespace in the old cluster.
 pub type Found = Result<(NamespaceId, Kept), Failure>;
 
-/// Writes rows until the channel closes or a row fails. `target` returns the client for a namespace's rows, and `took` is
-/// called with the number of durable rows.
+/// Writes rows until the channel closes or a row fails. `target` returns the client for a namespace's rows. Reports progress by
+/// calling `took` with the number of durable rows.
 pub async fn fill(
     mut rows: mpsc::Receiver<Found>,
     pinned: &Pinned,
@@ -41,7 +41,8 @@ pub async fn fill(
     while let Some(row) = rows.recv().await {
         let (namespace, row) = row?;
         if let Some(import) = imports.get_mut(&namespace) {
-            // Finish the writes in flight first. Nothing would poll them during the push, and they could time out.
+            // Finish the writes in flight first. Nothing would poll them while this row is pushed to the import, and they could
+            // time out.
             while let Some(rows) = under_way.next().await {
                 count += rows?;
             }
@@ -76,8 +77,8 @@ pub async fn fill(
 
 struct Batch {
     client: Client,
-    /// The user key at which the batch's partition ends, if that is inside the namespace. A batch that spans partitions
-    /// would be a slower transaction.
+    /// The end key of the batch's partition, if that key is inside the namespace. A batch stops there, because a batch that spans
+    /// partitions would need a slower distributed transaction.
     cut: Option<Bytes>,
     puts: WriteBatch,
     bytes: usize,

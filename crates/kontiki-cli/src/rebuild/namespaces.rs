@@ -9,7 +9,7 @@ use crate::failure::Failure;
 use crate::lasting::Pinned;
 use crate::log::say;
 
-/// The new namespaces, by their old ids.
+/// The namespaces of the new cluster, indexed by the ids that they had in the old cluster.
 pub struct Targets {
     default: Client,
     old: Vec<Namespace>,
@@ -36,13 +36,13 @@ impl Targets {
         Ok(Self { default: default.clone(), old, pinned, clients })
     }
 
-    /// The client of a namespace that the old cluster is known to have had.
+    /// Returns the client for the new namespace that corresponds to the id `old`, if that namespace has been created.
     pub fn known(&self, old: NamespaceId) -> Option<&Client> {
         self.clients.get(&old)
     }
 
-    /// Returns the client for a namespace's rows. If only its rows survive, the namespace is created and named after its
-    /// old id.
+    /// Returns the client for a namespace's rows. If the rows survived but the namespace's metadata did not, creates a namespace
+    /// that is named after the old id.
     pub async fn for_rows(&mut self, old: NamespaceId) -> Result<Client, Failure> {
         if let Some(known) = self.known(old) {
             return Ok(known.clone());

@@ -1,5 +1,5 @@
-//! Tests that a data directory is completed by its last file, and that only an empty or interrupted directory can be
-//! claimed.
+//! Tests that a rebuilt data directory counts as complete only once its last file is in place, and that a rebuild accepts only a
+//! directory that is empty or left over from an interrupted rebuild.
 
 use super::*;
 

@@ -1,24 +1,24 @@
 //! Keeps versions, revisions and fencing tokens increasing across a restore.
 //!
-//! A backup does not record the values that its cluster issued later, or that an earlier restore of it issued. The wall
-//! clock covers both cases: ordinary versions already contain it, and a pinned namespace starts at a revision derived from
-//! it.
+//! A backup cannot record the numbers that its cluster issued after the backup, or that an earlier restore of the same backup
+//! issued. The wall clock covers both cases: ordinary versions are timestamps already, and a pinned (etcd-compatible) namespace
+//! restarts at a revision derived from the clock.
 
 use bytes::Bytes;
 use kontiki::namespace::Selection;
 use kontiki::pinned::{Call, Freshness, Query, Revision};
 use kontiki::{Client, Error, Version, key};
 
-/// A restored pinned namespace starts at this many revisions for each millisecond since 1970. No namespace is written that
-/// fast, and the number stays below 2^53, which JavaScript clients can represent.
+/// A restored pinned (etcd-compatible) namespace starts at a revision equal to the Unix time in ms multiplied by this factor. No
+/// namespace is written that fast, and the result stays below 2^53, so JavaScript clients can represent it.
 const REVISIONS_PER_MS: i64 = 1000;
-/// A wall clock before September 2001 has not been set.
+/// A wall clock that shows less than this Unix time (September 2001) is assumed to be unset.
 const PLAUSIBLE_MS_MIN: i64 = 1_000_000_000_000;
-/// If the wall clock is unusable, the namespace starts this many revisions above the revision of its copy.
+/// If the wall clock is unusable, a restored namespace starts this many revisions above the revision at which it was copied.
 const REVISIONS_SKIPPED: i64 = 1_000_000_000;
 
-/// Returns the first revision for the restored copy of a pinned namespace, based on the cluster's wall clock. Watches that
-/// resume from an earlier revision fail as compacted.
+/// Returns the first revision for a restored pinned (etcd-compatible) namespace, based on the cluster's wall clock. Watches that
+/// resume from an earlier revision fail with etcd's "compacted" error.
 pub async fn first_revision(client: &Client, copied: Revision) -> Result<Revision, Error> {
     let now_ms = client.list_namespaces(Selection::All).await?.now_ms;
     Ok(revision_after(copied, now_ms.try_into().unwrap_or(0)))
@@ -26,16 +26,18 @@ pub async fn first_revision(client: &Client, copied: Revision) -> Result<Revisio
 
 fn revision_after(copied: Revision, now_ms: i64) -> Revision {
     let floor = now_ms.saturating_mul(REVISIONS_PER_MS);
-    // Do not take the maximum of the two. That could run ahead of the clock, and the next restore could start below it.
+    // Prefer `floor` even if `copied + REVISIONS_SKIPPED` is higher. The revision could otherwise run ahead of the clock, and the
+    // next restore could start below it.
     if now_ms >= PLAUSIBLE_MS_MIN && floor > copied { floor } else { copied.saturating_add(REVISIONS_SKIPPED) }
 }
 
-/// Returns the current revision of the client's namespace, which must be pinned.
+/// Returns the current revision of the client's namespace, which must be pinned (etcd-compatible).
 pub async fn revision(client: &Client) -> Result<Revision, Error> {
     Ok(client.pinned(Call::Query(Query::Members, Freshness::Linearizable)).await?.revision)
 }
 
-/// Ensures that every later write in the client's namespace gets a version above `floor`. The namespace must not be pinned.
+/// Ensures that every later write in the client's namespace gets a version above `floor`. The namespace must not be pinned
+/// (etcd-compatible).
 pub async fn raise_clocks(client: &Client, floor: Version) -> Result<(), Error> {
     let (id, mut next) = (client.namespace_id(), Some(Bytes::new()));
     while let Some(at) = next {

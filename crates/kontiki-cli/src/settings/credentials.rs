@@ -25,7 +25,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The maximum size of a credential file: ten times an operating system's CA bundle.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// Where the credentials are.
+/// The files and settings from which credentials are read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CredentialSources {
     certificate: Option<PathBuf>,
@@ -44,16 +44,16 @@ pub struct CredentialSources {
 pub struct Credentials {
     /// The cluster's secret.
     pub secret: Option<Secret>,
-    /// The token of a user.
+    /// A user's access token.
     pub token: Option<UserToken>,
     /// The certificates, which are reloaded when their files change.
     pub certificates: Option<Certificates>,
-    /// The names of nodes.
+    /// The name patterns that identify a certificate as a node's.
     pub node_names: Vec<String>,
 }
 
 impl Credentials {
-    /// The variables that hold a credential itself, and have no flag.
+    /// The environment variables that hold a credential rather than a file name. They have no corresponding flag.
     pub const VARIABLES: [&str; 2] = ["KONTIKI_SECRET", "KONTIKI_TOKEN"];
 
     /// Whether there are none.
@@ -95,8 +95,8 @@ impl CredentialSources {
         })
     }
 
-    /// Returns the credential sources of a client. If none are given, uses those in the node settings file that
-    /// `KONTIKI_CONFIG` names.
+    /// Returns the credential sources of a client. If none are given, uses the sources in the node's settings file, whose path is
+    /// in `KONTIKI_CONFIG`.
     pub fn of_client(args: &CredentialArgs) -> Result<Self, Failure> {
         let own = Self::merge(args, &SettingsFile::default(), Path::new(""))?;
         let is_given = [&own.certificate, &own.authorities, &own.secret, &own.token].iter().any(|file| file.is_some())
@@ -160,7 +160,7 @@ impl CredentialSources {
                 .iter()
                 .for_each(|name| tracing::warn!("{name} is empty, so the node starts without credentials and speaks no TLS"));
         }
-        // A pipe can be read only once.
+        // Reload only regular files, because a pipe can be read only once.
         if let Some(certificates) = credentials.certificates.clone().filter(|_| self.files().all(|(_, path)| path.is_file())) {
             tokio::spawn(self.clone().follow(certificates, pem));
         }
@@ -191,8 +191,8 @@ impl CredentialSources {
             tokio::time::sleep(LOOK_EVERY).await;
             let sources = self.clone();
             let Ok(now) = tokio::task::spawn_blocking(move || sources.pem()).await else { return };
-            // Reload only once the files have been unchanged for one interval, because a half-written list may also be
-            // valid.
+            // Reload only once the files have been unchanged for one interval, because a half-written list of certificates may
+            // also parse as valid.
             if now == before && now != handled {
                 match now.clone().and_then(|pem| certificates.replace(&pem).map_err(|error| self.with_files(&error))) {
                     Ok(()) => tracing::info!("the certificate files have changed, and are read again"),
@@ -206,8 +206,8 @@ impl CredentialSources {
     }
 }
 
-/// Lists the credential settings that are empty. They count as unset, and need a warning because a failed lookup in a
-/// script or template may be the cause.
+/// Lists the credential settings that are empty. They count as unset, but deserve a warning, because a script or template may
+/// have failed to look up the value.
 fn empty_settings(args: &CredentialArgs, file: &SettingsFile) -> Vec<String> {
     let files = [
         ("secret_file", &args.secret_file, &file.secret_file),

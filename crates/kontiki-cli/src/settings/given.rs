@@ -18,7 +18,7 @@ pub enum Source {
     Typed,
 }
 
-/// A setting that was given.
+/// A setting that the user specified, with its value and source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Given {
     /// Its name, as in the settings file.
@@ -61,8 +61,8 @@ impl Given {
     }
 }
 
-/// Selects each setting from its three sources. An empty value counts as unset, because Compose, systemd and CI systems
-/// pass absent settings that way.
+/// Selects each setting from the command line, the environment or the settings file. An empty value counts as unset, because
+/// Compose, systemd and CI systems pass absent settings that way.
 pub struct Sources<'a> {
     /// The names of the arguments whose values clap took from environment variables.
     pub from_environment: &'a [String],

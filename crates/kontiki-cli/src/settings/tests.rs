@@ -114,7 +114,7 @@ const CASES: &[Case] = &[
     Case { name: "cluster_name", forms: &["prod"], told: |s| s.cluster_name.clone(), meant: "prod" },
 ];
 
-/// The flags as clap would have them.
+/// Builds the arguments that clap would produce for one flag.
 fn flag(name: &str, value: &str) -> ServerArgs {
     let (mut args, value) = (ServerArgs { data: Some("d".into()), ..Default::default() }, value.to_owned());
     let line = match name {

@@ -1,5 +1,5 @@
-//! Parses addresses and address lists in the forms that users expect: with `http://`, with spaces, or without a port. A
-//! plain `HOST:PORT` is kept exactly as typed, because nodes compare addresses.
+//! Parses addresses and address lists in the forms that users expect: with `http://`, with spaces, or without a port. A plain
+//! `HOST:PORT` is kept exactly as typed, because nodes compare addresses as strings.
 
 use std::net::Ipv6Addr;
 

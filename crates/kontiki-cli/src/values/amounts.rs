@@ -1,4 +1,4 @@
-//! Parses durations, sizes, counts and switches, in the forms of systemd, Compose, Go and curl.
+//! Parses durations, sizes, counts and booleans, in the formats that systemd, Compose, Go and curl use.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -90,7 +90,7 @@ pub fn within<const LEAST: u32, const MOST: u32>(typed: &str) -> Result<u32, Str
     number.ok_or_else(|| format!("give a whole number from {LEAST} to {MOST}"))
 }
 
-/// Parses the boolean value after `=` in a switch.
+/// Parses the boolean value of a flag, as in `--flag=true`.
 pub fn switch(typed: &str) -> Result<bool, String> {
     match bare(typed).to_lowercase().as_str() {
         "true" | "yes" | "on" | "1" | "t" | "y" => Ok(true),

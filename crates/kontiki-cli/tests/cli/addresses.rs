@@ -1,4 +1,4 @@
-//! Addresses as users give them: as URLs, and with the port of another server by mistake.
+//! Tests addresses that are given as URLs, or that mistakenly have the port of another kind of server.
 
 use std::io::Write as _;
 use std::net::TcpListener;
@@ -40,7 +40,7 @@ async fn a_wrong_server_is_named_without_waiting_for_the_timeout() {
         server.ok(&["--endpoints", &format!("{wrong},{}", server.addr), "put", "a", "1"]).await;
     }
 
-    // A node at another address may still come up, so the client waits for that one.
+    // The first endpoint is down but may still come up, so the client keeps waiting until its timeout.
     let endpoints = format!("{},{http}", free_addr());
     let (code, _, said) = run(&mut command(&["--endpoints", &endpoints, "--timeout", "3s", "get", "a"])).await;
     assert!(code == Some(3) && said.contains(&format!("no Kontiki node serves gRPC at {http}")), "{code:?}: {said}");

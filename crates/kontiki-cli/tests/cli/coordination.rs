@@ -41,7 +41,8 @@ impl Running {
         kill(Pid::from_raw(self.child.id().expect("it runs") as i32), signal).expect("own children can be signalled");
     }
 
-    /// Its exit code as a shell reports it, and its standard error, once no process holds that open any more.
+    /// Waits until no process holds the command's standard error open. Returns the exit code, as a shell reports it, and the
+    /// standard error.
     async fn end(&mut self) -> (Option<i32>, String) {
         let (mut err, mut said) = (self.child.stderr.take().expect("piped"), String::new());
         timeout(DEADLINE, err.read_to_string(&mut said)).await.expect("all its processes end").expect("text");

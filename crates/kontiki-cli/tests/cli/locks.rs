@@ -114,7 +114,7 @@ async fn a_job_keeps_its_lock_while_ctrl_z_suspends_it() {
     let script = format!("set -m; kontiki lock job {SHORT} -- sh -c 'echo holds; read go'; echo suspended; read go; fg");
     let mut holder = Shell::at_terminal(&server.addr, &script);
     holder.until("holds").await;
-    // Another process has run since the command began, so the supervisor has had the time to leave the job.
+    // This check takes long enough for the supervisor to leave the shell's job before Ctrl-Z is typed.
     assert!(!is_free(&server, &["--no-wait"]).await);
     holder.write("\x1a");
     holder.until("suspended").await;
@@ -171,7 +171,7 @@ async fn a_real_time_signal_that_kills_the_command_is_reported_as_by_a_shell() {
     let (code, _, said) = server.run(&["lock", "job", "--", "sh", "-c", "kill -40 $$"]).await;
     assert_eq!(code, Some(128 + 40), "{said}");
 
-    // The status of another process is not taken for that of the command.
+    // The exit status of an orphaned descendant must not be mistaken for the command's.
     let script = r#"(sh -c 'kill -41 $$' &) | cat; exit 7"#;
     let (code, _, said) = server.run(&["lock", "job", "--", "sh", "-c", script]).await;
     assert_eq!(code, Some(7), "{said}");
@@ -218,7 +218,7 @@ async fn a_script_without_an_interpreter_line_is_run_by_the_shell() {
 #[tokio::test]
 async fn the_command_inherits_ignored_signals_and_no_others() {
     let server = server().await;
-    // The C library reserves some signals above 31.
+    // Compare only the low bits of the signal masks, because the C library reserves some signals above 31.
     let script = r#"masks() { "$@" cat /proc/self/status | sed -n 's/^Sig\(Ign\|Blk\):.*\(.......\)$/\2/p' | xargs; }
         echo "plain $(masks kontiki lock job --)"; echo "nohup $(masks nohup kontiki lock job --)""#;
     let mut shell = Shell::start(&server.addr, script);

@@ -56,7 +56,8 @@ fn free_addr() -> String {
     let begin = (std::process::id() % 50) as u16 * 50;
     loop {
         let port = 30_000 + (begin + NEXT.fetch_add(1, Ordering::Relaxed)) % 2700;
-        // The UDP port of the same number stays bound, which keeps tests in other processes away while the server is down.
+        // Reserve the port number by leaving a UDP socket bound to it. Tests in other processes then skip it, even while the
+        // server is down.
         let is_reserved = std::net::UdpSocket::bind(("127.0.0.1", port)).map(std::mem::forget).is_ok();
         if is_reserved && TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return format!("127.0.0.1:{port}");
@@ -68,7 +69,7 @@ fn free_addr() -> String {
 struct Server {
     child: Child,
     addr: String,
-    // Removed after the process has ended.
+    // Declared last, so that the folder is removed after the process has been killed.
     _folder: TempDir,
 }
 
@@ -85,7 +86,7 @@ impl Server {
         command.args(options).envs(variables.iter().copied()).stdout(Stdio::null()).stderr(log);
         let mut server = Self { child: command.spawn().expect("it can be started"), addr, _folder: folder };
         let until = Instant::now() + DEADLINE;
-        // A denial also shows that the server is serving, if it requires authentication.
+        // Exit code 6 (denied) also shows that the server is up, if it requires authentication.
         while !matches!(server.run(&["--timeout", "2s", "scan", "--count"]).await.0, Some(0 | 6)) {
             let ended = server.child.try_wait().expect("its own child");
             assert!(ended.is_none() && Instant::now() < until, "it does not serve: {ended:?}");
@@ -93,14 +94,14 @@ impl Server {
         server
     }
 
-    /// A command against it.
+    /// Builds a client command that connects to this server.
     fn command(&self, args: &[&str]) -> Command {
         let mut command = command(args);
         command.env("KONTIKI_ENDPOINTS", &self.addr);
         command
     }
 
-    /// Runs a command against it.
+    /// Runs a client command against this server.
     async fn run(&self, args: &[&str]) -> (Option<i32>, String, String) {
         run(&mut self.command(args)).await
     }

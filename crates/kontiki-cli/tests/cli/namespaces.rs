@@ -20,15 +20,15 @@ async fn fails(server: &Server, line: &str, code: i32, words: &str) {
     assert!(found == Some(code) && err.contains(words), "{line}: {found:?} {err}");
 }
 
-/// `key=value` of each row that a scan with these options shows.
+/// Runs a scan with these options, and returns its rows as `key=value`.
 async fn rows(server: &Server, options: &str) -> String {
     let row = |line: &str| serde_json::from_str::<serde_json::Value>(line).expect("JSON");
     let pair = |row: serde_json::Value| format!("{}={}", row["key"], row["value"]).replace('"', "");
     ok(server, &format!("scan -o json {options}")).await.lines().map(row).map(pair).collect::<Vec<_>>().join(" ")
 }
 
-/// Runs a command that builds a data directory, and returns the folder that contains it as `data`. `line` must end with the
-/// option that takes the directory.
+/// Runs a command that builds a data directory, and returns a temporary folder whose subfolder `data` is that directory. `line`
+/// must end with the option that takes the directory.
 async fn built(line: &str) -> TempDir {
     let folder = tempfile::tempdir().expect("a folder");
     let (code, _, err) = run(command(&line.split(' ').collect::<Vec<_>>()).arg(folder.path().join("data"))).await;
@@ -161,7 +161,7 @@ async fn a_backup_of_all_leaves_out_a_namespace_that_is_deleted_meanwhile() {
     for line in ["namespace create slow", "namespace create last", "-n last put k v", &format!("-n slow put k {large}")] {
         ok(&server, line).await;
     }
-    // This read overdraws the quota by 24 seconds, which throttles the backup.
+    // This one read uses up 24 seconds' worth of the read quota, which throttles the backup.
     for line in ["namespace set slow --reads 1", "-n slow get k"] {
         ok(&server, line).await;
     }
@@ -199,8 +199,8 @@ async fn a_namespace_is_replaced_from_a_backup_and_refuses_what_was_held_of_the_
     let mut watch = old.watch(WatchOptions::prefix("").rows_first());
     let mark = watch.next().await.expect("an update").expect("rows").mark;
     let lease = old.lease("lock", Duration::from_secs(1)).await.expect("granted");
-    // Put the namespace's partition an hour ahead of the wall clock, and make sure that the next namespace goes into
-    // another partition.
+    // Advance the clock of the namespace's partition to an hour ahead of the wall clock, and make sure that the next namespace is
+    // created in another partition.
     root.create_namespace("next", QuotaChange::default()).await.expect("created").split_at("a").await.expect("splits");
     let ahead = Version::from_ms(old.snapshot_version().await.expect("read").ms() + 3_600_000);
     old.advance_clock("", ahead).await.expect("advances");

@@ -1,4 +1,4 @@
-//! `partition` and `partitions` against a server: what people read, and what scripts rely on.
+//! Tests `partition` and `partitions` against a server, both their human-readable output and the output that scripts rely on.
 
 use std::process::Stdio;
 use std::time::Duration;

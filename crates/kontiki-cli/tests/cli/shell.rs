@@ -16,11 +16,11 @@ use tokio::time::timeout;
 
 use crate::{DEADLINE, KONTIKI};
 
-/// A running script. It has a session and a folder of its own, no ignored signals, and `kontiki` in its path.
+/// A running script. It has its own process session and working directory, ignores no signals, and has `kontiki` in its `PATH`.
 pub(crate) struct Shell {
     child: Child,
     input: File,
-    /// Standard output and standard error. Little is read ahead, so the script blocks if the test does not read.
+    /// The script's standard output and standard error. The buffer is small, so the script blocks if the test does not read.
     output: mpsc::Receiver<Vec<u8>>,
     unread: String,
     _folder: TempDir,

@@ -17,12 +17,13 @@ use crate::lasting::Pinned;
 use crate::log::say;
 use crate::values::show_bytes;
 
-/// The number of namespaces whose versions are requested concurrently.
+/// The number of namespaces whose snapshot versions are requested concurrently.
 const ASKED_AT_ONCE: usize = 16;
 
-/// Builds the manifest, without parts, for a backup of one namespace or of all.
+/// Builds the manifest for a backup of one namespace or of all. It lists no part files yet.
 pub async fn manifest(client: &Client, only: Option<&str>, cluster: ClusterId, base: Option<Base>) -> Result<Manifest, Failure> {
-    // Request the status first, because only a caller that is allowed to see it gets the full list of namespaces.
+    // Request the cluster status first, as a permission check: a caller that may not see the status would not get the full list
+    // of namespaces.
     let (name, users) = match only {
         Some(_) => (String::new(), mode_of(client).await?),
         None => (name_of(client).await?, users_of(client).await?),
@@ -32,11 +33,12 @@ pub async fn manifest(client: &Client, only: Option<&str>, cluster: ClusterId, b
         let most = show_bytes(quotas.reads.saturating_mul(4096));
         say(&format!("kontiki: the read quota of {name} limits the backup to {most} a second; raise it during the backup"));
     }
-    // The base's newest write may belong to a namespace that has since been deleted.
+    // The new version must not be below the base backup's, which may come from a write to a namespace that has since been
+    // deleted.
     let after = base.as_ref().map_or(Version::ZERO, |base| base.version);
     let least = Version::from_ms(users.as_ref().map_or(0, |users| users.now_ms)).max(after);
     let version_of = async |namespace| match version_from(&client.namespace_of(namespace), least).await {
-        // The deleted namespace is dropped from the backup when its pages are read.
+        // The namespace was just deleted. It will be dropped from the backup when reading its rows fails too.
         Err(error) if error.kind() == ErrorKind::NoNamespace => Ok(Version::ZERO),
         version => version,
     };
@@ -61,12 +63,13 @@ pub async fn manifest(client: &Client, only: Option<&str>, cluster: ClusterId, b
     Ok(manifest.with_users(users).with_revoked(&revoked))
 }
 
-/// A version at which a namespace can be read, and which is at least `least` if the cluster allows it.
+/// Returns a snapshot version for the namespace, after trying to advance its clock to `least`.
 ///
-/// The clock of an idle partition stays at its last write. The retention counts from a version's time, so such an old
-/// version could be collected soon after the next write, while the backup or its next increment still needs it.
+/// The clock of an idle partition stays at the time of its last write. Retention is measured from a version's timestamp, so such
+/// an old version could be garbage-collected soon after the next write, while this backup or the next incremental one still needs
+/// it.
 async fn version_from(client: &Client, least: Version) -> Result<Version, Error> {
-    // A cluster that accepts no writes, such as one with full disks, may still be readable.
+    // Only warn on failure, because a cluster that accepts no writes, such as one with full disks, may still be readable.
     if let Err(error) = client.advance_clock("", least).await
         && error.kind() != ErrorKind::NoNamespace
     {
@@ -75,7 +78,7 @@ async fn version_from(client: &Client, least: Version) -> Result<Version, Error>
     client.snapshot_version().await
 }
 
-/// The keys of removed nodes, if the caller may see them.
+/// Returns the revoked public keys of removed nodes, if the caller may see them.
 async fn revoked_keys(client: &Client) -> Result<BTreeMap<Fingerprint, NodeId>, Failure> {
     let map = client.map();
     if map.level >= Level::ACCESS {
@@ -111,8 +114,8 @@ async fn name_of(client: &Client) -> Result<String, Failure> {
     Ok(names.find(|name| !name.is_empty()).unwrap_or_default())
 }
 
-/// Returns the cluster's access mode and wall clock, without the users. Returns `None` if the cluster level is too low for
-/// users.
+/// Returns whether the cluster requires authentication, and its wall-clock time, but no users. Returns `None` if the cluster
+/// level (feature version) is too low to support users.
 async fn mode_of(client: &Client) -> Result<Option<Users>, Failure> {
     if client.map().level < Level::ACCESS {
         return Ok(None);
@@ -127,7 +130,8 @@ async fn users_of(client: &Client) -> Result<Option<Users>, Failure> {
     if only_mode.mode == Mode::Closed {
         say("kontiki: the backup is not encrypted");
     }
-    // Probe with the audit log, which needs the same right but fails explicitly without it.
+    // Test the permission by reading the audit log. That needs the same permission as listing all users, but returns an error
+    // without it.
     match client.audit(u64::MAX, false).try_next().await {
         Ok(_) => Ok(Some(client.users().await?)),
         Err(error) if error.kind() == ErrorKind::Denied => {
@@ -138,8 +142,8 @@ async fn users_of(client: &Client) -> Result<Option<Users>, Failure> {
     }
 }
 
-/// Warns about partition settings that a restored cluster would lack. Merging alone is not mentioned, because
-/// `kontiki partitions` advises on it there. A failure here does not affect the backup.
+/// Warns about non-default split limits, which a restored cluster would lack. The merge setting alone causes no warning, because
+/// `kontiki partitions` gives advice on it in the restored cluster. A failure here does not affect the backup.
 async fn mention_settings(client: &Client) {
     if client.map().level >= Level::SPLITS
         && let Ok(settings) = client.partition_settings().await

@@ -1,4 +1,4 @@
-//! Reads the pages of a backup from the cluster, one namespace after the other.
+//! Reads the rows of a backup from the cluster in pages, one namespace after another.
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
@@ -65,14 +65,15 @@ pub fn pages(client: &Client, manifest: &Manifest, base: Option<&Manifest>, from
     stream::iter(each).flat_map(of_one).and_then(checked).boxed()
 }
 
-/// Passes a page on, unless it leaves out a namespace that the cluster still serves in some form. The backup would then
-/// lack a namespace that its users never saw missing.
+/// Returns the page, or an error if the page reports a namespace as deleted that was really replaced, or is still served under
+/// its id, name or an alias. Otherwise the backup would lack a namespace that, to its users, never disappeared.
 async fn unless_replaced(client: Client, vanished: Option<Namespace>, page: Page) -> Result<Page, Error> {
     let Some(old) = vanished else { return Ok(page) };
     let (id, name) = (old.id, &old.name);
     let listed = client.list_namespaces(Selection::All).await?.namespaces;
     let succeeds = |now: &Namespace| now.id == id || now.is_called(name) || old.aliases.iter().any(|alias| now.is_called(alias));
-    // A namespace that was renamed before it was replaced is recognized by the name that the replacement gave it.
+    // A replaced namespace is renamed to `replaced-ID`. That name identifies it even if it had been renamed before the
+    // replacement.
     let is_replaced = |now: &Namespace| now.id == id && now.name == replaced_name(id);
     if listed.iter().any(|now| is_replaced(now) || (now.gone_at_ms.is_none() && succeeds(now))) {
         return Err(Error::new(ErrorKind::NoNamespace, format!("the namespace {name} ({id}) was replaced")));
@@ -81,7 +82,7 @@ async fn unless_replaced(client: Client, vanished: Option<Namespace>, page: Page
     Ok(page)
 }
 
-/// Streams all key-value pairs of a pinned namespace at a revision, with user keys.
+/// Streams the key-value pairs of a pinned (etcd-compatible) namespace at `revision`. Keys have no namespace prefix.
 fn of_pinned(client: Client, from: Bytes, revision: Revision) -> Pages {
     let first = Range { range: KeyRange::new(from, ""), ..Range::first_page(revision) };
     let read = async |(client, asked): (Client, Option<Range>)| {
@@ -103,7 +104,7 @@ fn of_pinned(client: Client, from: Bytes, revision: Revision) -> Pages {
     stream::try_unfold((client, Some(first)), read).boxed()
 }
 
-/// Streams all rows at `version`, or only the changes since `after`, with user keys.
+/// Streams all rows at `version`, or only the changes since `after`. Keys have no namespace prefix.
 fn of_namespace(client: Client, from: Bytes, after: Option<Version>, version: Version) -> Pages {
     let read = if let Some(after) = after {
         let changes = client.changes(ChangesOptions::after(after).at(version).range(from, ""));
@@ -120,7 +121,8 @@ fn of_namespace(client: Client, from: Bytes, after: Option<Version>, version: Ve
             let entry = |Change { key, value, version }| match ends.get(&key) {
                 None => Some(Entry { key, value, version, ttl_ms: None }),
                 Some(Lifetime::Timed { ttl_ms }) => Some(Entry { key, value, version, ttl_ms: Some(*ttl_ms) }),
-                // Record a leased key as deleted, so that a restore does not bring back an older value from the base.
+                // Keys attached to a lease are not backed up. An incremental backup records them as deleted, so that a restore
+                // does not bring back an older value from the base backup.
                 Some(Lifetime::Leased(_)) => after.map(|_| Entry { key, value: None, version, ttl_ms: None }),
             };
             Ok(Page { changes: changes.into_iter().filter_map(entry).collect(), next: resume.unwrap_or_default(), deleted: None })

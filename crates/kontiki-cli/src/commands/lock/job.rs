@@ -16,7 +16,7 @@ use crate::failure::{Exit, Failure};
 const NUMBER: &str = "KONTIKI_LOCK_NUMBER";
 /// The longest wait in [`Job::changed`].
 pub const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// How long SIGKILL is repeated. A process of another user, or one that waits for a disk, may outlast it.
+/// How long to keep sending SIGKILL. A process may survive that if it belongs to another user or is blocked on disk I/O.
 const KILLING_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A running command and its descendants. This process must have no other children.
@@ -24,9 +24,10 @@ pub struct Job {
     command: Child,
     /// Whether the command leads a process group of its own.
     has_group: bool,
-    /// Whether orphans become children of this process. If so, the job is over exactly when no child is left.
+    /// Whether this process is a subreaper, which adopts orphaned descendants. If so, the job is over exactly when this process
+    /// has no children left.
     adopts_orphans: bool,
-    /// If orphans are not adopted, the descendants that were alive at the last listing.
+    /// If this process is not a subreaper, the descendants that were alive when the process table was last read.
     known: Vec<Pid>,
     exits: unix::Signal,
 }
@@ -34,8 +35,9 @@ pub struct Job {
 impl Job {
     /// Starts the command, and moves this process into a session of its own, where job control cannot stop it.
     ///
-    /// With a controlling terminal, the command stays in the caller's process group, because only the foreground group may
-    /// read the terminal. Otherwise it gets its own, so that a signal to the caller's group reaches it only once.
+    /// With a controlling terminal, the command stays in the caller's process group, because only the foreground group may read
+    /// the terminal. Otherwise the command gets its own group, so that a signal to the caller's group does not reach it both
+    /// directly and by forwarding.
     pub fn start(words: &[OsString], number: u64) -> Result<Self, Failure> {
         let exits = unix::signal(SignalKind::child()).map_err(|error| Failure::file("listening for signals", &error))?;
         let (adopts_orphans, has_group) = (processes::adopt_orphans(), std::fs::File::open("/dev/tty").is_err());
@@ -104,7 +106,8 @@ impl Job {
     /// Sends a signal to each process once, followed by SIGCONT so that stopped processes can act on it.
     pub fn signal_all(&mut self, signal: Signal) {
         let found = self.processes();
-        // Signalling the group also reaches a process that was forked just now. Once the group is empty, its id may be reused.
+        // Signalling the process group also reaches a process that was just forked. Skip a group that is known to be empty,
+        // because its id may have been reused.
         let group = self.group().filter(|_| found.is_empty() || found.iter().any(|process| self.is_in_group(process)));
         let others = found.iter().filter(|process| !self.is_in_group(process)).map(|process| process.pid);
         let mut targets: Vec<Pid> = group.into_iter().chain(others).collect();

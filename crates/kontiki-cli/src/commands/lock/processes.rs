@@ -16,11 +16,12 @@ use crate::output::Stop;
 /// The exit status of a process.
 #[derive(Clone, Copy, Debug)]
 pub enum Ended {
-    /// With an exit code.
+    /// The process exited with this code.
     Code(u8),
-    /// By a signal.
+    /// The process was killed by this signal.
     Signal(Signal),
-    /// By a real-time signal, which `nix` cannot represent. Holds its number if the system reveals it.
+    /// The process was killed by a real-time signal, which `nix` cannot represent. Holds the signal number if the system reveals
+    /// it.
     RealTimeSignal(Option<u8>),
 }
 
@@ -43,8 +44,8 @@ pub struct Child {
 }
 
 impl Child {
-    /// Starts a program with one additional environment variable and exactly the given signals blocked. The standard
-    /// library is not used, because it would pass on the signal mask of this process.
+    /// Starts a program with one additional environment variable, and with `blocked` as its signal mask. `std::process::Command`
+    /// is not used, because the child would inherit the signal mask of this process.
     pub fn spawn(words: &[OsString], (name, value): (&str, String), blocked: &SigSet, has_group: bool) -> io::Result<Self> {
         let words = words.iter().map(|word| CString::new(word.as_bytes())).collect::<Result<Vec<_>, _>>()?;
         let program = words.first().ok_or(io::ErrorKind::InvalidInput)?;
@@ -58,11 +59,12 @@ impl Child {
         attributes.set_flags(flags)?;
         attributes.set_pgroup(Pid::from_raw(0))?;
         attributes.set_sigmask(blocked)?;
-        // Every Rust program ignores SIGPIPE, which other programs do not expect.
+        // Reset SIGPIPE to its default action. The Rust runtime ignores it, and other programs do not expect to inherit that.
         attributes.set_sigdefault(&Signal::SIGPIPE.into())?;
         let actions = PosixSpawnFileActions::init()?;
         let pid = match posix_spawnp(program, &actions, &attributes, &words, &variables) {
-            // A script without a `#!` line is run by the shell, as with `flock` and `timeout`. The shell finds the file again.
+            // Run a script without a `#!` line through the shell, as `flock` and `timeout` do. The shell repeats the `PATH`
+            // lookup.
             Err(Errno::ENOEXEC) => {
                 let shell = [c"/bin/sh", c"-c", cr#"exec "$0" "$@""#].map(CString::from);
                 posix_spawnp(&shell[0], &actions, &attributes, &[&shell[..], &words[..]].concat(), &variables)
@@ -119,7 +121,8 @@ impl Child {
     }
 }
 
-/// The number of the signal that killed a child that is not reaped yet. Linux hides it if the child belongs to another user.
+/// Returns the number of the signal that killed a child, which must not have been reaped yet. Linux hides the number if the child
+/// belongs to another user.
 #[cfg(target_os = "linux")]
 fn fatal_signal(pid: Pid) -> Option<u8> {
     // The wait status is field 52 in proc_pid_stat(5), and the first field after the name is field 3.
@@ -137,7 +140,7 @@ fn has_own_proc() -> bool {
     std::fs::read_link("/proc/self").is_ok_and(|link| link.to_str() == Some(&std::process::id().to_string()))
 }
 
-/// Whether a process exists, or for a negative id a process group.
+/// Whether a process exists. A negative id refers to a process group.
 pub fn exists(pid: Pid) -> bool {
     nix::sys::signal::kill(pid, None) != Err(Errno::ESRCH)
 }

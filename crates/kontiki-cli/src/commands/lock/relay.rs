@@ -1,5 +1,5 @@
-//! The relay is the process that the user started. It starts the supervisor, forwards signals to it, and exits with its
-//! status.
+//! The relay is the `kontiki lock` process that the user started. It starts a second process, the supervisor, which holds the
+//! lock. The relay forwards signals to the supervisor, and exits with the supervisor's status.
 
 use std::ffi::OsString;
 
@@ -22,14 +22,16 @@ const KILL_ROUNDS_MAX: usize = 50;
 pub async fn run() -> Result<(), Stop> {
     let mut signals = Signals::listen_for(&signals::HANDLED);
     let mut exits = unix::signal(SignalKind::child()).map_err(|error| Failure::file("listening for signals", &error))?;
-    // A shell that runs this program with `exec` leaves it the shell's own children, which must not be killed.
+    // If a shell started this program with `exec`, the shell's children are now children of this process. They must not be
+    // killed.
     let strangers: Vec<Pid> = descendants(&[]).iter().map(|process| process.pid).collect();
     processes::adopt_orphans();
     let mut words: Vec<OsString> = std::env::args_os().collect();
     if let (Some(program), Ok(path)) = (words.first_mut(), std::env::current_exe()) {
         *program = path.into();
     }
-    // A command that reads the terminal from the background stops its whole process group, which the supervisor may not have left yet.
+    // Block SIGTTIN and SIGTTOU too. If the command reads the terminal from the background, its whole process group is stopped,
+    // and the supervisor may still be in that group.
     let blocked = SigSet::from_iter(signals::HANDLED) | Signal::SIGTTIN | Signal::SIGTTOU;
     let mut supervisor = Child::spawn(&words, (PARENT, Pid::this().to_string()), &blocked, false)
         .map_err(|error| Failure::file("starting the supervisor of the lock", &error))?;
@@ -63,7 +65,7 @@ fn descendants(strangers: &[Pid]) -> Vec<Process> {
     processes::trees(processes::table(), |process| process.parent == this && !strangers.contains(&process.pid))
 }
 
-/// Kills the processes that this one has adopted from the supervisor. Returns whether there were any.
+/// Kills the orphaned processes that this process adopted when the supervisor died. Returns whether there were any.
 async fn kill_orphans(supervisor: &mut Child, strangers: &[Pid]) -> bool {
     for round in 0..KILL_ROUNDS_MAX {
         let orphans = descendants(strangers);

@@ -56,7 +56,7 @@ async fn check(client: &Client, stopping: &[NodeId]) -> Result<Option<String>, F
     loop {
         let statuses = unless_denied(client.status().await?)?;
         let map = client.map();
-        // Checked in every round, because a disk may be replaced during the wait.
+        // Check in every iteration, because a node may rejoin under a new id with a new disk during the wait.
         stopping.iter().try_for_each(|node| refuse_replaced(&map, *node))?;
         let obstacles = obstacles(&map, &working(&statuses), &mut committed, stopping);
         let Some(first) = obstacles.first() else { return Ok(None) };
@@ -68,8 +68,8 @@ async fn check(client: &Client, stopping: &[NodeId]) -> Result<Option<String>, F
     }
 }
 
-/// Collects the working replicas. Ignores a status if the member's address is answered by another node, or by the same node
-/// with a different disk.
+/// Collects the working replicas from the nodes' statuses. Ignores a status that came from another node at the member's address,
+/// or from the same node with a different data directory.
 fn working(statuses: &[(NodeInfo, Result<NodeStatus, Error>)]) -> Replicas<'_> {
     let mut replicas = Replicas::new();
     for (member, status) in statuses {
@@ -82,15 +82,15 @@ fn working(statuses: &[(NodeInfo, Result<NodeStatus, Error>)]) -> Replicas<'_> {
     replicas
 }
 
-/// One sentence for each partition that would be left without a majority. `committed` keeps the index that each leader
-/// had committed when it was first seen.
+/// Returns one message for each partition that would lose its quorum. `committed` remembers each partition's commit index from
+/// the first time that its leader was seen.
 fn obstacles(
     map: &PartitionMap,
     all: &Replicas<'_>,
     committed: &mut BTreeMap<PartitionId, u64>,
     stopping: &[NodeId],
 ) -> Vec<String> {
-    // The leader of a partition that has just been split off may be known before the map has the partition.
+    // A partition that was just created by a split may have a leader before it appears in the partition map.
     let is_unmapped = |partition: &PartitionId| map.get(*partition).is_none() && leader(&all[partition]).is_some();
     let partitions = map.partitions.iter().map(|descriptor| descriptor.id).chain(all.keys().copied().filter(is_unmapped));
     let obstacle = |partition: PartitionId| {
@@ -115,13 +115,14 @@ fn obstacles(
     partitions.filter_map(obstacle).collect()
 }
 
-/// Returns the leader's status. Only a leader that a quorum has just confirmed reports the voters.
+/// Returns the leader's status. A leader reports its voters only if a quorum has just confirmed its leadership, so stale leaders
+/// are ignored.
 fn leader<'a>(replicas: &BTreeMap<NodeId, &'a PartitionStatus>) -> Option<&'a PartitionStatus> {
     let leading = replicas.iter().filter(|(node, replica)| replica.leader == Some(**node) && !replica.voters.is_empty());
     leading.map(|(_, replica)| *replica).max_by_key(|replica| replica.term)
 }
 
-/// The sets of voters that each need a majority. In a joint configuration the leader lists the union of two sets.
+/// Returns the voter sets that each need a majority. In a joint configuration, `voters` is the union of the old and the new set.
 fn voter_sets(voters: &[NodeId], descriptor: Option<&Descriptor>) -> Vec<Vec<NodeId>> {
     let role = |node: NodeId| Some(descriptor?.replica_on(node)?.role);
     let without = |left_out| voters.iter().copied().filter(|node| role(*node) != Some(left_out)).collect::<Vec<_>>();
@@ -140,7 +141,8 @@ mod tests {
 
     const PARTITION: PartitionId = PartitionId(2);
 
-    /// The obstacle for a partition that n1 leads at index 100. `applied` has the indexes of the nodes that answer.
+    /// Returns why the nodes in `stopping` cannot be stopped, for a partition that n1 leads with commit index 100. `applied` has
+    /// the applied index of each responding node.
     fn obstacle(roles: &[Role], voters: &[u64], applied: &[(u64, u64)], stopping: &[u64]) -> Option<String> {
         let replica = |(node, role): (u64, &Role)| Replica { id: ReplicaId(node), node: NodeId(node), role: *role };
         let replicas = (1..).zip(roles).map(replica).collect();

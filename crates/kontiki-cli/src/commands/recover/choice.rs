@@ -1,10 +1,11 @@
 //! Decides which replica each key is recovered from, and what may be lost. This module does no I/O.
 //!
-//! Among the replicas of one partition that hold a key, the newest log wins, because every write that a majority
-//! acknowledged is in the newest log of any majority. Among partitions, the highest range epoch (`bounds`) wins, because a
-//! key's range epoch only grows.
+//! Among the replicas of one partition that hold a key, the replica with the most up-to-date log wins, because in any majority
+//! that log contains every acknowledged write. Among partitions that hold the key, the highest range epoch wins. The range epoch
+//! (`bounds`) grows with each split or merge, and never decreases for any given key.
 //!
-//! **Invariant:** a child partition that has no state contributes no rows, however high its range epoch is.
+//! **Invariant:** a partition that a split created, but that has no stored state, contributes no rows, however high its range
+//! epoch is.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,18 +13,18 @@ use bytes::Bytes;
 use kontiki::offline::{FoundReplica, LogEnd, VoterSets};
 use kontiki::{Descriptor, KeyRange, NamespaceId, NodeId, PartitionId, ReplicaId, Seal, Version};
 
-/// One replica in one directory.
+/// A replica found in one of the surviving data directories.
 #[derive(Clone, Debug)]
 pub struct Held {
     pub node: NodeId,
-    /// The replica's state before any replay.
+    /// The replica's state as found on disk, before any of its log is replayed.
     pub found: FoundReplica,
-    /// The descriptor after replaying the entries known to be committed. `None` if the replica was created by a split in a
-    /// possibly uncommitted log tail.
+    /// The partition's descriptor after replaying the log entries known to be committed. `None` if the replica was created by a
+    /// split whose log entry may be uncommitted.
     pub committed: Option<Descriptor>,
-    /// The descriptor at the current replay position, to which the fields below also refer.
+    /// The partition's descriptor after the log entries replayed so far. The fields below describe the same point in the log.
     pub now: Descriptor,
-    /// The last applied index, or `None` if the replica has no state.
+    /// The last applied log index, or `None` if the replica has no stored state machine.
     pub applied_index: Option<u64>,
     pub seal: Option<Seal>,
     pub clock: Version,
@@ -40,13 +41,13 @@ impl Held {
         (self.node, self.now.id)
     }
 
-    /// Returns whether the replica has a state, or a log from which to build one.
+    /// Returns whether the replica has a stored state machine, or a log from which to build one.
     fn has_data(&self) -> bool {
         self.applied_index.is_some() || self.found.last > LogEnd::default()
     }
 
-    /// Returns the key for ranking partitions. If two have the same range epoch, one of them comes from a split that was
-    /// never committed.
+    /// Returns the sort key for choosing among partitions that hold the same key. If two have the same range epoch, one of them
+    /// comes from a split that was never committed, so a committed epoch ranks higher.
     fn rank(&self) -> (u64, bool, Version) {
         let bounds = self.now.epoch.bounds;
         (bounds, self.committed.as_ref().is_some_and(|committed| committed.epoch.bounds == bounds), self.clock)
@@ -62,14 +63,14 @@ pub struct Piece {
     pub partition: Option<Descriptor>,
     /// The replica that supplies the rows. It belongs to `partition`, or to a partition that held the range earlier.
     pub source: Option<Held>,
-    /// Whether the source has the newest known range epoch.
+    /// Whether the `source` replica is a replica of `partition`, and has applied all splits and merges known to be committed.
     is_current: bool,
-    /// The replicas of the partition that were examined.
+    /// The partition's replicas that were found in the surviving directories.
     seen: BTreeSet<ReplicaId>,
 }
 
 impl Piece {
-    /// Whether these are the keys of the system partition.
+    /// Whether this range belongs to the system partition.
     pub fn is_system(&self) -> bool {
         self.keys.start.is_empty()
     }
@@ -84,25 +85,26 @@ impl Piece {
         known.cloned().unwrap_or_else(|| vec![described().map(|replica| (replica.id, replica.node)).collect()])
     }
 
-    /// Returns whether a quorum was examined, so that no acknowledged write can be missing.
+    /// Returns whether a quorum of the partition's voters survived and the source replica has the current key range, so that no
+    /// acknowledged write can be missing.
     pub fn has_quorum(&self) -> bool {
         let seen = |set: &BTreeMap<ReplicaId, NodeId>| set.keys().filter(|replica| self.seen.contains(replica)).count();
         self.is_current && self.voters().iter().all(|set| seen(set) > set.len() / 2)
     }
 
-    /// Returns the nodes of the voters that were not examined.
+    /// Returns the nodes of the voters that were not found in the surviving directories.
     pub fn not_seen(&self) -> BTreeSet<NodeId> {
         let voters = self.voters().into_iter().flatten();
         voters.filter(|(replica, _)| !self.seen.contains(replica)).map(|(_, node)| node).collect()
     }
 }
 
-/// Returns the replica with the newest log among those of one partition. On a tie, returns the first.
+/// Returns the replica with the most up-to-date log among the given replicas of one partition. On a tie, returns the first.
 pub fn newest_log<'a>(replicas: impl Iterator<Item = &'a Held>) -> Option<&'a Held> {
     replicas.reduce(|best, other| if other.found.last > best.found.last { other } else { best })
 }
 
-/// Returns the replica with the newest log of each partition.
+/// Returns, for each partition, the replica with the most up-to-date log.
 fn newest_of_each<'a>(replicas: impl Iterator<Item = &'a Held>) -> impl Iterator<Item = &'a Held> {
     let mut by_partition = BTreeMap::<PartitionId, Vec<&Held>>::new();
     replicas.for_each(|held| by_partition.entry(held.now.id).or_default().push(held));
@@ -113,29 +115,30 @@ fn source_of<'a>(held: &'a [Held], key: &[u8]) -> Option<&'a Held> {
     newest_of_each(held.iter().filter(|held| held.has_data() && held.now.range.contains(key))).max_by_key(|held| held.rank())
 }
 
-/// Returns the sorted keys at which the partition or the source may change.
+/// Returns all start and end keys of the partitions, sorted. Only at these keys can the replica to recover from change.
 fn bounds<'a>(descriptors: impl Iterator<Item = &'a Descriptor>) -> BTreeSet<Bytes> {
     let ends = descriptors.flat_map(|descriptor| [descriptor.range.start.clone(), descriptor.range.end.clone()]);
     ends.chain([Bytes::new(), KeyRange::namespace(NamespaceId::DEFAULT).start]).collect()
 }
 
-/// Returns the replicas whose whole log is replayed: the sources, and the newest replica of each partition, whose log may
-/// change its range.
+/// Returns the replicas whose whole log must be replayed: those that supply rows, and the most up-to-date replica of each
+/// partition, because its log may contain a split or merge.
 pub fn to_replay(held: &[Held]) -> impl Iterator<Item = &Held> {
     let sources = bounds(held.iter().map(|held| &held.now)).into_iter().filter_map(|key| source_of(held, &key));
     let all = newest_of_each(held.iter().filter(|held| held.has_data())).chain(sources);
     all.map(|held| (held.name(), held)).collect::<BTreeMap<_, _>>().into_values()
 }
 
-/// Returns whether the merge of an `Absorb` entry in the log of `node` was abandoned, meaning that the right partition
-/// resumed after it was sealed.
+/// Returns whether a merge, whose `Absorb` entry is in the log of `node`, was abandoned. That is the case if the right-hand
+/// partition resumed work after it had been frozen (sealed) for the merge.
 pub fn is_given_up(held: &[Held], node: NodeId, right: PartitionId, seal: Seal) -> bool {
     let Some(sealed) = held.iter().find(|held| held.name() == (node, right) && held.seal == Some(seal)) else { return true };
     let (before, keys) = (sealed.now.epoch.bounds, &sealed.now.range);
     let joint = before.max(seal.into.epoch.bounds) + 1;
     held.iter().any(|other| {
         let is_unsealed = other.now.id == right && other.seal != Some(seal) && other.applied_index >= Some(seal.index);
-        // A descendant of the merged partition would have a range epoch above `joint`.
+        // Look for a partition that was split off the unmerged right-hand one. A descendant of the merged partition would have a
+        // range epoch above `joint`.
         let is_heir = other.now.id != seal.into.partition
             && other.now.range.overlaps(keys)
             && (before + 1..=joint).contains(&other.now.epoch.bounds);
@@ -143,8 +146,8 @@ pub fn is_given_up(held: &[Held], node: NodeId, right: PartitionId, seal: Seal) 
     })
 }
 
-/// Divides the whole key space into pieces, in key order, each with its partition and source. `map` holds the descriptors
-/// from the system partition.
+/// Divides the whole key space into ranges, in key order, each with its partition and the replica that supplies its rows. `map`
+/// holds the descriptors from the system partition.
 pub fn pieces(held: &[Held], map: &[Descriptor]) -> Vec<Piece> {
     let committed: Vec<&Descriptor> = held.iter().filter_map(|held| held.committed.as_ref()).chain(map).collect();
     let mut pieces: Vec<Piece> = Vec::new();
@@ -171,7 +174,7 @@ fn piece_from(key: Bytes, held: &[Held], committed: &[&Descriptor]) -> Piece {
     let is_source = |descriptor: &Descriptor| source.is_some_and(|source| source.now.id == descriptor.id);
     let partition = holders.chain(source.map(|source| &source.now));
     let partition = partition.max_by_key(|descriptor| (descriptor.epoch.bounds, is_source(descriptor), descriptor.epoch.conf));
-    // A partition of a new cluster is empty until its Raft group has started.
+    // An initial partition of a new cluster has no data until its Raft group has started, so its empty replica is a valid source.
     let founder =
         |known: &Descriptor| held.iter().find(|held| held.now == *known && (known.epoch.conf, known.epoch.bounds) == (1, 1));
     let source = source.or_else(|| partition.and_then(founder));
@@ -183,8 +186,8 @@ fn piece_from(key: Bytes, held: &[Held], committed: &[&Descriptor]) -> Piece {
     Piece { keys: KeyRange::new(key, Bytes::new()), partition: partition.cloned(), source: source.cloned(), is_current, seen }
 }
 
-/// Returns the examined replicas of a partition. A node whose parent replica has not applied the split yet counts too,
-/// since it has acknowledged nothing for the child.
+/// Returns the surviving replicas of a partition. If the partition was created by a split, a node that has not applied that split
+/// yet counts too, because it cannot have acknowledged any write to the new partition.
 fn seen(partition: &Descriptor, held: &[Held]) -> BTreeSet<ReplicaId> {
     let replica = |held: &Held| {
         if held.now.id == partition.id {

@@ -8,8 +8,8 @@ use crate::failure::Failure;
 
 /// The extension of RocksDB's immutable files, for which a hard link is as good as a copy.
 const UNCHANGING: &str = "sst";
-/// The folder that is not copied. It holds hard links to live tables, and obsolete tables that are being truncated step by
-/// step after a compaction.
+/// The name of the one folder that is not copied. It holds hard links to live SST files, and obsolete SST files that are being
+/// truncated gradually after a compaction.
 const LEAVING: &str = "leaving";
 
 /// Rewrites an error to name the directory that the user gave instead of its copy, and adds advice.
@@ -34,7 +34,7 @@ pub fn copy(from: &Path, to: &Path) -> Result<(), Failure> {
             }
             Err(TryLockError::Error(error)) => return Err(Failure::file(format!("locking {}", lock.display()), &error)),
         },
-        // A directory that no node has locked yet, or that was copied without its lock.
+        // There is no lock file if no node has locked the directory yet, or if the directory was copied without that file.
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => return Err(Failure::file(format!("opening {}", lock.display()), &error)),
     };

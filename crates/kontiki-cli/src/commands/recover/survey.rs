@@ -1,12 +1,14 @@
-//! Opens the copies of the surviving directories, and replays their logs until a source replica is chosen for each key.
+//! Opens the copies of the surviving data directories, replays their Raft logs, and chooses the replica from which each key is
+//! recovered.
 //!
 //! ```text
 //!   every replica: replay the entries known to be committed ── splits create children, whose logs are replayed too
 //!   choose ──> the chosen replicas, from right to left: replay the rest of the log ──> choose again, until nothing changes
 //! ```
 //!
-//! **Invariant:** only a chosen replica, or the newest of its partition, applies entries that may be uncommitted. A split
-//! that a later leader has overwritten must not outrank that leader's writes.
+//! **Invariant:** entries that may be uncommitted are applied only by a replica that was chosen to supply rows, or that has the
+//! most up-to-date log of its partition. Otherwise a split whose entry a later leader has overwritten could take precedence over
+//! that leader's writes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +29,7 @@ use crate::rebuild::Found;
 pub struct Survey {
     pub cluster: ClusterId,
     pub cluster_name: String,
-    /// The whole key space in order, with the source of each range.
+    /// The whole key space as ordered ranges, each with the replica that supplies its rows.
     pub pieces: Vec<Piece>,
     /// The error for each replica that could not be read.
     pub broken: BTreeMap<PartitionId, BTreeMap<NodeId, String>>,
@@ -39,7 +41,7 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Copies the directories into `sources`, and chooses a source replica for each key.
+    /// Copies the data directories into the folder `sources`, and chooses the replica from which each key is recovered.
     pub fn new(from: &[PathBuf], sources: &Path) -> Result<Self, Failure> {
         let survivors = open(from, sources)?;
         let Some(first) = survivors.values().next() else { return Err(Failure::usage("give at least one --from DIR")) };
@@ -60,16 +62,17 @@ impl Survey {
         let map = survey.read_system()?;
         survey.pieces = choice::pieces(&survey.held, &map);
         for piece in &survey.pieces {
-            // Take only the decisions anchored in this piece. A lagging parent is not authoritative for anchor keys that
-            // another replica now holds.
+            // A transaction's commit decision is stored by the partition that holds its anchor key. Take only the decisions whose
+            // anchor key is in this range, because a replica that has missed a split is not authoritative for keys that have
+            // moved away.
             let Some(source) = &piece.source else { continue };
             survey.decisions.extend(survey.survivors[&source.node].replay(source.now.id)?.decisions_in(&piece.keys));
         }
         Ok(survey)
     }
 
-    /// Records a node's new replicas after replaying their committed entries, and forgets replicas that no longer exist.
-    /// `is_committed` means that only committed entries have been applied on this node so far.
+    /// Replays the committed entries of each replica on `node` that is not recorded yet, and records it. Forgets replicas that no
+    /// longer exist. `is_committed` means that only committed entries have been applied on this node so far.
     fn look(&mut self, node: NodeId, is_committed: bool) -> Result<(), Error> {
         let survivor = &self.survivors[&node];
         loop {
@@ -101,8 +104,8 @@ impl Survey {
         }
     }
 
-    /// Replays the remaining logs of the chosen replicas. It proceeds from right to left, because whether a merge takes
-    /// effect depends on the tail of the right partition's log.
+    /// Replays the rest of the chosen replicas' logs, in descending key order, because whether a merge takes effect depends on
+    /// the last entries in the right-hand partition's log.
     fn replay_chosen(&mut self) -> Result<(), Failure> {
         let mut done = BTreeSet::new();
         loop {
@@ -139,8 +142,8 @@ impl Survey {
         Ok(system.map()?.partitions)
     }
 
-    /// Returns the newest access rules and namespaces in any directory. If no directory has any, the new cluster requires
-    /// authentication when credentials are given or some rules are unreadable.
+    /// Returns the newest access rules and namespace list found in any directory. If none are found, the new cluster requires
+    /// authentication if credentials were given or if some directory's rules are unreadable.
     pub fn policy(&self, has_credentials: bool) -> Policy {
         let (read, unread): (Vec<_>, Vec<_>) = self.survivors.values().map(Survivor::policy).partition(Result::is_ok);
         for error in unread.iter().filter_map(|rules| rules.as_ref().err()) {
@@ -167,7 +170,7 @@ impl Survey {
         self.held.iter().filter(|held| !held.now.is_pinned()).map(|held| held.clock).chain(decided).max().unwrap_or_default()
     }
 
-    /// The pinned namespaces, each with the highest revision of its replicas.
+    /// Returns the pinned (etcd-compatible) namespaces, each with the highest revision that any of its replicas has reached.
     pub fn pinned(&self) -> Pinned {
         let mut all: Vec<_> = self.held.iter().filter(|held| held.now.is_pinned()).collect();
         all.sort_by_key(|held| held.clock);
@@ -205,7 +208,7 @@ fn of_node(error: Error, node: NodeId) -> Failure {
     Failure::from(error).with_advice(format!("the log of {node} cannot be replayed: if it is damaged, leave that directory out"))
 }
 
-/// Copies and opens directories of one cluster, one for each node.
+/// Copies and opens the data directories. They must belong to the same cluster, and to different nodes.
 fn open(from: &[PathBuf], sources: &Path) -> Result<BTreeMap<NodeId, Survivor>, Failure> {
     let mut survivors = BTreeMap::<NodeId, Survivor>::new();
     let mut paths = BTreeMap::<NodeId, &PathBuf>::new();

@@ -1,5 +1,5 @@
-//! The namespace that `restore --into --replace` replaces. Checks that it can be replaced, and keeps the versions of its
-//! successor above its own.
+//! The existing namespace that `restore --into --replace` replaces. This module checks that it can be replaced, and ensures that
+//! the restored namespace issues higher versions than the old one did.
 
 use kontiki::namespace::Namespace;
 use kontiki::pinned::Revision;
@@ -9,11 +9,11 @@ use super::replaced_name;
 use crate::failure::Failure;
 use crate::rebuild::versions::{raise_clocks, revision};
 
-/// How far the successor's versions start above the last version seen in the replaced namespace, which accepts writes until
-/// all nodes have learned of the replacement.
+/// How far above the old namespace's last observed version the restored namespace's versions start. The margin is needed because
+/// the old namespace accepts writes until all nodes have learned of the replacement.
 const MARGIN_MS: u64 = 2000;
 
-/// A namespace that may be replaced.
+/// An existing namespace that has passed the checks for being replaced.
 pub struct Replaced {
     /// The namespace's client, or `None` if the namespace is deleted and accepts no writes.
     client: Option<Client>,
@@ -22,7 +22,7 @@ pub struct Replaced {
 
 impl Replaced {
     /// Checks, before any row is written, that `old` can be replaced. `is_pinned` says whether the replacement is a pinned
-    /// namespace, and `all` lists the cluster's namespaces.
+    /// (etcd-compatible) namespace, and `all` lists the cluster's namespaces.
     pub async fn check(client: &Client, old: &Namespace, all: &[Namespace], is_pinned: bool) -> Result<Self, Failure> {
         let (own, name) = (client.namespace_of(old), &old.name);
         if old.id == NamespaceId::DEFAULT {
@@ -55,13 +55,13 @@ impl Replaced {
         Ok(Self { client: old.gone_at_ms.is_none().then_some(own), is_pinned })
     }
 
-    /// Returns the namespace's current revision, if it is pinned and not deleted.
+    /// Returns the namespace's current revision, if it is pinned (etcd-compatible) and not deleted.
     pub async fn revision(&self) -> Result<Option<Revision>, Failure> {
         let Some(client) = self.client.as_ref().filter(|_| self.is_pinned) else { return Ok(None) };
         Ok(Some(revision(client).await?))
     }
 
-    /// Ensures that the filled `successor` continues above all versions of this namespace.
+    /// Ensures that `successor`, the restored namespace, issues only versions or revisions above all those of this namespace.
     pub async fn be_passed_by(&self, successor: &Client) -> Result<(), Failure> {
         match (&self.client, self.revision().await?) {
             (_, Some(reached)) if reached >= revision(successor).await? => Err(Failure::usage(format!(

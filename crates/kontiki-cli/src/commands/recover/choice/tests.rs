@@ -1,4 +1,4 @@
-//! The choice among replicas that have stopped at different moments of a split or a merge.
+//! Tests which replica `recover` chooses when the replicas stopped at different stages of a split or merge.
 
 use kontiki::{Epoch, Role, Route, key};
 
@@ -6,7 +6,7 @@ use super::*;
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-/// A partition on three nodes. `keys` is `start..end`, with empty ends for no bound.
+/// Builds the descriptor of a partition on three nodes. `keys` has the form `start..end`, where an empty bound means unbounded.
 fn partition(id: u64, keys: &str, bounds: u64) -> Descriptor {
     let (start, end) = keys.split_once("..").expect("two ends");
     let internal = |user: &str| key::internal(NamespaceId::DEFAULT, user.as_bytes());
@@ -27,7 +27,7 @@ fn empty(node: u64, descriptor: Descriptor) -> Held {
     on(node, descriptor, 0, 0)
 }
 
-/// One line for each piece of users' keys.
+/// Describes the choice for each range of user keys, one line per range.
 fn chosen(held: &[Held], map: &[Descriptor]) -> Vec<String> {
     let line = |piece: &Piece| {
         let user = |bound: &Bytes| String::from_utf8_lossy(bound.get(4..).unwrap_or_default()).into_owned();
@@ -93,8 +93,8 @@ fn an_empty_replica_is_a_source_only_in_a_partition_that_has_never_changed() {
     assert_eq!(chosen(&[empty(1, first)], &[]), ["p2 .. from nothing"]);
 }
 
-/// A partition whose descriptor has voters 1, 2 and 3, and is replacing 2 and 3 with 4 and 5. `sets` are the voter sets in
-/// the log.
+/// Builds the recovery choice for a partition with voters 1, 2 and 3 that is replacing 2 and 3 with 4 and 5. `sets` are the voter
+/// sets in the log, and `seen` are the surviving nodes.
 fn changing(sets: &[&[u64]], seen: &[u64]) -> Piece {
     let mut descriptor = Descriptor::new(PartitionId(2), partition(2, "..", 1).range, &[1, 2, 3, 4, 5].map(NodeId));
     for replica in &mut descriptor.replicas[3..] {
