@@ -1,4 +1,4 @@
-//! Converts etcd requests to transactions of a pinned partition, and converts the replies back. Requests are validated in
+//! Converts etcd requests to transactions on the namespace's partition, and converts the replies back. Requests are validated in
 //! the same order as in etcd, so that they fail with the same error.
 
 use bytes::Bytes;
@@ -81,7 +81,7 @@ pub(crate) fn delete(wire: pb::DeleteRangeRequest) -> Result<Op, Status> {
     Ok(Op::Delete(Delete { range: named_keys(wire.key, wire.range_end)?, with_previous: wire.prev_kv }))
 }
 
-/// Converts a comparison. A value whose type does not match the target is treated as unset.
+/// Converts a comparison. If the operand's type does not match the comparison's target field, the operand is treated as unset.
 fn compare(wire: pb::Compare) -> Result<Compare, Status> {
     let range = named_keys(wire.key, wire.range_end)?;
     let (Ok(result), Ok(target)) = (CompareResult::try_from(wire.result), CompareTarget::try_from(wire.target)) else {
@@ -124,7 +124,8 @@ struct Flat {
 }
 
 impl Flat {
-    /// Flattens a transaction and its nested transactions into blocks, and returns the index of its block.
+    /// Appends a transaction and its nested transactions to `blocks`, one block each. Returns the index of the outer
+    /// transaction's block.
     fn add(
         &mut self,
         pb::TxnRequest { compare: compares, success, failure }: pb::TxnRequest,

@@ -1,4 +1,5 @@
-//! The etcd front end of one node. It finds its namespace, creates it on first use, and serves connections from it.
+//! The etcd front end of one node. It looks up the Kontiki namespace that holds the etcd data, creates it on first use, and
+//! serves client connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +20,8 @@ use crate::store::Store;
 const AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// The longer delay after an error that only an operator can resolve.
 const REFUSED_AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// The time within which a new cluster normally has its namespace. If it does not, a warning is logged, and repeated at ten
-/// times this interval.
+/// The time within which a new cluster normally has created the namespace for etcd. After that, a warning is logged, and repeated
+/// at ten times this interval.
 const TELL_AFTER: Duration = Duration::from_secs(10);
 
 /// The etcd front end of one node. Cheap to clone.
@@ -36,14 +37,15 @@ impl Front {
         Self { client, current: Arc::new(Current::new(host, settings, stopping)) }
     }
 
-    /// Keeps the namespace open until the node stops. While no namespace has the configured name, requests are rejected,
-    /// because clients would mistake an empty store for the loss of all keys.
+    /// Serves the configured namespace until the node stops. While no namespace has that name, requests are rejected, because
+    /// clients would mistake an empty store for the loss of all keys.
     pub async fn run(self) {
         let Current { host, settings, stopping, opened } = &*self.current;
         let run = async {
             for served in 0_u64.. {
                 let client = self.find(served > 0).await;
-                // With the same seed, new leases would get the ids that clients of the previous namespace still renew.
+                // Use a new seed for each namespace served. Otherwise new leases would get the ids that clients of the previous
+                // namespace are still renewing.
                 let own = Settings { seed: settings.seed.wrapping_add(served), ..settings.clone() };
                 let store = Arc::new(Store::new(host.clone(), own, client, stopping.child_token()));
                 let denied = store.keep_up(|| drop(opened.send_replace(Opened::Yes(store.clone())))).await;
@@ -99,7 +101,8 @@ impl Front {
             self.client.change_namespace(NamespaceChange::PinOnce { name: name.to_owned() }).await?;
             return self.client.namespace(name).await;
         }
-        // Below that cluster level, the cluster does not remember former namespace names.
+        // Below `Level::HARDENING`, the cluster does not remember former namespace names, so it cannot tell whether this one has
+        // existed before.
         self.client.pin_namespace(name).await
     }
 

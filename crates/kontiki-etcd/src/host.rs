@@ -13,7 +13,7 @@ use tonic::body::Body;
 /// The settings of one node's front end. The node's `EtcdOptions` documents them in detail.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The name of the pinned namespace.
+    /// The name of the pinned (etcd-compatible) namespace to serve.
     pub namespace: String,
     /// The URL at which clients reach this front end: `http://host:port`, or the same with `https`.
     pub url: String,
@@ -35,13 +35,14 @@ pub trait Host: Send + Sync + 'static {
     /// Returns the node's copy of the partition map.
     fn map(&self) -> Arc<PartitionMap>;
 
-    /// Looks up a pinned namespace by name in the node's local copies of the rules and the map. This needs no quorum.
+    /// Looks up a pinned (etcd-compatible) namespace by name, in the node's local copies of the access rules and the partition
+    /// map. This needs no quorum.
     fn pinned(&self, name: &str) -> Option<NamespaceId>;
 
     /// Records a call in the node's metrics.
     fn count(&self, method: &'static str, result: &Result<(), Status>);
 
-    /// Returns whether the node is working, for liveness probes. If it is, a scheduler need not restart it.
+    /// Returns whether the node is working, for liveness probes. If it is, an orchestrator need not restart it.
     fn is_live(&self) -> bool {
         true
     }
@@ -68,7 +69,7 @@ pub trait Caller: Send + Sync + 'static {
     /// Returns the node's metrics in the Prometheus format, if the caller may see them.
     fn metrics(&self) -> Result<String, CallError>;
 
-    /// Returns a meter for one of the caller's unary calls, if the node has a memory budget.
+    /// Returns a `Meter` that charges one unary call to the node's memory budget, or `None` if the node has no budget.
     fn meter(&self) -> Option<Arc<dyn Meter>> {
         None
     }
@@ -84,8 +85,8 @@ pub trait Meter: Send + Sync + 'static {
     /// Wraps a request body. If the memory budget has no room for it, the body ends with an error, converted by `status`.
     fn request(&self, body: Body, is_grpc: bool, status: fn(CallError) -> Status) -> Body;
 
-    /// Raises the charge for the request to at least `bytes`. This is for sizes that the body does not reveal: that of a
-    /// decoded request, or of one request in a stream of JSON.
+    /// Raises the memory charged for the request to at least `bytes`. Use this for sizes that the body's length does not reveal,
+    /// such as a decoded request or one request in a JSON stream.
     fn charge(&self, _bytes: usize) -> Result<(), CallError> {
         Ok(())
     }
@@ -93,6 +94,6 @@ pub trait Meter: Send + Sync + 'static {
     /// Waits until the memory budget has room for a potentially large response.
     fn reserve_list(&self) -> BoxFuture<'_, ()>;
 
-    /// Wraps a response body, so that it is charged until it has been sent.
+    /// Wraps a response body, so that its bytes count against the memory budget until they have been sent.
     fn response(&self, body: Body) -> Body;
 }

@@ -6,7 +6,7 @@
 //!      ^── etcd has compacted a needed revision ──┘
 //! ```
 //!
-//! A copy writes only the keys that differ, so an interrupted import can simply be run again.
+//! The copy phase writes only the keys that differ, so an interrupted import can simply be run again.
 
 mod source;
 mod target;
@@ -33,15 +33,16 @@ use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::{self as pb, RangeRequest, RangeResponse, WatchResponse};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
-/// The target size of a page. The number of pairs to request is estimated from the previous page.
+/// The target size of one page read from etcd. The number of key-value pairs to request is estimated from the previous page.
 const PAGE_BYTES: usize = 8 * 1024 * 1024;
-/// The number of pairs in the first page, whose sizes are unknown, and the maximum for any page.
+/// The start is the number of key-value pairs requested for the first page, when their sizes are unknown. The end is the maximum
+/// for any page.
 const PAGE_PAIRS: std::ops::RangeInclusive<usize> = 16..=16 * 1024;
 /// The interval at which etcd's revision and leases are polled.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The number of leases whose TTLs are queried concurrently.
 const LEASES_AT_ONCE: usize = 64;
-/// The TTL assumed for a lease if etcd stops responding after delivering its first key and before reporting its TTL.
+/// The TTL assumed for a lease if etcd has sent a key attached to it, but stops responding before it reports the lease's TTL.
 const UNKNOWN_TTL_MS: u64 = 60_000;
 /// The value for both `key` and `range_end` that selects all keys.
 const ALL: Bytes = Bytes::from_static(&[0]);
@@ -75,7 +76,7 @@ pub enum Progress {
 pub struct Imported {
     /// The last etcd revision that was imported.
     pub revision: Revision,
-    /// The number of keys in the last copy.
+    /// The number of keys in the most recent full copy.
     pub copied: u64,
     /// The number of leases imported.
     pub leases: u64,
@@ -83,9 +84,9 @@ pub struct Imported {
     pub source_revision: Option<Revision>,
 }
 
-/// The reason why a copy, or the replay after it, ended early.
+/// The reason why the full copy, or the replay of later revisions, ended early.
 enum Break {
-    /// A new copy fixes the problem.
+    /// The import can recover by copying all keys again.
     Again(String),
     Failed(Error),
 }
@@ -108,8 +109,8 @@ struct Run<'a> {
     guessed: BTreeSet<i64>,
 }
 
-/// Imports an etcd into the namespace of `client`, and reports progress through `tell`. It replays etcd's changes until
-/// `finish` is cancelled, and then catches up one last time. A copy in progress is completed first.
+/// Imports an etcd into the namespace of `client`, and reports progress through `tell`. It copies all keys, replays etcd's
+/// changes until `finish` is cancelled, and then catches up one last time. Cancelling does not interrupt a copy in progress.
 pub async fn import(
     source: &mut Source,
     client: &Client,
@@ -175,7 +176,7 @@ impl Run<'_> {
         Ok(self.target.flush().await?)
     }
 
-    /// Replays revisions until `finish` is cancelled, and then up to the revision that etcd had after that point.
+    /// Replays etcd's revisions until `finish` is cancelled. Then reads etcd's current revision, and replays up to it.
     async fn follow(&mut self, finish: &CancellationToken) -> Result<(), Break> {
         let (mut watch, mut goal, mut is_silent) = (None, self.revision, false);
         loop {
@@ -199,8 +200,8 @@ impl Run<'_> {
         }
     }
 
-    /// Replays revisions for one polling interval, or with `is_last` up to etcd's newest revision, and then imports the
-    /// leases. Returns that newest revision.
+    /// Replays revisions for one polling interval or, with `is_last`, up to etcd's newest revision. Then imports the leases.
+    /// Returns the revision that etcd had when this call began.
     async fn look(
         &mut self,
         watch: &mut Option<Streaming<WatchResponse>>,
@@ -273,7 +274,7 @@ impl Run<'_> {
 
     async fn write(&mut self, changes: Vec<Pair>) -> Result<(), Error> {
         let Some(last) = changes.last().map(|pair| pair.modified) else { return Ok(()) };
-        // Import each lease's TTL before its first key, because etcd may be stopped before the next poll.
+        // Import a lease's TTL before the first key attached to it, because etcd may be stopped before the next poll.
         let new: BTreeSet<_> =
             changes.iter().map(|pair| pair.lease).filter(|id| *id != NO_LEASE && !self.leases.contains(id)).collect();
         match self.ttls_of(new.clone()).await {

@@ -1,5 +1,5 @@
-//! One node's view of the pinned namespace. Every reply passes through here, so that the node can keep later responses from
-//! being older than earlier ones.
+//! One node's view of the pinned (etcd-compatible) namespace. Every reply from the partition passes through here, so that the
+//! node can keep a response from showing an older revision than an earlier response did.
 
 mod feed;
 pub(crate) mod hub;
@@ -32,7 +32,7 @@ pub(crate) const WALK_WITHIN: Duration = Duration::from_secs(30);
 /// How long to wait for a replica to reach the highest revision that this node has seen.
 pub(crate) const REACHED_WITHIN: Duration = Duration::from_secs(1);
 
-/// An open pinned namespace, with the highest revision and term that this node has seen.
+/// The namespace that this node is serving, with the highest revision and Raft term that the node has seen.
 pub(crate) struct Store {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) settings: Settings,
@@ -84,12 +84,12 @@ impl Store {
         mixed(self.drawn.fetch_add(1, Relaxed))
     }
 
-    /// The highest revision in any reply.
+    /// Returns the highest revision that this node has seen in a reply from the partition.
     pub(crate) fn revision(&self) -> Revision {
         self.revision.load(Relaxed)
     }
 
-    /// The highest compacted revision in any reply.
+    /// Returns the highest compact revision that this node has seen in a reply from the partition.
     pub(crate) fn compacted(&self) -> Revision {
         self.compacted.load(Relaxed)
     }
@@ -114,9 +114,9 @@ impl Store {
         body_of(self.ask(client, call, None).await)
     }
 
-    /// Like [`Store::call`], but for a caller that may have specified a timeout. A timeout above the default is honoured
-    /// while there is a leader, so that large requests can cross slow links. Without a leader, the caller should try
-    /// another node.
+    /// Like [`Store::call`], but for a caller that may have specified a timeout. A timeout above the default is honoured while
+    /// there is a leader, so that large requests can cross slow links. Without a leader the default applies, because the caller
+    /// should try another node.
     pub(crate) async fn call_within(
         &self,
         client: &Client,
@@ -146,12 +146,12 @@ impl Store {
         self.call(client, pinned::Call::Query(query, Freshness::Linearizable)).await
     }
 
-    /// Runs a query on the nearest replica. Unless that replica is cut off, the result is at least as new as any response
-    /// of this node.
+    /// Runs a query on the nearest replica. Unless that replica is cut off from the leader, the result is at least as new as any
+    /// response that this node has sent.
     pub(crate) async fn query_near(&self, client: &Client, query: Query) -> Result<(Revision, Body), Status> {
         let has_all = pinned::Call::Query(Query::Members, Freshness::AtLeast(self.revision()));
         if self.leader.borrow().is_some() {
-            // If the replica does not reach that revision in time, it responds with the state that it has.
+            // Wait for the replica to reach the highest revision that this node has seen. On a timeout, query it anyway.
             let _ = self.ask(&self.client, has_all, Some(REACHED_WITHIN)).await;
         }
         self.call(client, pinned::Call::Query(query, Freshness::AtLeast(0))).await

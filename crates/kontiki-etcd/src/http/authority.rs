@@ -1,8 +1,8 @@
-//! Overwrites the `:authority` header of each HTTP/2 request before the server reads it. etcd clients send whatever they
-//! were given as endpoints, such as `http://host:2379` or a list. Go's server accepts that, but `h2` rejects the call.
+//! Overwrites the `:authority` header of each HTTP/2 request before the server reads it. etcd clients put their endpoint setting
+//! there verbatim, such as `http://host:2379` or a list of endpoints. Go's server accepts that, but `h2` rejects the call.
 //!
-//! **Invariant:** no length on the wire changes, and no replacement decodes to a longer value than the original. The
-//! server's HPACK table (RFC 7541) therefore keeps each entry at least as long as the client's table does.
+//! **Invariant:** the encoded length never changes, and a replacement never decodes to a longer value than the original. The
+//! server's HPACK dynamic table (RFC 7541) therefore never evicts an entry before the client's table does.
 
 use std::io;
 use std::pin::Pin;
@@ -20,14 +20,14 @@ const CONTINUATION: u8 = 0x9;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
-/// The Huffman codes of `~` and `a`, with their lengths in bits. No character of an address has a longer code than `~`.
+/// The HPACK Huffman codes of `~` and `a`, with their lengths in bits. No character of an address has a longer code than `~`.
 const LONG: (u16, usize) = (0x1ffd, 13);
 const SHORT: (u16, usize) = (0x3, 5);
 
-/// Returns byte `at` of a valid replacement authority whose encoding is `length` bytes long.
+/// Returns the byte at offset `at` of a dummy `:authority` value that is valid and encodes to exactly `length` bytes.
 fn filler(at: usize, length: usize, is_huffman: bool) -> u8 {
     let long_bits = 8 * length / LONG.1 * LONG.1;
-    // At most seven bits of padding are allowed at the end.
+    // HPACK allows at most seven bits of padding, so add a short code if more bits are left.
     let short_bits = if 8 * length - long_bits > 7 { SHORT.1 } else { 0 };
     let bit = |at: usize| match at.checked_sub(long_bits) {
         None => LONG.0 >> (LONG.1 - 1 - at % LONG.1) & 1 == 1,
@@ -62,7 +62,7 @@ enum Next {
         has_value: bool,
     },
     Length(Kind),
-    /// A continuation byte of a length, which contributes from this bit position on.
+    /// A continuation byte of a string's length. The number is the bit position at which the byte's bits are added.
     Longer(Text, u32),
     /// The byte of a string at this offset. The flag says whether the preceding bytes are a prefix of [`NAME`].
     Byte(Text, usize, bool),
@@ -117,7 +117,7 @@ impl Next {
 /// Parses and rewrites the client's byte stream, in chunks of any size.
 #[derive(Default)]
 struct Frames {
-    /// The number of preface bytes received.
+    /// The number of bytes received of the HTTP/2 connection preface.
     greeted: usize,
     is_other_protocol: bool,
     head: [u8; HEAD_BYTES],
@@ -221,7 +221,7 @@ mod tests {
         [&length[..], bytes].concat()
     }
 
-    /// Encodes a field in one of HPACK's representations. Forms below 3 encode an authority.
+    /// Encodes a header field in the HPACK representation that `form` selects. Forms 0 to 2 encode an `:authority` header.
     fn field(form: u8, value: &[u8]) -> Vec<u8> {
         let named = |name: &[u8]| [&[0x40][..], &text(name)].concat();
         let forms = [

@@ -123,7 +123,8 @@ fn broken_off(status: Status) -> Status {
     }
 }
 
-/// Splits a body into requests. A stream's `meter` is charged for the text of an incomplete request.
+/// Splits an HTTP body into JSON requests. For a streaming call, the buffered text of an incomplete request is charged to the
+/// memory budget through `meter`.
 fn requests(kind: MessageDescriptor, body: Body, meter: Option<Arc<dyn Meter>>) -> Messages {
     let next = async |(mut requests, mut body, meter, mut is_over): (Requests, Body, Option<Arc<dyn Meter>>, bool)| loop {
         match requests.next(is_over)? {
@@ -142,8 +143,8 @@ fn requests(kind: MessageDescriptor, body: Body, meter: Option<Arc<dyn Meter>>) 
     stream::try_unfold((Requests::new(kind), body, meter, false), next).fuse().boxed()
 }
 
-/// Formats one line of a stream, and returns whether it is an error. Each line is a separate HTTP chunk, because some
-/// clients parse chunk by chunk.
+/// Formats one response of a stream as a line of JSON, and also returns whether it is an error. Each line is a separate HTTP
+/// chunk, because some clients parse chunk by chunk.
 fn line(answer: Result<Vec<u8>, Status>) -> (Bytes, bool) {
     match answer {
         Ok(text) => ([&br#"{"result":"#[..], &text, b"}\n"].concat().into(), false),

@@ -20,7 +20,7 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use super::{Connection, MESSAGE_BYTES_MAX};
 use crate::services::{Handler, METHODS, Messages};
 
-/// The initial buffer size for a request. A typical request fits, and malloc caches this size per thread.
+/// The initial buffer size for a request. A typical request fits, and the allocator serves this size from its per-thread cache.
 const BUFFER_BYTES: usize = 1024;
 /// Responses that are ready together are batched into one write until they reach this size.
 const WRITE_BYTES: usize = 64 * 1024;
@@ -35,7 +35,7 @@ impl Decoder for Encoded {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        // Copy the message, so that the parts a replica retains do not keep the stream's buffer alive.
+        // Copy the message, so that keys and values that a replica retains do not keep the stream's whole buffer alive.
         let mut message = BytesMut::with_capacity(buffer.remaining());
         message.put(buffer);
         Ok(Some(message.freeze()))
@@ -80,7 +80,7 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
         Ok(match method.handler {
             Handler::Unary(answer) => {
                 let request = only(&mut requests).await?;
-                // The decoder's buffer is as large as the request.
+                // Free the decoder's buffer before handling the call, because it is as large as the request.
                 drop(requests);
                 Answers::one(&answer(call.metered(meter.clone()), request).await?)
             }

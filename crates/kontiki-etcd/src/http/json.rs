@@ -16,11 +16,13 @@ use crate::pb::FILE_DESCRIPTOR_SET;
 
 /// The maximum size of a JSON request: enough for the largest message in base64, plus its field names.
 const TEXT_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
-/// Up to this size, a request in a stream is parsed as soon as it is complete. No reasonable streamed request is longer.
+/// A streamed request up to this size is parsed as soon as it is complete. Parsing a longer one may be delayed, but no reasonable
+/// streamed request is that long.
 const EAGER_BYTES_MAX: usize = 16 * 1024;
-/// The maximum number of objects in a JSON request. An operation takes two.
+/// The maximum number of objects in a JSON request. Each transaction operation consists of two objects.
 const OBJECTS_MAX: usize = 2 * PINNED_ITEMS_MAX;
-/// The maximum number of commas and arrays in a JSON request. A field takes at least eight bytes of the text.
+/// The maximum number of commas plus arrays in a JSON request, which approximates its number of values. A real field takes at
+/// least eight bytes of text.
 const VALUES_MAX: usize = TEXT_BYTES_MAX / 8;
 /// The byte order mark that some editors put at the start of UTF-8 text.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -46,8 +48,8 @@ pub(super) fn text(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, S
     Ok(text)
 }
 
-/// Returns the number of objects, and the number of commas and arrays, in the first JSON value of `text`. The value may be
-/// incomplete. Parsed, each of them takes up to a hundred times its size in the text.
+/// Returns the number of objects, and the number of commas plus arrays, in the first JSON value of `text`, which may be
+/// incomplete. These counts are limited because a parsed item can take a hundred times more memory than its text.
 fn count_values(text: &[u8]) -> (usize, usize) {
     let (mut objects, mut values, mut depth) = (0, 0, 0_usize);
     let (mut is_in_string, mut is_escaped) = (false, false);
@@ -86,7 +88,7 @@ impl Requests {
         self.text.extend_from_slice(bytes);
     }
 
-    /// Returns the size of the text that has arrived and is not a request yet.
+    /// Returns the number of bytes that have arrived but have not been parsed into a request yet.
     pub(super) fn buffered_bytes(&self) -> usize {
         self.text.len()
     }

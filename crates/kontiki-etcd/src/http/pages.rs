@@ -54,7 +54,8 @@ pub(super) async fn answer(Connection { current, caller }: Connection, request: 
         "/livez" if current.host.is_live() => page(StatusCode::OK, TEXT, "ok\n"),
         "/livez" => refusal(StatusCode::SERVICE_UNAVAILABLE, "the node does not work; its log says why"),
         "/readyz" if current.host.disk_hangs() => refusal(StatusCode::SERVICE_UNAVAILABLE, "the disk of the node hangs"),
-        // `/health` ignores readiness, because it also serves as a liveness probe, which would kill a node that is catching up.
+        // Only `/readyz` checks readiness. `/health` is also used as a liveness probe, where a failure would kill a node that is
+        // catching up.
         "/readyz" if !current.host.is_ready() => {
             refusal(StatusCode::SERVICE_UNAVAILABLE, "the node is not ready; `kontiki status` says why")
         }

@@ -18,7 +18,7 @@ use tonic_prost::ProstCodec;
 
 use crate::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 
-/// How long one attempt may go without a data transfer.
+/// How long one attempt of a call may go without sending or receiving data.
 const ATTEMPT_WITHIN: Duration = Duration::from_secs(30);
 /// How long a call is retried. This is enough for etcd to elect a leader.
 const CALL_WITHIN: Duration = Duration::from_secs(5);

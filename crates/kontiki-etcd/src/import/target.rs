@@ -1,11 +1,12 @@
-//! Fills a pinned namespace with the key-value pairs of another store, in steps that each fit into a log entry.
+//! Fills a pinned (etcd-compatible) namespace with the key-value pairs of another store, in batches that each fit into a Raft log
+//! entry.
 
 use bytes::Bytes;
 use kontiki_client::Client;
 use kontiki_types::pinned::{Call, Change, Import, Pair, PinnedStep, Refusal, Revision};
 use kontiki_types::{Error, ErrorKind, KeyRange, key};
 
-/// The size of the pairs at which a step is full.
+/// The total size of key-value pairs at which a batch is full.
 pub(super) const STEP_BYTES: usize = 1024 * 1024;
 
 /// A namespace that is being filled by an import. It rejects client writes until [`Target::finish`].

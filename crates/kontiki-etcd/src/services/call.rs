@@ -1,5 +1,5 @@
-//! The checks that precede every call: the caller is authenticated, the namespace is open, and there is a leader if the
-//! caller requires one.
+//! The checks that precede every call: the caller is authenticated, the node is serving the namespace, and there is a leader if
+//! the caller requires one.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -28,7 +28,7 @@ use crate::store::{CALL_WITHIN, Store, WALK_WITHIN};
 
 /// A stream that requires a leader ends after this long without one. It equals three of etcd's election timeouts.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
-/// A request up to this size is decoded without counting its list items, because it cannot have many.
+/// A request up to this size is decoded without first counting the elements of its repeated fields, because it cannot have many.
 const SMALL_REQUEST_BYTES_MAX: usize = 4096;
 
 static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::new(FILE_DESCRIPTOR_SET));
@@ -110,12 +110,13 @@ impl Call {
         Self { timeout, ..self }
     }
 
-    /// Sets the meter to which the decoded request and the response are charged.
+    /// Sets the `Meter` that charges the decoded request and the response to the node's memory budget.
     pub(crate) fn metered(self, meter: Option<Arc<dyn Meter>>) -> Self {
         Self { meter, ..self }
     }
 
-    /// Decodes a request of `method`. The list items of a large request are counted and charged first.
+    /// Decodes a request of `method`. For a large request, the elements of its repeated fields are first counted and charged to
+    /// the memory budget.
     pub(super) fn decode<M: Message + Default>(&self, method: &str, request: Bytes) -> Result<M, Status> {
         if request.len() > SMALL_REQUEST_BYTES_MAX
             && let Some(lists) = SCHEMA.lists(method)
@@ -131,10 +132,10 @@ impl Call {
         M::decode(request).map_err(unreadable)
     }
 
-    /// Waits until the node's memory budget has room for a list response.
+    /// Waits until the node's memory budget has room for the response to a multi-key range read.
     pub(super) async fn reserve_list(&self, is_serializable: bool) -> Result<(), Status> {
-        // Without a leader, linearizable lists hold their reservations until they time out. Serializable lists must still
-        // be served.
+        // Without a leader, linearizable range reads hold their memory reservations until they time out. Serializable reads must
+        // still be served, so they skip the reservation.
         let is_exempt = is_serializable && self.store.leader.borrow().is_none();
         let Some(meter) = self.meter.as_ref().filter(|_| !is_exempt) else { return Ok(()) };
         timeout(WALK_WITHIN, meter.reserve_list()).await.map_err(|_| too_many_requests())
@@ -162,13 +163,14 @@ impl Call {
         ReadRange { range, since: Version::ZERO }.first_change()
     }
 
-    /// Checks a watcher's read permission. The partition cannot check it, because the feed reads on behalf of all watchers.
+    /// Checks a watcher's read permission. The partition cannot check it, because the node reads the events once on behalf of all
+    /// its watchers.
     pub(super) fn check_read(&self, read: &kontiki_types::Read) -> Result<(), Status> {
         self.caller.judge("etcdserverpb.Watch/Watch", Need::Read(PartitionId::default(), read)).map_err(failed)
     }
 
-    /// Wraps a stream so that it ends when the node stops, or loses a leader that the caller requires. The error is one
-    /// that makes clients reconnect.
+    /// Wraps a response stream so that it ends when the node stops, or when the caller requires a leader and there is none. The
+    /// stream ends with an error that makes clients reconnect.
     pub(super) fn until_cut_off(&self, answers: Messages) -> Messages {
         let (store, needs_leader) = (self.store.clone(), self.needs_leader);
         let cut_off = Box::pin(async move {

@@ -1,5 +1,5 @@
-//! `etcdserverpb.Cluster`. A node joins on its own (`--join`), so adding a member only announces it. Removing a member
-//! decommissions its node.
+//! `etcdserverpb.Cluster`. A Kontiki node joins on its own (`--join`), so adding a member only records it in the member list.
+//! Removing a member decommissions its node.
 
 use kontiki_types::ErrorKind;
 use kontiki_types::access::Need;

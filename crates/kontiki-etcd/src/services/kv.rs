@@ -29,7 +29,7 @@ pub(super) async fn run_one(call: &Call, op: Op, is_serializable: bool) -> Resul
     run(call, op.into(), is_serializable).await?.1.replies.pop().ok_or_else(mixed_up)
 }
 
-/// Whether a range may return more than one pair.
+/// Whether a range read may return more than one key-value pair.
 fn is_list(range: &Range) -> bool {
     !range.count_only && range.limit != 1 && !range.range.is_one_key()
 }

@@ -1,4 +1,5 @@
-//! `etcdserverpb.Lease`. These are ordinary Kontiki leases, timed by the lease clock of their partition.
+//! `etcdserverpb.Lease`. These are ordinary Kontiki leases, whose TTLs count down only while their partition has a leader and a
+//! quorum.
 
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};

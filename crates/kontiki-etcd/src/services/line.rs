@@ -1,5 +1,6 @@
-//! `v3lockpb.Lock` and `v3electionpb.Election`. Callers wait in a queue of keys under a name, ordered by create revision.
-//! etcd's client libraries use the same keys, so their locks and these services share one queue.
+//! `v3lockpb.Lock` and `v3electionpb.Election`. Each caller creates a key with the lock's or election's name as its prefix, and
+//! the keys form a wait queue ordered by create revision. etcd's client libraries use the same keys, so their locks and these
+//! services share one queue.
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
@@ -22,8 +23,8 @@ use crate::pb::v3lockpb as lock;
 /// The TTL in seconds of the lease that is granted if the caller specifies none. That lease is never renewed.
 const OWN_TTL: i64 = 60;
 
-/// etcd passes on the messages of underlying errors without their codes. `Unavailable` is kept, so that callers know when
-/// to retry.
+/// Changes an error's code to `Unknown`, because etcd's lock and election services forward only the message of an underlying
+/// error. `Unavailable` is kept, so that callers know when to retry.
 fn passed_on(status: Status) -> Status {
     if status.code() == Code::Unavailable { status } else { Status::unknown(status.message()) }
 }
@@ -45,7 +46,7 @@ fn delete(key: &[u8]) -> Op {
     Op::Delete(Delete { range: KeyRange::of_key(key), with_previous: false })
 }
 
-/// Builds a read of the first or last key of a queue, among the keys created up to a revision.
+/// Builds a read of the first or last key of a wait queue, among the keys created up to the revision `created_upto`.
 fn end_of(line: &KeyRange, order: Order, created_upto: Revision) -> Op {
     Op::Range(Range {
         range: line.clone(),
@@ -64,7 +65,7 @@ async fn run(call: &Call, compares: Vec<Compare>, success: Vec<Op>, failure: Vec
     kv::run(call, Block { compares, success, failure }.into(), false).await
 }
 
-/// Streams the changes to ranges from a revision on. The stream ends if that revision is compacted.
+/// Streams the changes to the key ranges, starting at `start_revision`. The stream ends if that revision has been compacted.
 fn changes(call: &Call, ranges: Vec<KeyRange>, start_revision: Revision) -> BoxStream<'static, Result<KeyValue, Status>> {
     let create = move |KeyRange { start, end }| {
         let asked = WatchCreateRequest { key: start, range_end: end, start_revision, ..WatchCreateRequest::default() };
@@ -80,8 +81,8 @@ fn changes(call: &Call, ranges: Vec<KeyRange>, start_revision: Revision) -> BoxS
     going.map_ok(|response| stream::iter(response.events.into_iter().filter_map(|event| event.kv).map(Ok))).try_flatten().boxed()
 }
 
-/// Builds a transaction that deletes a key unless it is first in its queue. The first key is kept because its caller may
-/// have retried at another node and now hold the lock.
+/// Builds a transaction that deletes a waiter's key unless it is first in the wait queue. The first key is kept, because its
+/// caller may have retried on another node and now hold the lock.
 fn leaving(line: &KeyRange, key: &[u8], created: Revision) -> Txn {
     let is_first = Compare { range: line.clone(), relation: Relation::Greater, target: Target::Created(created - 1) };
     let is_own = Block { compares: was_created(key, created), success: vec![Op::Block(1)], failure: Vec::new() };
@@ -103,8 +104,8 @@ impl Drop for Place<'_> {
     }
 }
 
-/// Joins a queue and waits until the caller is first. `value` is the value of an election candidate, and replaces its
-/// earlier value.
+/// Joins the wait queue of a lock or election, and waits until the caller is first. For an election, `value` is the candidate's
+/// value, and replaces any value that the candidate set earlier.
 async fn stand(call: &Call, name: Bytes, mut lease: i64, value: Option<Bytes>) -> Result<(Revision, LeaderKey), Status> {
     if lease == NO_LEASE {
         lease = lease::grant(call, LeaseGrantRequest { ttl: OWN_TTL, id: 0 }).await?.id;
@@ -157,14 +158,15 @@ pub(super) async fn campaign(call: &Call, request: election::CampaignRequest) ->
     Ok(election::CampaignResponse { header: call.header(revision), leader: Some(held) })
 }
 
-/// Runs an operation if the caller's key is still in the queue. Returns the revision, and whether it was.
+/// Runs an operation only if the key of the election's leader still exists with the same create revision. Returns the store's
+/// revision, and whether the operation ran.
 async fn as_leader(
     call: &Call,
     leader: Option<LeaderKey>,
     op: impl FnOnce(&LeaderKey) -> Op,
 ) -> Result<(Revision, bool), Status> {
     let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
-    // With 0, the comparison would succeed for an absent key.
+    // Use -1 instead of 0, because an absent key has create revision 0 and would pass the comparison.
     let created = if leader.rev > 0 { leader.rev } else { -1 };
     let (revision, reply) =
         run(call, was_created(&leader.key, created), vec![op(&leader)], Vec::new()).await.map_err(passed_on)?;
@@ -197,7 +199,7 @@ pub(super) async fn leader(call: &Call, request: election::LeaderRequest) -> Res
     }
 }
 
-/// Streams the current leader, and then each change of its value and each new leader.
+/// Streams the current leader of an election, and then each change of its value and each new leader.
 pub(super) fn observe(call: Call, requests: BoxStream<'static, Result<election::LeaderRequest, Status>>) -> Messages {
     let terms = move |request: election::LeaderRequest| {
         let terms = stream::repeat((call.clone(), line_of(&request.name)));
@@ -206,7 +208,7 @@ pub(super) fn observe(call: Call, requests: BoxStream<'static, Result<election::
     requests.take(1).map_ok(terms).try_flatten().boxed()
 }
 
-/// Streams the values of one leader until its key is deleted. This is the current leader or, if there is none, the next
+/// Streams the values of one election leader until its key is deleted. That is the current leader or, if there is none, the next
 /// one.
 async fn term(call: Call, line: KeyRange) -> Result<Messages, Status> {
     let (revision, first) = first_of(&call, &line).await?;

@@ -73,7 +73,7 @@ pub(super) async fn defragment(_: &Call, _: pb::DefragmentRequest) -> Result<pb:
 pub(super) async fn hash_kv(call: &Call, request: pb::HashKvRequest) -> Result<pb::HashKvResponse, Status> {
     let (revision, Body::Hash(hash)) = call.query(Query::Hash(request.revision), true).await? else { return Err(mixed_up()) };
     let compact_revision = Some(call.store.compacted()).filter(|compacted| *compacted > 0).unwrap_or(-1);
-    // The field was introduced in etcd 3.6.
+    // The field `hash_revision` was introduced in etcd 3.6.
     let is_told = !["3.4.", "3.5."].iter().any(|older| call.store.settings.version.starts_with(older));
     let hash_revision = if !is_told {
         0
@@ -99,7 +99,7 @@ pub(super) async fn move_leader(call: &Call, request: pb::MoveLeaderRequest) -> 
         return Ok(pb::MoveLeaderResponse::default());
     }
     call.client.transfer_leader(partition.id, node.id).await.map_err(not_changed)?;
-    // etcd sends no header here either, but the crate `etcd-client` uses the header to detect that the leader has moved.
+    // Unlike etcd, send a header here, because the crate `etcd-client` uses it to detect that the leader has moved.
     Ok(pb::MoveLeaderResponse { header: call.header(call.store.revision()) })
 }
 
@@ -107,7 +107,8 @@ pub(super) async fn auth_status(call: &Call, _: pb::AuthStatusRequest) -> Result
     Ok(pb::AuthStatusResponse { header: call.header(own_status(call).await?.0), enabled: false, auth_revision: 1 })
 }
 
-/// Always fails. After exactly this error, a client that has a password continues without a token.
+/// Always fails with etcd's error for disabled authentication. Only after that exact error does a client with a password continue
+/// without a token.
 pub(super) async fn authenticate(_: &Call, _: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Status> {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| {

@@ -1,5 +1,5 @@
-//! `etcdserverpb.Watch`: one stream and its watchers. Responses are built only when the connection is ready for them, so a
-//! slow reader uses no extra memory. Its watchers fall behind, and catch up from the history.
+//! `etcdserverpb.Watch`: one gRPC stream and its watchers. Responses are built only when the connection is ready for them, so a
+//! slow client uses no extra memory. Its watchers fall behind instead, and later catch up from the stored history.
 //!
 //! **Invariant:** responses are sent in the order in which they are built, and progress notifications are built only for
 //! watchers without pending events. No event is therefore sent after a progress notification that covers its revision.
@@ -27,8 +27,8 @@ use crate::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::store::hub::{Item, Items, by_revision, revision_of};
 use crate::store::{CALL_WITHIN, REACHED_WITHIN};
 
-/// The watch id that refers to no watcher. It is used in a rejected creation, and in a progress notification for the whole
-/// stream.
+/// The watch id that refers to no watcher. It is used when a create request is rejected, and in a progress notification for the
+/// whole stream.
 const NO_WATCHER: i64 = -1;
 /// The maximum size of a fragment: etcd's message limit, minus room for the header.
 const FRAGMENT_BYTES_MAX: usize = 2 * 1024 * 1024 - 256;
@@ -40,14 +40,14 @@ const APART_REVISIONS_MAX: usize = 4;
 
 struct Watcher {
     range: KeyRange,
-    /// The range, in the form used for authorization.
+    /// The watched key range, as the read request whose permission is checked.
     read: Read,
     asked: WatchCreateRequest,
     /// The first revision to deliver.
     start: Revision,
-    /// Whether the watcher has caught up with the feed's revision at least once.
+    /// Whether the watcher has caught up with the node's live event feed at least once.
     has_caught_up: bool,
-    /// Whether it was sent events since the last progress notification was due.
+    /// Whether the watcher was sent events since the last progress notification was due.
     had_events: bool,
 }
 
@@ -57,8 +57,8 @@ impl Watcher {
         self.range.contains(&event.pair.key) && !self.asked.filters.contains(&filter.into())
     }
 
-    /// Returns whether a progress notification for `upto` is safe: a client that resumes from it must not go back before
-    /// the watcher's start.
+    /// Returns whether a progress notification for revision `upto` may be sent. It may not if a client that resumes from it would
+    /// receive events from before the watcher's start revision.
     fn has_begun_at(&self, upto: Revision) -> bool {
         upto >= self.start - Revision::from(self.asked.start_revision == 0)
     }
@@ -71,7 +71,8 @@ struct Stream {
     requests: Fuse<BoxStream<'static, Result<WatchRequest, Status>>>,
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
-    /// The watchers with pending events up to `upto`, each with the first revision that it may be missing.
+    /// The watchers that have unsent events up to revision `upto`. Maps each watch id to the first revision that the watcher may
+    /// be missing.
     due: BTreeMap<i64, Revision>,
     /// The watcher that was served last, for round-robin order.
     served: i64,
@@ -203,14 +204,14 @@ impl Stream {
         Ok(())
     }
 
-    /// Returns the current revision, which is at least as high as any that this node has returned. Waits briefly for the
-    /// feed to reach it.
+    /// Returns the current revision, which is at least as high as any revision that this node has returned to a client. Waits
+    /// briefly for the node's event feed to reach it.
     async fn current(&mut self) -> Result<Revision, Status> {
         let (seen, mut upto) = (self.call.store.revision(), self.call.store.hub.upto.subscribe());
         if !timeout(CALL_WITHIN, upto.wait_for(|upto| *upto > 0)).await.is_ok_and(|fed| fed.is_ok()) {
             return Err(timed_out());
         }
-        // The timeout is harmless: a feed that is cut off only delays the events.
+        // A timeout is harmless: if the event feed lags because its replica is cut off, the events are only delayed.
         let _ = timeout(REACHED_WITHIN, upto.wait_for(|upto| *upto >= seen)).await.map(drop);
         Ok(seen.max(*upto.borrow()))
     }
@@ -292,7 +293,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Builds responses that contain complete revisions. If it stops at the size limit, returns the last revision included.
+    /// Builds a watcher's responses from the events of whole revisions. If it stops early at the size limit, returns the last
+    /// revision included.
     fn deliver(&mut self, id: i64, revisions: &[Items]) -> Option<Revision> {
         let watcher = self.watchers.get_mut(&id)?;
         let is_apart = watcher.has_caught_up && revisions.len() <= APART_REVISIONS_MAX;
@@ -317,19 +319,21 @@ impl Stream {
     }
 }
 
-/// Reads one page of the history, and the revision up to which that page is complete. The inner error is the compacted
-/// revision.
+/// Reads one page of past events from the stored history, and the revision up to which that page is complete. If the events have
+/// been compacted, the inner error is the compact revision.
 async fn history(call: &Call, asked: History) -> Result<Result<(Revision, Vec<Items>), Revision>, Status> {
     let (store, from, has_all) = (&call.store, asked.from, Freshness::AtLeast(asked.upto));
     match store.ask(&store.client, pinned::Call::Query(Query::History(asked), has_all), None).await {
         Ok(Answer { body: Ok(Body::Events(events, reached)), .. }) => Ok(Ok((reached, by_revision(events)))),
-        // The events of the revision at which an import started are not available either.
+        // Report a revision above `from` in any case. If an import started at the compact revision, even that revision's events
+        // are unavailable.
         Ok(Answer { body: Err(Refusal::Compacted), compacted, .. }) => Ok(Err(compacted.max(from + 1))),
         _ => Err(timed_out()),
     }
 }
 
-/// Appends encoded events to `head`, as one response or, with `may_cut`, as fragments.
+/// Queues the encoded events as one response based on `head`. With `may_cut`, a response that is too large is split into
+/// fragments.
 fn responses(mut head: WatchResponse, mut fields: &[&Bytes], may_cut: bool, ready: &mut VecDeque<Bytes>) {
     while !fields.is_empty() {
         let (mut count, mut bytes) = (0, 0);

@@ -1,4 +1,5 @@
-//! Reads the events of all keys from the nearest replica into the hub, for as long as this node has watchers.
+//! The event feed. While this node has watchers, it reads the events of all keys from the nearest replica into the `Hub`, which
+//! distributes them.
 
 use std::time::Duration;
 
@@ -32,7 +33,8 @@ impl Store {
         let Answer { revision, body, .. } = self.ask(&self.client, Call::Query(query, Freshness::AtLeast(0)), None).await?;
         match body {
             Ok(Body::Events(events, reached)) if reached > upto => self.hub.push(events, reached),
-            // If a revision is too large for the feed, each watcher reads only its own range from the history.
+            // Skip ahead if the feed is starting, or if the events are compacted or too large for one reply. Each watcher then
+            // reads only its own range from the stored history.
             Ok(Body::Members(_)) | Err(Refusal::Compacted | Refusal::AnswerTooLarge) if revision > upto => {
                 self.hub.jump(revision)
             }

@@ -18,11 +18,11 @@ use tokio::sync::{Notify, watch};
 use crate::pb::etcdserverpb::WatchResponse;
 use crate::pb::mvccpb::{self, event::EventType};
 
-/// The size limit of the buffered events, not counting their encoded forms. A watcher that is further behind reads the
-/// history.
+/// The size limit of the buffered events, not counting their encoded forms. A watcher that needs older events reads them from the
+/// stored history.
 const KEPT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// An event, and its cached encodings as a field of a `WatchResponse`, without and with the previous pair.
+/// An event, with two cached encodings as a field of a `WatchResponse`: one without `prev_kv` and one with it.
 pub(crate) struct Item {
     pub(crate) event: Event,
     encoded: [OnceLock<Bytes>; 2],
@@ -88,7 +88,7 @@ struct State {
 #[derive(Default)]
 pub(crate) struct Hub {
     state: Mutex<State>,
-    /// The feed's revision, or 0 while the feed is not running.
+    /// The revision up to which the event feed has read, or 0 while the feed is not running.
     pub(crate) upto: watch::Sender<Revision>,
     pub(super) wanted: Notify,
 }
@@ -106,7 +106,8 @@ fn mark(streams: &mut BTreeMap<u64, Mailbox>, names: &BTreeSet<Name>, revision: 
 
 /// Methods for watch streams.
 impl Hub {
-    /// Registers a stream and starts the feed. `wake` is notified when the stream has pending watchers.
+    /// Registers a watch stream and starts the event feed. `wake` is notified when one of the stream's watchers has pending
+    /// events.
     pub(crate) fn open(&self, wake: Arc<Notify>) -> u64 {
         let mut state = self.state.lock();
         state.last_stream += 1;
@@ -121,8 +122,8 @@ impl Hub {
         self.state.lock().streams.remove(&stream);
     }
 
-    /// Registers a watcher and returns the current revision. Later events flag it as pending. Returns `None` if the node
-    /// has too many watchers.
+    /// Registers a watcher, and returns the revision that the event feed has reached. Later events in `range` flag the watcher as
+    /// pending. Returns `None` if the node has too many watchers.
     pub(crate) fn add(&self, name: Name, range: &KeyRange) -> Option<Revision> {
         let (mut state, bounds) = (self.state.lock(), (range.start.clone(), range.end.clone()));
         state.count = Some(state.count + 1).filter(|count| *count <= WATCHES_MAX)?;
@@ -144,7 +145,8 @@ impl Hub {
         }
     }
 
-    /// Takes the pending flags of a stream. Also returns the revision up to which they are complete.
+    /// Returns and clears the set of a stream's watchers that have pending events. Also returns the revision up to which that set
+    /// is complete.
     pub(crate) fn take(&self, stream: u64) -> (Marks, Revision) {
         let mut state = self.state.lock();
         (state.streams.get_mut(&stream).map(|mailbox| std::mem::take(&mut mailbox.marks)).unwrap_or_default(), state.upto)
@@ -161,7 +163,7 @@ impl Hub {
 
 /// Methods for the feed.
 impl Hub {
-    /// Adds the events of all keys from the feed's previous revision up to `upto`, and flags the affected watchers.
+    /// Buffers the events of all keys since the previous call, up to revision `upto`, and flags the affected watchers as pending.
     pub(super) fn push(&self, events: Vec<Event>, upto: Revision) {
         let revisions = by_revision(events);
         let mut keys: Vec<_> = revisions.iter().flat_map(|items| items.iter()).map(|item| &item.event.pair).collect();
@@ -186,7 +188,8 @@ impl Hub {
         self.upto.send_replace(upto);
     }
 
-    /// Skips ahead to a revision without the events before it. Each watcher reads its own events from the history.
+    /// Skips ahead to revision `upto` without buffering the events in between. Each watcher reads its own events from the stored
+    /// history.
     pub(super) fn jump(&self, upto: Revision) {
         let state = &mut *self.state.lock();
         state.watchers.values().for_each(|names| mark(&mut state.streams, names, state.upto + 1));

@@ -1,4 +1,4 @@
-//! The member list for etcd clients: the nodes in the map, plus members that were added but have not started.
+//! The member list for etcd clients: the nodes in the partition map, plus members that were added but have not started.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -29,7 +29,7 @@ pub(crate) fn host_and_port(url: &str) -> Option<&str> {
 }
 
 impl Store {
-    /// Returns the member id of a node that has no record.
+    /// Derives the etcd member id of a node that has no stored member record.
     fn id_of(&self, node: NodeId) -> u64 {
         mixed(self.cluster_id.wrapping_add(node.0))
     }

@@ -1,5 +1,5 @@
-//! The background tasks of the front end: tracking the leader, announcing the node, running the event feed, and compacting
-//! if that is configured.
+//! The background tasks of the etcd front end: tracking the leader, adding this node's client URL to the member list, reading
+//! events for watchers, and compacting the history if that is configured.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,10 +14,11 @@ use super::{REACHED_WITHIN, Store};
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// The polling interval while there is no leader.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// How long startup waits for a leader, so that the first callers find this node in the member list.
+/// How long startup waits for this node to be recorded in the member list and for a leader, so that the first callers find the
+/// node in that list.
 const ANNOUNCED_WITHIN: Duration = Duration::from_secs(2);
-/// The number of compactions per `compact_after` period. The interval between them is the extra time for which history may
-/// be kept.
+/// The number of automatic compactions per `compact_after` period. History may outlive `compact_after` by the interval between
+/// two compactions.
 const COMPACTIONS_PER_AGE: u32 = 10;
 
 impl Store {
@@ -70,7 +71,8 @@ impl Store {
         }
     }
 
-    /// Compacts history by age. Every node with the setting does so, and a rejection means that another node was first.
+    /// Periodically compacts the history that is older than `compact_after`. Every node with that setting does so, and a rejected
+    /// compaction means that another node was first.
     async fn compact_by_age(&self) {
         let Some(age) = self.settings.compact_after else { return };
         let mut seen = VecDeque::new();
