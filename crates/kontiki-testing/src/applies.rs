@@ -1,5 +1,5 @@
-//! Hooks into the applies of one machine's replicas, to stall them and to record the initial state of each child of a
-//! split.
+//! Hooks that run when a replica on one simulated machine applies log entries. They can stall the replica, and they record the
+//! initial state of each partition that a split creates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use parking_lot::Mutex;
 
 use crate::clock;
 
-/// The apply stalls on one machine, and the initial states of its replicas.
+/// Tracks which replicas on one machine are stalled from applying log entries, and the replicas' initial states.
 #[derive(Default)]
 pub struct Applies {
-    /// The time until which each partition is stalled, in us of true simulated time. The key `None` stands for all
-    /// partitions.
+    /// The simulated time, in microseconds, until which each partition is stalled. The key `None` stands for all partitions.
     stalls: Mutex<BTreeMap<Option<PartitionId>, u64>>,
-    /// The partitions for which the running process has applied entries, with a content hash for each that began at entry 0.
+    /// The partitions for which the running process has applied log entries. The value is a hash of the initial contents, if the
+    /// replica began at applied index 0.
     first: Mutex<BTreeMap<PartitionId, Option<u64>>>,
 }
 
@@ -38,8 +38,8 @@ impl Applies {
         [None, Some(partition)].iter().filter_map(|which| stalls.get(which)).any(|until| *until > clock::now_us())
     }
 
-    /// Records a replica's initial state. It is called before each apply, because a child leaves that state within a few
-    /// steps and polling from outside would miss it.
+    /// Records a replica's initial state, unless it is recorded already. This is called before each apply, because a replica
+    /// created by a split leaves that state within a few simulation steps, and polling would miss it.
     pub(crate) fn note_first(&self, engine: &Arc<MemoryEngine>, partition: PartitionId) {
         self.first.lock().entry(partition).or_insert_with(|| {
             let export = Machine::export(engine.view(), partition).ok()??;
@@ -48,7 +48,7 @@ impl Applies {
         });
     }
 
-    /// Returns the content hash at entry 0 of each replica that started from there in the running process.
+    /// Returns a hash of the initial contents of each replica that began at applied index 0 in the running process.
     pub fn first_contents(&self) -> Vec<(PartitionId, u64)> {
         self.first.lock().iter().filter_map(|(partition, hash)| Some((*partition, (*hash)?))).collect()
     }

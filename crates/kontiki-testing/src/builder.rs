@@ -30,16 +30,16 @@ use crate::{clock, interpose, panics};
 /// The result of a test: any error fails it.
 pub type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
-/// The most nodes of a cluster: more would be slow, and of no use in a test.
+/// The maximum number of nodes in a cluster. More would be slow, and of no use in a test.
 const NODES_MAX: u64 = 16;
 /// The segment size of the raft log. Production's 64 MiB is too large for in-memory disks.
 const SEGMENT_BYTES: u64 = 256 * 1024;
 /// The name of the machine on which the test runs.
 pub(crate) const TEST_MACHINE: &str = "test";
-/// The stack size of a run's thread, which runs the tasks of all machines.
+/// The stack size of the thread that runs a simulation, including the tasks of all its machines.
 const STACK_BYTES: usize = 64 * 1024 * 1024;
 
-/// The number of runs in this process so far.
+/// The number of simulations that this process has run so far.
 static RUNS: AtomicU64 = AtomicU64::new(0);
 
 type Tune = Box<dyn Fn(&mut NodeOptions) + Send>;
@@ -126,16 +126,16 @@ impl Builder {
         self
     }
 
-    /// Changes the options of every node, such as timers and limits. `tune` receives `NodeOptions::default()`, except that
-    /// raft log segments are 256 KiB to save memory. The kit sets the identity, addresses, members and partitions
-    /// afterwards.
+    /// Changes the options of every node, such as timers and limits. `tune` receives `NodeOptions::default()`, except that raft
+    /// log segments are 256 KiB to save memory. The builder afterwards overwrites the identity, addresses, members and
+    /// partitions.
     pub fn options(mut self, tune: impl Fn(&mut NodeOptions) + Send + 'static) -> Self {
         self.tune.push(Box::new(tune));
         self
     }
 
-    /// Runs your own service in every node's process. It starts whenever the process starts, and ends when the process
-    /// dies. It receives the node, like a service that embeds one, and `node.client()` is the embedded client. If the
+    /// Runs your own service in every node's process, as if the service embedded the node. The service starts whenever the
+    /// process starts, and ends when the process dies. It receives the node, and `node.client()` is the embedded client. If the
     /// service ends, the node keeps running.
     ///
     /// The service runs in simulated time if it waits with `tokio::time`. It uses the simulated network if it connects
@@ -157,7 +157,7 @@ impl Builder {
     }
 }
 
-/// Running.
+/// Running the test.
 impl Builder {
     /// Starts the cluster in simulated time, waits until every node is ready, and runs the test on a separate machine in
     /// the same network. Returns the test's result. The run has its own thread, and the calling thread blocks until it
@@ -207,7 +207,7 @@ impl Builder {
             Err(_) => {}
         }
         let (seed, named) = (self.seed, failed(self.seed, String::new()));
-        // A new thread starts with the same random state and counters in every run.
+        // Use a new thread, so that thread-local random state and counters are the same at the start of every run.
         let thread =
             std::thread::Builder::new().name(test_name.clone().unwrap_or_else(|| "run".to_owned())).stack_size(STACK_BYTES);
         let running = thread.spawn(move || self.run_here(test, named));
@@ -215,7 +215,7 @@ impl Builder {
         ended.unwrap_or_else(|_| Err(failed(seed, "the kit itself has panicked; please report that".to_owned())))
     }
 
-    /// The whole run, on its own thread.
+    /// Runs the whole simulation on the current thread, which was spawned for it.
     fn run_here<T, F, R>(self, test: F, mut failure: Failure) -> Result<T, Failure>
     where
         T: Send + 'static,

@@ -5,15 +5,15 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 thread_local! {
-    /// True time since the run began. Each run has its own thread, and the interposed `clock_gettime` can read a
-    /// thread-local.
+    /// The simulated time since the run began. It is thread-local because each run has its own thread, and the replacement for
+    /// libc's `clock_gettime` can read it there.
     static NOW_US: Cell<u64> = const { Cell::new(0) };
 }
 
-/// The true time at the start of a run, in ms since the Unix epoch.
+/// The time that a correct wall clock shows at the start of a run, in ms since the Unix epoch.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
-/// True time since this thread's run began, in us. It does not change during a step.
+/// Returns the simulated time since this thread's run began, in microseconds. It does not change during a simulation step.
 pub fn now_us() -> u64 {
     NOW_US.get()
 }
@@ -37,7 +37,7 @@ pub struct Wall {
 }
 
 impl Wall {
-    /// The time that it shows, in ms since the Unix epoch.
+    /// Returns the time that this clock shows, in ms since the Unix epoch.
     pub fn now_ms(&self) -> u64 {
         let ahead_ms = self.ahead_us() / 1000;
         (EPOCH_MS + now_ms()).saturating_add_signed(ahead_ms)
@@ -61,7 +61,7 @@ impl Wall {
         self.drift_ppm.store(ppm, Ordering::Relaxed);
     }
 
-    /// Sets it to the true time, and ends the drift.
+    /// Resets the clock to the correct time, and ends any drift.
     pub fn correct(&self) {
         self.ahead_us.store(0, Ordering::Relaxed);
         self.drift(0);

@@ -33,7 +33,7 @@ use crate::stage::{Shared, Stage};
 pub use network::Machine;
 pub use nodes::DiskFault;
 
-/// The longest that a method waits for a state of the cluster.
+/// The timeout of the methods that wait for the cluster to reach a state.
 const WAIT_WITHIN: Duration = Duration::from_secs(30);
 /// The interval at which the nodes are polled.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
@@ -88,13 +88,13 @@ impl Cluster {
         Duration::from_micros(clock::now_us())
     }
 
-    /// Adds a line to the events of the run, which are shown if it fails.
+    /// Adds a line to the run's event log, which is shown if the test fails.
     pub fn tell(&self, text: impl Into<String>) {
         self.shared.story.tell(text);
     }
 }
 
-/// Clients, and work on the nodes.
+/// Creating clients, and running code inside a node's process.
 impl Cluster {
     /// Returns an ordinary client that connects to all nodes from the test's machine, through the simulated network.
     ///
@@ -149,8 +149,8 @@ impl Cluster {
     }
 }
 
-/// Status, and waiting. Methods that wait fail after 30 s of simulated time, with `Unavailable` and the state of every
-/// replica.
+/// Reading the status of nodes, and waiting for a state. Methods that wait fail with `Unavailable` after 30 s of simulated time,
+/// and the error lists the state of every replica.
 impl Cluster {
     /// Returns the status that a node reports, or `None` while it is not running.
     ///
@@ -236,13 +236,13 @@ impl Cluster {
     }
 }
 
-/// Communication between the test and the driver.
+/// Communication between the test and the simulation driver.
 impl Cluster {
-    /// Has the driver run `order` between two steps of simulated time.
+    /// Has the simulation driver run the closure `order` between two steps of simulated time, and returns its result.
     async fn order<T: Send + 'static>(&self, order: impl FnOnce(&mut Stage) -> T + Send + 'static) -> T {
         let (done, ended) = oneshot::channel();
         self.shared.orders.lock().push(Box::new(move |stage| {
-            // The order is carried out even if the test has stopped waiting.
+            // The closure runs even if the test has stopped waiting for its result.
             let _ = done.send(order(stage));
         }));
         match ended.await {

@@ -1,5 +1,6 @@
-//! The simulated environment of a production node. The network is turmoil's, and the disks and the clock belong to the
-//! simulated host. Blocking work runs inline, in a task that first waits as long as a disk would take.
+//! The simulated environment in which production node code runs. The network comes from the crate `turmoil`, and the disks and
+//! the clock belong to the simulated host. Blocking work runs on the simulation's thread, in a task that first sleeps for the
+//! simulated disk latency.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -86,7 +87,7 @@ impl Inline {
         if !host.hangs(Some(hang)) {
             return async move { work() }.boxed();
         }
-        // As with a thread, the work outlives a caller that gives up.
+        // Spawn a task, so that the work completes even if the caller stops waiting, as it would on a real thread.
         let running = tokio::spawn(async move {
             host.outlast(Some(hang)).await;
             work();
@@ -117,7 +118,7 @@ impl Exec for Inline {
             work();
         });
         async move {
-            // An error means that the process has died, or that the work panicked, which the run records.
+            // Ignore an error. It means that the process has died, or that the work panicked, and panics are recorded elsewhere.
             let _ = running.await;
         }
         .boxed()
@@ -169,7 +170,7 @@ impl DataDirs for Dirs {
 struct Dir {
     host: Arc<Host>,
     path: PathBuf,
-    /// The number of the process start that holds the lock.
+    /// Identifies the process that holds the directory lock, by the machine's count of process starts.
     start: u64,
 }
 

@@ -14,11 +14,11 @@ pub struct Failure {
     pub(crate) why: String,
     pub(crate) story: String,
     pub(crate) simulated: Duration,
-    /// Whether the program has replaced libc's functions.
+    /// Whether the test binary has made libc's entropy and clocks deterministic, with the macro `deterministic!`.
     pub(crate) deterministic: bool,
     /// The name of the test, if the calling thread is named after it.
     pub(crate) test: Option<String>,
-    /// The number of the run in its process, from 1.
+    /// The position of this run among all simulations in the process, starting at 1.
     pub(crate) number: u64,
 }
 
@@ -33,7 +33,7 @@ impl Failure {
         &self.why
     }
 
-    /// The events until the failure, one on each line, with its simulated time.
+    /// Returns the event log up to the failure, one event per line, each with its simulated time.
     pub fn story(&self) -> &str {
         &self.story
     }

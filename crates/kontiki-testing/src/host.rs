@@ -7,8 +7,9 @@
 //!             disks, engine, wall clock, speed of the disk kept
 //! ```
 //!
-//! The engine is in memory, and has a durable part. A power cut keeps an arbitrary prefix of the engine's unflushed writes.
-//! So does killing only the process, because RocksDB without its write-ahead log holds unflushed writes in process memory.
+//! The storage engine is in memory, and treats flushed writes as durable. After a power cut, an arbitrary prefix of its unflushed
+//! writes survives. The same holds if only the process is killed, because RocksDB without its write-ahead log keeps unflushed
+//! writes in process memory.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,7 +41,7 @@ pub enum Death {
     PowerCut,
 }
 
-/// The speed of a disk, in ms.
+/// The latencies of a disk, in ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pace {
     /// The maximum duration of an fsync of the log.
@@ -49,8 +50,8 @@ pub struct Pace {
     pub work_ms_max: u64,
 }
 
-/// A kind of disk call that can be made to hang. Flushes, snapshots and small files need all three kinds, so any kind makes
-/// them hang.
+/// A kind of disk call that can be made to hang. Flushes, snapshots and access to small files involve all three kinds, so they
+/// hang if any kind does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Hang {
@@ -58,7 +59,7 @@ pub enum Hang {
     Sync,
     /// Writes to the engine. Nothing is applied, but the raft log keeps working.
     Write,
-    /// Reads from the engine. Nothing is served from the cache meanwhile.
+    /// Reads from the storage engine. While they hang, the engine behaves as if nothing were cached.
     Read,
 }
 
@@ -73,13 +74,13 @@ pub struct Host {
     pub name: String,
     /// The configured node id. [`Host::who`] has the actual id, which changes when a node loses its disk.
     pub node: NodeId,
-    /// The data directory's own files, such as the identity.
+    /// The disk that holds the small top-level files of the data directory, such as the node's identity.
     pub root: SimulatedDisk,
-    /// The raft log.
+    /// The disk that holds the raft log.
     pub log: SimulatedDisk,
     /// Its wall clock.
     pub wall: Wall,
-    /// The applies of its replicas.
+    /// The hooks that stall and observe its replicas as they apply log entries.
     pub applies: Applies,
     pub(crate) story: Arc<Story>,
     pub(crate) periods: Mutex<Periods>,
@@ -103,18 +104,18 @@ pub struct Host {
     who: Mutex<Who>,
     leap: tokio::sync::Notify,
     leap_ms: AtomicU64,
-    /// Whether each start may simulate a different program version.
+    /// Whether each restart may simulate a different Kontiki release.
     varies: AtomicBool,
 }
 
-/// The identity on the disks of a machine.
+/// The node identity that is stored on a machine's disks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Who {
     /// The node id, or 0 if none has been assigned yet.
     pub node: NodeId,
-    /// The id of its disks.
+    /// The unique id of the data directory.
     pub store: Option<StoreId>,
-    /// Its newest start.
+    /// Identifies the node's most recent start.
     pub incarnation: Incarnation,
 }
 
@@ -202,7 +203,7 @@ impl Host {
         }
     }
 
-    /// Carries out [`Host::leap`].
+    /// Performs the clock jumps requested with [`Host::leap`].
     async fn leaps(&self) {
         loop {
             self.leap.notified().await;
@@ -216,24 +217,25 @@ impl Host {
         self.leap.notify_one();
     }
 
-    /// Sets whether each later start may simulate a program that supports fewer cluster levels, as if the node were
-    /// upgraded and downgraded. Otherwise, all starts use the current program.
+    /// Sets whether each later start may simulate an older Kontiki release, which supports fewer cluster levels (feature
+    /// versions). This mimics upgrades and downgrades. Otherwise, every start uses the current release.
     pub fn vary_programs(&self, varies: bool) {
         self.varies.store(varies, Ordering::Relaxed);
     }
 
-    /// Sets the periods over which the node measures sizes and loads, from its next start on.
+    /// Sets the time windows over which the node measures partition sizes and loads, from its next start on.
     pub fn measure_over(&self, periods: Periods) {
         *self.periods.lock() = periods;
     }
 
-    /// Sets the processor cores that the node reports, in thousandths, from its next start on. Default 4000. With few, the
-    /// calls of a short run make a node busy.
+    /// Sets the CPU capacity that the node reports, in thousandths of a core, from its next start on. Default 4000. With a low
+    /// value, even the few calls of a short test make the node count as busy.
     pub fn set_millicores(&self, millicores: u32) {
         *self.millicores.lock() = millicores;
     }
 
-    /// Returns the newest cluster level that the program supports in this start.
+    /// Returns the newest cluster level (feature version) that the simulated release supports in the process start numbered
+    /// `start`.
     fn level_of(&self, start: u64) -> Level {
         if !self.varies.load(Ordering::Relaxed) {
             return self.options.level_max;
@@ -286,7 +288,7 @@ impl Host {
         *self.refused.lock() = None;
         self.applies.died();
         let mut engine = self.engine.lock();
-        // Keeps nothing, everything or a part of the unflushed writes.
+        // Choose at random whether none, all or some of the unflushed writes survive.
         let mut dice = self.dice.lock();
         let coin = match dice.below(3) {
             0 => 0,
@@ -302,7 +304,7 @@ impl Host {
         self.running.lock().upgrade()
     }
 
-    /// Sends work to the node's process, which begins it in the next step. Returns `false` if the node is not running.
+    /// Sends work to the node's process, which begins it in the next simulation step. Returns `false` if the node is not running.
     pub fn ask(&self, work: Work) -> bool {
         self.work.lock().as_ref().is_some_and(|sender| sender.send(work).is_ok())
     }
@@ -327,12 +329,12 @@ impl Host {
         self.refused.lock().clone()
     }
 
-    /// The number of starts of its process.
+    /// Returns how many times the machine's process has been started.
     pub fn start(&self) -> u64 {
         self.starts.load(Ordering::Relaxed)
     }
 
-    /// The state machines' engine.
+    /// Returns the storage engine of the replicas' state machines.
     pub fn engine(&self) -> Arc<MemoryEngine> {
         Arc::clone(&self.engine.lock())
     }

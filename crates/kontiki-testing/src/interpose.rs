@@ -1,6 +1,6 @@
-//! Makes the entropy and clocks of a run's thread deterministic, in programs that replace three libc functions. Entropy
-//! derives from the seed, and clocks show simulated time. This also covers libraries, such as the keys of hash maps, the
-//! random numbers of tokio and openraft, and the clocks that h2 and hyper read through the standard library.
+//! Makes entropy and clocks deterministic on the thread that runs a simulation, by replacing three libc functions in the test
+//! binary. Entropy derives from the seed, and clocks show simulated time. This also covers libraries: the hash keys of `HashMap`,
+//! the random numbers of tokio and openraft, and the clocks that h2 and hyper read through the standard library.
 //!
 //! ```text
 //!   std, getrandom 0.3 and 0.4 ── getrandom, getentropy ─┐      on the thread of a run: from the seed
@@ -28,7 +28,7 @@ const MONOTONIC_S: u64 = 1_000_000;
 const REAL_S: u64 = 1_700_000_000;
 
 thread_local! {
-    /// The state of the generator, on the thread of a run.
+    /// The state of the random number generator, if this thread runs a simulation.
     static SEEDED: Cell<Option<u64>> = const { Cell::new(None) };
     static TIMED: Cell<bool> = const { Cell::new(false) };
 }
@@ -52,7 +52,7 @@ fn next(state: u64) -> (u64, u64) {
     (state, mixed ^ (mixed >> 31))
 }
 
-/// Fills the buffer from the seed; `false` if this thread has none.
+/// Fills the buffer with bytes derived from the seed. Returns `false` if this thread has no seed.
 #[doc(hidden)]
 pub fn fill(bytes: &mut [u8]) -> bool {
     let Some(mut state) = SEEDED.get() else { return false };

@@ -28,7 +28,7 @@ pub enum How {
     Cut,
     /// Nothing arrives from the set `from` at the set `to`. The other direction still works.
     OneWay,
-    /// Messages wait, and all arrive at once at the end of the fault.
+    /// Messages are held back, and are all delivered at once when the fault ends.
     Held,
     /// Messages take up to `ms_max` longer, and overtake each other.
     Delayed {
@@ -42,7 +42,7 @@ pub enum How {
     },
 }
 
-/// The faults of a link. Machine `a` has the smaller index.
+/// The faults of the link between two machines `a` and `b`, where `a` has the smaller index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Link {
     a_to_b_cut: bool,
@@ -135,7 +135,8 @@ impl Link {
         }
     }
 
-    /// Applies cuts and holds. A cut link loses its messages in flight; a held one keeps them.
+    /// Tells turmoil whether the link is cut or holds messages back. A cut link loses its messages in flight, and a held link
+    /// keeps them.
     fn pass(&self, sim: &Sim<'_>, a: &str, b: &str) {
         sim.release(a, b);
         match (self.a_to_b_cut, self.b_to_a_cut, self.held) {

@@ -18,25 +18,25 @@ use crate::machines::Machines;
 pub struct NodeSeen {
     /// The node.
     pub node: NodeId,
-    /// The number of its process's starts.
+    /// How many times its process has been started.
     pub start: u64,
     /// The id of its data directory, once it has run.
     pub store: Option<StoreId>,
-    /// The cluster level that it uses, if it runs.
+    /// The cluster level (feature version) that it uses, if it is running.
     pub level: Option<ClusterLevel>,
     /// Its replicas; none if it does not run.
     pub groups: Vec<GroupStatus>,
-    /// The content hash of replicas at their entry 0: see `Applies::first_contents`.
+    /// A hash of the initial contents of each replica that began at applied index 0. See `Applies::first_contents`.
     pub first_contents: Vec<(PartitionId, u64)>,
-    /// Its copy of the map, if it runs.
+    /// Its copy of the partition map, if it is running.
     pub map: Option<PartitionMap>,
-    /// Its log, if it runs.
+    /// A reader of its raft log, if it is running.
     pub log: Option<LogReader>,
     /// Its engine.
     pub engine: Arc<MemoryEngine>,
-    /// The disk under its log.
+    /// The disk that holds its raft log.
     pub disk: SimulatedDisk,
-    /// The number of voters of a group, except while they change.
+    /// The configured number of voters per Raft group, which a group may exceed during a membership change.
     pub replicas_max: usize,
     /// The options of its log.
     pub log_options: LogOptions,

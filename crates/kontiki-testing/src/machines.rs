@@ -17,7 +17,7 @@ use crate::links::{Links, Trouble};
 
 /// The length of one step.
 pub const STEP: Duration = Duration::from_millis(1);
-/// The maximum number of segments in flight on one connection. turmoil panics if a burst exceeds it.
+/// The maximum number of TCP segments in flight on one connection. turmoil panics if a burst exceeds it.
 const TCP_CAPACITY: usize = 64 * 1024;
 /// The port of every node.
 pub const PORT: u16 = 7601;
@@ -25,8 +25,8 @@ pub const PORT: u16 = 7601;
 /// The result of a machine's program.
 pub type Ended = Result<(), Box<dyn Error>>;
 
-/// The machines of one simulated network. Nodes are indexed from 0 in the order in which they were added, and so,
-/// separately, are all machines. If all nodes are added first, a node's two indices are equal.
+/// The machines of one simulated network. There are two numberings, both from 0 in order of addition: one of the nodes only, and
+/// one of all machines. If all nodes are added first, a node has the same index in both.
 pub struct Machines {
     sim: Sim<'static>,
     hosts: Vec<Arc<Host>>,
@@ -99,7 +99,7 @@ impl Machines {
         Ok(())
     }
 
-    /// Steps made so far.
+    /// Returns the number of simulation steps run so far.
     pub fn steps(&self) -> u64 {
         self.steps
     }
@@ -144,7 +144,7 @@ impl Machines {
         self.alive[node]
     }
 
-    /// Returns why a node whose process is running does not work, if it reports a reason.
+    /// Returns the fault that a node reports, if its process is running but the node is not working.
     pub fn broken(&self, node: usize) -> Option<String> {
         if !self.alive[node] {
             return None;

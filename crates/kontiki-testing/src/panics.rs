@@ -5,11 +5,11 @@ use std::cell::RefCell;
 use std::panic::{self, PanicHookInfo};
 use std::sync::Once;
 
-/// Debug assertions in dependencies that do not always hold, and are ignored.
+/// The messages of debug assertions in dependencies that are known to fail spuriously. These panics are ignored.
 ///
-/// In openraft 0.10.2, the replication stream of a replaced leader asserts that the range of log ids that it reads
-/// is not reversed. The new leader's ids are greater even where its log is shorter, so the range may be reversed. The
-/// stream then notices the new leader, and ends.
+/// In openraft 0.10.2, a replication stream asserts that the range of log ids that it reads is not reversed. After a leader
+/// change, the range that the old leader's stream reads can be reversed, because the new leader's log ids are greater even where
+/// its log is shorter. The stream then notices the new leader, and ends.
 const KNOWN: &[&str] = &["read_log_entries received reversed range"];
 
 thread_local! {

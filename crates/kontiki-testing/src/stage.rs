@@ -47,8 +47,8 @@ impl Stage {
         Self { machines, troubles: Vec::new(), shared }
     }
 
-    /// Steps until every node is ready and has reached the cluster level that all nodes support. The level could not rise
-    /// once the test had killed a node.
+    /// Advances the simulation until every node is ready and has reached the highest cluster level (feature version) that all
+    /// nodes support. This must happen before the test starts, because the level cannot rise once the test has killed a node.
     pub(crate) fn start(&mut self) -> Result<(), String> {
         while !self.has_started() {
             self.step()?;
@@ -69,7 +69,7 @@ impl Stage {
         all.iter().map(|status| status.cluster_level).min() >= all.iter().map(|status| status.known_level).min()
     }
 
-    /// Steps until `found` returns something.
+    /// Advances the simulation until `found` returns a value.
     pub(crate) fn until<T>(&mut self, within: Duration, mut found: impl FnMut() -> Option<T>) -> Result<T, String> {
         let until_us = clock::now_us() + u64::try_from(within.as_micros()).unwrap_or(u64::MAX / 2);
         loop {
@@ -83,7 +83,7 @@ impl Stage {
         }
     }
 
-    /// Runs one step, and then the orders that were queued during it.
+    /// Runs one simulation step, and then the closures that the test queued during it.
     fn step(&mut self) -> Result<(), String> {
         self.machines.step()?;
         if let Some(first) = panics::noted().into_iter().next() {

@@ -1,6 +1,6 @@
-//! The `Guard` of the simulated network. It sends identities in the clear, so that access control can be tested
-//! deterministically, because a seed cannot replay the random numbers of TLS. Like TLS 1.3, its handshake takes one round
-//! trip.
+//! A stand-in for TLS in the simulated network, implementing `Guard`. It sends identities in plain text, so that access control
+//! can be tested deterministically. Real TLS would not work, because a seed cannot reproduce its random numbers. As in TLS 1.3,
+//! the handshake takes one round trip.
 //!
 //! ```text
 //!   each way, the client first:  0x16 ++ length (u16) ++ (caller, its authorities)
@@ -14,7 +14,7 @@ use kontiki_types::access::{Caller, Fingerprint, Proof, ROOT};
 use kontiki_types::{Denial, Error, ErrorKind, encoding};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// A stand-in for TLS that exchanges each end's identity and authorities in the clear.
+/// A stand-in for TLS in which each end sends its identity and its trusted certificate authorities in plain text.
 #[derive(Clone)]
 pub(crate) struct Tags {
     caller: Caller,
@@ -42,7 +42,7 @@ impl Tags {
         io.write_all(&[&[TLS_FIRST_BYTE][..], &(tag.len() as u16).to_be_bytes(), &tag].concat()).await
     }
 
-    /// Reads the peer's identity. Returns `None` if the two ends have no authority in common.
+    /// Reads the peer's identity. Returns `None` if the two ends have no certificate authority in common.
     async fn receive(&self, io: &mut dyn Io) -> io::Result<Option<Caller>> {
         if io.read_u8().await? != TLS_FIRST_BYTE {
             return Err(io::Error::new(io::ErrorKind::Unsupported, Denial::UntrustedNode.because("the node speaks no TLS")));

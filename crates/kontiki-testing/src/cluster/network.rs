@@ -1,7 +1,7 @@
 //! Network faults. They accumulate until [`Cluster::heal`].
 //!
-//! The methods take machines. A node's machine is given by its number, and the test's own machine, from which its clients
-//! connect, as [`Machine::Test`].
+//! The methods take machines as arguments. A node's machine is identified by the node id. The machine on which the test and its
+//! clients run is [`Machine::Test`].
 
 use std::time::Duration;
 
@@ -141,7 +141,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Converts machines to a bit set and to a description.
+    /// Returns the machines as a bit set, and as text for the event log.
     fn set<A: Into<Machine>>(&self, machines: impl IntoIterator<Item = A>) -> Result<(Set, String), Error> {
         let (mut set, mut words) = (0, Vec::new());
         for machine in machines {

@@ -13,7 +13,7 @@ use crate::links::{How, Trouble};
 /// The call that fails after [`Cluster::fail_disk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskFault {
-    /// The next fsync of the raft log. Its data may be lost, and a later fsync does not save it.
+    /// The next fsync of the raft log. The unsynced data may be lost, even if a later fsync succeeds.
     Sync,
     /// The next write to the raft log.
     Write,
@@ -23,7 +23,7 @@ pub enum DiskFault {
     Engine,
 }
 
-/// Processes.
+/// Killing, restarting and freezing node processes.
 impl Cluster {
     /// Kills a node's process, if it is running. The machine's page cache keeps everything that the process wrote, synced
     /// or not. Its peers see their connections close.
@@ -43,7 +43,7 @@ impl Cluster {
         self.end([node.into()], Death::PowerCut, true, "loses its power").await
     }
 
-    /// Cuts the power of all machines with nodes at the same moment.
+    /// Cuts the power of all the nodes' machines at the same moment.
     pub async fn blackout(&self) {
         // Cannot fail: all these nodes exist.
         let _ = self.end(self.nodes(), Death::PowerCut, true, "loses its power").await;
@@ -119,7 +119,7 @@ impl Cluster {
     }
 }
 
-/// Disks.
+/// Disk faults.
 impl Cluster {
     /// Makes the disk of a node slow: each operation takes up to `at_most`, in whole milliseconds.
     ///
@@ -207,7 +207,8 @@ impl Cluster {
     }
 }
 
-/// Wall clocks. No guarantee of Kontiki depends on them, and a test can show the same of your service.
+/// Wall clock faults. None of Kontiki's guarantees depend on wall clocks, and these methods let you test the same for your
+/// service.
 impl Cluster {
     /// Moves a node's wall clock forward by `by_ms`, or back if `by_ms` is negative.
     ///
