@@ -1,5 +1,6 @@
-//! Small budgets: limits so low that the few KiB of a run reach them. The usual checks judge such a run. This module
-//! imposes the limits that have no option, and counts from outside how often the nodes reach their limits.
+//! Small budgets are resource limits so low that the few KiB of data in a simulated run reach them. The usual checks apply to
+//! such a run. This module imposes the limits that cannot be set through node options, and counts how often the nodes reach their
+//! limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,25 +17,26 @@ use crate::cluster::Cluster;
 use crate::dice::Dice;
 use crate::host::Host;
 
-/// The number of steps after which the limits are imposed again, because restarts and new watches reset them.
+/// The number of 1 ms steps after which the limits are imposed again, because restarts and new watches reset them.
 const IMPOSE_EVERY_STEPS: u64 = 10;
-/// The number of steps between two samples. Without faults, it is longer than a commit or a trim of the log takes.
+/// The number of 1 ms steps between two samples. Without faults, a commit or a log purge takes less time than this.
 const SAMPLE_EVERY_STEPS: u64 = 250;
-/// The memory for range deletes. It makes leaders count the keys of etcd transactions, but no workload may exceed it.
+/// The memory limit for range deletes. Having a limit makes leaders count the keys in the ranges of etcd transactions, but no
+/// workload may exceed it.
 const RANGE_BYTES: usize = 256 * 1024;
 
-/// The limits of each node, apart from those in the plan's log retention and snapshot options.
+/// The resource limits of each node, apart from those in the plan's log retention and snapshot options.
 #[derive(Clone, Debug)]
 pub struct Budgets {
     /// The limits on concurrent calls.
     pub admission: AdmissionOptions,
     /// The size of the cache of log entries.
     pub log_cache_bytes: usize,
-    /// The size of all row caches.
+    /// The combined size of the node's row caches.
     pub row_cache_bytes: usize,
-    /// The size of each replica's event buffer.
+    /// The size of each replica's in-memory event buffer for watches.
     pub tail_bytes: usize,
-    /// How long the log is kept for an absent replica.
+    /// How long log entries are kept for an unresponsive replica, so that it can catch up without a snapshot.
     pub away_max: Duration,
 }
 
@@ -55,7 +57,8 @@ impl Budgets {
         }
     }
 
-    /// A node derives these sizes from its memory budget, whose minimum is far above what a run can fill.
+    /// Sets the cache and buffer sizes directly. A node normally derives them from its memory budget, whose minimum is far above
+    /// what a run can fill.
     fn impose(&self, host: &Host, node: &Node) {
         let Some(groups) = node.groups() else { return };
         groups.limit_log_cache(self.log_cache_bytes);
@@ -71,19 +74,20 @@ impl Budgets {
 /// How often the nodes of a run have reached their limits.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Reached {
-    /// Samples in which a leader was still waiting for a follower that had the entry, and an apply backlog.
+    /// Samples in which a commit had been delayed since the previous sample, while a follower had the entry but also had a
+    /// backlog of entries to apply.
     pub delayed_commits: u64,
     /// Writes that were answered with `Overloaded`.
     pub refused_writes: u64,
     /// Reads and scans that were answered with `Overloaded`.
     pub refused_reads: u64,
-    /// Samples in which a follower was still keeping more applied entries than its retention allows.
+    /// Samples in which a follower's log had held more applied entries than its retention allows since the previous sample.
     pub kept_logs: u64,
     /// Snapshots that were installed.
     pub snapshots: u64,
     /// Chunks of snapshots that were received.
     pub chunks: u64,
-    /// Pages of events that were read from history instead of the event buffer.
+    /// Pages of watch events that were read from stored history instead of the in-memory event buffer.
     pub history_pages: u64,
 }
 
@@ -137,9 +141,9 @@ type Position = (NodeId, PartitionId, u64);
 /// Imposes the budgets of a run, and observes their effects.
 pub(crate) struct Pressure {
     budgets: Budgets,
-    /// The counts that come from comparing samples.
+    /// The counts of delayed commits and overlong logs, which come from comparing consecutive samples.
     sampled: Reached,
-    /// The latest counters of each process, by its machine and the number of its start.
+    /// The latest counters of each node process, by machine name and start count.
     processes: BTreeMap<(String, u64), Reached>,
     /// The entries whose commit was delayed at the last sample.
     delayed: BTreeSet<Position>,
@@ -176,7 +180,7 @@ fn running(cluster: &Cluster) -> impl Iterator<Item = (&Host, Arc<Node>)> {
     alive.filter_map(|(_, host)| Some((&**host, host.running()?)))
 }
 
-/// Returns the first uncommitted entry of each leader, if a follower has that entry and has yet to apply committed ones.
+/// Returns the first uncommitted entry of each leader, if some follower has that entry but has not applied all committed entries.
 fn delayed_commits(seen: &Seen) -> BTreeSet<Position> {
     let waits = |leader: &GroupStatus| {
         let replicas = seen.replicas().map(|(_, replica)| replica);
@@ -188,7 +192,7 @@ fn delayed_commits(seen: &Seen) -> BTreeSet<Position> {
     leaders.map(|(node, leader)| (node.node, leader.partition, leader.committed_next)).collect()
 }
 
-/// Returns the first entry of each follower's log that has more applied entries than the retention allows. Leaders are left
+/// Returns the first log index of each follower whose log holds more applied entries than the retention allows. Leaders are left
 /// out, because they also keep entries for followers that are merely slow.
 fn kept_logs(seen: &Seen, retention: &LogRetention) -> BTreeSet<Position> {
     let is_long = |replica: &GroupStatus| replica.applied_next > replica.purged_next + retention.entries_per_group;

@@ -78,7 +78,7 @@ impl Cluster {
         &self.shared.story
     }
 
-    /// Sets the state of all network links to reflect `troubles`.
+    /// Sets the state of all network links to reflect the active network faults, `troubles`.
     pub fn settle_links(&mut self, troubles: &[Trouble]) {
         self.machines.settle_links(troubles);
         self.shared.note_trouble(!troubles.is_empty());
@@ -111,7 +111,7 @@ impl Cluster {
         self.machines.start(&self.plan.client_names()[host]);
     }
 
-    /// Gives the operator an order about a node, if that node has an id yet.
+    /// Asks the simulated operator to make an administrative call about a node, if that node has an id yet.
     pub fn order(&mut self, node: usize, order: impl FnOnce(NodeId) -> Order) {
         let id = self.hosts()[node].who().node;
         if id != NodeId::default() {
@@ -119,7 +119,7 @@ impl Cluster {
         }
     }
 
-    /// Gives the operator an order.
+    /// Asks the simulated operator to make an administrative call.
     pub fn ask(&self, order: Order) {
         self.shared.order(order);
     }
@@ -134,7 +134,7 @@ impl Cluster {
         self.shared.asked.lock().clone()
     }
 
-    /// Records a fault's effect on time for the expiry checker.
+    /// Records a fault's effect on lease timing, for the expiry checker.
     pub(crate) fn note_upset(&self, note: impl FnOnce(&mut Upsets)) {
         note(&mut self.shared.ledger().ends.upsets);
     }
@@ -262,7 +262,8 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
     let watches = plan.extras.contains(&Extra::Watchers);
     let away_max = plan.seed.is_multiple_of(2).then(|| Duration::from_millis(plan.dead_after_ms));
     host.serve(Arc::new(move |node: Arc<Node>| {
-        // A node enables this by itself only with the default retention, which no run reaches.
+        // A node keeps extra log for lagging replicas by itself only with the default log retention, which no run is long enough
+        // to reach.
         if let Some((groups, away_max)) = node.groups().zip(away_max) {
             groups.keep_log_for_catch_up(away_max);
         }

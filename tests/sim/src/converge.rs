@@ -1,4 +1,4 @@
-//! Decides when a run has converged: every group has a full set of voters with equal contents, no other node holds a
+//! Decides when a run has converged: every Raft group has a full set of voters with equal contents, no other node holds a
 //! replica, and no split or merge is in progress.
 
 use std::collections::BTreeMap;
@@ -16,15 +16,15 @@ use crate::watch::{NodeSeen, Seen};
 /// The minimum number of voters of a fully replicated group, given enough nodes.
 const VOTERS_MIN: usize = 3;
 
-/// Returns whether a group with `voters` voters is fully replicated in a cluster of `nodes` nodes. The number must be odd,
-/// since one more voter would add no safety. With two nodes, one or two voters are accepted: a cluster created with two
-/// nodes has two voters, whereas one that grew to two waits for a third node.
+/// Returns whether a group with `voters` voters is fully replicated in a cluster of `nodes` nodes. The number of voters must be
+/// odd, since an even number tolerates no more failures. With two nodes, one or two voters are accepted: a cluster created with
+/// two nodes has two voters, whereas one that grew to two keeps a single voter until a third node joins.
 fn is_whole(voters: usize, nodes: usize) -> bool {
     let odd = voters % 2 == 1;
     if nodes < VOTERS_MIN { (1..=nodes).contains(&voters) } else { odd && voters >= VOTERS_MIN }
 }
 
-/// Returns whether all live nodes work, and each partition's replicas are exactly its voters, with equal applied indexes
+/// Returns whether all live nodes are healthy, and each partition's replicas are exactly its voters, with equal applied indexes
 /// and contents.
 pub(crate) fn converged(cluster: &Cluster, seen: &Seen) -> bool {
     let machines = 0..cluster.hosts().len();
@@ -33,8 +33,8 @@ pub(crate) fn converged(cluster: &Cluster, seen: &Seen) -> bool {
     in_need == 0 && has_one_shape(seen) && seen.partitions().into_iter().all(|partition| at_rest(seen, partition))
 }
 
-/// Returns whether no split or merge is in progress: the replicas tile the key space, all are running, none is sealed, and
-/// the partition map agrees with them.
+/// Returns whether no split or merge is in progress: the partitions cover every key exactly once, all replicas are running, none
+/// is frozen for a merge (sealed), and the partition map agrees with them.
 fn has_one_shape(seen: &Seen) -> bool {
     let mut descriptors = BTreeMap::new();
     for (node, shapes) in seen.shapes().filter(|(node, _)| node.log.is_some()) {
@@ -65,7 +65,7 @@ fn at_rest(seen: &Seen, partition: PartitionId) -> bool {
         && contents.all(|content| Some(content) == first)
 }
 
-/// Returns whether the replica has no transaction lock or decision left.
+/// Returns whether the replica has no transaction lock or transaction decision record left.
 fn is_resolved(node: &NodeSeen, partition: PartitionId) -> bool {
     let (from, to) = schema::transactions(partition);
     node.engine.view().cursor(&from, &to).is_ok_and(|mut records| records.seek(&from).is_ok() && !records.valid())

@@ -32,7 +32,7 @@ use crate::host::{Death, Disks, Hang, Pace};
 use crate::plan::Plan;
 use crate::workload::Order;
 
-// A `Set` has one bit per machine, nodes first.
+// A `Set` is a bit mask of machines, with the node machines before the client machines.
 pub use kontiki_testing::links::{Set, has};
 
 use ambush::{Ambush, Waiting};
@@ -59,17 +59,18 @@ pub enum What {
     Loss { side: Set, one_in: u64 },
     /// The processes of these nodes crash.
     Crash { nodes: Set, death: Death, silent: bool },
-    /// Becomes a crash of the node that leads the partition of this key.
+    /// Crashes the node that leads this key's partition when the fault starts.
     KillLeader { key: &'static str, silent: bool },
-    /// The process is killed and restarted, and the power then fails after `calls` modifications of its log disk.
+    /// The process is killed and restarted, and the power then fails after `calls` modifying calls to the disk that holds its
+    /// Raft log.
     InterruptedStart { node: usize, calls: u64 },
-    /// The machine is frozen.
+    /// The machine is frozen: it runs nothing until the fault ends.
     Freeze { node: usize },
     /// The node's disk is slowed to `pace`.
     Disk { node: usize, pace: Pace },
     /// The node's disk calls of this kind do not return.
     Hang { node: usize, hang: Hang },
-    /// The node's log disk has this much room left.
+    /// The disk with the node's Raft log has only this much free space.
     Full { node: usize, room_bytes: u64 },
     /// The next disk call of this kind fails.
     Error { node: usize, kind: Kind },
@@ -79,7 +80,7 @@ pub enum What {
     Drift { node: usize, ppm: i64 },
     /// A client machine crashes, and is replaced by one with new clients.
     ClientCrash { host: usize },
-    /// Leaderships move to this node.
+    /// The leadership of every partition is transferred to this node.
     Transfer { node: usize },
     /// The machine is frozen. When it resumes, the clock of its process additionally leaps forward by the length of the
     /// pause.
@@ -88,7 +89,7 @@ pub enum What {
     Wipe { node: usize },
     /// The node's disks are rolled back to a copy taken when the fault started.
     OldCopy { node: usize },
-    /// The node's log is damaged while the process is down.
+    /// A bit in the node's Raft log is flipped while the process is down.
     Rot { node: usize },
     /// A node starts on a spare machine.
     Join { node: usize },
@@ -100,11 +101,11 @@ pub enum What {
     Remove { node: usize },
     /// These nodes reach each other and the clients, and no other node.
     Apart { nodes: Set },
-    /// The replicas of a partition on these nodes apply nothing; `None`: all their replicas.
+    /// These nodes stop applying committed entries of `partition`, or of all partitions if it is `None`.
     Stall { nodes: Set, partition: Option<PartitionId> },
-    /// The node's replica applies nothing, and is moved to another node.
+    /// The node's replica of `partition` stops applying entries, and is moved to another node.
     Evict { node: usize, partition: PartitionId },
-    /// The operator asks for a split or a merge, or changes their settings.
+    /// The operator asks for a split or a merge, or changes the settings for automatic ones.
     Reshape(Order),
     /// Like `Reshape`, but a step of the split or merge triggers another fault.
     Ambush(Ambush),
@@ -125,9 +126,9 @@ pub struct Fault {
 pub struct Faults {
     waiting: std::vec::IntoIter<(usize, Fault)>,
     next: Option<(usize, Fault)>,
-    /// The active faults, each with its end in true simulated µs and its number.
+    /// The active faults, each with its end time (µs on the simulator's global clock) and its number in the plan.
     going_on: Vec<(u64, usize, Fault)>,
-    /// The armed ambushes, each with its fault number and duration.
+    /// The faults that wait for a step of a split or merge to trigger them, each with its number in the plan and its duration.
     ambushes: Vec<(usize, u64, Waiting)>,
     begun_us: u64,
     /// Whether each machine has been switched on. Spares stay off until they join.
@@ -137,7 +138,8 @@ pub struct Faults {
     operator: Operator,
     dice: Dice,
     healed: bool,
-    /// The earliest start of the next hang in a plan that has only hangs, in true simulated µs.
+    /// The earliest start of the next disk hang, in µs on the simulator's global clock. It applies only if hangs are the plan's
+    /// only faults.
     next_hang_us: u64,
     /// The number of faults started so far.
     pub count: usize,
@@ -195,7 +197,7 @@ impl Faults {
         if changed {
             self.settle_links(cluster);
         }
-        // The operator takes a second to act, so checking in every step would only cost time.
+        // The operator waits a second before it repairs a node, so checking in every 1 ms step would only waste CPU time.
         if cluster.steps().is_multiple_of(operator::LOOK_EVERY_STEPS) {
             self.operator.look(cluster);
         }
@@ -336,8 +338,8 @@ impl Faults {
             What::Rot { node } => {
                 may_lose(cluster, node, false)?;
                 let ends = ends(cluster);
-                // Unsynced writes must be settled first. A later power cut could otherwise restore the sector, or lose the
-                // frames that prove the damage.
+                // Cut the power first, so that no unsynced writes remain. A later power cut could otherwise undo the bit flip, or
+                // lose the log frames from which the node detects it.
                 cluster.kill(node, Death::PowerCut, false);
                 let Some(place) = rot::flip(&cluster.hosts()[node].log, &mut self.dice) else {
                     cluster.revive(node);
@@ -409,8 +411,8 @@ impl Faults {
         cluster.story().tell(format!("fault {number} is over"));
     }
 
-    /// Rolls a node's disks back to the saved copy, provided that it is an older copy of the same store and the cluster can
-    /// survive the loss.
+    /// Rolls a node's disks back to the saved copy, provided that it is an older copy of the same data directory and the cluster
+    /// can survive the loss.
     fn put_back(&mut self, cluster: &mut Cluster, number: usize, node: usize) {
         let Some(copy) = self.copies.remove(&node) else { return };
         let now = cluster.hosts()[node].who();

@@ -23,8 +23,8 @@ pub struct Judgement {
     pub judged: Vec<String>,
 }
 
-/// Checks that each object is linearizable, each snapshot is consistent, each session respects its token, no read is staler
-/// than allowed, and transactions are strictly serializable.
+/// Checks that each object is linearizable, each snapshot is consistent, the session guarantees hold, no read is staler than
+/// allowed, and transactions are strictly serializable.
 pub fn judge(history: &[Operation], transactions: &[Transaction]) -> Judgement {
     let mut judgement = Judgement::default();
     let budget = Budget::default();
@@ -78,7 +78,7 @@ impl Judgement {
         }
     }
 
-    /// Checks the observations of the extra workloads.
+    /// Checks the observations of the optional workloads (see `Extra`).
     pub fn add_extras(&mut self, ledger: &Ledger) {
         let verdicts = [
             (watch::check(&ledger.watches, &ledger.written), format!("events told to {} watches", ledger.watches.len())),
@@ -101,7 +101,7 @@ impl Judgement {
     }
 }
 
-/// Checks leases and recipes in the namespaces other than `default`, and returns the number of observations checked.
+/// Checks the leases, locks and queues in the namespaces other than `default`, and returns the number of observations checked.
 fn check_tenants(ledger: &Ledger) -> Result<usize, String> {
     let upsets = &ledger.ends.upsets;
     let counts = ledger.tenants.iter().map(|(ends, turns)| {

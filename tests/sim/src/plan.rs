@@ -14,9 +14,9 @@ use crate::dice::Dice;
 use crate::faults::{Fault, Kind, draw};
 use crate::host::Pace;
 
-/// After the heal, every partition must accept a write within this time. An election takes a second or two, a silently dead
-/// connection is detected after two, a refused node is restarted after one or two, and the circuit breaker and client
-/// backoff add one more.
+/// After all faults are healed, every partition must accept a write within this time. An election takes 1 to 2 s, detecting a
+/// silently dead connection 2 s, and restarting a node that the cluster has refused 1 to 2 s. The circuit breaker and client
+/// backoff add 1 s.
 pub const SERVE_WITHIN_MS: u64 = 15_000;
 /// After the clients have stopped, all replicas must converge within this time.
 pub const CONVERGE_WITHIN_MS: u64 = 20_000;
@@ -31,10 +31,12 @@ pub const AFTER_HEAL_MS: u64 = 1_000;
 pub const PERIODS: Periods =
     Periods { tick: Duration::from_millis(200), window: Duration::from_secs(1), peak: Duration::from_secs(3) };
 
-/// The first seed that may have small budgets or small machines. The fixed seeds and those that search for planted bugs are below it.
+/// The first seed that may have very low resource limits or very little CPU per node. The fixed seeds of the test suite, and the
+/// seeds that search for planted bugs, are below it.
 const SMALL_BUDGETS_FROM: u64 = 1_000;
 
-/// On small machines, the clients alternate between a busy period and a quiet one, which outlasts the memory of peak loads.
+/// In runs with very little CPU per node, the clients alternate between a busy and a quiet period. The quiet period is longer
+/// than the one over which peak load is measured.
 const BUSY_MS: u64 = 4_500;
 const QUIET_MS: u64 = 9_500;
 /// The value of [`Plan::think_ms_max`] in a quiet period.
@@ -47,15 +49,15 @@ pub enum Extra {
     Watchers,
     /// Leases and keys with a TTL.
     Ends,
-    /// A lock and a queue.
+    /// The distributed lock and the job queue of `kontiki-recipes`.
     Recipes,
     /// Namespaces that are created and deleted.
     Namespaces,
     /// etcd clients that use the etcd front ends of all nodes.
     Etcd,
-    /// Full and incremental copies, as a backup reads them.
+    /// Full and incremental copies of the data, read the way `kontiki backup` reads them.
     Backups,
-    /// Limits so low that the clients reach them: see [`Budgets`].
+    /// Resource limits so low that the workload reaches them: see [`Budgets`].
     SmallBudgets,
 }
 
@@ -87,11 +89,11 @@ pub struct Plan {
     pub nodes: usize,
     /// The number of spare machines on which a node may join.
     pub spares: usize,
-    /// Whether the nodes have a secret, and the clients tokens.
+    /// Whether the cluster requires authentication: the nodes share a secret, and the clients have access tokens.
     pub is_closed: bool,
     /// A node that is unresponsive for longer than this is replaced.
     pub dead_after_ms: u64,
-    /// The newest cluster level that the nodes know. Only scripted tests lower it.
+    /// The newest cluster level (feature version) that the nodes support. Only scripted tests lower it.
     pub level_max: Level,
     /// The initial number of user partitions, not counting the system partition.
     pub partitions: usize,
@@ -107,7 +109,7 @@ pub struct Plan {
     pub clients: usize,
     /// The longest that a client waits between two calls, in ms.
     pub think_ms_max: u64,
-    /// The number of keys of each kind in each partition.
+    /// The number of keys for each kind of object (such as registers or counters) in each partition.
     pub keys: u64,
     /// The duration of the fault phase.
     pub safety_ms: u64,
@@ -129,7 +131,7 @@ pub struct Plan {
     pub raft: RaftOptions,
     /// The kinds of fault that this seed has.
     pub kinds: BTreeSet<Kind>,
-    /// The faults in time order, each with its number in the seed's unreduced plan.
+    /// The faults in time order, each with its index in the seed's full plan, before any shrinking.
     pub faults: Vec<(usize, Fault)>,
 }
 
@@ -190,7 +192,8 @@ impl Plan {
         plan.partitions = cuts.partitions.unwrap_or(plan.partitions).clamp(1, 26);
         plan.clients = cuts.clients.unwrap_or(plan.clients).max(1);
         plan.client_hosts = plan.client_hosts.min(plan.clients);
-        // Swarm testing (Groce et al., "Swarm testing", ISSTA 2012): a run that has every kind of fault seldom has two of the same in a row.
+        // Each seed enables only some kinds of fault, because a run with every kind seldom has two of the same kind in a row
+        // (Groce et al., "Swarm testing", ISSTA 2012).
         let mut dice = Dice::of(seed, "kinds");
         let few = dice.chance(1, 3);
         let mut own: BTreeSet<_> = Kind::all().filter(|_| if few { dice.chance(1, 5) } else { dice.chance(1, 2) }).collect();
@@ -210,7 +213,8 @@ impl Plan {
             }
         }
         if plan.draw_millicores().is_some() {
-            // The operator's splits would spread the load before the planner does, and the planner waits for calm.
+            // Drop manual splits, which would spread the load before an automatic split does. Drop other faults too, because
+            // automatic splits wait for a stable cluster.
             own.retain(|kind| !kind.reshapes() && dice.chance(1, 2));
         }
         plan.draw_extras(cuts, &mut own);
@@ -234,7 +238,7 @@ impl Plan {
             plan.think_ms_max = *dice.pick(&[1_000, 3_000]);
         }
         if plan.millicores().is_some() {
-            // A split by load needs one busy node beside idle ones.
+            // A load-based split needs one busy node while the others are idle.
             (plan.partitions, plan.think_ms_max) = (cuts.partitions.map_or(1, |_| plan.partitions), 60);
             plan.safety_ms = plan.safety_ms.max(BUSY_MS + QUIET_MS);
         }
@@ -247,8 +251,9 @@ impl Plan {
         plan
     }
 
-    /// Draws the optional workloads. Half of the seeds have watchers, leases or recipes, a third have namespaces, a fifth
-    /// etcd, a quarter backups, and a fifth small budgets. Seeds with leases may also get the faults that target leases.
+    /// Draws the optional workloads. Half of the seeds have watchers, leases or recipes (locks and queues), a third have
+    /// namespaces, a fifth etcd clients, a quarter backups, and a fifth low resource limits. Seeds with leases may also get the
+    /// faults that target leases.
     fn draw_extras(&mut self, cuts: &Cuts, kinds: &mut BTreeSet<Kind>) {
         let mut dice = Dice::of(self.seed, "extras");
         let on_keys = [Extra::Watchers, Extra::Ends, Extra::Recipes];
@@ -261,7 +266,8 @@ impl Plan {
         let own = own.chain(Dice::of(self.seed, "etcd").chance(1, 5).then_some(Extra::Etcd)).collect();
         self.extras = cuts.extras.clone().unwrap_or(own);
         if self.extras.contains(&Extra::SmallBudgets) {
-            // Stalls fill the apply backlog, and an absent node makes the others keep their logs.
+            // Stalled replicas build up a backlog of unapplied entries, and a killed node makes the others keep their logs for
+            // it.
             kinds.extend([Kind::Stall, Kind::Kill]);
         }
         let mut dice = Dice::of(self.seed, "leases");
@@ -282,10 +288,10 @@ impl Plan {
         }
     }
 
-    /// Lowers the limits if the plan has small budgets.
+    /// Lowers the resource limits if the plan has `Extra::SmallBudgets`.
     fn draw_budgets(&mut self, cuts: &Cuts) {
         if self.has_only_hangs() && cuts.extras.is_none() {
-            // The time within which writes must resume assumes that no call is refused.
+            // The deadline for writes to resume during a disk hang assumes that no call is refused for overload.
             self.extras.remove(&Extra::SmallBudgets);
         }
         if !self.extras.contains(&Extra::SmallBudgets) {
@@ -293,8 +299,8 @@ impl Plan {
         }
         let mut dice = Dice::of(self.seed, "budgets");
         self.retention = LogRetention {
-            // A quarter of this is the limit of the apply backlog. The log is kept for an absent replica only if the
-            // partition is larger than this.
+            // The backlog of unapplied entries is limited to a quarter of this size. Extra log is kept for an absent replica only
+            // if the partition is larger than this size.
             bytes_per_group: *dice.pick(&[1, 2, 4]) * 1024,
             entries_per_group: 16,
             node_bytes: *dice.pick(&[64, 256]) * 1024,
@@ -362,11 +368,11 @@ impl Plan {
     /// Returns the time within which the cluster must converge after the clients have stopped.
     pub fn converge_within_ms(&self) -> u64 {
         let replicas_move = self.reshapes() || self.kinds.iter().any(|kind| kind.changes_members());
-        // A deleted namespace is purged after up to 15 s. With small budgets, a node receives one snapshot at a time.
+        // A deleted namespace is purged after up to 15 s. With low resource limits, a node receives one snapshot at a time.
         if replicas_move || self.has_tenants() || self.budgets.is_some() { SETTLE_WITHIN_MS } else { CONVERGE_WITHIN_MS }
     }
 
-    /// Whether leases or recipes also run in namespaces that are renamed and deleted.
+    /// Whether the lease, lock or queue workloads also run in namespaces that are renamed and deleted.
     pub fn has_tenants(&self) -> bool {
         self.extras.contains(&Extra::Namespaces) && (self.extras.contains(&Extra::Ends) || self.extras.contains(&Extra::Recipes))
     }
@@ -381,8 +387,9 @@ impl Plan {
         self.kinds.iter().any(|kind| kind.reshapes())
     }
 
-    /// Returns the processor cores of each node, in thousandths, if partitions split and merge with the default settings.
-    /// There are so few that the calls of a run make a node busy. A quarter of the later seeds have such small machines.
+    /// Returns each node's CPU capacity in millicores, if this run tests automatic splits and merges with the default settings.
+    /// The capacity is so low that the few calls of a run make a node busy. A quarter of the seeds from `SMALL_BUDGETS_FROM` on
+    /// have such nodes.
     pub fn millicores(&self) -> Option<u32> {
         self.draw_millicores().filter(|_| self.kinds.contains(&Kind::Automatic))
     }
@@ -392,22 +399,22 @@ impl Plan {
         (self.seed >= SMALL_BUDGETS_FROM && dice.chance(1, 4)).then(|| *dice.pick(&[2, 3]))
     }
 
-    /// Returns [`Plan::think_ms_max`] at a simulated time. On small machines the load comes and goes, so that the planner
-    /// both splits and merges.
+    /// Returns [`Plan::think_ms_max`] at a simulated time. If the nodes have very little CPU, busy and quiet periods alternate,
+    /// so that partitions both split and merge automatically.
     pub fn think_ms_max_at(&self, now_ms: u64) -> u64 {
         let is_quiet = now_ms % (BUSY_MS + QUIET_MS) >= BUSY_MS && self.millicores().is_some();
         if is_quiet { QUIET_THINK_MS_MAX } else { self.think_ms_max }
     }
 
-    /// Returns the minimum time before a new split key may be merged away automatically. It is zero if the plan has pauses,
+    /// Returns the minimum time before an automatic merge may remove a new partition boundary. It is zero if the plan has pauses,
     /// which make the clock of a process leap forward.
     pub fn bounds_stay_ms(&self) -> u64 {
         let pauses = self.kinds.contains(&Kind::Pause) || self.kinds.contains(&Kind::Standstill);
         if pauses { 0 } else { (PERIODS.peak - PERIODS.tick).as_millis() as u64 }
     }
 
-    /// Returns the keys under `letter` at which the operator may split: between the clients' objects, and inside their sets
-    /// and ranges. Registers are listed twice to make them more likely, because most checkers examine them.
+    /// Returns the keys with the prefix `letter` at which the operator may split: between the clients' objects, and inside their
+    /// sets and ranges. Register keys are listed twice to make them more likely, because most checkers examine registers.
     pub fn cuts_of(&self, letter: char) -> Vec<String> {
         let numbered = (0..self.keys).flat_map(|number| ['c', 'l', 'r', 'r'].map(|kind| format!("{kind}/{number}")));
         let others = ["a/1", "d/2", "e/", "s/", "s/0/4"].map(str::to_owned);

@@ -35,17 +35,17 @@ pub struct Report {
     pub simulated_ms: u64,
     /// The number of faults injected.
     pub faults: usize,
-    /// The time from the heal until every partition had served, in ms. `None` if the run did not get that far.
+    /// The time from healing all faults until every partition had served a call, in ms. `None` if the run did not get that far.
     pub served_after_ms: Option<u64>,
     /// The number of times that the invariants were checked.
     pub looks: u64,
     /// The numbers of splits and merges that were applied.
     pub reshapes: (usize, usize),
-    /// How many of those the planner has decided on, at least.
+    /// Lower bounds on how many of the splits and merges were automatic.
     pub planned: (usize, usize),
-    /// The number of linearizable reads that followers served, at least.
+    /// A lower bound on the number of linearizable reads that followers served.
     pub follower_reads: u64,
-    /// How often the limits were reached, in a run with small budgets.
+    /// How often the resource limits were reached, in a run with `Extra::SmallBudgets`.
     pub reached: Option<Reached>,
     /// A summary of what the checkers examined.
     pub judged: Vec<String>,

@@ -1,4 +1,4 @@
-//! The replicas in a node's engine, whether they run or not: their ranges, and how far they have applied.
+//! Lists the replicas in a node's storage engine, running or not, with their key ranges and applied indexes.
 
 use kontiki_storage::engine::{Engine as _, MemoryEngine};
 use kontiki_storage::machine::Machine;
@@ -8,11 +8,11 @@ use kontiki_types::{Descriptor, Fault, PartitionMap};
 /// One replica in an engine.
 #[derive(Clone, Debug)]
 pub struct Shape {
-    /// The descriptor that it has applied, or was created with.
+    /// The partition descriptor that the replica applied last, or was created with.
     pub descriptor: Descriptor,
     /// The last applied index, or `None` if the replica has no state.
     pub applied: Option<u64>,
-    /// Whether the replica is sealed for a merge into its left neighbour.
+    /// Whether the replica is frozen (sealed) for a merge into its left neighbour.
     pub is_sealed: bool,
 }
 

@@ -1,13 +1,13 @@
-//! Inspects all nodes and checks the invariants. The cheap ones are checked every [`LOOK_EVERY_STEPS`], and those that hash
-//! whole replicas or read disks less often. More frequent checks would leave time for fewer seeds, and more seeds find more
-//! bugs.
+//! Inspects all nodes and checks the invariants. The cheap invariants are checked every [`LOOK_EVERY_STEPS`] steps. Those that
+//! hash whole replicas or read disks are checked less often. More frequent checks would leave time for fewer seeds, and more
+//! seeds find more bugs.
 //!
 //! Periodic checks are enough, because a violation leaves traces. Each invariant compares the current state with what it
 //! has seen before, and examines every log entry since the last check. It misses only violations that heal within 10 ms and
 //! leave no trace in a log, on a disk or at a client. A violation is reported up to one interval late, so read the event
 //! log backwards from there.
 //!
-//! Checks happen at fixed steps and faults start at any step, so crashes occur at every offset from a check.
+//! Checks happen at fixed intervals whereas faults start at any time, so a crash can fall anywhere between two checks.
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
@@ -24,7 +24,7 @@ use kontiki_types::NodeId;
 
 /// The number of 1 ms steps between two checks of the cheap invariants.
 pub const LOOK_EVERY_STEPS: u64 = 10;
-/// Steps between two comparisons of contents.
+/// The number of 1 ms steps between two comparisons of the replicas' contents.
 pub const COMPARE_EVERY_STEPS: u64 = 500;
 /// The number of steps between two checks of durability.
 pub const PLATTERS_EVERY_STEPS: u64 = 100;

@@ -64,7 +64,7 @@ use crate::story::Story;
 const AFTER_ERROR_MS: u64 = 20;
 /// The timeout of a client call, including all its attempts.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
-/// The number of callers for each role of an optional workload, spread over the machines.
+/// The number of callers for each role (such as writer or watcher) in an optional workload, spread over the client machines.
 const EXTRA_CALLERS: usize = 3;
 
 /// The phase of a run.
@@ -98,11 +98,11 @@ pub enum Order {
     Evict(NodeId, PartitionId),
     /// Split at this key.
     Split(String),
-    /// Merge at the split key that this number selects.
+    /// Merge two adjacent partitions. The number is random, and selects the boundary between them.
     Merge(usize),
     /// Let partitions split automatically above this load, and merge when they are cold.
     Automate {
-        /// In ms per second.
+        /// The load threshold, in ms of estimated CPU time per second.
         split_load_ms: u64,
     },
 }
@@ -131,7 +131,7 @@ pub struct Shared {
     is_prepared: AtomicBool,
     recorder: Mutex<Recorder>,
     ledger: Mutex<Ledger>,
-    /// The state that one watcher has saved for another to resume from.
+    /// The options, resume token and copy of the data that one watcher has saved for another to resume from.
     kept: Mutex<Option<watchers::Place>>,
     phase: AtomicU8,
     busy: AtomicI64,
@@ -141,9 +141,9 @@ pub struct Shared {
     trouble: watch::Sender<bool>,
     /// The newest descriptors that any replica has applied.
     newest_map: watch::Sender<Arc<PartitionMap>>,
-    /// When each partition first served after the heal, in true simulated µs.
+    /// When each partition first served a call after all faults were healed, in µs on the simulator's global clock.
     served: Mutex<BTreeMap<char, u64>>,
-    /// The number of keys that the final read has left, or `None` before it starts.
+    /// The number of keys that remain to be read in the final phase, or `None` before that phase starts.
     unread: Mutex<Option<usize>>,
     pub(crate) asked: Mutex<Asked>,
     violations: Mutex<Vec<String>>,
@@ -199,7 +199,7 @@ impl Shared {
         self.busy.load(Ordering::Relaxed) == 0
     }
 
-    /// The partitions that have served since the heal, and when.
+    /// The partitions that have served a call since all faults were healed, and when they first did.
     pub fn served(&self) -> BTreeMap<char, u64> {
         self.served.lock().clone()
     }
@@ -361,7 +361,7 @@ impl Drop for Busy {
     }
 }
 
-/// A caller, which is one process in the history.
+/// A task that makes one call at a time. It appears as one process in the history.
 struct Caller {
     id: u64,
     client: Client,
@@ -439,7 +439,7 @@ impl kontiki_workload::Caller for Caller {
     }
 
     fn end(&self, ticket: Ticket, outcome: Outcome) {
-        // The client inside a node is denied once that node is removed.
+        // A denial is a violation, except for the client embedded in a node that has been removed from the cluster.
         if let Outcome::Failed { error } = &outcome
             && error.starts_with("denied")
             && !error.contains("which was removed")

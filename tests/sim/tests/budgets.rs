@@ -1,5 +1,5 @@
-//! Shows that runs with small budgets reach the paths that they are meant for. The faults are scripted, so that the result
-//! does not depend on what a seed draws.
+//! Shows that runs with low resource limits (small budgets) exercise the code paths for those limits. The faults are scripted, so
+//! that the result does not depend on the random choices of a seed.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -21,8 +21,8 @@ use kontiki_types::{PartitionId, limits};
 /// The only user partition.
 const PARTITION: PartitionId = PartitionId(2);
 
-/// After the partition has grown, one node is absent for longer than the log is kept. Then each pair of nodes stalls in
-/// turn, so that once both are followers.
+/// After the partition has grown, one node is down for longer than the log is kept for it. Then each pair of nodes in turn stops
+/// applying entries, so that one of the pairs consists of both followers.
 fn faults() -> Vec<(usize, Fault)> {
     let absence = Fault { at_ms: 6_000, for_ms: 3_500, what: What::Crash { nodes: 0b100, death: Death::Killed, silent: false } };
     let stall = |(at_ms, nodes)| Fault { at_ms, for_ms: 1_500, what: What::Stall { nodes, partition: Some(PARTITION) } };

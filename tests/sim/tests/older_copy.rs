@@ -1,6 +1,6 @@
-//! Restarts an older copy of a node's directory repeatedly, each time as soon as the node has detected that it is a copy.
-//! However high its start count gets, it must never be accepted as the original, because it has lost writes that the
-//! original acknowledged. Real processes cannot be stopped at that exact moment, so this test is simulated.
+//! Starts a node from an older copy of its data directory, and restarts it each time as soon as it has detected that the
+//! directory is a copy. However high the copy's start count gets, it must never be accepted as the original, because it lacks
+//! writes that the original acknowledged. Real processes cannot be stopped at that exact moment, so this test is simulated.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -30,7 +30,7 @@ fn until(cluster: &mut Cluster, what: &str, is_so: impl Fn(&Cluster) -> bool) {
     panic!("not within {START_WITHIN_MS} ms: {what}\n{}", cluster.story().text());
 }
 
-/// Returns whether all nodes are ready and know the first node's current incarnation.
+/// Returns whether all nodes are ready and know the first node's current incarnation, which identifies its latest start.
 fn settled(cluster: &Cluster) -> bool {
     let own = cluster.hosts()[0].who();
     cluster.hosts().iter().all(|host| {
@@ -46,8 +46,8 @@ fn an_older_copy_is_refused_for_good_from_when_it_knows_what_it_is() {
     restart_a_copy_at(Level::NEWEST);
 }
 
-/// The first level has no record of the starts that a directory descends from, so only the reset of the count exposes
-/// the copy.
+/// At the first cluster level, the cluster does not track which earlier starts a data directory descends from. The copy is
+/// therefore detected only because its start count is reset.
 #[test]
 fn an_older_copy_is_refused_for_good_at_the_first_level() {
     restart_a_copy_at(Level::FIRST);
@@ -66,7 +66,8 @@ fn restart_a_copy_at(level_max: Level) {
         until(&mut cluster, "the start after the copy is known", settled);
         cluster.kill(0, Death::Killed, false);
         cluster.hosts()[0].replace_disks(Some(&copy));
-        // The time from the node's detection until that is durable. The node may be busy checking its directory.
+        // The time that the node needs to durably record that it is a copy, once it has detected that. It may be busy checking
+        // its directory.
         let written_after_ms = 2 * (plan.pace.work_ms_max + plan.pace.sync_ms_max) + 10;
         for attempt in 1..=4 {
             cluster.revive(0);

@@ -18,10 +18,10 @@ use crate::host::Death;
 use crate::invariants::entries;
 use crate::workload::Order;
 
-/// An ambush is abandoned if its entry has not appeared within this time.
+/// A triggered fault (ambush) is abandoned if the log entry that it waits for has not appeared within this time.
 const WAITS_US: u64 = 3_000_000;
 
-/// The log entry that an ambush waits for.
+/// The kind of split or merge log entry that triggers the fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the commands of these names")]
 pub enum Entry {
@@ -30,7 +30,7 @@ pub enum Entry {
     Absorb,
 }
 
-/// The nodes that an ambush hits, among those of the entry's partition.
+/// The nodes that the fault hits, among the replicas of the partition whose log entry triggered it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Victims {
     /// The leader.
@@ -43,27 +43,27 @@ pub enum Victims {
     All,
 }
 
-/// What an ambush does to its victims.
+/// What the triggered fault does to the nodes that it hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Harm {
     /// Their processes crash.
     Crash(Death),
     /// They are cut off from the other nodes.
     Cut,
-    /// Their replicas of the partition apply nothing.
+    /// Their replicas of the partition stop applying entries.
     Stall,
     /// Like `Stall`, and the first victim's replica is also moved to another node.
     Evict,
 }
 
-/// An order to split or merge, and the fault that it triggers.
+/// A request to split or merge, and the fault that it triggers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ambush {
     /// The split or the merge.
     pub order: Order,
     /// The log entry that triggers the fault.
     pub entry: Entry,
-    /// Whether it also waits until the leader has applied the entry.
+    /// Whether the fault waits until the leader has applied the entry, rather than only appended it.
     pub once_applied: bool,
     /// The additional delay before the fault starts.
     pub after_ms: u64,
@@ -73,11 +73,11 @@ pub struct Ambush {
     pub harm: Harm,
 }
 
-/// An ambush that has not been triggered yet.
+/// A fault that is waiting for the log entry that triggers it.
 pub(super) struct Waiting {
     ambush: Ambush,
     until_us: u64,
-    /// The next entry to look at in the log of each leader, by machine.
+    /// The next log index to inspect on each leader, by machine and partition.
     next: BTreeMap<(usize, PartitionId), u64>,
     found: Option<Found>,
     due_us: Option<u64>,

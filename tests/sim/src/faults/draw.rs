@@ -27,7 +27,8 @@ pub fn faults(plan: &Plan) -> Vec<Fault> {
             continue;
         }
         if *kind == Kind::Automatic {
-            // Small machines need no order, because they split and merge with the default settings.
+            // Nodes with very little CPU (`millicores`) need no change of settings, because they split and merge with the
+            // defaults.
             faults.extend(plan.millicores().is_none().then(|| Fault {
                 at_ms: 0,
                 for_ms: 0,
@@ -46,7 +47,7 @@ pub fn faults(plan: &Plan) -> Vec<Fault> {
     faults
 }
 
-/// Draws one series of leader kills that lasts up to four TTLs.
+/// Draws one series of leader kills that lasts up to four lease TTLs.
 fn leader_kills(plan: &Plan, dice: &mut Dice) -> Vec<Fault> {
     let from_ms = dice.below(plan.safety_ms / 2);
     let times = (from_ms..plan.safety_ms).step_by(plan.ttl_ms as usize / 3).take(dice.between(3, 12) as usize);
@@ -130,7 +131,8 @@ fn draw(kind: Kind, plan: &Plan, dice: &mut Dice) -> (u64, What) {
         Kind::Stall => {
             // Choose among the initial partitions and the first few created by splits.
             let partition = PartitionId(dice.between(1, plan.partitions as u64 + 3));
-            // Flow control delays commits only if so many followers are behind that the others are no majority.
+            // With small budgets, stall several nodes. Flow control delays commits only if the replicas that keep up are not a
+            // majority.
             let nodes = if plan.budgets.is_some() { dice.some_of(plan.machines()) } else { 1 << node };
             return (stall_ms(dice), What::Stall { nodes, partition: dice.chance(1, 2).then_some(partition) });
         }
@@ -154,7 +156,7 @@ fn merge(dice: &mut Dice) -> Order {
 fn ambush(plan: &Plan, dice: &mut Dice) -> Ambush {
     let entry = *dice.pick(&[Entry::Split, Entry::Split, Entry::Split, Entry::Seal, Entry::Absorb]);
     let order = match entry {
-        // Most calls that target a new child partition need a register in it.
+        // Split at a register's key, because most checks of a new child partition (see `heirs`) need a register in it.
         Entry::Split if dice.chance(2, 3) => Order::Split(format!("{}/r/{}", dice.pick(&plan.letters()), dice.below(plan.keys))),
         Entry::Split => split(plan, dice),
         Entry::Seal | Entry::Absorb => merge(dice),
@@ -169,14 +171,15 @@ fn ambush(plan: &Plan, dice: &mut Dice) -> Ambush {
         Harm::Stall if entry == Entry::Split => *dice.pick(&[Victims::Leader, Victims::Leader, follower]),
         _ => *dice.pick(&[Victims::Leader, Victims::Leader, follower, follower, Victims::Followers, Victims::All]),
     };
-    // A stall must start before its victims apply the entry. Other faults start at any time up to the child's first write.
+    // A stall of the apply loop must start before its victims apply the triggering entry. Other faults start at any time up to
+    // the child partition's first write.
     let is_early = matches!(harm, Harm::Stall | Harm::Evict) || dice.chance(1, 4);
     let round_ms = 2 * plan.latency_ms_max + plan.pace.sync_ms_max + 2;
     let after_ms = if is_early { 0 } else { dice.below(4 * round_ms) };
     Ambush { order, entry, once_applied: !is_early && dice.chance(2, 3), after_ms, victims, harm }
 }
 
-/// Draws the duration of a hang, from too short to be noticed to long enough for a follower to be given up.
+/// Draws the duration of a disk hang, from too short to be noticed to long enough for a follower to be given up on.
 fn hang_ms(dice: &mut Dice) -> u64 {
     let most = *dice.pick(&[2_000, 8_000, 8_000, 16_000]);
     dice.between(most / 4, most)

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// A kind of fault. A seed has whole kinds switched off.
+/// A kind of fault. Each seed enables only some of the kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs, reason = "each is told in Kind::LIST")]
 pub enum Kind {
@@ -113,7 +113,7 @@ impl Kind {
         matches!(self, Self::Split | Self::Merge | Self::Ambush | Self::Automatic)
     }
 
-    /// Whether it is timed by the TTL of leases.
+    /// Whether the timing of this kind of fault depends on the lease TTL.
     pub(crate) fn aims_at_leases(self) -> bool {
         matches!(self, Self::LeaderKills | Self::Standstill)
     }

@@ -11,7 +11,7 @@ pub(super) const LOOK_EVERY_STEPS: u64 = 10;
 /// How long a node is broken before the operator intervenes.
 const AFTER_US: u64 = 1_000_000;
 
-/// The operator of the nodes.
+/// The simulated administrator, which restarts or wipes broken nodes.
 pub(super) struct Operator {
     /// The time since which each node has been broken.
     broken_since_us: Vec<Option<u64>>,
@@ -66,7 +66,8 @@ impl Operator {
         cluster.kill(node, Death::Killed, false);
         if may_not_go_on || is_damaged {
             if cluster.lost.is_removed(id) {
-                // The removed node may have restarted and acknowledged entries before it was refused.
+                // Record the loss again with the current log indexes, because the removed node may have restarted and
+                // acknowledged more entries before the cluster refused it.
                 lose(cluster, node, ends);
             }
             cluster.story().tell(format!("the operator empties the disks of {name}: {why}"));

@@ -1,6 +1,6 @@
-//! Decides whether one more disk may be lost. A cluster keeps acknowledged writes as long as only a minority of each
-//! group's voters lose their disks before the group is fully replicated again. Destroying more would only reveal that
-//! expected data loss.
+//! Decides whether a fault may destroy one more disk. A cluster keeps acknowledged writes as long as only a minority of each
+//! group's voters lose their disks before the group is fully replicated again. Destroying more disks would lose data without
+//! revealing a bug.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,11 +16,11 @@ use crate::shapes;
 /// A group with fewer voters cannot tolerate the loss of any.
 const VOTERS_MIN: usize = 3;
 
-/// The nodes that have lost their identity, or soon will.
+/// The nodes that have lost their data or their cluster membership, or soon will.
 #[derive(Clone, Debug, Default)]
 pub struct Lost {
-    /// The nodes whose disks were wiped, rolled back, damaged or given up, each with the next log index of every partition
-    /// at that time.
+    /// The nodes whose disks were wiped, rolled back, damaged or abandoned, each with the next log index of every partition at
+    /// that time.
     disks: BTreeMap<NodeId, BTreeMap<PartitionId, u64>>,
     leaving: BTreeSet<NodeId>,
     /// The nodes that are to be removed from the cluster although their disks are intact.
@@ -33,7 +33,7 @@ impl Lost {
         self.disks.contains_key(&node)
     }
 
-    /// Whether the cluster may refuse the node.
+    /// Whether the cluster is allowed to reject the node, because its disk is lost or it is being decommissioned.
     pub fn may_go(&self, node: NodeId) -> bool {
         self.has(node) || self.leaving.contains(&node)
     }
@@ -43,17 +43,17 @@ impl Lost {
         self.disks.get(&node).is_some_and(|then| then.get(&partition).is_some_and(|next| index < *next))
     }
 
-    /// Returns whether the node is, or may be, removed although its disk was intact until now.
+    /// Returns whether the node was marked for removal from the cluster while its disk was intact.
     pub(super) fn is_removed(&self, node: NodeId) -> bool {
         self.removed.contains(&node)
     }
 
-    /// The node is to be removed.
+    /// Records that the node is to be removed from the cluster.
     pub(super) fn note_removed(&mut self, node: NodeId) {
         self.removed.insert(node);
     }
 
-    /// The node is decommissioned.
+    /// Records that the node is being decommissioned.
     pub(super) fn note_leaving(&mut self, node: NodeId) {
         self.leaving.insert(node);
     }
@@ -85,8 +85,8 @@ pub(super) fn lose(cluster: &mut Cluster, node: usize, ends: BTreeMap<PartitionI
     cluster.lost.disks.insert(id, ends);
 }
 
-/// Checks that the cluster is guaranteed to survive the loss of this node's disk now. With `by_all`, every other node must
-/// be running and know the node's current incarnation.
+/// Checks that the cluster is guaranteed to survive the loss of this node's disk now. With `by_all`, every other node must be
+/// running and know the node's current incarnation (which identifies its latest start).
 ///
 /// # Errors
 ///
@@ -99,7 +99,8 @@ pub(super) fn may_lose(cluster: &Cluster, node: usize, by_all: bool) -> Result<(
         let of_it = running.iter().filter(|(_, group)| group.partition() == partition);
         let leader = of_it.filter(|(_, group)| group.status().leads).max_by_key(|(_, group)| group.status().term);
         let Some((_, leader)) = leader else { return Err(format!("{partition} has no leader")) };
-        // Until a child partition has committed an entry, only the leader may have its initial state.
+        // Until a partition created by a split has committed an entry, its leader may be the only node that has its initial
+        // state.
         if leader.reader().applied_index() == 0 {
             return Err(format!("{partition} has committed nothing yet"));
         }
@@ -120,9 +121,9 @@ pub(super) fn may_lose(cluster: &Cluster, node: usize, by_all: bool) -> Result<(
     known(cluster, node, by_all, &running)
 }
 
-/// Checks that the other nodes know this node's store and incarnation, because only then can they detect that its disk was
-/// replaced. This applies to stopped nodes too: one may restart while the others are unreachable, and form a majority with
-/// the wiped node.
+/// Checks that the other nodes know this node's data directory id and incarnation (latest start), because only then can they
+/// detect that its disk was replaced. This applies to stopped nodes too: one may restart while the others are unreachable, and
+/// form a majority with the wiped node.
 fn known(cluster: &Cluster, node: usize, by_all: bool, running: &[(usize, Group)]) -> Result<(), String> {
     let who = cluster.hosts()[node].who();
     if who.store.is_none() {

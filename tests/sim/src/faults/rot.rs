@@ -1,19 +1,19 @@
-//! Chooses a bit to flip in a log. The node must be able to detect the damage, so the bit is neither in a part that is
-//! never read again, nor in the last frame, where damage is indistinguishable from a torn write (docs/formats/raft-log.md).
+//! Chooses a bit to flip in a Raft log. The node must be able to detect the damage, so the bit is neither in a part that is never
+//! read again, nor in the last frame, where damage is indistinguishable from a torn write (docs/formats/raft-log.md).
 
 use kontiki_storage::disk::{Disk, SimulatedDisk};
 
 use crate::dice::Dice;
 
-/// The offsets, in a segment's header, of the header's length, the segment's id, the id of the oldest segment that is
-/// needed, the previous segment's id, and the previous segment's end.
+/// The byte offsets of these fields in a log segment's header: the header's length, the segment's id, the id of the oldest
+/// segment still needed, the previous segment's id, and the previous segment's end.
 const HEADER_LENGTH: usize = 12;
 const ID: usize = 16;
 const OLDEST: usize = 32;
 const PREVIOUS: usize = 40;
 const PREVIOUS_END: usize = 48;
-/// The size of a frame's header, and the offsets in it of the body length, the frame number, and the last frame that was
-/// durable when it was written.
+/// The size of a frame's header, and the byte offsets of its fields: the body length, the frame number, and the number of the
+/// last frame that was durable when this one was written.
 const FRAME_HEAD: usize = 24;
 const BODY_LENGTH: usize = 4;
 const NUMBER: usize = 8;
@@ -34,7 +34,8 @@ pub(super) fn flip(log: &SimulatedDisk, dice: &mut Dice) -> Option<String> {
     for (at, (name, bytes)) in segments.iter().enumerate() {
         let mut frames = frames(bytes);
         match segments.get(at + 1) {
-            // All frames up to the end recorded in the next segment must be intact.
+            // The next segment's header records where this one ends. Recovery requires all frames before that offset to be
+            // intact.
             Some((_, next)) => frames.retain(|frame| (frame.at as u64) < u64_at(next, PREVIOUS_END).unwrap_or(0)),
             None => {
                 let durable = frames.iter().map(|frame| frame.durable).max().unwrap_or(0);

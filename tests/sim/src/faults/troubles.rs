@@ -4,7 +4,7 @@ use kontiki_testing::links::{How, Trouble};
 
 use super::What;
 
-/// The effect of a fault on the links of a cluster with `nodes` nodes, if it has one.
+/// Returns a fault's effect on the links of a cluster with `nodes` nodes, or `None` if it does not affect the network.
 pub(super) fn of(what: &What, nodes: usize) -> Option<Trouble> {
     let (from, to, how) = match *what {
         What::Cut { side } => (side, !side, How::Cut),

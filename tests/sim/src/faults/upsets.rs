@@ -4,7 +4,7 @@ use super::What;
 use crate::clock;
 use crate::cluster::Cluster;
 
-/// Notes a fault that begins now.
+/// Records, for the expiry checker, a fault that begins now.
 pub(super) fn note(cluster: &Cluster, what: &What, until_us: u64) {
     let now_us = clock::now_us();
     cluster.note_upset(|upsets| match what {

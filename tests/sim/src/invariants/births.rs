@@ -1,5 +1,6 @@
-//! A crash never leaves a child partition's log without its state. If the engine has lost the split, the parent creates the
-//! child again while it opens, because the log records that the split is committed.
+//! A crash never leaves a node with the Raft log of a split's child partition but without the child's state. If the storage
+//! engine has lost the split, the parent replica creates the child again when it is opened, because its log records that the
+//! split is committed.
 //!
 //! Source: `docs/design/partitions.md`.
 
@@ -9,7 +10,7 @@ use kontiki_types::PartitionMap;
 use super::Invariant;
 use crate::watch::Seen;
 
-/// Checks this invariant, keeping the newest descriptors seen.
+/// Checks that each child partition's log has its state. It keeps the newest partition descriptors seen.
 #[derive(Default)]
 pub(crate) struct Births {
     map: PartitionMap,

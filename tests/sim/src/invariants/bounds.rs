@@ -1,7 +1,7 @@
-//! purged <= snapshot <= applied <= committed, on each replica: the log drops only what a snapshot has, a snapshot has
-//! only applied entries, and only committed entries are applied.
+//! On each replica, the log indexes satisfy purged <= snapshot <= applied <= committed. The log drops only entries that a
+//! snapshot covers, a snapshot covers only applied entries, and only committed entries are applied.
 //!
-//! Source: Raft sections 5.3 and 7; here `kontiki-raft`'s compaction (`purged <= durable <= applied`).
+//! Source: Raft sections 5.3 and 7, and the log compaction of `kontiki-raft` (`purged <= durable <= applied`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,7 +18,7 @@ const TOLD_WITHIN_US: u64 = 10_000_000;
 /// Identifies a replica during one run of its node's process.
 type Life = (NodeId, u64, PartitionId, ReplicaId);
 
-/// What each replica had applied, and when.
+/// The recent applied indexes of each replica, with the times at which they were seen.
 #[derive(Default)]
 pub(crate) struct Bounds {
     applied: BTreeMap<Life, VecDeque<(u64, u64)>>,
@@ -45,7 +45,7 @@ impl Invariant for Bounds {
                 was_applied = then;
                 history.pop_front();
             }
-            // A restart knows what it has purged before it knows of a snapshot.
+            // A restarted replica reports its purged index before it reports its snapshot index.
             let snapshot_known = snapshot > 0;
             if (snapshot_known && purged > snapshot) || purged > applied || snapshot > applied || was_applied > committed {
                 return Err(format!(

@@ -18,7 +18,7 @@ type Life = (NodeId, u64, PartitionId);
 #[derive(Default)]
 pub(crate) struct Committed {
     known: BTreeMap<(PartitionId, u64), (Mark, NodeId)>,
-    /// The next entry to look at in each log.
+    /// The next index to check in each log.
     next: BTreeMap<Life, u64>,
 }
 

@@ -1,5 +1,5 @@
-//! Replicas that have applied the same entries have equal contents: data, sessions, clock, descriptor. Applying depends
-//! on nothing but the entries, and the child of a split begins with the same contents on all nodes.
+//! Replicas that have applied the same entries have equal data, sessions, partition clock and descriptor. This holds because
+//! applying an entry is deterministic, and the child of a split begins with the same contents on all nodes.
 //!
 //! Source: state machine replication (Schneider, "Implementing fault-tolerant services using the state machine
 //! approach", 1990).
@@ -13,7 +13,7 @@ use kontiki_types::{NodeId, PartitionId};
 use super::Invariant;
 use crate::watch::Seen;
 
-/// The content at each position that was seen.
+/// The content hash seen at each applied index of each partition, and the node that had it.
 #[derive(Default)]
 pub(crate) struct SameContent {
     known: BTreeMap<(PartitionId, u64), (u64, NodeId)>,
@@ -31,7 +31,8 @@ impl Invariant for SameContent {
         for (node, group) in seen.replicas() {
             let partition = group.partition;
             let export = Machine::export(node.engine.view(), partition).map_err(|fault| fault.to_string())?;
-            // A replica that has applied nothing was created from whichever descriptor its node knew, so it may differ.
+            // A replica that has applied nothing was created from whichever partition descriptor its node knew, so it may differ
+            // from the other replicas.
             let Some(export) = export.filter(|export| export.header().position.is_some()) else { continue };
             let (index, hash) = (export.header().applied_index, export.content_hash().map_err(|fault| fault.to_string())?);
             self.compare(partition, index, hash, node.node)?;

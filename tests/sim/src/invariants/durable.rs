@@ -1,10 +1,11 @@
 //! An applied entry may have been acknowledged, so it must be, and remain, durable on a majority of its group's voters. A
 //! power cut of all machines must not lose it.
 //!
-//! The newest applied entry of each partition represents all earlier ones. The invariant remembers that entry, so the next
-//! check detects if it was never durable and was lost in a crash between two checks.
+//! Only the newest applied entry of each partition is checked, since it implies all earlier ones. The invariant remembers that
+//! entry, so the next check notices if the entry was never durable and a crash has lost it meanwhile.
 //!
-//! Source: acknowledged means fsynced on a majority; Ongaro's thesis, section 5.2, on persisted state.
+//! Source: the guarantee that an acknowledged write is fsynced on a majority, and Ongaro's thesis, section 5.2, on persisted
+//! state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,10 +22,11 @@ use crate::watch::{NodeSeen, Seen};
 #[derive(Default)]
 pub(crate) struct Durable {
     applied: BTreeMap<PartitionId, Applied>,
-    /// The voters of each partition, with the last log index at the time they were first seen. Once that entry is applied,
-    /// these voters hold all earlier entries. Until then, entries may have been committed by the previous voters.
+    /// The voters of each partition, with the last log index at the time this set of voters was first seen. Once the entry at
+    /// that index is applied, these voters hold all earlier entries. Until then, entries may have been committed by the previous
+    /// voters.
     voters: BTreeMap<PartitionId, (Vec<NodeId>, u64)>,
-    /// The newest descriptors. A partition that was merged away is not among them, and its log may be deleted.
+    /// The newest partition descriptors. A partition that was merged into another is not among them, and its log may be deleted.
     map: PartitionMap,
 }
 
@@ -91,7 +93,7 @@ impl Invariant for Durable {
             let hold = |voter: &&NodeId| platters.get(voter).is_some_and(|platter| platter.holds(*partition, *index, *mark));
             let now: BTreeSet<_> = voters.iter().filter(hold).copied().collect();
             held.extend(&now);
-            // A disk that has since been lost still counts if it may have held the entry when that was acknowledged.
+            // A disk that has since been lost still counts if it may have held the entry when the entry was acknowledged.
             let holds = |voter: &&NodeId| {
                 let was_there = held.contains(voter) || seen.lost.may_have_held(**voter, *partition, *index);
                 now.contains(voter) || (seen.lost.has(**voter) && was_there)
@@ -122,7 +124,7 @@ impl Durable {
             (*voters, *from) = (group.voters.clone(), group.last_next.saturating_sub(1));
             self.applied.remove(&partition);
         }
-        // A joint configuration has two quorums, and this status does not say which voter belongs to which.
+        // Skip joint consensus: it has two sets of voters, and the replica's status does not say which voter belongs to which.
         if group.voters.len() > node.replicas_max {
             self.applied.remove(&partition);
             return;

@@ -41,15 +41,15 @@ pub(crate) fn command(bytes: &[u8]) -> Option<Command<&[u8]>> {
     if head[1] == COMMAND { encoding::decode(body).ok() } else { None }
 }
 
-/// Returns the entries of `[from, to)` that are in the log. Returns none on a disk error, since other invariants detect
+/// Returns the entries of `[from, to)` that are in the log. Returns no entries on a disk error, since other invariants detect
 /// faults.
 pub(crate) fn read(log: &LogReader, group: PartitionId, from: u64, to: u64) -> Vec<(u64, Mark)> {
     let found = log.read(group, from..to, usize::MAX).unwrap_or_default();
     found.iter().map(|(index, bytes)| (*index, Mark::of(bytes))).collect()
 }
 
-/// Returns whether a replica reached `index` by installing a snapshot. If so, its log may briefly hold a different entry
-/// there, until it is purged.
+/// Returns whether a replica reached `index` by installing a snapshot. If so, its log may briefly hold a different entry at that
+/// index, until the log is purged.
 pub(crate) fn came_by_snapshot(engine: &Arc<MemoryEngine>, group: PartitionId, index: u64) -> bool {
     snapshot_floor(engine, group).is_some_and(|floor| index <= floor)
 }

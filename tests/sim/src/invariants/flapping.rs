@@ -1,5 +1,5 @@
-//! Splits and merges do not flap. Unless the operator has requested the merge, a split key stays for at least the period
-//! over which peak load is measured.
+//! Splits and merges do not flap. A new partition boundary lasts for at least the period over which peak load is measured, unless
+//! the operator requests a merge.
 //!
 //! Source: `docs/design/partitions.md`.
 
@@ -9,7 +9,7 @@ use kontiki_types::{Bytes, Descriptor, NamespaceId, PartitionMap, key};
 
 use crate::clock;
 
-/// The internal keys at which the operator has asked for a split or a merge.
+/// The internal (namespace-prefixed) keys at which the operator has asked for a split or a merge.
 #[derive(Clone, Default)]
 pub(crate) struct Asked {
     pub(crate) splits: BTreeSet<Bytes>,
@@ -21,7 +21,7 @@ pub(crate) struct Asked {
 pub(crate) struct Flapping {
     /// The newest descriptors.
     map: PartitionMap,
-    /// When each split key was first seen, in true simulated µs.
+    /// When each split key was first seen, in µs on the simulator's global clock.
     since_us: BTreeMap<Bytes, u64>,
     splits: usize,
     merges: usize,
@@ -66,7 +66,7 @@ impl Flapping {
         }
     }
 
-    /// Returns the newest descriptors, once after each split or merge.
+    /// Returns the newest partition map if a split or merge has occurred since the last call.
     pub(crate) fn take_news(&mut self) -> Option<&PartitionMap> {
         std::mem::take(&mut self.has_news).then_some(&self.map)
     }
@@ -76,13 +76,14 @@ impl Flapping {
         (self.splits, self.merges)
     }
 
-    /// Returns how many of those the planner has decided on, at least.
+    /// Returns lower bounds on the numbers of automatic splits and merges.
     pub(crate) fn counts_by_planner(&self) -> (usize, usize) {
         self.by_planner
     }
 }
 
-/// Other namespaces are left out, because their workloads split without recording it.
+/// Returns whether a split or merge at `bound` was automatic. Namespaces other than `default` never count, because their
+/// workloads request splits without recording them in `asked`.
 fn is_planned(bound: &Bytes, asked: &BTreeSet<Bytes>) -> bool {
     key::namespace_of(bound) == NamespaceId::DEFAULT && !asked.contains(bound)
 }

@@ -1,5 +1,5 @@
-//! Identities are never used twice: a node id stands for one disk, a replica id for one replica on one node. A replica
-//! that came back empty under its old id could vote a second time in a term (Ongaro's thesis, section 11.7.3).
+//! Ids are never reused: a node id belongs to one disk, and a replica id to one replica on one node. A replica that came back
+//! empty under its old id could vote a second time in a term (Ongaro's thesis, section 11.7.3).
 
 use std::collections::BTreeMap;
 
@@ -30,8 +30,8 @@ impl Invariant for Identities {
                 if leads || !seen.lost.may_go(node.node) {
                     return Err(format!("{} was store {known} and is store {store}", node.node));
                 }
-                // An initial member with a wiped disk that cannot reach the others assumes its old node id at first. It
-                // holds no data then, and later joins under a new node id with the same store.
+                // If an initial member's disk is wiped and it cannot reach the others, it first assumes its old node id. It holds
+                // no data then, and later joins under a new node id with the same data directory id.
                 continue;
             }
             let known = *self.nodes.entry(store).or_insert(node.node);

@@ -1,4 +1,4 @@
-//! A leader id is used only once: a replica leads under a given term and replica id during only one run of its process.
+//! A leader id is used only once: after its process restarts, a replica never leads again under the same term and replica id.
 //!
 //! openraft's leader ids are pairs of term and replica, compared in that order, and a vote may move to a greater id of the
 //! same term. Two replicas may therefore lead in one term, one after the other. But a leader that crashed must not lead

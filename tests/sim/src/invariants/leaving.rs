@@ -1,5 +1,5 @@
-//! A reachable voter leaves a partition only after it has applied the partition's last split. Otherwise the child's data
-//! would be deleted with its replica.
+//! A reachable voter is removed from a partition only after it has applied the partition's last split. Otherwise the data of the
+//! child partition would be deleted together with the voter's replica of the parent.
 //!
 //! An unresponsive voter may be removed at any time. This invariant therefore checks only replicas that ran without a
 //! fault, with a complete log, a working disk and healthy links, until they left.
@@ -22,7 +22,7 @@ const ON_THE_WAY_MAX: u64 = 16;
 /// Identifies a replica during one run of its node's process and one leader's term.
 type Life = (NodeId, u64, PartitionId, u64);
 
-/// The time since which each voter has kept up with its leader, in true simulated µs.
+/// The time since which each voter has kept up with its leader, in µs on the simulator's global clock.
 #[derive(Default)]
 pub(crate) struct Leaving {
     following: BTreeMap<Life, u64>,

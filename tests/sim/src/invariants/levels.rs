@@ -1,5 +1,5 @@
-//! No log has an entry that requires more than the cluster level, and no node uses a level that its program does not
-//! support.
+//! No log has an entry that requires a higher cluster level (feature version) than the cluster has reached, and no node uses a
+//! level that its binary does not support.
 //!
 //! The level is read from the log of the system partition, so it counts as reached once it is proposed, which is before any
 //! node may use it.
@@ -20,12 +20,12 @@ use crate::watch::Seen;
 /// Identifies a replica's log during one run of its node's process.
 type Life = (NodeId, u64, PartitionId);
 
-/// The highest level reached, and how far each log has been checked.
+/// The highest cluster level reached, and how far each log has been checked.
 pub(crate) struct Levels {
     reached: Level,
-    /// The next entry to look at in each log.
+    /// The next index to check in each log.
     next: BTreeMap<Life, u64>,
-    /// Returns the level that introduced a command.
+    /// Returns the cluster level that introduced a command.
     level_of: fn(&Command<&[u8]>) -> Level,
 }
 
@@ -92,7 +92,7 @@ impl Levels {
     }
 }
 
-/// Returns the level that a command of the system partition sets, or the first level if it sets none.
+/// Returns the cluster level that a command of the system partition sets, or `Level::FIRST` if it sets none.
 fn raised(command: &Command<&[u8]>) -> Level {
     let Command::Writes { writes, .. } = command else { return Level::FIRST };
     let key = system::level_key();

@@ -1,6 +1,6 @@
-//! If two logs have an entry with the same index and leader, they are equal up to there.
+//! If two logs have an entry with the same index and leader id, the logs are identical up to that index.
 //!
-//! It is enough to compare such entries and the leaders of the entries before them; the rest follows by induction.
+//! It is enough to compare those two entries, and the leader ids of their predecessors. The rest follows by induction.
 //!
 //! Source: Raft's Log Matching property (section 5.3 and figure 3), with openraft's leader ids (term and replica) in
 //! place of terms.

@@ -1,6 +1,6 @@
-//! Applied positions, versions and terms only grow while a replica is open. A replica stopped by a disk fault is reopened
-//! as after a crash. It loses data that was not durable, such as a vote that could not be written, but no other node had
-//! seen that data.
+//! Applied indexes, versions and terms never decrease while a replica is open. A replica stopped by a disk fault is reopened as
+//! after a crash. It loses data that was not durable, such as a vote that could not be written, but no other node had seen that
+//! data.
 //!
 //! Source: Raft section 5.1 (terms) and figure 2 (lastApplied "increases monotonically"). Versions are commit timestamps,
 //! which increase along a partition's log.
@@ -15,7 +15,7 @@ use crate::watch::Seen;
 /// Identifies a replica during one run of its node's process.
 type Life = (NodeId, u64, PartitionId, ReplicaId);
 
-/// The last seen applied position, clock and term of each replica.
+/// The last seen applied index, partition clock (newest version) and term of each replica.
 #[derive(Default)]
 pub(crate) struct Progress {
     known: BTreeMap<Life, (u64, u64, u64)>,

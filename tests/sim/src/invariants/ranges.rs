@@ -1,8 +1,8 @@
-//! Every key belongs to exactly one partition. The replicas in one engine never overlap, no two partitions that accept
-//! commands hold the same key, and the data of each partition is in some engine.
+//! Every key belongs to exactly one partition. The replicas in one node's storage engine never overlap, no two partitions that
+//! accept commands hold the same key, and some node holds the data of each partition.
 //!
-//! A follower that skipped a split by installing a snapshot holds an empty child for a while, so a child's data may be on
-//! fewer nodes than a majority.
+//! A follower that skipped a split by installing a snapshot holds an empty replica of the child partition for a while, so fewer
+//! than a majority of the nodes may have the child's data.
 //!
 //! Source: `docs/design/partitions.md`.
 
@@ -14,7 +14,7 @@ use super::Invariant;
 use crate::shapes::Shape;
 use crate::watch::Seen;
 
-/// The last entry of each partition that was seen applied.
+/// The highest applied index seen for each partition.
 #[derive(Default)]
 pub(crate) struct Ranges {
     newest: BTreeMap<PartitionId, u64>,
@@ -36,7 +36,7 @@ impl Invariant for Ranges {
                 *newest = applied.max(*newest);
             }
         }
-        // A lagging or sealed replica does not reflect the current ranges.
+        // A replica that lags, or is frozen (sealed) for a merge, does not reflect the current key ranges.
         let is_live = |shape: &Shape| {
             !shape.is_sealed && shape.applied.is_some_and(|at| Some(&at) == self.newest.get(&shape.descriptor.id))
         };
@@ -57,8 +57,8 @@ fn overlap(mut replicas: Vec<(&Descriptor, NodeId)>) -> Option<String> {
     Some(format!("{one} overlaps {other}"))
 }
 
-/// Checks that each empty replica of a partition created by a split or merge has a state to wait for. Some node must hold
-/// either that partition's state, or that of a predecessor whose log leads to it.
+/// Checks that each empty replica of a partition created by a split or merge can still obtain its data. Some node must hold the
+/// state of that partition, or of a predecessor whose log contains the split or merge.
 fn check_data_is_held(seen: &Seen) -> Result<(), String> {
     let all = || seen.shapes().flat_map(|(_, shapes)| shapes);
     for Shape { descriptor: empty, .. } in all().filter(|shape| shape.applied.is_none() && shape.descriptor.epoch.bounds > 1) {

@@ -1,4 +1,4 @@
-//! Gives each invariant a violation that it must detect. `Identities` is tested with planted bugs instead.
+//! Gives each invariant a violation that it must detect. `Identities` is instead tested by planting bugs in the production code.
 
 use std::sync::Arc;
 

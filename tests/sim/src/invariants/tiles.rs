@@ -1,5 +1,5 @@
-//! Every node's copy of the partition map covers each key exactly once, and the range epoch (`bounds`) of a key's partition
-//! never decreases.
+//! Every node's copy of the partition map covers each key exactly once. The range epoch (`bounds`, which increases with splits
+//! and merges) of a key's partition never decreases.
 //!
 //! Source: `kontiki_types::partition`. Clients and recovery use the range epoch to choose between overlapping descriptors.
 

@@ -1,8 +1,8 @@
-//! Tests access control in a cluster that requires authentication. The workers may read and write everything. A guest is
-//! granted the right to read one prefix and then loses it, and calls each node, both directly and through the other nodes.
-//! No node may answer:
+//! Tests access control in a cluster that requires authentication. The user of the ordinary workloads may read and write
+//! everything. A guest user is granted permission to read one prefix and then loses it. The guest calls each node, both directly
+//! and through the other nodes. No node may answer:
 //!
-//! - a call without credentials, a call for a key outside the prefix, or a write with a condition on a value there;
+//! - a call without credentials, a call for a key outside the prefix, or a write that is conditional on the value of such a key;
 //! - a call from a node that it knows to be removed;
 //! - a read after it has confirmed the revocation, even after a restart;
 //! - a read more than 2 s after a revocation that it was not asked to confirm. This is tested before the faults start,
@@ -29,7 +29,7 @@ use crate::faults::Kind;
 const IN_EFFECT_AFTER: Duration = Duration::from_secs(2);
 /// The timeout of one call to one node.
 const ANSWER_WITHIN: Duration = Duration::from_millis(400);
-/// A key that no grant of the guest covers.
+/// A key for which the guest user has no permission.
 const FOREIGN: &str = "a/r/0";
 /// A key that the guest may write but never read. No write to it succeeds, because the condition is always false.
 const BLIND: &str = "a/blind";
@@ -104,8 +104,8 @@ pub(super) async fn run(shared: Arc<Shared>, root: Client) {
     }
 }
 
-/// Checks whether a node accepts a call from a removed node, and returns both ids if so. A node that restarted in between
-/// is excused, because it may have an older map.
+/// Checks whether a node accepts a call from a removed node, and returns both ids if so. A node that restarts during the check is
+/// exempt, because it may come back with an older partition map.
 async fn accepts_removed(node: &Remote) -> Option<(NodeId, NodeId)> {
     let before = node.status(ANSWER_WITHIN).await.ok()?.node;
     let map = node.map(ANSWER_WITHIN).await.ok()?;
@@ -119,7 +119,7 @@ async fn gain_and_lose(shared: &Shared, root: &Client, guest: &[(String, Remote)
     let grants = vec![Right::Read.on_prefix(prefix.to_owned())];
     let Ok(granted) = root.grant("guest", grants.clone()).await else { return };
     let is_calm = !shared.is(Phase::Working);
-    // These reads are not retried, and a node with small budgets may refuse them.
+    // These reads are not retried, and a node with low resource limits may refuse them.
     if answering(&root.map(), guest, prefix, dice).await.is_empty() && is_calm && shared.plan.budgets.is_none() {
         shared.violated(format!("no node lets the guest read {prefix} after the grant"));
     }
@@ -138,7 +138,7 @@ async fn gain_and_lose(shared: &Shared, root: &Client, guest: &[(String, Remote)
         exempt = revoked.unconfirmed;
         sleep(Duration::from_millis(dice.between(0, 1) * dice.between(0, 1500))).await;
     }
-    // A node whose directory was rolled back has forgotten what it confirmed.
+    // A node whose data directory was rolled back forgets the revocation that it confirmed.
     if !is_calm && shared.plan.kinds.contains(&Kind::OldCopy) {
         return;
     }
@@ -149,8 +149,8 @@ async fn gain_and_lose(shared: &Shared, root: &Client, guest: &[(String, Remote)
     }
 }
 
-/// Returns the members whose replicas serve a read of the key. Each gets direct calls, both unary and over the shared
-/// stream, and one call relayed through another node.
+/// Returns the members whose replicas serve a read of the key. Each member gets direct calls, both as unary RPCs and over the
+/// multiplexed stream, and one call relayed through another node.
 async fn answering(map: &PartitionMap, nodes: &[(String, Remote)], user_key: &str, dice: &mut Dice) -> Vec<NodeId> {
     let key = key::internal(NamespaceId::DEFAULT, user_key.as_bytes());
     let Some(home) = map.lookup(&key) else { return Vec::new() };
@@ -158,7 +158,7 @@ async fn answering(map: &PartitionMap, nodes: &[(String, Remote)], user_key: &st
     for member in map.nodes.iter().filter(|node| node.state.is_member()) {
         let Some((_, direct)) = nodes.iter().find(|(addr, _)| *addr == member.addr) else { continue };
         if direct.cluster().is_none() {
-            // Calls share a stream once the cluster is known.
+            // Fetch the map, because a connection multiplexes calls over one stream only once it knows the cluster's id.
             tokio::spawn(direct.map(ANSWER_WITHIN));
         }
         let relayed = dice.pick(nodes).1.toward(member.id);

@@ -1,6 +1,6 @@
-//! Reads full and incremental copies of the default namespace the way `kontiki backup` does. It advances the clocks to the
-//! present, chooses one version, scans at it or reads the changes since its base, and resumes after an error. After each
-//! backup, the copy must equal a scan at that version.
+//! Reads full and incremental copies of the default namespace the way `kontiki backup` does. It advances the partitions' clocks
+//! to the present and chooses one version. It then scans at that version, or reads the changes since the previous backup, and
+//! resumes after an error. After each backup, the copy must equal a scan at that version.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +20,8 @@ const PAGE_BYTES: u32 = 64 * 1024;
 #[derive(Clone, Copy)]
 struct Point {
     version: Version,
-    /// When the version was requested, if the clocks were advanced to that time. The version is retained for the retention
-    /// period from then on.
+    /// When the version was requested, or `None` if the partitions' clocks could not be advanced to that time. The version stays
+    /// readable for the retention period from then on.
     asked_us: Option<u64>,
 }
 
@@ -71,12 +71,12 @@ fn is_transient(error: &Error) -> bool {
 
 fn may_be_collected(caller: &Caller, point: Point) -> bool {
     let plan = &caller.shared.plan;
-    // Clocks count whole milliseconds, and advance in steps of the simulation.
+    // Allow 10 ms of slack, because clocks count whole milliseconds and advance in simulation steps.
     let is_old = |asked_us: u64| (clock::now_us() - asked_us) / 1000 + 10 >= plan.history.retention_ms;
     point.asked_us.is_none_or(is_old) || plan.kinds.contains(&Kind::ClockJump) || plan.kinds.contains(&Kind::ClockDrift)
 }
 
-/// Extends the chain to a version, and compares the result with a scan.
+/// Adds a backup at the version of `point` to the chain, and compares the resulting rows with a scan.
 async fn back_up(caller: &mut Caller, chain: &mut Chain, point: Point) -> Result<(), Error> {
     let (mut from, at) = (Bytes::new(), point.version);
     while let Err(error) = copy(caller, chain, &mut from, at).await {
@@ -99,7 +99,8 @@ async fn back_up(caller: &mut Caller, chain: &mut Chain, point: Point) -> Result
     Ok(())
 }
 
-/// Applies the pages starting at `from` to the chain. `from` advances with each page, so that the next call resumes there.
+/// Copies the backup's rows into `chain` page by page, starting at the key `from`. `from` advances with each page, so that the
+/// next call resumes there.
 async fn copy(caller: &mut Caller, chain: &mut Chain, from: &mut Bytes, at: Version) -> Result<(), Error> {
     let rows_max = *caller.dice.pick(&[3, 50, 1000]);
     let Some(base) = chain.newest else {

@@ -1,10 +1,10 @@
-//! The expiry workload. Holders write leases and keys with a TTL (`a/t/1/7-3`), and a witness reads those keys until all
-//! have expired. A holder does one of the following:
+//! The expiry workload. Holders write leased keys and keys with a TTL, such as `a/t/1/7-3`, and a polling client (the witness)
+//! reads those keys until all have expired. A holder does one of the following:
 //!
 //! - It writes a key with a TTL, and may write it again with the same TTL.
-//! - It writes a lease together with its keys, and renews it manually, sometimes at the last moment.
-//! - It writes a lease key by key, and lets its client renew it.
-//! - It writes a lease together with its keys, never renews it, and keeps writing under it after it has expired.
+//! - It creates a lease and all its keys in one write, and renews the lease manually, sometimes at the last moment.
+//! - It writes a lease's keys one at a time, and lets its client renew the lease.
+//! - It creates a lease and all its keys in one write, never renews the lease, and keeps writing under it after it has expired.
 //!
 //! A holder may overwrite one key to make it permanent. Finally it revokes the lease or lets it expire.
 
@@ -25,16 +25,17 @@ use crate::clock;
 
 /// The value of a key that was overwritten to make it permanent.
 const FREED: &str = "freed";
-/// The interval between two reads of the witness.
+/// The interval between two reads that poll the expiring keys.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// The timeout of one read of the witness.
+/// The timeout of one such polling read.
 const LOOK_WITHIN: Duration = Duration::from_millis(700);
-/// The interval at which a holder polls its client's view of a lease.
+/// The interval at which a holder asks its client whether the lease may have expired.
 const DOUBT_EVERY_MS: u64 = 20;
 /// The number of writes that a holder attempts after learning that its lease has expired.
 const WRITES_AFTER_EXPIRY: usize = 5;
 
-/// Returns the prefixes of the expiring keys. They are in two of the initial partitions, so that there are remote leases.
+/// Returns the prefixes of the expiring keys. They are in two of the initial partitions, so that some keys are in a different
+/// partition than their lease.
 pub(super) fn prefixes(shared: &Shared) -> Vec<String> {
     shared.plan.letters().iter().take(2).map(|letter| format!("{letter}/t/")).collect()
 }
@@ -58,7 +59,7 @@ pub(super) async fn witness(shared: Arc<Shared>, client: Client, prefix: String)
     }
 }
 
-/// Holds one lease or key with a TTL after another.
+/// Creates leases and keys with a TTL, one after another, until the clients stop.
 pub(super) async fn run(mut caller: Caller) {
     while caller.turn().await {
         let ttl_ms = *caller.dice.pick(&[limits::TTL_MS_MIN, caller.shared.plan.ttl_ms, caller.shared.plan.ttl_ms]);
@@ -92,7 +93,7 @@ pub(super) async fn run(mut caller: Caller) {
     }
 }
 
-/// Adds a `Life` to the ledger, and returns its index.
+/// Records a lease or a key with a TTL for the expiry checker, and returns its index in the ledger.
 fn enter(shared: &Shared, life: Life) -> usize {
     let lives = &mut shared.ledger().ends.lives;
     lives.push(life);
@@ -104,10 +105,10 @@ fn new_key(caller: &mut Caller) -> String {
     format!("{prefix}{}/{}", caller.dice.below(2), caller.value())
 }
 
-/// The holder of one lease or key with a TTL. The first of its keys is the lease's home key.
+/// The holder of one lease or key with a TTL. The first of its keys is the lease's home key, which selects the lease's partition.
 struct Holder<'a> {
     caller: &'a mut Caller,
-    /// The index of its `Life` in the ledger.
+    /// The index of its record in `ledger().ends.lives`.
     number: usize,
     ttl_ms: u64,
     keys: Vec<String>,
@@ -122,7 +123,7 @@ impl Holder<'_> {
         Duration::from_millis(self.ttl_ms)
     }
 
-    /// Records that a call that restarts the TTL may be in flight.
+    /// Records that the TTL may be restarted at any time until the call in flight times out.
     fn note_touched(&self) {
         self.note(|life, now_us| life.touched_us = now_us + CALL_TIMEOUT.as_micros() as u64);
     }
@@ -159,8 +160,8 @@ impl Holder<'_> {
         self.note_written(&self.keys);
         if self.caller.chance(1, 2) && self.linger().await {
             self.note(|life, now_us| life.keys.values_mut().for_each(|mortal| mortal.seen_us = 0..now_us));
-            // The key may have expired meanwhile, so this starts a new `Life`. Until the response arrives, a read may show
-            // either one.
+            // The key may have expired meanwhile, so the new put gets a record of its own (`Life`). Until the response arrives, a
+            // read may show either put.
             let keys = [(key.clone(), Mortal { seen_us: 0..0, ..Mortal::default() })].into();
             self.number =
                 enter(&self.caller.shared, Life { at: key.clone(), ttl_us: self.ttl_ms * 1000, keys, ..Life::default() });
@@ -170,7 +171,7 @@ impl Holder<'_> {
         self.may_free().await
     }
 
-    /// Writes a lease with all its keys. The client does not renew it.
+    /// Creates a lease and all its keys in one write. The client does not renew the lease.
     async fn grant(&mut self) -> Result<[LeaseRef; 1], Error> {
         let (client, at) = (self.caller.client.clone(), self.keys[0].clone());
         let lease = client.new_lease(at.clone(), self.ttl());
@@ -192,7 +193,8 @@ impl Holder<'_> {
             if !self.caller.turn().await {
                 return Ok(());
             }
-            // The write keeps the lease alive until it is resolved, which takes a while if its coordinator crashes.
+            // The write keeps the lease alive until its transaction commits or aborts, which takes a while if the coordinator
+            // crashes.
             self.note_touched();
             client
                 .commit(write.clone().into())
@@ -235,7 +237,7 @@ impl Holder<'_> {
     }
 
     async fn keep(&mut self, lease: &Lease, sent_us: u64) -> Result<(), Error> {
-        // The first write grants the lease. It may be the write of the home key or of any other key.
+        // The first write creates the lease. It may go to the lease's home key or to any of its other keys.
         let first = self.caller.dice.below(self.keys.len() as u64) as usize;
         self.keys.rotate_left(first);
         for key in self.keys.clone() {

@@ -163,15 +163,15 @@ impl Etcd {
         Some(())
     }
 
-    /// Compacts, but only revisions that the checker already knows.
+    /// Requests an etcd compaction, but only up to a revision whose events the checker has already seen.
     async fn compact(&mut self) -> Option<()> {
         let behind = self.caller.below(40).cast_signed();
         let revision = self.caller.shared.ledger().etcd.will_compact(behind);
         self.call::<_, pb::CompactionResponse>("KV/Compact", pb::CompactionRequest { revision, physical: false }).await.map(drop)
     }
 
-    /// Keeps one watch stream open for a while. One watcher covers all keys from the end of the checker's known history,
-    /// and the others are random.
+    /// Keeps one watch stream open for a while. One watcher covers all keys, starting after the last revision that the checker
+    /// has seen. The other watchers have random options.
     async fn watch(&mut self) -> Option<()> {
         let (requests, sent) = mpsc::unbounded();
         let ask = |request| requests.unbounded_send(pb::WatchRequest { request_union: Some(request) }).ok();

@@ -21,7 +21,7 @@ pub(crate) async fn run(shared: Arc<Shared>, client: Client) {
     shared.phase(Phase::Working).await;
     let mut caller = Caller::new(&shared, client.with_timeout(TIMEOUT));
     while caller.turn().await {
-        // A follower is most likely to lack the latest write.
+        // Prefer the register that was written last, because a follower is most likely to lack that write.
         let newest = if caller.chance(3, 4) { shared.written_last() } else { None };
         let key = newest.filter(|key| key.contains("/r/")).unwrap_or_else(|| caller.key('r'));
         if register::get(&caller, &key, ReadLevel::Linearizable, None).await.is_err() {
@@ -30,7 +30,7 @@ pub(crate) async fn run(shared: Arc<Shared>, client: Client) {
     }
 }
 
-/// The number of reads that the followers in each process have served, by its machine and the number of its start.
+/// The number of follower reads that each node process has served, by machine name and start count.
 #[derive(Default)]
 pub(crate) struct Served(BTreeMap<(String, u64), u64>);
 
@@ -48,7 +48,7 @@ impl Served {
         }
     }
 
-    /// Returns a lower bound, which lacks the reads after the last sample of each process.
+    /// Returns a lower bound on the total. It misses the reads that each process served after its last sample.
     pub(crate) fn total(&self) -> u64 {
         self.0.values().sum()
     }

@@ -1,10 +1,10 @@
-//! Calls that target each split and merge. As soon as any replica has applied one, a client learns the new descriptors, as
-//! it would from that replica's rejection, and writes a key that has moved to another partition. Clients with the old map
-//! then access that key, and may reach replicas that still believe they own it.
+//! Tests the keys that a split or merge moves to another partition. As soon as any replica has applied a split or merge, one
+//! client is given the new partition descriptors, as if that replica had rejected its call, and writes a moved key. Clients with
+//! the old partition map then access that key, and may reach replicas that still believe they own it.
 //!
-//! - A read with the writer's token must see the write.
+//! - A read with the writer's read token must see the write.
 //! - A linearizable read must see the write.
-//! - Advancing the key's clock must advance the clock of the key's new partition.
+//! - A call to `advance_clock` for the key must advance the clock of the key's new partition.
 //! - The retry of an earlier write must get the original response.
 
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use super::{Caller, Phase, Shared};
 use crate::clock::Wall;
 use crate::faults::Kind;
 
-/// How far a clock is advanced. It is far enough that no write moves the clock there while a replica is stalled.
+/// How far a partition's clock is advanced. It is far enough that ordinary writes cannot bring the clock to that time while a
+/// replica is stalled.
 const AHEAD_MS: u64 = 4_000;
 
 /// A write with an explicit request id, and the version from its first response.
@@ -33,7 +34,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let (informed, stale) = futures::join!(connect(), futures::future::join4(connect(), connect(), connect(), connect()));
     let mut maps = shared.newest_map.subscribe();
     let mut before = maps.borrow_and_update().clone();
-    // These keys sort between the kinds of objects, outside every range that a caller scans.
+    // These keys sort between those of the other workloads, outside every range that a caller scans.
     let keys = shared.plan.letters().into_iter().flat_map(|letter| ['m', 'z'].map(|kind| format!("{letter}/{kind}")));
     let id = shared.next_process();
     let once: Vec<_> =

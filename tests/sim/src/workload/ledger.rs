@@ -1,4 +1,4 @@
-//! The observations of watchers, lease holders and users of recipes, in the forms that their checkers take.
+//! The observations of the optional workloads, such as watches, leases, locks and queues, in the forms that their checkers take.
 
 use kontiki_checker::ends::Ends;
 use kontiki_checker::turns::Turns;
@@ -11,19 +11,20 @@ pub struct Ledger {
     pub watches: Vec<Watched>,
     /// The acknowledged writes of the watch workload, in the order of their acknowledgements.
     pub written: Vec<Written>,
-    /// The leases and keys with a TTL, the witness's observations of them, and the faults.
+    /// The leases and keys with a TTL, the reads that polled them, and the faults that affect their timing.
     pub ends: Ends,
-    /// The lock and the queue.
+    /// The observations of the lock and queue workloads.
     pub turns: Turns,
-    /// The `ends` and `turns` of each other namespace in which those workloads ran, without the faults.
+    /// The same observations as `ends` (without the faults) and `turns`, for each namespace other than `default` in which those
+    /// workloads ran.
     pub tenants: Vec<(Ends, Turns)>,
-    /// The namespaces among those whose deletion was acknowledged.
+    /// The namespaces of `tenants` whose deletion was acknowledged.
     pub deleted: Vec<kontiki_types::NamespaceId>,
-    /// The clients of etcd.
+    /// The observations of the etcd clients.
     pub etcd: super::etcd::judge::Seen,
     /// How many backups were compared with a scan.
     pub backups: usize,
-    /// The number of retries in a session shared by all partitions that got the original response.
+    /// The number of retried writes in the `retries` workload that got their original response.
     pub retries_answered: usize,
     /// The number of such retries that were refused because the partition had evicted the session.
     pub retries_expired: usize,
@@ -31,6 +32,6 @@ pub struct Ledger {
 
 /// Converts a key or a value to the text form that the checkers use.
 pub(super) fn text(bytes: &[u8]) -> String {
-    // One character for each byte keeps the order of appended keys.
+    // Map each byte to one character, so that keys created by appends keep their sort order.
     bytes.iter().copied().map(char::from).collect()
 }

@@ -1,8 +1,8 @@
 //! The namespace workload. Each caller creates a namespace with a unique name, uses it, renames, replaces and deletes it,
 //! and starts again. A watch maintains a copy of it throughout.
 //!
-//! A caller writes the same keys as the registers of `default`, so a write that lands in the wrong namespace also shows in
-//! their history. As the only writer of its namespace, it knows which values each key may have.
+//! A caller uses the same keys as the registers in the namespace `default`, so a write that lands in the wrong namespace also
+//! shows in the registers' history. Each caller is the only writer of its namespace, so it knows which values each key may have.
 
 mod consumer;
 
@@ -45,7 +45,7 @@ struct Team {
 #[derive(Debug, Default)]
 struct Values {
     acknowledged: Option<String>,
-    /// The values of ambiguous writes, which may be applied at any time.
+    /// The values of writes with an unknown outcome, which may still be applied at any time.
     open: BTreeSet<String>,
 }
 
@@ -107,7 +107,7 @@ impl Team {
         self.watch(&new).await;
         let purge = NamespaceChange::Delete { name: format!("replaced-{}", old.namespace_id()), now: true };
         if self.caller.shared.plan.kinds.contains(&Kind::ClockJump) {
-            // The old namespace is kept for a day, so it may be gone already after a clock has jumped.
+            // The replaced namespace is kept for a day, so it may already have been purged if a clock has jumped.
             self.root.change_namespace(purge).await.ok()?;
         } else {
             self.change(purge).await?;
@@ -115,7 +115,7 @@ impl Team {
         Some(new)
     }
 
-    /// Lets the consumer catch up, and checks its copy.
+    /// Lets the watch consumer catch up, and checks its copy of the namespace.
     async fn watch(&mut self, own: &Client) {
         if self.caller.chance(1, 3) {
             self.consumer.pause();
@@ -127,9 +127,11 @@ impl Team {
         }
     }
 
-    /// Checks that a deleted or replaced namespace is neither read nor watched, if all nodes have confirmed the change.
+    /// Checks that a deleted or replaced namespace can no longer be read or watched, provided that all nodes have confirmed the
+    /// change.
     async fn check_refused(&mut self, own: &Client, is_confirmed: bool) {
-        // A node with a new or an older disk may serve without having been asked.
+        // A node that has just joined, or whose disk was wiped or rolled back, may serve the namespace without having been asked
+        // to confirm the change.
         let plan = &self.caller.shared.plan;
         let keeps_nodes = plan.spares == 0 && !plan.kinds.contains(&Kind::Wipe) && !plan.kinds.contains(&Kind::OldCopy);
         if !is_confirmed || !keeps_nodes {
@@ -143,8 +145,8 @@ impl Team {
         }
     }
 
-    /// Makes a change, and returns whether all members have confirmed it. Returns `None` after an ambiguous result or if the
-    /// namespace has expired, and the caller then abandons the namespace.
+    /// Makes a namespace change, and returns whether all members have confirmed it. Returns `None` if the outcome is unknown or
+    /// the deleted namespace has already been purged. The caller then abandons the namespace.
     async fn change(&mut self, change: NamespaceChange) -> Option<bool> {
         loop {
             match self.root.change_namespace(change.clone()).await {
@@ -176,7 +178,7 @@ impl Team {
         let is_confirmed = self.change(NamespaceChange::Delete { name: self.name.clone(), now }).await?;
         self.check_refused(own, is_confirmed).await;
         if !now && !self.change(NamespaceChange::Undelete { name: self.name.clone() }).await? {
-            // A node that has not confirmed may reject the namespace for two more seconds.
+            // A node that has not confirmed the undelete may reject calls to the namespace for two more seconds.
             tokio::time::sleep(std::time::Duration::from_secs(3)).await;
         }
         Some(())
@@ -206,7 +208,7 @@ impl Team {
         self.check("a scan", &rows.iter().map(|row| (text(&row.key), text(&row.value))).collect());
     }
 
-    /// Checks that the rows are those that the writes may have left.
+    /// Checks that each key has a value that the writes so far could have produced.
     fn check(&self, what: &str, found: &BTreeMap<String, String>) {
         let fits = |key: &String| {
             let value = found.get(key);

@@ -1,5 +1,5 @@
-//! The operator's machine. It carries out the orders of faults, finds out when every partition serves again
-//! after the heal, and reads every key at the end.
+//! The operator's machine. It makes the administrative calls that faults request, measures when every partition serves again
+//! after all faults are healed, and reads every key at the end.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -40,14 +40,14 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
             None => sleep(Duration::from_millis(10)).await,
             Some(Order::Transfer(to)) => transfer_all(&client, to).await,
             Some(order @ (Order::Split(_) | Order::Merge(_))) => {
-                // Drop the oldest request. The cluster runs one at a time, so a new one would queue behind all those that
-                // cannot succeed.
+                // Drop the oldest request. The cluster runs one split or merge at a time, so a new request would queue behind all
+                // those that cannot succeed.
                 if reshaping.len() == RESHAPES_MAX {
                     reshaping.pop_front().inspect(JoinHandle::abort);
                 }
                 reshaping.push_back(tokio::spawn(insist(Arc::clone(&shared), client.clone(), order)));
             }
-            // The remaining orders take long, and are retried until they succeed.
+            // The other administrative calls are slow, so they run in the background and are retried on failure.
             Some(order) => drop(tokio::spawn(insist(Arc::clone(&shared), client.clone(), order))),
         }
     }
@@ -101,7 +101,8 @@ async fn ask_every_partition(shared: &Arc<Shared>, client: &Client) {
         while client.put(format!("{letter}/probe"), "served").await.is_err() {
             sleep(Duration::from_millis(50)).await;
         }
-        // Probe the child partitions too. A linearizable read needs a leader with a quorum.
+        // Also probe the partitions that splits may have created. A linearizable read is enough, because it needs a leader with a
+        // quorum.
         let children = shared.plan.cuts_of(letter).into_iter().filter(|_| shared.plan.reshapes());
         futures::future::join_all(children.collect::<BTreeSet<_>>().into_iter().map(async |key| {
             while client.get(key.clone()).await.is_err() {

@@ -1,6 +1,6 @@
-//! Workloads for `kontiki-recipes`. Contenders take turns holding one lock, and keep attempting guarded writes after losing
-//! it. Other callers push jobs onto a queue and process them. Each job's result is an appended key, so a duplicate result
-//! is detectable.
+//! Workloads for `kontiki-recipes`. Contenders take turns holding one lock, and keep attempting writes that are conditional on
+//! the lock even after losing it. Other callers push jobs onto a queue and process them. Each job's result is appended under a
+//! new key, so a duplicate result is detectable.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ fn ttl(shared: &Shared) -> Duration {
     Duration::from_millis(shared.plan.ttl_ms)
 }
 
-/// Returns a key under the last letter, which is in a different partition from the lock and the queue if there are several.
+/// Returns a key in the last initial partition. If there are several partitions, that one holds neither the lock nor the queue.
 fn far(shared: &Shared, rest: &str) -> String {
     format!("{}/{rest}", shared.plan.letters().last().unwrap_or(&'a'))
 }
@@ -82,7 +82,7 @@ pub(super) async fn contend(mut caller: Caller) {
     }
 }
 
-/// Writes under the lock, and sometimes removes the last waiter.
+/// Writes under the lock, and sometimes removes the last waiter from the lock's wait queue.
 async fn hold(caller: &mut Caller, held: &Held) {
     for _ in 0..caller.dice.between(1, 3) {
         let write = WriteBatch::new().guard(held).put(far(&caller.shared, "g/0"), held.number().to_string());
@@ -120,7 +120,7 @@ pub(super) async fn queue(mut caller: Caller) {
 
 /// Processes jobs while `pushing` runs, and then until no job is left.
 async fn work(shared: &Shared, client: &Client, pushing: impl Future<Output = ()>) {
-    // The body says how long a job takes, and whether it fails once.
+    // A job's body encodes how long the job takes, and whether it fails once.
     let run = async |job: Job| -> Result<WriteBatch, JobError> {
         let body = job.body.first().copied().unwrap_or_default();
         sleep(Duration::from_millis(u64::from(body) * 10)).await;

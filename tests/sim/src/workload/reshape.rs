@@ -28,8 +28,8 @@ pub(super) async fn split(shared: &Shared, client: &Client, at: &str) -> Result<
     Ok(outcome(&split))
 }
 
-/// Selects a split key between two partitions of `default`. It usually prefers partitions on the same nodes, because moving
-/// replicas takes seconds.
+/// Selects a boundary between two partitions of `default` at which to merge. It usually prefers partitions whose replicas are on
+/// the same nodes, because moving replicas takes seconds.
 pub(super) async fn bound(client: &Client, number: usize) -> Option<Bytes> {
     let map = client.refresh_map().await.unwrap_or_else(|_| client.map());
     let mut pairs: Vec<_> = map.partitions.windows(2).skip(1).collect();

@@ -1,5 +1,5 @@
-//! Uses one session for all partitions, as `docs/grpc.md` recommends. Partitions adopt the session, split, merge and evict
-//! it, while its writes are retried under their request ids.
+//! Tests retried writes in one session that is used for all partitions, as `docs/grpc.md` recommends. While the writes are
+//! retried under their request ids, partitions learn of the session, split, merge, and evict the session.
 //!
 //! Each write creates unique keys on the condition that they are absent, so the condition fails if it is applied a second
 //! time. A retry must therefore get the original response, or be refused as expired.
@@ -21,7 +21,7 @@ const WRITES_PER_SESSION: u64 = 8;
 const PAUSE_MS_MAX: u64 = 200;
 
 struct Sent {
-    /// The smallest key decides which partition keeps the reply.
+    /// The keys of the write. The partition of the smallest key stores the response for retries.
     keys: Vec<String>,
     request: RequestId,
     /// The version from the first response, once there is one.
@@ -54,7 +54,7 @@ pub(super) async fn run(mut caller: Caller) {
     }
 }
 
-/// Returns a new key that sorts between the kinds of objects, outside every range that another caller scans.
+/// Returns a new key that sorts between those of the other workloads, outside every range that another caller scans.
 fn new_key(caller: &mut Caller) -> String {
     let (letter, kind) = (caller.letter(), *caller.dice.pick(&['m', 'z']));
     format!("{letter}/{kind}/{}", caller.value())

@@ -1,5 +1,5 @@
-//! Stale reads by the client embedded in each node. It tries the node's own replica first, and keeps working when no other
-//! node is reachable. The checkers compare the age reported in each response with the history.
+//! Stale reads by the client embedded in each node. That client tries the node's own replica first, and keeps working when no
+//! other node is reachable. The checkers compare the staleness that each response reports with the history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub(crate) async fn run(shared: Arc<Shared>, client: Client) {
                 () = async { drop(trouble.wait_for(|trouble| *trouble).await) } => {}
             }
         }
-        // A stale replica is most likely to lack the latest write.
+        // Prefer the key that was written last, because a stale replica is most likely to lack that write.
         let newest = if caller.chance(3, 4) { shared.written_last() } else { None };
         let key = newest.unwrap_or_else(|| caller.key('r'));
         let age_ms_max = *caller.dice.pick(&[100, ANY_AGE_MS, ANY_AGE_MS]);

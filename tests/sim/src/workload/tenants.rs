@@ -1,7 +1,8 @@
-//! Runs the `ends` and `recipes` workloads in namespaces that are split, renamed and deleted meanwhile.
+//! Runs the expiry workload (`ends`) and the lock and queue workloads (`recipes`) in namespaces that are concurrently split,
+//! renamed and deleted.
 //!
-//! Each namespace has its own [`Shared`], so these workloads run unchanged with a separate ledger and phase. Their
-//! observations before the deletion are checked as in `default`. The run does not converge while a replica holds a lease or
+//! Each namespace has its own [`Shared`], so these workloads run unchanged, with separate observations and a separate run phase.
+//! Their observations before the deletion are checked as in `default`. The run does not converge while a replica holds a lease or
 //! a TTL deadline of a deleted namespace.
 
 use std::sync::Arc;
@@ -53,7 +54,7 @@ async fn live(caller: &mut Caller, root: &Client) -> Option<()> {
         let _ = root.in_namespace(id).split_at(cut).await;
         sleep(Duration::from_millis(first_ms)).await;
         let rename = NamespaceChange::Rename { name: name.clone(), to: new_name.clone(), keep: false };
-        // After an error either name may be the valid one. A deletion by the wrong one fails.
+        // After an error, the namespace may have either name. Deleting it by the wrong name then simply fails.
         if root.change_namespace(rename).await.is_ok() {
             name.clone_from(&new_name);
         }

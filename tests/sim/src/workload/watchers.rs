@@ -1,6 +1,6 @@
-//! Watchers, and the writers of the keys that they watch (`b/w/3`). A watcher maintains a copy and compares it with scans
-//! at its resume token. Sometimes it pauses, or saves its token and copy for another client and resumes from what another
-//! watcher has saved. When the clients stop, every watcher must catch up.
+//! Watchers, and the writers of the keys that they watch, such as `b/w/3`. A watcher maintains a copy of its range, and compares
+//! it with scans at the versions in its resume token. Sometimes a watcher pauses, or swaps its token and copy for those that
+//! another watcher has saved. When the clients stop, every watcher must catch up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,16 +21,18 @@ use super::{Caller, Phase, Shared};
 use crate::clock;
 use crate::faults::Kind;
 
-/// The number of keys that the writers write under each letter.
+/// The number of keys that the writers write in each initial partition.
 const KEYS: u64 = 4;
-/// The maximum gap between updates. One is due every second, and the rest allows for the simulation's steps.
+/// The maximum time between two updates of a watch. One is due every second, and the extra 50 ms allow for the granularity of
+/// simulated time.
 const UPDATE_WITHIN_US: u64 = 1_050_000;
 /// After the clients have stopped, a watcher must receive all their writes within this time.
 const CAUGHT_UP_WITHIN_US: u64 = 10_000_000;
 /// The interval between comparisons of a copy with a scan.
 const COMPARE_EVERY_US: u64 = 700_000;
 
-/// How long a clock leap can distort reported ages: the longest leap, plus the second until a client's next timestamp.
+/// How long after a leap of a node's clock the staleness that watches report may be wrong. It is the longest leap, plus the
+/// second until a client receives its next timestamp.
 const LEAP_MISLEADS_US: u64 = 7_000_000;
 
 /// Value and version of each key.
@@ -49,7 +51,7 @@ pub(super) struct Place {
     copy: Copy,
 }
 
-/// Puts and deletes, alone or several at one version.
+/// Puts and deletes the watched keys, singly or several in one atomic write.
 pub(super) async fn write(mut caller: Caller) {
     while caller.turn().await {
         let mut values = BTreeMap::new();
@@ -72,7 +74,7 @@ pub(super) async fn write(mut caller: Caller) {
     }
 }
 
-/// A watcher on a machine of clients.
+/// Runs a watcher on a client machine.
 pub(super) async fn run(caller: Caller) {
     Watcher { caller, is_embedded: false, stopped_us: None }.run().await;
 }
@@ -98,7 +100,8 @@ impl Watcher {
             match self.watch(&mut place).await {
                 Ok(true) => return,
                 Ok(false) => {
-                    // The position received in exchange is another watcher's, or an older one of this watcher.
+                    // Save this position and take the previously saved one, which is another watcher's or an older one of this
+                    // watcher.
                     let kept = self.caller.shared.kept.lock().replace(place.clone());
                     place = match (self.caller.dice.below(4), kept) {
                         (0 | 1, Some(kept)) => kept,
@@ -153,8 +156,8 @@ impl Watcher {
 
     fn may_end_with(&self, error: &Error, place: &Place) -> bool {
         match error.kind() {
-            // With an initial snapshot, a watch that has started restarts by itself. Without one, it needs no history until
-            // it has a resume token.
+            // A watch with an initial snapshot restarts by itself when its history is gone, so it can fail like this only before
+            // its first resume token. A watch without one needs no history until it has a token, so it can fail only afterwards.
             ErrorKind::Version => {
                 let needed = place.mark.as_ref().map(|mark| mark.clone().into_parts().1.lowest());
                 place.rows_first != needed.is_some() && has_outlived_history(&self.caller.shared, error, needed)
@@ -165,7 +168,7 @@ impl Watcher {
         }
     }
 
-    /// Whether the clients have stopped, and this watcher has caught up with them or is late.
+    /// Returns whether the clients have stopped, and this watcher has either caught up with their writes or missed the deadline.
     fn is_done(&mut self, age: Option<Duration>) -> bool {
         if !self.caller.shared.is(Phase::Stopping) {
             return false;
@@ -188,7 +191,8 @@ impl Watcher {
         shared.ledger().watches.push(place.record(name.clone()));
         let mut compared_us = clock::now_us();
         let until_us = compared_us + *self.caller.dice.pick(&[500_000, 3_000_000, 10_000_000]);
-        // A watch that resumes from a token can also fail to start.
+        // Clear the token until the first update, so that an error counts as a failure to start even when the watch resumes from
+        // a token.
         let kept = place.mark.take();
         for count in 0.. {
             let asked_us = clock::now_us();
@@ -283,26 +287,27 @@ impl Place {
     }
 }
 
-/// Returns whether the error rejects a version that the watcher needs (so not below `needed`) and that the store was
-/// allowed to discard.
+/// Returns whether the error is a legitimate `VersionTooOld`: the rejected version is not below `needed`, the oldest version that
+/// the watcher needs, and the cluster was allowed to discard it.
 pub(super) fn has_outlived_history(shared: &Shared, error: &Error, needed: Option<Version>) -> bool {
     let cause = std::error::Error::source(error).and_then(|source| source.downcast_ref());
     let Some(CallError::Reject(Reject::VersionTooOld { version, oldest })) = cause else { return false };
     let retention_ms = shared.plan.history.retention_ms;
-    // A wall clock that is ahead shortens the retention. Drift does so by far less than an hour.
+    // A wall clock that is ahead shortens the retention. Drift shortens it by far less than the default hour, so it matters only
+    // with a shorter retention.
     let has_drift = shared.plan.kinds.contains(&Kind::ClockDrift) && retention_ms < limits::RETENTION_MS;
     let has_wrong_clock = has_drift || shared.plan.kinds.contains(&Kind::ClockJump);
     let is_due = oldest.ms() + retention_ms <= clock::Wall::default().now_ms();
     needed.is_none_or(|needed| needed <= *version) && version < oldest && (is_due || has_wrong_clock)
 }
 
-/// Returns whether a node may have reported the time `at_us` to a client using a clock that had just leapt ahead of real
-/// time.
+/// Returns whether `at_us` is shortly after a node's clock leapt ahead of real time, so that a staleness reported for that time
+/// may be wrong.
 pub(super) fn follows_leap(shared: &Shared, at_us: u64) -> bool {
     shared.ledger().ends.upsets.leaps_us.iter().any(|leap_us| (*leap_us..leap_us + LEAP_MISLEADS_US).contains(&at_us))
 }
 
-/// The user key of a bound; empty for the end of the namespace.
+/// Returns the user key of an internal range bound, or an empty key for the end of the namespace.
 fn user(bound: &Bytes) -> Bytes {
     key::split_internal(bound).map(|(_, user)| Bytes::copy_from_slice(user)).unwrap_or_default()
 }

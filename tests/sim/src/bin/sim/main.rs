@@ -27,7 +27,7 @@ use clap::Parser as _;
 
 kontiki_testing::deterministic!();
 
-/// The server's allocator, with which a seed also runs faster.
+/// The same allocator as the server's. It also makes the simulation faster.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -1,9 +1,9 @@
 //! `sim shrink`: finds a smaller run that fails in the same way, with a shorter faulty phase and fewer faults, clients,
 //! partitions and nodes.
 //!
-//! It uses delta debugging (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002) on the
-//! faults, and halves the rest. Leaving a fault out changes the timing of everything after it, so the result is small,
-//! not necessarily the smallest.
+//! It uses delta debugging (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002) on the faults, and
+//! shrinks the other parameters by halving. Leaving a fault out changes the timing of everything after it, so the result is
+//! small, but not necessarily the smallest.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ struct Shrinking {
     runs: u32,
 }
 
-/// Shrinks a failing seed. Returns `false` if the seed fails, as other failing runs do, and `true` if it did not fail to
+/// Shrinks a failing seed. Like the other subcommands, returns `false` if the seed fails. Returns `true` if it did not fail to
 /// begin with.
 pub(crate) fn run(args: &args::Shrink) -> Result<bool, String> {
     let cuts = args.cut.cuts()?;
@@ -47,8 +47,9 @@ pub(crate) fn run(args: &args::Shrink) -> Result<bool, String> {
     Ok(false)
 }
 
-/// Returns the signature by which two failures are compared: the first failure up to its first colon, or the whole line for
-/// a panic (its location) or a timeout (the unmet condition). Digits are removed, because they differ between runs.
+/// Returns the signature by which two failures are compared, which is the first failure's message up to its first colon. For a
+/// panic or a timeout it is the whole line, which names the location or the unmet condition. Digits are removed, because they
+/// differ between runs.
 fn how(output: &str) -> String {
     let line = output.lines().find_map(|line| line.strip_prefix("FAILED ")).unwrap_or("it did not end");
     let is_whole = line.starts_with("panic") || line.starts_with("not within");
@@ -61,7 +62,7 @@ impl Shrinking {
         Plan::draw(self.seed, &self.cuts)
     }
 
-    /// Runs the seed with `cuts`, and adopts them if it still fails in the same way. Returns whether it did.
+    /// Runs the seed with the plan overrides `cuts`, and adopts them if it still fails in the same way. Returns whether it did.
     fn keeps(&mut self, cuts: Cuts) -> bool {
         if self.begun.elapsed() > SHRINK_WITHIN {
             return false;
@@ -112,7 +113,8 @@ impl Shrinking {
         }
     }
 
-    /// Reduces a count, but not below `least`, because a rejected command line would look like a failure too.
+    /// Reduces the number of clients, partitions or nodes. It stops at `least`, because a rejected command line would look like a
+    /// failure too.
     fn fewer(&mut self, least: usize, cut: fn(&mut Cuts) -> &mut Option<usize>, now: fn(&Plan) -> usize) {
         loop {
             let count = now(&self.plan());

@@ -16,14 +16,14 @@ use tracing_subscriber::fmt::time::FormatTime;
 
 use crate::args;
 
-/// The log filter for a complete trace, which also includes the history.
+/// The log filter for `--trace`. A trace also includes the history of client calls.
 const TRACE_FILTER: &str =
     "info,turmoil=trace,kontiki_server=debug,kontiki_raft=debug,kontiki_client=debug,kontiki_sim=debug,openraft=info";
 
 /// The stack size of the simulation thread, which runs the code of all machines.
 const STACK_BYTES: usize = 64 * 1024 * 1024;
 
-/// Simulated time in log lines.
+/// Formats the timestamps of log lines in simulated time.
 struct Simulated;
 
 impl FormatTime for Simulated {

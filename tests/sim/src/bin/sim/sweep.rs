@@ -11,7 +11,7 @@ use crate::single::replay;
 /// A run that takes longer than this is considered hung.
 const RUN_WITHIN: Duration = Duration::from_secs(600);
 
-/// The lines of a run's report that a sweep adds up, to show that the seeds reach these paths.
+/// Identifies the report lines whose counts a sweep adds up, to show that the seeds exercise these code paths.
 const COUNTED: [&str; 3] = [" linearizable reads on followers", " splits by the planner", " merges by the planner"];
 
 /// The result of a finished run.

@@ -1,5 +1,5 @@
-//! Checks the observations of the etcd clients. The watchers of all keys define the history. Each acknowledged change, each
-//! read and each other watcher must agree with it.
+//! Checks the observations of the etcd clients. The events delivered to watchers of all keys form the reference history. Each
+//! acknowledged change, each read and each other watcher must agree with that history.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -35,7 +35,7 @@ pub struct Seen {
     pub(crate) acknowledged: Vec<(i64, Vec<(Bytes, Bytes)>)>,
     /// The results of reads, each with all key-value pairs at a revision.
     pub(crate) reads: Vec<(i64, Vec<KeyValue>)>,
-    /// The pairs of each revision after the first.
+    /// The key-value pairs that each revision changed, for all revisions after the first.
     history: Vec<Vec<KeyValue>>,
     compacted: i64,
 }
@@ -58,7 +58,7 @@ impl Seen {
         self.known() < self.newest()
     }
 
-    /// Returns a revision to compact at, and records that it may be compacted from now on.
+    /// Returns a revision to compact at, and records that watchers may find the history compacted up to it from now on.
     pub(crate) fn will_compact(&mut self, behind: i64) -> i64 {
         self.compacted = self.compacted.max(self.known() - behind).max(FIRST_REVISION);
         self.compacted
@@ -75,7 +75,7 @@ impl Seen {
         self.watches[watcher].told.push(told);
     }
 
-    /// The known changes of `after + 1..=upto`.
+    /// Returns the known changes in the revisions `after + 1..=upto`.
     fn changes(&self, after: i64, upto: i64) -> impl Iterator<Item = &KeyValue> {
         let count = |revision: i64| usize::try_from(revision - FIRST_REVISION).unwrap_or(0);
         self.history.iter().take(count(upto)).skip(count(after)).flatten()
@@ -115,8 +115,8 @@ impl Seen {
         }
     }
 
-    /// Checks a watcher's guarantees: events are delivered in order and exactly once, no revision is delivered in part, and
-    /// no event precedes the reported progress.
+    /// Checks a watcher's guarantees: events are delivered in order and exactly once, no revision is delivered in part, and no
+    /// event is at or below the revision of an earlier progress notification.
     fn check_watch(&self, Watched { keys, start, told, .. }: &Watched) -> Result<usize, String> {
         let (mut reached, mut count) = (start - 1, 0);
         for told in told {

@@ -32,8 +32,8 @@ impl Consumer {
         self.watch = None;
     }
 
-    /// Follows the namespace of `own`, which must not be deleted. Returns whether the copy includes every write
-    /// acknowledged before the call, or a description of a violation.
+    /// Watches the namespace of the client `own` until the copy has caught up. The namespace must not be deleted. Returns whether
+    /// the copy includes every write acknowledged before the call, or a description of a violation.
     pub(super) async fn catch_up(&mut self, shared: &Shared, own: &Client) -> Result<bool, String> {
         let id = own.namespace_id();
         if self.watch.as_ref().is_none_or(|(_, watched)| *watched != id) {
@@ -43,7 +43,8 @@ impl Consumer {
             Ok(has_caught_up) => Ok(has_caught_up),
             // The watch may have been running while the namespace was deleted. Its resume token stays valid.
             Err(error) if error.kind() == ErrorKind::NoNamespace || is_transient(&error) => Ok(false),
-            // Only the first page of the initial snapshot can fail as too old. After that, the watch restarts by itself.
+            // Only the first page of the initial snapshot can fail because its version is no longer retained. After that page,
+            // the watch restarts by itself in this case.
             Err(error) if self.stored.is_none() && has_outlived_history(shared, &error, None) => Ok(false),
             Err(error) => Err(format!("the watch of {id} ends with: {error}")),
         }
@@ -51,7 +52,7 @@ impl Consumer {
 
     /// Checks that a running watch stops once all nodes have confirmed the deletion or replacement of its namespace.
     pub(super) async fn check_ended(&mut self, shared: &Shared, ended: NamespaceId) -> Result<(), String> {
-        // The watch may still belong to a namespace that was abandoned after an ambiguous change.
+        // The watch may still belong to a namespace that was abandoned after a change with an unknown outcome.
         if self.watch.as_ref().is_none_or(|(_, watched)| *watched != ended) {
             return Ok(());
         }
@@ -64,8 +65,8 @@ impl Consumer {
         }
     }
 
-    /// Starts a watch from the stored resume token. A token from a former namespace must be rejected, and the copy then
-    /// starts over.
+    /// Starts a watch from the stored resume token. A token from an earlier namespace of the same name must be rejected, and the
+    /// copy is then rebuilt from scratch.
     async fn resume(&mut self, own: &Client) -> Result<Watch, String> {
         let from_start = WatchOptions::prefix("").rows_first();
         let Some((mark, of)) = self.stored.clone() else { return Ok(own.watch(from_start)) };
