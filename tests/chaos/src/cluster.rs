@@ -6,7 +6,8 @@
 //!   10.77.0.2, .3, ...   client machines
 //! ```
 //!
-//! Without namespaces the addresses begin with 127, and each node is behind a proxy. The operator is then 127.77.0.1.
+//! Without Linux network namespaces, the addresses begin with 127 and each node is behind a proxy. The operator (the harness's
+//! administrative client) is then 127.77.0.1.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -60,7 +61,7 @@ pub struct Shape {
 /// A running cluster.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The nodes by number, excluding decommissioned ones.
+    /// The nodes by their number in the run, excluding decommissioned ones.
     pub nodes: BTreeMap<u64, Node>,
     /// The network faults between the machines.
     pub links: Links,
@@ -153,7 +154,7 @@ impl Cluster {
         self.ended.extend(self.nodes.remove(&number).iter_mut().flat_map(Node::ended_by_itself));
     }
 
-    /// Returns the unexpected process exits, each only once.
+    /// Returns the unexpected process exits since the last call.
     pub fn ended_by_themselves(&mut self) -> Vec<String> {
         let mut ended = std::mem::take(&mut self.ended);
         ended.extend(self.nodes.values_mut().flat_map(Node::ended_by_itself));
@@ -179,7 +180,7 @@ impl Cluster {
 
     /// Returns the IP address that identifies a node in `links`.
     pub fn address_of(&self, number: u64) -> Ipv4Addr {
-        // Many nodes come and go in a long run with churn.
+        // The number spans two octets, because a long run that keeps replacing nodes may use more than 250.
         Ipv4Addr::new(self.network(), 77, 1 + (number / 250) as u8, (number % 250) as u8 + 1)
     }
 
@@ -260,7 +261,7 @@ impl Cluster {
     }
 }
 
-/// Dials from a fixed source address, which identifies the machine in `links`.
+/// Dials from a fixed source address, by which `links` identifies the machine when it applies network faults.
 #[derive(Clone, Copy, Debug)]
 struct DialFrom(Ipv4Addr);
 

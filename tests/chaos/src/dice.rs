@@ -1,5 +1,6 @@
-//! The random numbers of a run. Each stream derives from the seed and a name, so that drawing more from one does not change
-//! the others. The kernel and the processes are not deterministic, so a seed reproduces the plan but not the run.
+//! The random numbers of a run. Each stream derives from the seed and a name, so that drawing more from one does not change the
+//! others. The kernel and the processes are not deterministic, so a seed reproduces the planned faults but not the exact
+//! execution.
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};

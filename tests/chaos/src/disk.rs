@@ -143,7 +143,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Leaving the namespaces would also unmount the disk, but a run without them must free its loop devices.
+        // Destroying the mount namespace would also unmount the disk, but a run without one must free its loop devices itself.
         let _ = self.unmount();
         if let Some(image) = &self.image {
             let _ = std::fs::remove_file(image);

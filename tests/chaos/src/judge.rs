@@ -1,4 +1,4 @@
-//! Computes the verdict on a run from the history checkers and from simple counts.
+//! Computes the verdict on a run from the history checkers and from counts of lost writes, duplicate writes and stale reads.
 
 pub mod counts;
 pub mod hangs;
@@ -49,7 +49,7 @@ pub struct Finding {
     pub what: String,
     /// A text timeline of the calls that show the problem, or empty if there are none.
     pub lanes: String,
-    /// The caption of `lanes`, such as how many of the calls it shows.
+    /// The caption of the timeline in `lanes`. It says, for example, how many of the calls are shown.
     pub caption: String,
     /// The calls that show the problem.
     #[serde(skip)]
@@ -114,7 +114,7 @@ pub struct Noticed {
     pub wrongs: Vec<String>,
     /// The list-append transactions.
     pub transactions: Vec<Transaction>,
-    /// The reports of the witnesses.
+    /// The reports of the self-checking clients (see `witness`).
     pub testimonies: Vec<Testimony>,
     /// Recovery failures, such as nodes that did not come back or keys that could not be read.
     pub troubles: Vec<String>,

@@ -18,8 +18,8 @@
 //! A seed determines the plan: the faults, their times, sizes and possible targets, and the callers' choices. The kernel
 //! and the machine determine the rest, so a run can be repeated but not replayed exactly.
 //!
-//! **Invariant:** the verdict depends only on what clients observed, on whether a process exited unexpectedly or
-//! panicked, and on the metric of follower reads. The harness never inspects a node's internals or files to reach it.
+//! **Invariant:** the verdict depends only on what clients observed, on whether a process exited unexpectedly or panicked, and on
+//! the metric that counts follower reads. It never depends on a node's internal state or data files.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

@@ -41,7 +41,7 @@ pub struct Node {
     /// The address of its etcd API, if it serves one.
     pub etcd: Option<String>,
     args: Vec<String>,
-    /// The arguments that identify its cluster.
+    /// The command-line arguments that tell it which cluster to form or join.
     belongs: Vec<String>,
     common: Common,
     machine: Machine,
@@ -54,7 +54,7 @@ pub struct Node {
     child: Option<Child>,
     /// Whether it was sent SIGSTOP.
     pub paused: bool,
-    /// Whether an exit is expected, because the operator is stopping the process or started it in conditions where it may
+    /// Whether the process is allowed to exit, because the harness is stopping it or started it under a fault that may make it
     /// fail.
     may_end: bool,
     /// Unexpected exits of its process.
@@ -90,7 +90,7 @@ pub struct Place {
 }
 
 impl Node {
-    /// Creates a node without starting it. `belongs` holds the arguments that identify its cluster.
+    /// Creates a node without starting it. `belongs` holds the command-line arguments that tell it which cluster to form or join.
     ///
     /// # Errors
     /// If the control file for its simulated faults cannot be written.
@@ -174,7 +174,7 @@ impl Node {
         Ok(())
     }
 
-    /// Starts the process like `start`, but allows it to exit.
+    /// Starts the process like `start`, but does not count its exit as a failure.
     ///
     /// # Errors
     /// If the process cannot be spawned.
@@ -199,7 +199,7 @@ impl Node {
         false
     }
 
-    /// Returns the unexpected exits of its process so far, each only once.
+    /// Returns the unexpected exits of its process since the last call.
     pub fn ended_by_itself(&mut self) -> Vec<String> {
         self.is_running();
         std::mem::take(&mut self.ended)

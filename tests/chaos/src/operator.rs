@@ -1,7 +1,7 @@
-//! The operator starts, stops, kills and repairs nodes, and looks up leaders. Faults never affect its address, because it
-//! belongs to the harness and not to the clients.
+//! The operator is the harness's administrator: it starts, stops, kills and repairs nodes, and looks up leaders. Network faults
+//! never affect its address, because it is not one of the clients under test.
 //!
-//! **Invariant:** the cluster is locked only briefly and never during a wait, because faults of different kinds run
+//! **Invariant:** the `Cluster` mutex is held only briefly and never during a wait, because faults of different kinds run
 //! concurrently. A node may therefore leave the cluster while another fault targets it. Operations on such a node succeed
 //! immediately and do nothing.
 
@@ -20,7 +20,8 @@ use crate::node::Node;
 
 /// The time limit for a node to become ready or to exit.
 const WITHIN: Duration = Duration::from_secs(60);
-/// What `/readyz` says, after the partition's name, while a node waits for a replica.
+/// The text that follows a partition's name in the `/readyz` response while the node has yet to receive its replica of that
+/// partition.
 const LACKS_REPLICA: &str = "lacks a replica";
 /// How long a node may fail its liveness probe after its fault is healed, before it is restarted.
 const UNWELL_MAX: Duration = Duration::from_secs(5);
@@ -110,8 +111,8 @@ impl Operator {
         self.ended(numbers).await
     }
 
-    /// Waits until a node reports that it is ready. The deadline restarts whenever it waits for another replica, because a
-    /// wiped node gets them one after the other, and a long run has over a hundred partitions.
+    /// Waits until a node reports that it is ready. The deadline is reset whenever the node reports a different missing replica,
+    /// because a wiped node receives its replicas one at a time, and a long run has over a hundred partitions.
     ///
     /// # Errors
     /// If its process exits first or the deadline passes. The message includes the end of its log.

@@ -11,8 +11,8 @@ use std::time::SystemTime;
 const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/faults.so"));
 /// The environment variable that names the library's control file.
 pub const VARIABLE: &str = "KONTIKI_CHAOS_SUFFERING";
-/// The environment variable that sets the source address of loopback connections. If it is set, the server is also killed
-/// when the harness exits.
+/// The environment variable that sets the source address of the server's loopback connections. Setting it also makes the server
+/// die when the harness exits.
 pub const ADDRESS: &str = "KONTIKI_CHAOS_ADDRESS";
 /// The environment variable that limits disk faults to files whose path contains its value. If it is unset, all files are
 /// affected.

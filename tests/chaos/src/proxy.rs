@@ -1,5 +1,6 @@
-//! The network of a run without namespaces. Every connection to a node passes through that node's proxy. The source address
-//! identifies the dialing machine, because the preloaded library binds each socket of a server to the server's own address.
+//! The network of a run without Linux network namespaces. Every connection to a node passes through that node's proxy. The source
+//! address identifies the dialing machine, because the preloaded library binds each socket of a server to the server's own
+//! address.
 //!
 //! ```text
 //!   node 1 ── from 127.77.1.2 ──> 127.77.1.3:p ── proxy ── 127.0.0.1:p   node 2
@@ -81,8 +82,8 @@ async fn accept(listener: TcpListener, links: Links, address: Ipv4Addr, behind: 
 /// Forwards one connection from `ends.0` to the node behind `ends.1`, until it closes.
 async fn carry(links: Links, ends: (Ipv4Addr, Ipv4Addr), mut near: TcpStream, behind: SocketAddr) {
     let (from, to) = ends;
-    // The handshake needs both directions. The dialer is already connected to the proxy, and receives nothing until both
-    // are open.
+    // The TCP handshake needs both directions. The dialer is already connected to the proxy, but receives nothing while either
+    // direction is cut.
     while links.is_cut(from, to) || links.is_cut(to, from) {
         links.opens(from, to).await;
         links.opens(to, from).await;

@@ -45,7 +45,7 @@ impl Record {
         recorder.begin(operation, self.now_us())
     }
 
-    /// Records the maximum age that the response to a stale read reports.
+    /// Records the upper bound on staleness that the response to a stale read reports.
     pub fn state_age(&self, ticket: &Ticket, age_us: u64) {
         self.0.recorder.lock().mark(ticket, |operation| operation.age_us = Some(age_us));
     }

@@ -5,7 +5,7 @@
 //!                               └─ gaps (time without writes) ────┴─ page ── chart, lanes ── report.html
 //! ```
 //!
-//! **Invariant:** the page depends only on the record, so `kontiki-chaos judge` reproduces it.
+//! **Invariant:** the page depends only on the recorded results of the run, so `kontiki-chaos judge` reproduces it.
 
 mod chart;
 mod gaps;

@@ -1,5 +1,5 @@
-//! Splits and merges partitions at keys that the clients use, concurrently with all faults and for the whole run. Refusals
-//! are expected during faults, but both operations must work once all faults are healed.
+//! Splits and merges partitions at keys that the clients use, concurrently with all faults and for the whole run. The cluster may
+//! refuse a split or merge during faults, but both must work once all faults are healed.
 
 use std::convert::Infallible;
 use std::time::Duration;

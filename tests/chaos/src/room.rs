@@ -68,7 +68,7 @@ pub fn run_inside() -> io::Result<Result<ExitStatus, String>> {
     })
 }
 
-/// Leaves the host's namespaces. This process's children run in the new ones.
+/// Leaves the host's Linux namespaces (mount, network and PID). This process's children run in the new ones.
 fn leave() -> Result<(), String> {
     let own = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWPID;
     let (user, group) = (Uid::current(), Gid::current());

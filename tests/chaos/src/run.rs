@@ -42,11 +42,12 @@ const RECOVERED_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// The time limit for callers to finish their last call.
 const STOP_WITHIN: Duration = Duration::from_secs(45);
-/// The time limit for a gap measurement, which normally ends with its plan.
+/// The time limit for a run that measures write outages. Such a run normally ends earlier, after its last planned fault.
 const MEASURED_WITHIN: Duration = Duration::from_secs(4 * 3600);
 /// The time limit for the final reads.
 const READ_WITHIN: Duration = Duration::from_secs(120);
-/// An incorrect debug assertion in openraft, which chaos runs ignore. See the workarounds in docs/contributing.md.
+/// The message of an incorrect debug assertion in openraft. Chaos runs ignore this panic. See the workarounds in
+/// docs/contributing.md.
 const LET_PASS: &str = "read_log_entries received reversed range";
 
 /// The settings of a run.
@@ -64,8 +65,8 @@ pub struct Order {
     pub load: Load,
     /// The kinds of faults to inject.
     pub nemeses: Vec<Kind>,
-    /// If set, the run measures write outages instead. It injects each measured fault this many times, however long that
-    /// takes.
+    /// If set, the run measures write outages instead of injecting random faults. It injects each fault of `MEASURED` this many
+    /// times, however long that takes.
     #[serde(default)]
     pub measure: Option<usize>,
     /// Size of each node's disk.
@@ -82,7 +83,7 @@ pub struct Means {
     pub wire: bool,
     /// Whether each node has its own file system.
     pub disks: bool,
-    /// The reasons why any of these is unavailable.
+    /// The reasons why the virtual network or the separate file systems are unavailable.
     pub missing: Vec<String>,
 }
 
@@ -106,7 +107,7 @@ pub struct Outcome {
     /// The list-append transactions.
     #[serde(default)]
     pub transactions: Vec<Transaction>,
-    /// The reports of the witnesses, such as watchers and holders of leases and locks.
+    /// The reports of the self-checking clients, such as watchers and holders of leases and locks.
     #[serde(default)]
     pub testimonies: Vec<Testimony>,
     /// Failures to recover or to serve.
@@ -261,7 +262,7 @@ fn not_recovered(history: &[Operation], windows: &[Window], stopped_us: u64) -> 
     let gaps = report::gaps(history, windows, stopped_us);
     let late = windows.iter().zip(gaps).filter_map(|(window, gap)| {
         let recovered_us = gap.recovery_us.map_or(stopped_us, |took| window.to_us + took);
-        // An overlapping fault may have lasted longer.
+        // Measure recovery from the end of the last overlapping fault, which may have outlasted this one.
         let beside = windows.iter().filter(|other| other.from_us <= window.to_us);
         let over_us = beside.map(|other| other.to_us).max().unwrap_or(window.to_us);
         let took = Duration::from_micros(recovered_us.saturating_sub(over_us));
@@ -278,12 +279,13 @@ impl Running {
         (self.tell)(format!("{:6.1} s  {calls:>7} calls, {acknowledged:>7} acknowledged  {text}", seconds(self.record.now_us())));
     }
 
-    /// Returns whether every node has recovered so far.
+    /// Returns whether no failure to recover or to serve has been recorded so far.
     fn is_sound(&self) -> bool {
         self.troubles.lock().is_empty()
     }
 
-    /// Injects the faults of one track until time is up or a node fails to recover, which already decides the verdict.
+    /// Injects one sequence of faults (node or environment) until time is up. Stops early if a node fails to recover, because the
+    /// run has then failed.
     async fn track(&self, plan: Plan, is_around: bool) {
         for planned in plan {
             let rest = Duration::from_millis(planned.rests_ms);
@@ -319,8 +321,8 @@ impl Running {
         }
     }
 
-    /// Repairs everything as an operator would, and returns the interventions that were needed. Only a node whose disk
-    /// failed is allowed to need one.
+    /// Repairs everything as an operator would, and returns the interventions that were needed. Only a node whose disk failed is
+    /// allowed to need an intervention.
     async fn heal(&self) -> Vec<String> {
         let mut notes = Vec::new();
         let numbers = self.operator.numbers().await;

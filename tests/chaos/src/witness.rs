@@ -1,6 +1,6 @@
-//! Witnesses are self-checking clients of watches, leases, locks, namespaces, the etcd API and backups. Their observations
-//! do not fit a history of calls, so each checks them as it runs and produces a report (`Testimony`). They run alongside
-//! the callers, on the same machines.
+//! Witnesses are self-checking clients of watches, leases, locks, namespaces, the etcd API and backups. Their observations do not
+//! fit a history of calls, so each witness checks its own as it runs and produces a report (`Testimony`). They run on the same
+//! machines as the clients that record the history.
 //!
 //! ```text
 //!   watchers ── copy   watch every key; compared with scans, and with the acknowledged puts
@@ -11,8 +11,8 @@
 //!   backups            real backups and restores; the result is compared with the cluster at that version
 //! ```
 //!
-//! **Invariant:** no witness treats lateness as a violation while faults are active. All faults are healed before a witness
-//! is asked to stop, and it completes at least one iteration.
+//! **Invariant:** no witness treats a delay as a violation while faults are active. All faults are healed before a witness is
+//! asked to stop, and every witness completes at least one iteration.
 
 mod backups;
 mod copy;
@@ -41,7 +41,7 @@ use crate::workload::{Kind, Load, options};
 const EACH: u64 = 3;
 /// The pause after an error.
 const AFTER_ERROR: Duration = Duration::from_millis(100);
-/// The maximum number of violations kept per kind, because one broken guarantee may show in every event.
+/// The maximum number of violations kept for each kind of witness, because one broken guarantee may show in every event.
 const WRONGS_MAX: usize = 100;
 
 /// The report of the witnesses that check one guarantee.

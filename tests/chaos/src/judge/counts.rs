@@ -1,5 +1,5 @@
-//! Counts calls, and acknowledged writes that were lost, applied twice, or missed by a read that had to see them. The
-//! checkers find more than this, but these numbers are easy to understand.
+//! Counts the calls of a history. Also counts the acknowledged writes that were lost, applied twice, or missed by a read that
+//! should have seen them. The checkers find more than this, but these numbers are easy to understand.
 //!
 //! **Invariant:** a nonzero count of lost writes, duplicate writes or stale reads is a bug. These counts are deduced from
 //! versions and final reads, never from an unknown outcome.
@@ -26,7 +26,7 @@ pub struct Counts {
     pub unknown: u64,
     /// Acknowledged writes.
     pub acknowledged_writes: u64,
-    /// Objects whose last acknowledged call is a read.
+    /// The number of objects (registers, counters and sets) whose last acknowledged call is a read.
     pub read_at_the_end: u64,
     /// Acknowledged writes that are missing at the end.
     pub lost_writes: u64,
@@ -66,7 +66,7 @@ impl Counts {
         counts
     }
 
-    /// Returns the anomalies as findings, preceded by `wrongs`, the ones that clients detected themselves.
+    /// Returns `wrongs` (the violations that clients detected themselves) and then the counted anomalies, as findings.
     pub fn findings(&self, wrongs: &[String]) -> Vec<Finding> {
         wrongs.iter().chain(&self.sentences).map(Finding::plain).collect()
     }

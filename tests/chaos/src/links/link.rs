@@ -89,7 +89,8 @@ impl Link {
         if at <= now { Fate::Now } else { Fate::At(at) }
     }
 
-    /// Returns the timing of a stream chunk. The sender must not have more than [`QUEUE_MAX`] worth of data in flight.
+    /// Returns when a stream chunk is sent and when it arrives. The sender must not queue more data than the link can send in
+    /// [`QUEUE_MAX`].
     pub fn carry(&mut self, now: Instant, bytes: usize) -> Passage {
         let again: Duration = (0..bytes.div_ceil(SEGMENT_BYTES)).map(|_| self.losses(AGAIN_AFTER)).sum();
         let leaves = self.sent(now, bytes);

@@ -14,18 +14,18 @@ use crate::node::Node;
 use crate::operator::Operator;
 use crate::preload::Suffering;
 
-/// The interval between rounds of a leader transfer storm.
+/// The interval between rounds of leadership transfers during a `TransferStorm` fault.
 const STORM_EVERY: Duration = Duration::from_millis(150);
 /// The time limit for a node to join or leave.
 const MEMBERS_WITHIN: Duration = Duration::from_secs(90);
-/// The additional time for each partition, because replicas move one after the other while other faults continue.
+/// The time added to `MEMBERS_WITHIN` for each partition, because replicas move one at a time while other faults continue.
 const MOVE_WITHIN: Duration = Duration::from_secs(2);
 /// The number of attempts to find the leader before a fault aimed at it falls back to a random node.
 const LEADER_ATTEMPTS: u32 = 10;
 /// The interval for polling the membership.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// The range of the sync delay that precedes a power cut.
+/// The minimum and maximum delay that is added to each fsync shortly before a power cut.
 const SLOW_BEFORE_CUT_MS: (u64, u64) = (50, 250);
 
 const CUT: Rule = Rule { cut: true, loss_permille: 0, delay_ms: 0, jitter_ms: 0, rate_bytes: 0 };
@@ -47,7 +47,8 @@ impl Going {
     }
 }
 
-/// Injects a fault. A fault that is a procedure, such as a rolling restart or churn, is complete when this returns.
+/// Injects a fault. A fault that is a sequence of actions, such as a rolling restart or a node replacement, is complete when this
+/// returns.
 ///
 /// # Errors
 /// If the harness cannot inject the fault.
@@ -274,9 +275,9 @@ async fn cut(operator: &Operator, shape: Shape, dice: &mut Dice) -> Result<Strin
     })
 }
 
-/// Fills the disks and restarts the nodes, which may fail to start. A running node would hardly notice a full disk, because
-/// its files have preallocated space. It would notice on a copy-on-write file system, which the other half of the disk-full
-/// faults simulates with `ENOSPC`.
+/// Fills the disks and restarts the nodes, which may fail to start. The restart is needed because a running node has preallocated
+/// its files and would hardly notice a full disk. On a copy-on-write file system it would notice, so the other half of the
+/// disk-full faults simulate that case by injecting `ENOSPC`.
 async fn fill(operator: &Operator, numbers: &[u64]) -> Result<(), String> {
     operator.each(numbers, |node| node.disk.fill()).await?;
     operator.kill(numbers).await?;
@@ -288,7 +289,7 @@ async fn fill(operator: &Operator, numbers: &[u64]) -> Result<(), String> {
 async fn cut_power(operator: &Operator, numbers: &[u64], dice: &mut Dice) -> Result<String, String> {
     let ms = dice.between(SLOW_BEFORE_CUT_MS.0, SLOW_BEFORE_CUT_MS.1);
     suffer(operator, numbers, |told| told.sync_delay_ms = ms as i64).await?;
-    // Between two and four syncs.
+    // Wait for as long as two to four delayed syncs take.
     sleep(Duration::from_millis(dice.between(2 * ms, 4 * ms))).await;
     operator.each(numbers, Node::pause).await?;
     operator.each(numbers, |node| node.disk.cut_power()).await?;
@@ -350,8 +351,8 @@ async fn wipe(operator: &Operator, numbers: &[u64]) -> Result<(), String> {
     operator.kill(numbers).await?;
     let addrs = operator.cluster().await.addrs();
     let wipe = |node: &mut Node| {
-        // Keep the original command line, unless all the nodes that it names have left the cluster. The node could then not
-        // find the cluster.
+        // Keep the original command line, unless all the peers that it names have left the cluster. The wiped node then needs new
+        // addresses to join through.
         let others: Vec<String> = addrs.iter().filter(|addr| **addr != node.addr).cloned().collect();
         if !node.knows(&others) {
             node.join(&others);

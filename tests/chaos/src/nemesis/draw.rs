@@ -1,5 +1,5 @@
-//! Draws faults from a seed. All faults of the selected kinds form a deck that is reshuffled after each pass, so that each
-//! fault occurs equally often. `kontiki-chaos gaps` instead plays a given deck a fixed number of times.
+//! Draws faults from a seed. The list of all faults of the selected kinds is reshuffled after each pass, so that each fault
+//! occurs equally often. `kontiki-chaos gaps` instead injects each fault of a fixed list a given number of times.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,7 @@ use crate::links::Rule;
 
 /// The range of a fault's duration, which is usually longer than an election.
 const LASTS_MS: (u64, u64) = (1_500, 4_000);
-/// The extra duration of a disk hang, so that writes must resume before the disk responds again.
+/// The extra duration of a disk hang. It makes the hang outlast the deadline by which writes must resume.
 const HANGS_LONGER_MS: u64 = 4_000;
 /// The range of the quiet period between faults. The cluster recovers from most faults within it.
 const RESTS_MS: (u64, u64) = (2_000, 4_000);
@@ -21,13 +21,13 @@ pub struct Planned {
     pub rests_ms: u64,
     /// The fault to inject.
     pub fault: Fault,
-    /// The fault's duration. A fault that is a procedure ends when it is complete.
+    /// The fault's duration. A fault that is a sequence of actions, such as a rolling restart, ends when it is complete instead.
     pub lasts_ms: u64,
-    /// The seed for choices that must wait until the leader is known.
+    /// The seed for choices that are made only when the fault begins and the leader is known, such as its targets.
     pub salt: u64,
 }
 
-/// The endless sequence of faults of one track.
+/// The endless sequence of faults of one track. A run has two concurrent tracks: node faults and environment faults.
 #[derive(Clone, Debug)]
 pub struct Plan {
     dice: Dice,
@@ -45,7 +45,8 @@ pub const MEASURED: [Fault; 5] = [
 ];
 
 impl Plan {
-    /// Returns the plan for one track, or `None` if none of `kinds` belongs to that track.
+    /// Returns the sequence of environment faults if `is_around` is set, and otherwise that of node faults. Returns `None` if
+    /// `kinds` has no such fault.
     pub fn of(seed: u64, kinds: &[Kind], is_around: bool) -> Option<Self> {
         let kinds: Vec<Kind> =
             kinds.iter().copied().filter(|kind| *kind != Kind::Reshape && kind.is_around() == is_around).collect();
@@ -53,7 +54,7 @@ impl Plan {
         (!kinds.is_empty()).then(|| Self { dice: Dice::of(seed, name), kinds, deck: Vec::new() })
     }
 
-    /// Returns a finite plan with each of [`MEASURED`] `times` times, in random order.
+    /// Returns a finite plan in which each fault of [`MEASURED`] occurs `times` times, in random order.
     pub fn measuring(seed: u64, times: usize) -> Self {
         let mut dice = Dice::of(seed, "measured faults");
         let mut deck = MEASURED.repeat(times);
@@ -115,7 +116,7 @@ fn offered(kind: Kind, dice: &mut Dice) -> Vec<Fault> {
         Kind::PowerCut => [Leader, One, Majority, All].map(Fault::PowerCut).to_vec(),
         Kind::Clock => vec![
             Fault::ClockJump(Leader, size(1_000, 600_000)),
-            // This jump exceeds the hour, by the partition's clock, for which sessions and old versions are kept.
+            // This jump exceeds the retention of sessions and old versions, which is one hour by the partition's clock.
             Fault::ClockJump(Leader, size(4_000_000, 90_000_000)),
             Fault::ClockJump(Leader, -size(1_000, 90_000_000)),
             Fault::ClockJump(One, -size(100, 5_000)),
@@ -126,7 +127,7 @@ fn offered(kind: Kind, dice: &mut Dice) -> Vec<Fault> {
         Kind::Restart => vec![Fault::RollingRestart],
         Kind::Churn => vec![Fault::Churn],
         Kind::Transfer => vec![Fault::TransferStorm],
-        // `reshaper` runs for the whole run instead.
+        // Splits and merges are not planned as faults, because `reshaper` makes them throughout the run.
         Kind::Reshape => Vec::new(),
     }
 }

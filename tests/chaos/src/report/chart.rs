@@ -36,8 +36,8 @@ impl Time<'_> {
         LEFT + (WIDTH - LEFT - RIGHT) * us as f64 / self.end_us.max(1) as f64
     }
 
-    /// Shades the time span of each fault. Environment faults (`is_around`) have their own style, so that overlapping
-    /// faults can be told apart.
+    /// Shades the time span of each fault. Environment faults (links, clocks and leader transfers) are styled differently from
+    /// node faults, so that overlapping faults can be told apart.
     fn shades(&self) -> Markup {
         let height = HEIGHT - TOP - BOTTOM;
         let mut last = f64::MIN;

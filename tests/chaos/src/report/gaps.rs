@@ -13,11 +13,11 @@ use crate::nemesis::Window;
 pub struct Gap {
     /// The longest time without an acknowledged write in any one partition, from the fault's start until recovery.
     pub longest_us: u64,
-    /// The time from the fault's end until every partition had acknowledged a write that began after it. `None` if a
+    /// The time from the fault's end until every partition had acknowledged a write that began after the fault. `None` if some
     /// partition never did.
     pub recovery_us: Option<u64>,
-    /// The longest time without an acknowledged write in any one partition, from the fault's end to the start of the next
-    /// fault on its track.
+    /// The longest time without an acknowledged write in any one partition, from the fault's end to the start of the next fault
+    /// of the same class (node or environment).
     pub after_us: u64,
 }
 
@@ -28,18 +28,18 @@ pub struct Summary {
     pub name: String,
     /// The number of occurrences.
     pub count: usize,
-    /// The median and maximum of the longest gaps.
+    /// The median and maximum of `Gap::longest_us` over these faults.
     pub gap_us: (u64, u64),
     /// The median and maximum recovery time, where `None` means no recovery.
     pub recovery_us: (Option<u64>, Option<u64>),
-    /// The median and maximum of the longest gaps after the faults ended.
+    /// The median and maximum of `Gap::after_us` over these faults.
     pub after_us: (u64, u64),
 }
 
-/// Returns one gap for each window, in the same order. The last fault of a run needs no special case, because clients keep
-/// running for a while after all faults are healed.
+/// Returns the write outage of each fault in `windows`, in the same order. The last fault of a run needs no special case, because
+/// clients keep running for a while after all faults are healed.
 pub fn gaps(history: &[Operation], windows: &[Window], end_us: u64) -> Vec<Gap> {
-    // A span's name is the index of its window.
+    // Name each span after its index in `windows`, so that the result rows can be matched to their faults.
     let spans: Vec<Span> = windows
         .iter()
         .enumerate()
@@ -92,7 +92,7 @@ pub fn worst(history: &[Operation], windows: &[Window], end_us: u64) -> Option<(
     Some((longest, group, if names.is_empty() { "no fault".to_owned() } else { names.join(" and ") }))
 }
 
-/// Summarizes the gaps by fault name.
+/// Summarizes the write outages by fault name.
 pub fn summaries(windows: &[Window], gaps: &[Gap]) -> Vec<Summary> {
     let mut by_name: BTreeMap<&str, Vec<&Gap>> = BTreeMap::new();
     for (window, gap) in windows.iter().zip(gaps) {
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn the_worst_partition_counts_and_never_is_worse_than_late() {
-        // Each column is 10 us.
+        // Each character column of the timeline text is 10 us.
         let history = timeline::parse("p1 [put x 1 %2]                    [put x 2 %2]\np2 [put y 1 %3]").expect("lanes");
         let windows = [window("kill", 200, 210), window("kill", 10, 20)];
         let found = gaps(&history, &windows, 1000);

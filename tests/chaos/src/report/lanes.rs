@@ -63,8 +63,7 @@ fn bar(operation: &Operation, columns: &BTreeMap<u64, f64>, right: f64, y: f64) 
     }
 }
 
-/// Returns the text of a bar: the call without its key, which all bars share, and without its version, session or
-/// partition.
+/// Returns the label of a call's bar. It omits the key, which all bars share, and the version, session and partition.
 fn label(operation: &Operation) -> String {
     let text = operation.to_string();
     let words: Vec<&str> = text

@@ -1,4 +1,4 @@
-//! The page: the verdict, then its evidence, then the commands that repeat the run.
+//! Renders the HTML report: the verdict, then its evidence, then the commands that repeat the run.
 
 use kontiki_checker::history::Operation;
 use maud::{DOCTYPE, Markup, PreEscaped, html};

@@ -1,5 +1,6 @@
-//! A backup job. It runs the real program for full and incremental backups, sometimes kills it, and repeats the same
-//! command until it succeeds. Each backup is then restored and compared with the cluster's data at the backup's version.
+//! A backup job. It runs the real `kontiki backup` command for full and incremental backups, sometimes kills the process, and
+//! repeats the command until it succeeds. Each backup is then restored and compared with the cluster's data at the backup's
+//! version.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -33,9 +34,9 @@ const EXPIRED: &str = "namespaces or bases that were gone too soon";
 
 /// The range of the pause between backups.
 const RESTS_MS: (u64, u64) = (1_000, 4_000);
-/// The number of backups in a chain.
+/// The number of backups in a chain, which is a full backup followed by incremental ones.
 const CHAIN_MAX: u64 = 5;
-/// The maximum time before a backup process that was chosen to be killed is killed.
+/// If a backup process is to be killed, this is the maximum delay before the kill.
 const KILLED_WITHIN_MS: u64 = 400;
 /// The timeout for calls to the restored node.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -53,7 +54,7 @@ struct Manifest {
 struct Saved {
     id: u32,
     name: String,
-    /// The revision, if the namespace is pinned.
+    /// The etcd revision of the backup, if the namespace is etcd-compatible.
     revision: Option<i64>,
 }
 
@@ -144,8 +145,8 @@ impl Job {
         Ok(true)
     }
 
-    /// Repeats the backup command until it succeeds. Returns `false` if the cluster has garbage-collected the base's
-    /// version, as happens after a clock jump.
+    /// Repeats the backup command until it succeeds. Returns `false` if the cluster has garbage-collected the version of the base
+    /// backup, as happens after a clock jump.
     async fn back_up(&mut self, number: u64) -> Result<bool, String> {
         let mut killed_after = self.dice.chance(1, 3).then(|| Duration::from_millis(self.dice.below(KILLED_WITHIN_MS)));
         loop {
@@ -169,7 +170,8 @@ impl Job {
                 None if self.path(number).join("MANIFEST").exists() => return Ok(true),
                 None => {}
                 Some(code) if TRANSIENT.contains(&code) => {}
-                // The tenants reuse their names every few seconds, and a backup starts over for that reason only once.
+                // The namespace workload deletes and recreates its namespaces every few seconds, and the command itself retries
+                // only once when that happens.
                 Some(_) if said(&ended).contains("was replaced; it was deleted during the backup") => {}
                 Some(_) if said(&ended).contains("older than the oldest one kept") => {
                     self.case.count(EXPIRED, 1);
@@ -217,7 +219,7 @@ impl Job {
             let read = async {
                 let client = restored.namespace(name).await?;
                 let version = if revision.is_some() { Version::ZERO } else { client.snapshot_version().await? };
-                // Revision 0 is the newest.
+                // As in etcd, revision 0 reads the newest data.
                 rows(&client, revision.map(|_| 0), version).await
             };
             let found = read.await.map_err(|error| format!("the restored namespace {name} cannot be read: {error}"))?;
@@ -231,7 +233,8 @@ impl Job {
     }
 }
 
-/// Returns the rows that a backup must contain: all except the leased ones. A pinned namespace is read at its revision.
+/// Returns the rows that a backup must contain: all except those attached to a lease. An etcd-compatible namespace is read at
+/// `revision`.
 async fn rows(client: &Client, revision: Option<i64>, version: Version) -> Result<Rows, Error> {
     if let Some(revision) = revision {
         let all = Range { range: KeyRange::all(), revision, ..Range::default() };

@@ -9,7 +9,7 @@ use kontiki_types::{Bytes, Row, Version, key};
 /// The copy that a watcher builds from its events. The checking methods return the violations that they find.
 #[derive(Debug, Default)]
 pub(super) struct Mirror {
-    /// Whether the watch is `in_order`, and whether it has `with_previous`.
+    /// Whether the watch delivers events in version order across keys, and whether its events include the previous row.
     in_order: bool,
     with_previous: bool,
     rows: BTreeMap<Bytes, BTreeMap<Version, Option<Bytes>>>,
@@ -88,7 +88,7 @@ impl Mirror {
         self.rows.keys().chain(scanned.keys().copied()).collect::<BTreeSet<_>>().into_iter().filter_map(differs).collect()
     }
 
-    /// Returns a violation if the copy lacks an acknowledged put, whose version must be within `span`.
+    /// Returns a violation if the copy lacks an acknowledged put. The caller must pass a version within `span`.
     pub(super) fn lacks(&self, key: &str, version: Version) -> Option<String> {
         let is_told = self.rows.get(key.as_bytes()).is_some_and(|versions| versions.contains_key(&version));
         (!is_told).then(|| format!("the put of `{key}` at version {version} was never told: a gap"))
@@ -115,7 +115,7 @@ mod tests {
         copy.take(events.collect(), Mark::new(ClusterId([0; 16]), Frontier::even(Version(mark)), None), false).join("; ")
     }
 
-    /// Returns a copy whose initial snapshot holds `a` at version 3, with a resume token at 5.
+    /// Returns a copy whose initial snapshot holds key `a` at version 3, with a resume token at version 5.
     fn begun(in_order: bool, with_previous: bool) -> Mirror {
         let mut copy = Mirror::new(in_order, with_previous);
         assert_eq!(take(&mut copy, &[("a", 3)], 5), "");

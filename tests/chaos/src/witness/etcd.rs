@@ -36,7 +36,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// The maximum pause between two increments by one client.
 const REST_MS_MAX: u64 = 100;
 
-/// The values whose swap was acknowledged.
+/// The counter values written by acknowledged compare-and-swaps.
 pub(super) type Acknowledged = Arc<Mutex<BTreeSet<i64>>>;
 
 struct Caller {
@@ -113,7 +113,7 @@ impl Caller {
         pair.version
     }
 
-    /// Increments the counter until a swap succeeds after the faults are healed.
+    /// Keeps incrementing the counter until a compare-and-swap succeeds after the faults are healed.
     async fn count(&mut self, mut grpc: Grpc<Channel>) -> Option<()> {
         while !self.dice.chance(1, 50) {
             let (is_last, least) = (self.case.stops(), self.newest());

@@ -1,7 +1,7 @@
-//! Candidates that compete for one lock. The holder appends its fencing token to logs in random partitions, in writes
-//! guarded by the lock. Sometimes it pauses for longer than its TTL, along with its renewals and connections, and then
-//! writes as if nothing had happened. This is Jepsen's paused holder scenario. In version order, the tokens in the logs
-//! must never decrease.
+//! Candidates that compete for one lock. The holder appends its fencing token to lists of keys (logs) in random partitions, with
+//! writes that are conditional on holding the lock. Sometimes the holder is paused for longer than the lock's TTL, together with
+//! its renewals and connections, and then writes as if nothing had happened. This is Jepsen's paused holder scenario. In version
+//! order, the tokens in the logs must never decrease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +69,7 @@ async fn take_turns(case: &Case, client: &Client, number: u64, mut dice: Dice) {
         }
         if std::mem::replace(&mut pauses, dice.chance(1, 5)) && !case.stops() {
             std::thread::sleep(PAUSE);
-            // The write may still succeed, because the lease clock stops while there is no leader.
+            // The write may still succeed, because a lease's TTL does not count down while its partition has no leader.
             let is_refused =
                 write(case, client, &held, &mut dice).await.is_err_and(|error| error.kind() == ErrorKind::ConditionFailed);
             case.count(PAUSES, 1);
@@ -97,7 +97,7 @@ async fn write(case: &Case, client: &Client, held: &Held, dice: &mut Dice) -> Re
     Ok(())
 }
 
-/// Reads all logs, including the writes whose outcome was unknown to their callers.
+/// Reads the fencing tokens that all holders have appended, including those from writes whose outcome the writer never learned.
 async fn logs(case: &Case, client: &Client) -> Result<Vec<Row>, Error> {
     let mut rows = Vec::new();
     for letter in &case.letters {

@@ -1,5 +1,5 @@
-//! Tenants. Each creates a namespace, writes pairs of keys to it, and renames, splits, deletes and undeletes it. It finally
-//! deletes the namespace permanently, and creates the next one under the same name.
+//! The namespace workload. Each tenant creates a Kontiki namespace, writes pairs of keys to it, and renames, splits, deletes and
+//! undeletes it. Finally the tenant deletes the namespace permanently, and creates the next one under the same name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const CHANGES: &str = "changes of namespaces";
 const SCANS: &str = "scans of a namespace";
 const ABANDONED: &str = "abandoned after a failed change";
 
-/// The range of the number of steps in a namespace's lifetime.
+/// The minimum and maximum number of random operations (steps) in a namespace's lifetime.
 const STEPS: (u64, u64) = (10, 40);
 /// The maximum pause between steps.
 const REST_MS_MAX: u64 = 300;
@@ -90,7 +90,7 @@ impl Tenant {
                     self.change(NamespaceChange::Delete { name: name.clone(), now: false }).await?;
                     self.change(NamespaceChange::Undelete { name: name.clone() }).await?;
                 }
-                // Refusals are expected during faults.
+                // The cluster may refuse a split during faults.
                 2 => drop(own.split_at("m").await),
                 3..8 => self.check(&own, &writes).await,
                 _ => write(&own, &mut writes).await,
@@ -110,8 +110,8 @@ impl Tenant {
         Ok(())
     }
 
-    /// Scans the namespace and checks its rows. The scan is retried, because a node that has missed a change may refuse it
-    /// for a while.
+    /// Scans the namespace and checks its rows. The scan is retried, because a node that has missed a namespace change may refuse
+    /// the scan for a while.
     async fn check(&self, own: &Client, writes: &Writes) {
         let rows = loop {
             match own.scan(ScanOptions::all()).map_ok(|row| (row.key, row.value)).try_collect().await {

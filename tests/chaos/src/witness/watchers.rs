@@ -1,5 +1,6 @@
-//! Watchers of all keys, which therefore see everything that the callers write. The first requests previous rows, and the
-//! second requests ordered delivery. The third sometimes pauses and then resumes from its serialized resume token.
+//! Three watchers of all keys, which therefore see everything that the workload writes. The first requests the previous row with
+//! each event, and the second requests events in version order. The third sometimes pauses and then resumes from its serialized
+//! resume token.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,7 @@ const PUTS: &str = "acknowledged puts looked for";
 const RESUMED: &str = "watches resumed from a mark";
 const RESTARTS: &str = "begun anew behind the horizon";
 
-/// The range of the time between a comparison and the next scan.
+/// The minimum and maximum time between two comparisons of a watcher's copy with a scan.
 const SCAN_AFTER_MS: (u64, u64) = (1_000, 4_000);
 /// The maximum pause of the third watcher.
 const STILL_MS_MAX: u64 = 2_000;
@@ -96,8 +97,8 @@ impl Watcher {
         self.watch = self.client.watch(options);
     }
 
-    /// Scans, follows the watch up to the scan's version, and compares the two. Returns whether the comparison was
-    /// possible.
+    /// Scans all keys, follows the watch up to the scan's version, and compares the watcher's copy with the scan. Returns whether
+    /// the comparison was possible.
     async fn compare(&mut self) -> bool {
         let mut scan = self.client.scan(ScanOptions::all());
         let (Ok(rows), Some(at)) = ((&mut scan).try_collect::<Vec<Row>>().await, scan.version()) else { return false };

@@ -1,5 +1,6 @@
-//! Register readers that send a linearizable `Kv.Get` over plain gRPC to a random node. That node serves it from its own
-//! replica even as a follower, whereas a remote `Client` hardly ever picks a follower. The gets are part of the history.
+//! Register readers that send a linearizable `Kv.Get` over plain gRPC to a random node. That node serves the get from its own
+//! replica even if it is a follower. They bypass `Client`, which hardly ever picks a follower when it is remote. The gets are
+//! part of the history.
 //!
 //! A response does not prove that a follower served it, so the nodes' metrics are sampled for that.
 
@@ -27,13 +28,13 @@ use crate::witness::Testimony;
 
 /// How long to wait for a get before trying another node.
 const GET_WITHIN: Duration = Duration::from_millis(1_500);
-/// The mean number of gets before a reader draws another node.
+/// The mean number of gets before a reader switches to another random node.
 const GETS_PER_NODE: u64 = 10;
-/// How many of the latest calls are searched for a write.
+/// How many of the latest calls in the history are searched for a recently written register.
 const RECENT_CALLS: usize = 200;
 /// The pause between two samples of the metrics, and the time limit for each.
 const SAMPLE_EVERY: Duration = Duration::from_millis(500);
-/// Fewer gets than this may all miss the followers by chance.
+/// The minimum number of gets for which a run must show follower reads. Fewer gets may all miss the followers by chance.
 const GETS_MIN: u64 = 200;
 
 /// The fields of `kontiki.v1.GetRequest` that are needed. The default read level is linearizable.
@@ -57,12 +58,13 @@ struct Row {
     version: u64,
 }
 
-/// The counts of all readers.
+/// The numbers of gets, summed over all readers.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     sent: AtomicU64,
     answered: AtomicU64,
-    /// The reads that followers served to any client. It lacks those after the last sample of a killed process.
+    /// The number of reads that followers served to any client. It misses the reads that a killed process served after its last
+    /// metrics sample.
     by_followers: AtomicU64,
 }
 
@@ -81,7 +83,7 @@ impl Tally {
     }
 }
 
-/// Returns whether the cluster has followers, and a level at which they serve reads.
+/// Returns whether the cluster has followers, and whether its cluster level (feature version) lets them serve linearizable reads.
 async fn followers_may_serve(operator: &Operator) -> bool {
     let statuses = progress::statuses(&operator.client().with_timeout(PATIENCE)).await.unwrap_or_default();
     statuses.len() > 1 && statuses.values().any(|status| status.cluster_level >= Level::FEW_PARTITIONS)
@@ -98,7 +100,7 @@ pub(super) async fn read(mut caller: Caller, operator: Operator, machine: u64) {
                 Err(why) => return caller.violated(why),
             },
         };
-        // A follower is most likely to lack the latest write.
+        // Prefer the register that was written last, because a follower is most likely to lack that write.
         let key = written_last(&caller).filter(|_| caller.chance(3, 4)).unwrap_or_else(|| caller.key('r'));
         let ticket = caller.invoke(&key, Call::Get, |_| {});
         caller.scene.tally.sent.fetch_add(1, Relaxed);

@@ -32,10 +32,10 @@ pub(super) async fn counters_alone(mut caller: Caller) {
     }
 }
 
-/// Writes registers in two partitions, and scans both at one version.
+/// Writes registers whose common prefix spans two partitions, and scans that prefix at one version.
 pub(super) async fn scans(mut caller: Caller) {
     while caller.turn().await {
-        // The registers of every letter but the first span a partition boundary.
+        // For every letter but the first, the key prefix `letter/` spans a partition boundary.
         let letters = caller.scene.load.letters();
         let letter = if letters.len() > 1 { *caller.dice.pick(&letters[1..]) } else { letters[0] };
         let fine = if caller.chance(1, 2) {
@@ -53,7 +53,7 @@ pub(super) async fn scans(mut caller: Caller) {
     }
 }
 
-/// Registers are `br/..` and `b/..`.
+/// Returns whether a key is a register. Register keys are a letter followed by `r` or `/`, such as `br/..` and `b/..`.
 pub(super) fn is_register(key: &str) -> bool {
     matches!(key.as_bytes(), [_, b'r' | b'/', ..])
 }

@@ -1,5 +1,5 @@
-//! Checks that clock jumps and drift reach a server, by looking at the timestamps of its writes. The long runs
-//! (`--nemesis clock`) check that they break nothing.
+//! Checks that injected clock jumps and drift take effect in a server, by looking at the timestamps of its writes. The long runs
+//! (`--nemesis clock`) check that these faults break nothing.
 
 use kontiki_chaos::cluster::Cluster;
 use kontiki_chaos::preload::Suffering;
@@ -8,9 +8,9 @@ use tokio::time::{Duration, Instant};
 use super::{WITHIN, client, shape, start};
 
 const HOUR_MS: u64 = 3_600_000;
-/// Twice as fast.
+/// The drift that makes the wall clock run twice as fast.
 const DRIFT_PPM: i64 = 1_000_000;
-/// Long enough to distinguish double speed from normal speed.
+/// How long the drifting clock is observed. It is long enough to distinguish double speed from normal speed.
 const WATCHED: Duration = Duration::from_secs(2);
 
 fn suffer(cluster: &mut Cluster, suffering: Suffering) {

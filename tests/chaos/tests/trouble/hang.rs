@@ -1,5 +1,5 @@
-//! Tests servers whose disk calls hang. Each has one runtime thread, so a single disk call on that thread would make it
-//! unresponsive.
+//! Tests servers whose disk calls hang. Each server has one async runtime thread, so a single disk call on that thread would make
+//! the server unresponsive.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{ASK_EVERY, WITHIN};
 
-/// Makes the server load the library at its next start.
+/// Makes the server preload the fault injection library at its next start.
 fn preloaded(server: &mut Server, folder: &Path) -> Told {
     let told = Told::create(folder.join(format!("told-{}", server.id()))).expect("written");
     server.set_env("LD_PRELOAD", &preload::install(folder).expect("written").to_string_lossy());
@@ -21,7 +21,7 @@ fn preloaded(server: &mut Server, folder: &Path) -> Told {
     told
 }
 
-/// Waits until a probe fails because of the disk.
+/// Waits until an HTTP health probe fails because the disk hangs.
 async fn reports_the_hang(server: &Server, probe: &str) {
     let reported = async {
         while !matches!(server.http_get(probe).await, Ok((503, body)) if body.contains("the disk hangs")) {
@@ -80,7 +80,7 @@ async fn cold_server(folder: &Path) -> (Server, Told, Client) {
     let client = Client::connect([server.addr()]).await.expect("it answers").with_timeout(WITHIN);
     let rows = (0..200).fold(WriteBatch::new(), |batch, at| batch.put(format!("row/{at:03}"), vec![7; 4096]));
     client.write(rows).await.expect("written");
-    // The second restart flushes anything that the first stop had no time to flush.
+    // The second restart flushes anything that the first shutdown had no time to flush.
     for _ in 0..2 {
         server.stop().await;
         server.start();

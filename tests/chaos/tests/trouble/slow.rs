@@ -30,7 +30,7 @@ async fn until(what: &str, cluster: &Cluster, client: &Client, holds: impl Fn(&L
             return;
         }
         if Instant::now() >= deadline {
-            // On an overloaded machine all nodes are slow, and none is slower than the others.
+            // Report the latencies, because an overloaded test machine makes all nodes equally slow, so that none stands out.
             let statuses = client.status().await.unwrap_or_default().into_iter().filter_map(|(_, status)| status.ok());
             let latencies: Vec<_> = statuses.map(|status| (status.node.id, status.fsync_us, status.round_trips_us)).collect();
             panic!("{what}: {leaders:?}; fsyncs and round trips in us: {latencies:?}");

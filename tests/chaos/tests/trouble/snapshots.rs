@@ -1,5 +1,5 @@
-//! Injects faults while snapshots catch up a node that has lost its disk: a power cut at every step of an installation, a
-//! sender that dies, and a link that breaks. Completed parts are kept, and the rest is redone.
+//! Injects faults while a node that has lost its disk catches up by Raft snapshots: a power cut at every stage of a snapshot's
+//! installation, a sender that dies, and a link that breaks. Completed parts are kept, and the rest is redone.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use super::{ASK_EVERY, WITHIN, client, shape, start};
 const MIB: u64 = 1024 * 1024;
 /// The node that loses its disk.
 const WIPED: u64 = 3;
-/// The maximum number of attempts per step. A step may finish before the power cut hits it.
+/// The maximum number of attempts to cut the power during one stage of the installation. The stage may finish before the cut.
 const ATTEMPTS_MAX: u32 = 20;
 /// A disk must have room for the log, two copies of the data, and the reserved space.
 const DISK_MIB: u64 = 1024;
@@ -41,7 +41,7 @@ impl Drop for Said<'_> {
     }
 }
 
-/// Starts three nodes and an operator, and waits until all their stores are registered.
+/// Starts three nodes and an operator, and waits until the cluster has registered the store id (data directory id) of each node.
 async fn cluster(shape: Shape) -> (Operator, Client) {
     let cluster = start(shape).expect("starts");
     let (client, patient) = (client(&cluster, WITHIN / 6).await, client(&cluster, 2 * WITHIN).await);
@@ -73,7 +73,8 @@ fn is_redundant(map: &PartitionMap) -> bool {
         })
 }
 
-/// Restarts the node with an empty disk, and returns an observer of the snapshot that it receives for `bulk`.
+/// Restarts the node with an empty disk, and returns an observer of the snapshot that it receives for the partition that holds
+/// the `bulk` data.
 async fn wipe(operator: &Operator, bulk: Bulk) -> Receiver {
     operator.kill(&[WIPED]).await.expect("killed");
     let mut cluster = operator.cluster().await;
@@ -84,14 +85,14 @@ async fn wipe(operator: &Operator, bulk: Bulk) -> Receiver {
     receiver
 }
 
-/// Returns the leader of the partition of `bulk`.
+/// Returns the node that leads the partition with the `bulk` data, and therefore sends its snapshot.
 async fn sender(operator: &Operator, bulk: Bulk) -> u64 {
     let leaders = operator.cluster().await.leaders(operator.client()).await.expect("asked");
     *leaders.get(&bulk.partition().0).expect("somebody leads")
 }
 
-/// Cuts the node's power, or only kills it if its disk is a plain directory, and restarts it. Returns whether the
-/// installation was at `moment`.
+/// Cuts the node's power, or only kills it if its disk is a plain directory, and restarts it. Returns whether the cut hit the
+/// snapshot installation at the stage `moment`.
 async fn cut_power(operator: &Operator, receiver: &Receiver, moment: Moment) -> bool {
     let cut = |node: &mut Node| if node.disk.is_real() { node.disk.cut_power() } else { Ok(()) };
     operator.each(&[WIPED], cut).await.expect("cut");
@@ -113,7 +114,7 @@ async fn what_fails_during_an_installation_is_repaired_by_itself() {
         ));
     }
     let disk_mib = possible.is_ok().then_some(DISK_MIB);
-    // The transfer takes about a second, because snapshots get a quarter of this rate while clients write.
+    // The transfer takes about a second, because snapshots get a quarter of `--snapshot-rate` while clients write.
     let args = ["--snapshot-rate", "64MiB", "--log", LOG].map(str::to_owned).to_vec();
     let (operator, client) = cluster(Shape { disk_mib, args, ..shape(folder.path()) }).await;
     let load = Load::of(client.clone(), operator.client().clone()).await;
@@ -152,7 +153,7 @@ async fn what_fails_during_an_installation_is_repaired_by_itself() {
 async fn a_snapshot_whose_line_breaks_goes_on_where_it_was_and_keeps_its_rate() {
     let folder = tempfile::tempdir().expect("a folder");
     let _said = Said(folder.path());
-    // Snapshots get a quarter of this rate while clients write.
+    // Snapshots get a quarter of `--snapshot-rate` while clients write.
     let args = ["--snapshot-rate", "2MiB", "--log", LOG].map(str::to_owned).to_vec();
     let (operator, client) = cluster(Shape { args, ..shape(folder.path()) }).await;
     let bulk = Bulk::put(&client, 8).await;

@@ -28,7 +28,7 @@ fn text(error: impl ToString) -> String {
 pub enum Task {
     /// Inject and heal random faults.
     Break(FaultArgs),
-    /// Inject each of a few leader faults this many times.
+    /// Measure write outages: inject each kind of leader failure this many times.
     Measure(usize),
 }
 
