@@ -1,13 +1,13 @@
-//! Checks bounded-staleness reads. A read must see every write that was acknowledged more than its bound before it began.
-//! If the response reports its own age, that age is used as the bound. The check compares versions, which increase with
-//! each write to a key.
+//! Checks bounded-staleness reads. A read with staleness bound B must see every write that was acknowledged more than B before
+//! the read began. If the response reports its own staleness (`age_us`), that is used as B. The check compares versions, which
+//! increase with each write to a key.
 
 use std::collections::HashMap;
 
 use crate::history::{Call, Operation, Outcome, Reply};
 use crate::session::{Report, Violation, Writes};
 
-/// Checks the stale reads outside sessions against the age that they report, or otherwise against `bound_us`.
+/// Checks each stale read that has no session against the staleness that it reports, or against `bound_us` if it reports none.
 pub fn check(operations: &[Operation], bound_us: u64) -> Report {
     let (mut report, writes) = (Report::default(), Writes::gather(operations));
     let mut acknowledged: HashMap<&str, Vec<(u64, u64, &Operation)>> = HashMap::new();

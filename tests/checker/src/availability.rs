@@ -26,22 +26,22 @@ pub struct Window {
     pub to_us: u64,
 }
 
-/// The availability of one partition during one window.
+/// The availability of one partition during one fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     /// The partition, if known.
     pub group: Option<u64>,
-    /// The name of the window.
+    /// The fault's name.
     pub window: String,
-    /// The number of successes from the window's start until recovery.
+    /// The number of successful calls from the fault's start until recovery.
     pub successes: u64,
-    /// The longest time without a success from the window's start until recovery.
+    /// The longest time without a successful call, from the fault's start until recovery.
     pub longest_gap_us: u64,
     /// When that gap began.
     pub gap_from_us: u64,
-    /// The time from the window's start to the first success of a call made since then, if there was one.
+    /// The time from the fault's start to the first success of a call that began since then, if there was one.
     pub first_success_us: Option<u64>,
-    /// The time from the window's end to the first success of a call made since then, if there was one.
+    /// The time from the fault's end to the first success of a call that began since then, if there was one.
     pub recovery_us: Option<u64>,
 }
 
@@ -54,7 +54,7 @@ impl fmt::Display for Row {
     }
 }
 
-/// Returns the availability of each partition in each window, counting only the operations that `of` selects, such as
+/// Returns the availability of each partition during each fault. Counts only the operations for which `of` returns true, such as
 /// writes. `end_us` is the end of the history.
 pub fn report(operations: &[Operation], windows: &[Window], end_us: u64, of: impl Fn(&Operation) -> bool) -> Vec<Row> {
     // The start and end times of successful calls. A partition with only unsuccessful calls still gets a row.

@@ -37,9 +37,9 @@ struct Known<'a> {
     versions: BTreeMap<u64, Option<&'a str>>,
     /// The writes that may have been applied, by value.
     writes: HashMap<Option<&'a str>, Vec<&'a Operation>>,
-    /// The end times of acknowledged writes, each with the newest write that had ended by then.
+    /// The end times of acknowledged writes, each with the highest-versioned write that had ended by then.
     ended: Vec<(u64, &'a Operation)>,
-    /// The start times of acknowledged writes, each with the oldest write that started at or after it.
+    /// The start times of acknowledged writes, each with the lowest-versioned write that started at or after that time.
     started: Vec<(u64, &'a Operation)>,
 }
 
@@ -107,7 +107,8 @@ fn text(value: Option<&str>) -> String {
 }
 
 impl Known<'_> {
-    /// Sorts the acknowledged writes, and computes the running maximum of `ended` and minimum of `started` by version.
+    /// Sorts `ended` and `started` by time. Then replaces each write with the highest-versioned one so far in `ended`, and with
+    /// the lowest-versioned one from there on in `started`.
     fn sort(&mut self) {
         self.ended.sort_by_key(|(end, _)| *end);
         for at in 1..self.ended.len() {
@@ -150,8 +151,8 @@ impl Known<'_> {
         }
     }
 
-    /// Checks real-time order. A write acknowledged before the snapshot began must be at or below its version, unless the
-    /// snapshot may be stale. A write that began after the snapshot returned must be above it.
+    /// Checks real-time order. A write acknowledged before the snapshot began must be at or below the snapshot's version, unless
+    /// the snapshot may be stale. A write that began after the snapshot returned must be above that version.
     fn check_time(&self, at: u64, snapshot: &Operation) -> Result<(), String> {
         let before = self.ended.partition_point(|(end, _)| *end < snapshot.start_us);
         if let Some((_, write)) = before.checked_sub(1).map(|last| self.ended[last])

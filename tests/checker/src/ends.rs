@@ -1,4 +1,5 @@
-//! Checks the expiry of keys against real time, using the reads of a witness that polls them.
+//! Checks the expiry of keys against real time, using the reads of a client that polls them (the witness). Expiry follows the
+//! lease clock, which runs only while a partition has a leader and a quorum.
 //!
 //! | rule | meaning |
 //! |---|---|
@@ -10,17 +11,17 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// The allowance for one iteration of the leader's expiry loop, and for the entry that deletes the key.
+/// How late a key may expire, to allow for one iteration of the leader's expiry loop and for the log entry that deletes the key.
 const LATE_US: u64 = 700_000;
-/// The extra allowance for a key in a different partition than its lease.
+/// How much later still a key may expire if it is in a different partition than its lease.
 const GUEST_US: u64 = 1_500_000;
-/// Two consecutive reads show that a leader served between them only if together they take at most this long.
+/// Two consecutive reads count as proof that the partition had a leader between them only if they span at most this long.
 const SERVED_WITHIN_US: u64 = 600_000;
-/// How far a new leader's lease clock may be behind the old leader's.
+/// How far a new leader's lease clock, which counts down TTLs, may be behind the old leader's.
 const HANDED_OVER_US: u64 = 200_000;
-/// The initial part of an outage, during which a leader still advances the lease clock.
+/// How long a leader keeps counting down TTLs after an outage begins, before it notices the outage.
 const UNNOTICED_US: u64 = 1_000_000;
-/// The most that a clock jump adds to the lease clock.
+/// The most TTL time that one jump of a node's monotonic clock can use up.
 const LEAP_US: u64 = 200_000;
 /// The time that a node may take to recover from a fault.
 const RECOVERY_US: u64 = 2_000_000;
@@ -28,7 +29,7 @@ const RECOVERY_US: u64 = 2_000_000;
 /// A lease with its keys, or a key with a TTL.
 #[derive(Clone, Debug, Default)]
 pub struct Life {
-    /// The lease's home key, or the key with the TTL.
+    /// The lease's home key (which selects its partition), or the key with the TTL.
     pub at: String,
     /// Its TTL.
     pub ttl_us: u64,
@@ -38,7 +39,7 @@ pub struct Life {
     pub touched_us: u64,
     /// When its holder asked to revoke it.
     pub revoked_us: Option<u64>,
-    /// When the store reported that it had ended.
+    /// When the cluster reported that it had expired or been revoked.
     pub ended_us: Option<u64>,
     /// Its keys.
     pub keys: BTreeMap<String, Mortal>,
@@ -47,7 +48,7 @@ pub struct Life {
 /// A key that expires.
 #[derive(Clone, Debug)]
 pub struct Mortal {
-    /// The period in which reads refer to this key. Other reads may show another incarnation of it.
+    /// The period in which reads show this write of the key. Reads outside it may show an earlier or later write of the same key.
     pub seen_us: Range<u64>,
     /// When its put was acknowledged.
     pub written_us: Option<u64>,
@@ -66,17 +67,17 @@ impl Default for Mortal {
 pub struct Sight {
     /// The time from the call to the response.
     pub during_us: Range<u64>,
-    /// The keys, and whether each has the value of a put without an expiry.
+    /// The keys that were found, each with whether its value comes from a put that made it permanent.
     pub keys: BTreeMap<String, bool>,
 }
 
-/// The faults of a run that affect the lease clock.
+/// The faults of a run that affect the lease clock, which counts down TTLs.
 #[derive(Clone, Debug, Default)]
 pub struct Upsets {
-    /// When a leader was killed or replaced in an otherwise healthy cluster, or a partition split or merged. The lease
-    /// clock continues where it was.
+    /// The times at which a leader was killed or replaced in an otherwise healthy cluster, or a partition split or merged. These
+    /// events do not reset the time that a TTL has already run.
     pub handovers_us: Vec<u64>,
-    /// Faults that may lose the time counted so far.
+    /// The periods of faults that may make a replica forget how long a TTL has already run.
     pub faults_us: Vec<Range<u64>>,
     /// The periods in which no node could reach another.
     pub outages_us: Vec<Range<u64>>,
@@ -85,8 +86,8 @@ pub struct Upsets {
 }
 
 impl Upsets {
-    /// Returns how far the lease clock may run ahead of real time during a span. This includes 2 ms, because machines
-    /// differ by a step of 1 ms and the lease clock is rounded.
+    /// Returns how far the lease clock may run ahead of real time during a span. This includes 2 ms of slack, because simulated
+    /// machines may be one 1 ms step apart and the lease clock is rounded.
     pub(crate) fn lead_us(&self, span: &Range<u64>) -> u64 {
         self.leaps_us.iter().filter(|us| **us <= span.end && **us + RECOVERY_US > span.start).count() as u64 * LEAP_US + 2_000
     }
@@ -97,7 +98,7 @@ impl Upsets {
 pub struct Ends {
     /// The leases and the keys with a TTL.
     pub lives: Vec<Life>,
-    /// The reads of each prefix, in order.
+    /// The polling reads of each key prefix, in time order.
     pub sights: BTreeMap<String, Vec<Sight>>,
     /// The faults.
     pub upsets: Upsets,
@@ -170,7 +171,8 @@ impl Ends {
                 excused_us += self.unserved_us(&life.at, &span) + GUEST_US;
             }
             if fault_us.is_some() {
-                // A replica that has lost the time counted so far may become leader much later.
+                // A replica that forgot in the fault how long the TTL had run may become leader much later, so allow for a second
+                // TTL.
                 excused_us += lasts_us + RECOVERY_US;
             }
             if span.start + excused_us < seen_us {
@@ -181,7 +183,7 @@ impl Ends {
         Ok(())
     }
 
-    /// Returns the part of a span in which the leaders of a key's prefix are not known to have advanced the lease clock.
+    /// Returns how much of a span the polling reads do not prove to have counted toward TTLs in the key's partition.
     fn unserved_us(&self, key: &str, span: &Range<u64>) -> u64 {
         let served = |two: &[Sight]| {
             let both = two[0].during_us.start..two[1].during_us.end;

@@ -50,13 +50,13 @@ pub fn explain(history: &[Operation], violation: &Violation, budget: Budget) -> 
     let all: Vec<&Operation> = history.iter().filter(mine).collect();
     let mut shrinking = Shrinking { all: &all, budget, work: WORK_MAX };
     let mut kept: Vec<usize> = (0..all.len()).collect();
-    // Calls made after the unexplained response are rarely part of the violation.
+    // Calls that began after the impossible response are rarely part of the violation, so try dropping them first.
     let until = violation.operations.iter().filter_map(|at| history[*at].end_us).max();
     let early: Vec<usize> = kept.iter().copied().filter(|at| until.is_none_or(|until| all[*at].start_us <= until)).collect();
     if shrinking.still_fails(&early) {
         kept = early;
     }
-    // A refused compare-and-swap prevents dropping any write, so try dropping the refusals first.
+    // While a failed compare-and-swap is kept, no write can be dropped, so try dropping those calls first.
     let held: Vec<usize> = kept.iter().copied().filter(|at| all[*at].outcome != Outcome::Refused).collect();
     if shrinking.still_fails(&held) {
         kept = held;
@@ -93,7 +93,7 @@ impl Shrinking<'_> {
                     from = to;
                 }
             }
-            // Dropping one call may have made another droppable, so repeat the last pass.
+            // Dropping one call may have made another droppable, so repeat the pass over single calls until it drops nothing.
             piece = if piece == 1 && dropped { 1 } else { piece / 2 };
         }
         true

@@ -63,7 +63,7 @@ pub enum Call {
     },
     /// Reads all elements of a set.
     Members,
-    /// Appends an element to one list in a family of lists. No other call appends the same element.
+    /// Appends an element to one list in a family (a group of lists under one key). No other call appends the same element.
     Append {
         /// The name of the list.
         list: String,
@@ -129,7 +129,7 @@ pub enum Outcome {
 pub struct Operation {
     /// The caller. A process makes one call at a time.
     pub process: u64,
-    /// The object.
+    /// The key of the object that the call operates on.
     pub key: String,
     /// The call.
     pub call: Call,
@@ -141,11 +141,11 @@ pub struct Operation {
     pub end_us: Option<u64>,
     /// The key's partition, if known.
     pub group: Option<u64>,
-    /// The session whose token the call carried.
+    /// The session whose read token the call carried.
     pub session: Option<u64>,
     /// Whether this read was allowed to be stale (a session read or a bounded-staleness read) rather than linearizable.
     pub stale: bool,
-    /// The maximum age that the response to a bounded-staleness read reported.
+    /// The upper bound on staleness that the response to a bounded-staleness read reported.
     pub age_us: Option<u64>,
 }
 

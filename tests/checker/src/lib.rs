@@ -16,10 +16,10 @@
 //!   turns                       whether a lock has one holder, and a queue completes each job once and in order
 //! ```
 //!
-//! The `checks` of the end-to-end tests (`tests/src/checks.rs`) rely on versions and the final state, whereas `linear`
-//! needs neither. It finds the same violations as `registers`, `counters`, `unfailed` and `claims` there, provided that the
-//! final state is added to the history as reads, and conditions as compare-and-swaps. `tests/histories/finals.txt` contains
-//! each of their invalid records. `ordered`, which checks the order of a scan's rows, has no counterpart here.
+//! The end-to-end tests have their own checks (`tests/src/checks.rs`), which rely on versions and the final state. `linear` needs
+//! neither, and finds the same violations as their `registers`, `counters`, `unfailed` and `claims` checks. For that, the history
+//! must include the final state as reads, and conditional writes as compare-and-swaps. `tests/histories/finals.txt` contains each
+//! invalid record that those checks reject. Their `ordered` check, for the order of a scan's rows, has no counterpart here.
 //!
 //! **Invariant:** this crate uses no other Kontiki crate, so that it cannot share a bug with the code that it checks.
 //!

@@ -8,10 +8,10 @@
 //! Objects are checked one at a time. This loses nothing, because a history is linearizable if and only if the history of
 //! each object is (locality: Herlihy and Wing 1990, theorem 1).
 //!
-//! As a rough guide, on one core in the dev profile, a million operations by ten clients on 1000 registers take 1.7 s and
-//! 300 MB including the history, with or without versions. 100,000 operations on one register take 0.7 s with versions.
-//! Without versions, the search must keep every order of the writes that overlap on one key. Ten concurrent writes make a
-//! thousand configurations, and each further write doubles that.
+//! As a rough guide, on one core in the dev profile, a million operations by ten clients on 1000 registers take 1.7 s and 300 MB
+//! including the history, with or without versions. 100,000 operations on one register take 0.7 s with versions. Without
+//! versions, the search must keep every order of the writes that overlap on one key. Ten concurrent writes give a thousand search
+//! states (configurations), and each further write doubles that.
 //!
 //! **Invariant:** a search that exhausts its budget is undecided, and is never reported as linearizable.
 
@@ -30,8 +30,8 @@ use crate::model::{Conflict, Model, Object, Placed};
 /// The limit on the search for one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
-    /// The maximum number of configurations to explore. A configuration is a state plus the pending calls that led to it,
-    /// and takes about 100 bytes and 1 us.
+    /// The maximum number of configurations to explore. A configuration is an object state plus the pending calls that were
+    /// linearized to reach it. Each takes about 100 bytes and 1 us.
     pub configurations: u64,
 }
 
@@ -58,8 +58,8 @@ pub enum Verdict {
 pub struct Violation {
     /// The object.
     pub key: String,
-    /// The indexes of the operations that show it: one whose response has no explanation, or several that contradict each
-    /// other.
+    /// The history indexes of the operations that show the violation: one whose response is impossible, or several that
+    /// contradict each other.
     pub operations: Vec<usize>,
     /// What is wrong, and what would have been possible.
     pub why: String,

@@ -10,8 +10,9 @@
 //! values were never observed and in which order elements were appended. A contradiction found at this stage is a
 //! [`Conflict`], and needs no search.
 //!
-//! **Invariant:** a completed call is never omitted. The only omitted calls are failed calls (which had no effect), reads
-//! whose response is unknown or may be stale, and open calls whose effect no call can have observed.
+//! **Invariant:** a completed call is never omitted from the search. The only omitted calls are failed calls (which had no
+//! effect), reads whose response is unknown or may be stale, and writes with an unknown outcome whose effect no call can have
+//! observed.
 
 pub mod counter;
 pub mod lists;
@@ -29,7 +30,7 @@ pub trait Model {
     type Call: Clone + Debug + Eq + Hash;
     /// The object's state between two calls.
     type State: Clone + Debug + Eq + Hash;
-    /// A summary of what the pending calls need, in a form that is fast to query.
+    /// A summary of the states that the pending calls need in order to be linearized, in a form that is fast to query.
     type Needs;
 
     /// Returns the state before the first call.
@@ -38,17 +39,17 @@ pub trait Model {
     /// Returns the state after `call`, or `None` if its response is impossible in `state`.
     fn step(&self, state: &Self::State, call: &Self::Call) -> Option<Self::State>;
 
-    /// Returns whether `call` leaves the object unchanged in every state in which its response is possible. It may still
+    /// Returns whether `call` is read-only, which means that it changes no state in which its response is possible. It may still
     /// refine what is known about the state.
     fn observes(&self, call: &Self::Call) -> bool;
 
-    /// Summarizes what the `waiting` calls need in `state`, possibly with the help of `open` calls. Waiting calls are not
-    /// yet placed and will return, whereas open calls never return.
+    /// Summarizes which changes to `state` the `waiting` calls need, directly or through `open` calls. Waiting calls will return
+    /// and are not yet linearized, whereas open calls never return.
     fn needs(&self, state: &Self::State, waiting: &[&Self::Call], open: &[&Self::Call]) -> Self::Needs;
 
-    /// Returns whether applying the write `call` now can help a waiting call. If not, it can equally be applied after all
-    /// of them or, only if it is `open`, never. Returning true is always safe. An implementation that returns false must
-    /// give the proof in a comment.
+    /// Returns whether linearizing the write `call` now can help to linearize a waiting call. If not, the write can just as well
+    /// follow all waiting calls, or be omitted if it never returns (`open`). Returning true is always safe. An implementation
+    /// that returns false must give the proof in a comment.
     fn useful(&self, state: &Self::State, call: &Self::Call, open: bool, needs: &Self::Needs) -> bool;
 
     /// Describes a state for error messages.
@@ -77,7 +78,7 @@ pub struct Object<M: Model> {
     pub entries: Vec<Entry<M::Call>>,
 }
 
-/// A result that is known without a search.
+/// A problem in a history that is found without a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Conflict {
     /// Some operations contradict each other in any order.
@@ -97,7 +98,7 @@ pub enum Conflict {
 /// An operation with its index in the history.
 pub type Placed<'a> = (usize, &'a Operation);
 
-/// Returns the time by which the search must place an operation, or `None` if it never has to.
+/// Returns the time by which an operation must have taken effect, or `None` if it need never take effect.
 fn deadline(operation: &Operation) -> Option<u64> {
     if matches!(operation.outcome, Outcome::Unknown { .. }) { None } else { operation.end_us }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::history::{Fate, ListOp, Transaction};
 
-/// The maximum number of a cycle's transactions that are shown.
+/// The maximum number of transactions shown for one dependency cycle.
 const SHOWN_MAX: usize = 8;
 
 /// For each graph node, its predecessors and the reason for each edge. The first nodes are the transactions.
@@ -17,7 +17,7 @@ type Graph = Vec<Vec<(usize, &'static str)>>;
 struct List<'h> {
     /// The transaction that appends each element.
     writers: BTreeMap<&'h String, usize>,
-    /// The longest read.
+    /// The longest read of the list, which gives the order of its elements.
     order: &'h [String],
     /// Each reader, with the number of other transactions' elements that it saw.
     reads: Vec<(usize, usize)>,
@@ -132,8 +132,8 @@ mod tests {
     use super::*;
     use crate::history::write_elle;
 
-    /// Parses a history. `x+1` appends and `x=12` reads, and `?` marks an unknown outcome and `!` a failure. Transactions
-    /// separated by `|` overlap, and `;` orders them.
+    /// Parses a history. `x+1` appends 1 to list `x`, and `x=12` reads it as 1, 2. `?` marks an unknown outcome and `!` a
+    /// failure. Transactions separated by `|` overlap, and those separated by `;` run one after the other.
     fn history(text: &str) -> Vec<Transaction> {
         let op = |word: &str| {
             let append = word.split_once('+').map(|(key, element)| ListOp::Append(key.into(), element.into()));

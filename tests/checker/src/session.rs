@@ -1,5 +1,5 @@
-//! Checks the guarantees of a session token on any replica: read your writes, monotonic reads and monotonic writes (Terry
-//! et al., "Session guarantees for weakly consistent replicated data", 1994). It also checks that every read, however
+//! Checks the guarantees that a session's read token gives on any replica: read your writes, monotonic reads and monotonic writes
+//! (Terry et al., "Session guarantees for weakly consistent replicated data", 1994). It also checks that every read, however
 //! stale, returns a value that a client wrote.
 //!
 //! The order is given by Kontiki's versions, which increase with each write to a key, and across all keys of one partition.
@@ -26,7 +26,7 @@ pub struct Report {
 pub struct Violation {
     /// A one-sentence description.
     pub what: String,
-    /// The calls that contradict each other, or the one that nothing explains.
+    /// The calls that contradict each other, or the single call whose response is impossible.
     pub calls: Vec<Operation>,
 }
 
@@ -57,7 +57,7 @@ impl<'a> Known<'a> {
     }
 }
 
-/// What a session knows of one key.
+/// The newest versions of one key that a session has read and written.
 #[derive(Clone, Copy, Default)]
 struct Floor<'a> {
     read: Known<'a>,
@@ -151,7 +151,7 @@ fn answers(operation: &Operation) -> Vec<(&str, Option<u64>)> {
     }
 }
 
-/// Like [`answers`], but also returns as absent the keys that the session knows and a snapshot lacks.
+/// Like [`answers`], but also reports a key as absent if the session has seen it and a snapshot lacks it.
 fn reads<'a>(operation: &'a Operation, floors: &BTreeMap<&'a str, Floor<'a>>) -> Vec<(&'a str, Option<u64>)> {
     let mut reads = answers(operation);
     if let Outcome::Ok { reply: Reply::Rows(rows), .. } = &operation.outcome {

@@ -17,8 +17,8 @@
 //! | compare-and-swap | `cas x 1 2`, by version: `cas x =7 2` | | snapshot | `snapshot r/ r/a=1@3 r/b=2@4 @5` |
 //! | counter | `inc n`, `inc n 4`, `count n 4` | | | |
 //!
-//! Optional suffixes are `@7` for the version, `#7` for the session, `%7` for the partition, and `no` for a condition that
-//! did not hold. `get~` is a read that may be stale, and its suffix `<7` is the maximum age that it reported, in
+//! Optional suffixes are `@7` for the version, `#7` for the session, `%7` for the partition, and `no` for a condition that did
+//! not hold. `get~` is a read that may be stale, and its suffix `<7` is the upper bound on staleness that it reported, in
 //! microseconds.
 
 mod parse;

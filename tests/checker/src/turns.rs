@@ -1,4 +1,5 @@
-//! Checks the lock and queue recipes.
+//! Checks the distributed lock and the job queue of `kontiki-recipes`. A guarded write is conditional on holding the lock, and
+//! jobs with the same order key must be processed in order.
 //!
 //! | rule | meaning |
 //! |---|---|
@@ -18,13 +19,14 @@ use crate::ends::Upsets;
 pub struct Turns {
     /// For each fencing token, the period from acquisition until its holder stopped relying on the lock.
     pub holders_us: BTreeMap<u64, Range<u64>>,
-    /// The fencing tokens of the waiters that a holder has removed.
+    /// The fencing tokens of the waiters that a lock holder has removed from the wait queue.
     pub removed: BTreeSet<u64>,
-    /// The version of each guarded write, and its holder's fencing token.
+    /// The version of each write made under the lock, and its holder's fencing token.
     pub guarded: BTreeSet<(u64, u64)>,
     /// The jobs whose push was acknowledged.
     pub pushed: BTreeSet<u128>,
-    /// The order key and job of each result, in version order. `None` if the results were not read.
+    /// For each job result, in version order: the job's order key (jobs that share one run in order) and its id. `None` if the
+    /// results were not read.
     pub results: Option<Vec<(String, u128)>>,
 }
 

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-/// The machines' clocks and the history's clock may differ by one simulation step.
+/// The slack for comparing times, because the machines' clocks and the history's clock may differ by one simulation step.
 const STEP_US: u64 = 2_000;
 
 /// A put or a delete.
@@ -39,7 +39,7 @@ pub struct Written {
 /// A watch's resume token.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
-    /// The start key of each range and the version reached in it, in key order.
+    /// The start of each key range, and the version up to which that range has been delivered, in key order.
     pub steps: Vec<(String, u64)>,
     /// The first key that the initial snapshot has yet to cover.
     pub rows_from: Option<String>,
@@ -60,13 +60,13 @@ pub struct Update {
     pub events: Vec<(Change, Option<u64>)>,
     /// Its resume token.
     pub mark: Mark,
-    /// Its reported age.
+    /// The staleness that it reports: its resume token must cover all writes acknowledged longer ago than this.
     pub age_us: Option<u64>,
     /// Whether it begins a new initial snapshot.
     pub restarts: bool,
 }
 
-/// One watch, from its call to its end.
+/// One watch, from the call that starts it to its end.
 #[derive(Clone, Debug, Default)]
 pub struct Watched {
     /// A description of the watcher and its options.
@@ -75,7 +75,7 @@ pub struct Watched {
     pub start: String,
     /// The exclusive end of the watched range, or empty if it is unbounded.
     pub end: String,
-    /// When it was called.
+    /// When the client started the watch.
     pub called_us: u64,
     /// The token that it resumes from, or `None` if it starts from now.
     pub after: Option<Mark>,
@@ -196,8 +196,8 @@ impl Watched {
             if self.after.is_none() && if is_behind { *sent_us > first.at_us } else { *answered_us < self.called_us } {
                 return Err(format!("it begins on the wrong side of {key} at {version}: {:?}", first.mark));
             }
-            // Resume tokens never go back, so it is enough to check the first update whose age implies that it covers the
-            // write.
+            // Resume tokens never go back, so it is enough to check the first update whose reported staleness implies that it
+            // covers the write.
             let later = &self.updates[self.updates.partition_point(|update| update.at_us < *answered_us)..];
             let vouches = |update: &&Update| update.age_us.is_some_and(|age| answered_us + STEP_US + age < update.at_us);
             if let Some(update) = later.iter().find(vouches).filter(|update| update.mark.at(key) < *version) {

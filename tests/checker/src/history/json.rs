@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{Call, Operation, Outcome, Reply};
 
-/// One line.
+/// One line of the file, which holds one operation.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Line {

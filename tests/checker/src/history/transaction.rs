@@ -11,7 +11,7 @@ use super::edn::{string, strings};
 pub enum ListOp {
     /// Appends an element that no other operation appends.
     Append(String, String),
-    /// Reads the whole list. The elements count only if the transaction has committed.
+    /// Reads the whole list. The elements are meaningful only if the transaction committed.
     Read(String, Vec<String>),
 }
 

@@ -1,9 +1,9 @@
 //! The search for a linearization of one object's calls.
 //!
-//! Wing and Gong ("Testing and verifying concurrent objects", 1993) try every order that real time allows. Lowe ("Testing
-//! for linearizability", 2017) memoizes configurations, so that none is explored twice, and places calls in the order "just
-//! in time": only when a call returns that is not yet placed. The search therefore walks through the events once, keeping
-//! all configurations that are possible at each point:
+//! Wing and Gong ("Testing and verifying concurrent objects", 1993) try every order that real time allows. Lowe ("Testing for
+//! linearizability", 2017) memoizes configurations, so that none is explored twice. He also linearizes (here: places) calls "just
+//! in time", only when a call that is not yet placed returns. The search therefore walks through the events once, keeping all
+//! configurations that are possible at each point:
 //!
 //! ```text
 //!   event            configurations: state, which of the pending calls have led to it
@@ -16,10 +16,10 @@
 //! It adds these rules to Lowe's, so that calls that never return (open calls) cost little:
 //!
 //! - A pending read that matches the state is placed immediately. It changes nothing, so placing it later cannot help.
-//! - Among equal calls, the one that returns first is placed first, and open ones last.
-//! - If two configurations differ only in open calls, and one has used no more of each than the other, only that one is
-//!   kept.
-//! - A call that helps no waiting call is postponed or omitted, if the model can prove this safe ([`Model::useful`]).
+//! - Among identical calls, the one that returns first is placed first, and open ones last.
+//! - If two configurations differ only in their placed open calls, and the first has placed no more copies of any call than the
+//!   second, only the first is kept.
+//! - A call that no other pending call needs is postponed or omitted, if the model can prove this safe ([`Model::useful`]).
 //!
 //! **Invariant:** calls with equal timestamps overlap. Two calls are ordered only if one ends strictly before the other
 //! starts.
@@ -49,13 +49,14 @@ pub(super) enum End {
     Budget,
 }
 
-/// A state, and which of the pending calls have led to it.
+/// An object state, and the pending calls that were placed (linearized) to reach it.
 #[derive(Clone, Debug)]
 struct Configuration<S> {
     state: S,
-    /// The sorted entry indexes of the placed calls that will return.
+    /// The pending calls that are already linearized and will return, as sorted indexes into the object's entries.
     placed: Vec<usize>,
-    /// The number of placed open calls in each class, sorted by class. Zero counts are omitted.
+    /// For each class of identical calls, how many that never return are already linearized. Sorted by class, without zero
+    /// counts.
     used: Vec<(usize, usize)>,
 }
 
@@ -91,11 +92,11 @@ impl<S> Configuration<S> {
 /// Up to this many configurations are searched linearly instead of by hash. Usually there are only one or two.
 const SCANNED_MAX: usize = 8;
 
-/// A set of configurations in which none covers another.
+/// A set of configurations in which none subsumes another (see `covers`).
 struct Front<S> {
-    /// The configurations, with `None` where one was removed because another covers it.
+    /// The configurations, with `None` where one was removed because another subsumes it.
     all: Vec<Option<Configuration<S>>>,
-    /// An index into `all`, built once it exceeds `SCANNED_MAX`.
+    /// The positions in `all`, by state and linearized calls. It is built once `all` is longer than `SCANNED_MAX`.
     by: Map<(S, Vec<usize>), Vec<usize>>,
 }
 
@@ -104,7 +105,7 @@ impl<S: Clone + Eq + Hash> Front<S> {
         Self { all: Vec::new(), by: Map::default() }
     }
 
-    /// Adds a configuration unless an existing one covers it. Returns whether it was added.
+    /// Adds a configuration unless an existing one subsumes it. Returns whether it was added.
     fn add(&mut self, new: Configuration<S>) -> bool {
         let alike: Vec<usize> = if self.all.len() <= SCANNED_MAX {
             let same = |old: &Configuration<S>| old.state == new.state && old.placed == new.placed;
@@ -142,11 +143,12 @@ type AfterAndBefore<S> = (Vec<Configuration<S>>, Vec<Configuration<S>>);
 /// The state of a search.
 struct Search<'a, M: Model> {
     object: &'a Object<M>,
-    /// The class of each entry. Equal calls have the same class.
+    /// The class number of each call. Identical calls have the same class.
     classes: Vec<usize>,
     /// The pending calls that will return, in order of return.
     pending: Vec<usize>,
-    /// The pending calls that never return, as a class, an example entry and a count.
+    /// The pending calls that never return, grouped into identical ones: the class number, the index of one such call, and their
+    /// count.
     open: Vec<(usize, usize, usize)>,
     explored: u64,
     budget: u64,
@@ -208,7 +210,7 @@ impl<M: Model> Search<'_, M> {
         self.pending.insert(place, at);
     }
 
-    /// Forgets the open calls that are placed in every configuration.
+    /// Stops tracking the never-returning calls that every configuration has already linearized.
     fn forget(&mut self, front: &mut [Configuration<M::State>]) {
         self.open.retain_mut(|(class, _, count)| {
             let everywhere = front.iter().map(|configuration| configuration.used_of(*class)).min().unwrap_or(0);
@@ -225,8 +227,8 @@ impl<M: Model> Search<'_, M> {
         });
     }
 
-    /// Returns all configurations that are possible when the call `target` returns, and the configurations that preceded
-    /// it. Returns `None` if the budget is exhausted.
+    /// Returns the configurations that are possible once the call `target` has returned, and the explored ones in which it was
+    /// not yet linearized. Returns `None` if the budget is exhausted.
     fn returned(&mut self, front: Vec<Configuration<M::State>>, target: usize) -> Option<AfterAndBefore<M::State>> {
         let mut next = Front::new();
         let mut seen = Front::new();
@@ -245,7 +247,7 @@ impl<M: Model> Search<'_, M> {
         Some((next.into_configurations(), seen.into_configurations()))
     }
 
-    /// Adds a configuration to `next` if it has placed the target, and otherwise to `stack` if it is new.
+    /// Adds a configuration to `next` if it has linearized the call `target`, and otherwise to `stack` unless it was seen before.
     fn sort_in(
         &mut self,
         mut configuration: Configuration<M::State>,
@@ -267,7 +269,7 @@ impl<M: Model> Search<'_, M> {
         Some(())
     }
 
-    /// Places the pending reads that match the state.
+    /// Linearizes the pending reads whose responses match the configuration's state.
     fn settle(&self, configuration: &mut Configuration<M::State>) {
         let model = &self.object.model;
         for at in &self.pending {
@@ -281,7 +283,7 @@ impl<M: Model> Search<'_, M> {
         }
     }
 
-    /// Returns every configuration that results from placing one more call.
+    /// Returns every configuration that results from linearizing one more call.
     fn following(&self, configuration: &Configuration<M::State>, target: usize) -> Vec<Configuration<M::State>> {
         let model = &self.object.model;
         let entries = &self.object.entries;

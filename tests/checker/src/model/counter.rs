@@ -47,7 +47,7 @@ impl Counter {
 impl Model for Counter {
     type Call = CounterCall;
     type State = u64;
-    /// Whether a pending call needs a higher number.
+    /// Whether a pending call needs the counter to have a higher value.
     type Needs = bool;
 
     fn initial(&self) -> u64 {
@@ -72,9 +72,9 @@ impl Model for Counter {
         })
     }
 
-    /// An increment without a returned value can be postponed unless a waiting call needs a higher value. The other calls
-    /// that can be placed are then also increments without a value, which commute with it. A waiting call that needs the
-    /// current value or a lower one has either been placed already or never can be.
+    /// An increment without a returned value can be postponed unless a waiting call needs a higher value. In the absence of such
+    /// a call, only other increments without a value can be linearized, and they commute with this one. A waiting call that needs
+    /// the current value or a lower one has either been linearized already or never can be.
     fn useful(&self, _: &u64, call: &CounterCall, _: bool, needs_more: &bool) -> bool {
         *call != CounterCall::Increment { made: None } || *needs_more
     }

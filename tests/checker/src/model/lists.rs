@@ -30,7 +30,7 @@ pub enum ListsCall {
 #[derive(Debug)]
 pub struct Lists {
     key: String,
-    /// Each list's name and its longest read.
+    /// Each list's name, and the longest sequence of elements that any read returned for it.
     lists: Vec<(String, Vec<String>)>,
 }
 
@@ -105,9 +105,10 @@ fn read_lists(operation: &Operation) -> impl Iterator<Item = (&String, &Vec<Stri
 
 impl Model for Lists {
     type Call = ListsCall;
-    /// The length of each list. One more than the longest read represents any number of unread elements.
+    /// The length of each list. A length one above that of the longest read stands for any number of further elements that no
+    /// call read.
     type State = Box<[usize]>;
-    /// How long each list must become.
+    /// The length that the pending calls need each list to reach.
     type Needs = Box<[usize]>;
 
     fn initial(&self) -> Box<[usize]> {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use super::{Conflict, Entry, Model, Object, Placed, entry, matters};
 use crate::history::{Call, Operation, Outcome, Reply};
 
-/// A history with at most this many calls keeps all values distinct, so that error messages can name them.
+/// In a history with at most this many calls, even unread values stay distinct, so that error messages can name them.
 const NAMED_MAX: usize = 12;
 
 /// An interned value.
@@ -63,15 +63,15 @@ pub enum Condition {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RegisterState {
     value: Value,
-    /// The value's version if `exact` is set, and otherwise a version below it.
+    /// The value's version if `exact` is set, and otherwise an exclusive lower bound on that version.
     version: u64,
     exact: bool,
 }
 
-/// What pending calls need of a register.
+/// The values and versions that a register must take on for its pending calls to be linearized.
 #[derive(Debug, Default)]
 pub struct RegisterNeeds {
-    /// Whether any change of the value would help.
+    /// Whether any change of the value would help a pending call.
     change: bool,
     values: HashSet<Value>,
     versions: HashSet<u64>,
@@ -121,7 +121,7 @@ impl Register {
 
 /// What is known of a register without a search.
 struct Facts<'a> {
-    /// A number for each value that a call returned or expected. In a short history, every value gets one.
+    /// The interned id of each value that a call returned or expected. In a short history, every value gets one.
     numbers: HashMap<&'a str, u32>,
     /// The version of each value that was written by one operation only, and seen with one version only.
     versions: HashMap<&'a str, u64>,
@@ -182,8 +182,7 @@ impl<'a> Facts<'a> {
             return Some(RegisterCall::Get { value: self.value(value.as_deref()), version: *version });
         }
         let written = operation.written()?;
-        // If a write's response was lost and no other call wrote its value, it has the version that this value was seen
-        // with.
+        // If a write's response was lost and no other call wrote the same value, take the version from a read of that value.
         let version = operation.version().or_else(|| written.and_then(|value| self.versions.get(value).copied()));
         Some(RegisterCall::Set { condition, value: self.value(written), version })
     }
@@ -271,11 +270,11 @@ impl Model for Register {
             match call {
                 RegisterCall::Get { value, .. } => drop(needs.values.insert(*value)),
                 RegisterCall::Set { condition, .. } => drop(needs.condition(*condition)),
-                // A refusal that matched the current state would already be placed, so this one needs a change.
+                // A call whose condition fails in the current state is already linearized, so this one needs the state to change.
                 RegisterCall::Refused { .. } => needs.change = true,
             }
         }
-        // An open compare-and-swap that writes a needed value needs its own condition to hold.
+        // If a never-returning compare-and-swap writes a needed value, the state that its condition expects is needed too.
         let mut grown = true;
         while std::mem::take(&mut grown) {
             for call in open {
@@ -289,9 +288,8 @@ impl Model for Register {
         needs
     }
 
-    /// An open write whose value no pending call needs can only be followed by a write that ignores and replaces that
-    /// value, so it can be omitted. A write that returns must be placed somewhere, and this may be its only possible
-    /// position.
+    /// A never-returning write can be omitted if no pending call needs its value, because only a write that ignores and replaces
+    /// that value could follow it. A write that returns must be linearized somewhere, and this may be its only possible position.
     fn useful(&self, _: &RegisterState, call: &RegisterCall, open: bool, needs: &RegisterNeeds) -> bool {
         match call {
             RegisterCall::Set { value, version, .. } if open => needs.include(*value, *version),

@@ -1,8 +1,8 @@
 //! The model of an initially empty, grow-only set. Each element is added by one call, and a read returns all elements.
 //!
-//! The reads of a grow-only set are nested, so they divide it into layers: the elements of the smallest read, the
-//! additional elements of the next one, and so on. Every read must be placed, so no element of a layer can be added before
-//! the layer below is complete. The state is therefore two numbers, however large the set is.
+//! The results of any two reads of a grow-only set are nested, so the reads divide the set into layers: the elements of the
+//! smallest read, the additional elements of the next one, and so on. Every read must be linearized, so no element of a layer can
+//! be added before the layer below is complete. The state is therefore two numbers, however large the set is.
 //!
 //! ```text
 //!   reads   {a}      {a b c}          layer 1: a     layer 2: b c     layer 3: unread elements
@@ -156,8 +156,8 @@ impl Model for Set {
         waiting.iter().filter_map(layer).max()
     }
 
-    /// Adds within a layer commute, so an add that no waiting read needs can be postponed until after all waiting calls. An
-    /// add in a later layer also needs it, but then the read between the two layers is waiting too.
+    /// Adds within a layer commute, so an add that no waiting read needs can be postponed until after all waiting calls. An add
+    /// in a later layer also depends on this one, but in that case the read between the two layers is waiting too.
     fn useful(&self, _: &SetState, call: &SetCall, _: bool, needs: &Option<usize>) -> bool {
         let SetCall::Add { layer } = call else { return true };
         needs.is_some_and(|needed| needed >= *layer)

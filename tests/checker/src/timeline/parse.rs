@@ -8,7 +8,8 @@ use crate::history::{self, Call, Operation, Outcome, Reply};
 /// The duration of one column.
 const COLUMN_US: u64 = 10;
 
-/// Parses lanes, ignoring empty lines and lines that begin with `#`. Several lanes may have the same name.
+/// Parses timeline text with one lane (a process's calls) per line, ignoring empty lines and lines that begin with `#`. Several
+/// lanes may have the same name.
 ///
 /// # Errors
 /// The invalid line, and what is wrong with it.

@@ -23,8 +23,8 @@ fn optional(text: Option<&str>) -> String {
     text.map_or_else(|| "-".to_owned(), word)
 }
 
-/// Returns the text between an operation's brackets. Characters in values that have a meaning in the notation are shown as
-/// `_`.
+/// Returns the text between an operation's brackets. If a value contains characters that are special in the notation, they are
+/// shown as `_`.
 pub fn notation(operation: &Operation) -> String {
     let reply = match &operation.outcome {
         Outcome::Ok { reply, .. } => Some(reply),

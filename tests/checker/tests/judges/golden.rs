@@ -116,8 +116,8 @@ fn cuts() {
     });
 }
 
-/// The reference agrees with each golden verdict of the search, and each history fools exactly the wrong checkers that it
-/// lists. Every wrong checker wrongly accepts or rejects at least one history.
+/// The brute-force reference checker agrees with each golden verdict, and each history fools exactly the deliberately wrong
+/// checkers that it lists. Every wrong checker wrongly accepts or rejects at least one history.
 #[test]
 fn wrong_judges_are_caught() {
     let mut caught = BTreeSet::new();

@@ -9,7 +9,7 @@ use kontiki_checker::history::{Call, Operation, Outcome, Reply};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State {
     pub(crate) value: Option<String>,
-    /// The value's version if `exact` is set, and otherwise a version below it.
+    /// The value's version if `exact` is set, and otherwise an exclusive lower bound on that version.
     version: u64,
     exact: bool,
     pub(crate) number: u64,
@@ -101,7 +101,7 @@ pub(crate) enum Judge {
     ProcessOrderOnly,
     /// Ignores versions.
     IgnoresVersions,
-    /// Ignores refused conditions.
+    /// Ignores compare-and-swaps whose condition failed.
     IgnoresRefusals,
 }
 

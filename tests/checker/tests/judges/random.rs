@@ -1,5 +1,5 @@
-//! The checker and the reference must agree on every short history, and the checker must accept long linearizable ones. A
-//! failing seed prints its history as lanes.
+//! The real checker and the brute-force reference must agree on every short history, and the real checker must accept long
+//! linearizable ones. A failing seed prints its history as a timeline.
 
 use kontiki_checker::history::{self, Call, Operation, Outcome};
 use kontiki_checker::linear::{Budget, Verdict, check};
@@ -48,7 +48,7 @@ fn the_checker_agrees_with_trying_every_order() {
         let report = check(&history, Budget::default());
         let verdict = if expected { Verdict::Linearizable } else { Verdict::Violated };
         assert_eq!(report.verdict(), verdict, "seed {seed}: {report}\n{}", timeline::render(&history));
-        // In a longer history the checker does not distinguish unread values.
+        // Repeat the check with a padded history, because in longer histories the checker treats all unread values as equal.
         let late = (0..12).map(|number| late(number, &history[0]));
         let longer: Vec<_> = history.iter().cloned().chain(late).collect();
         let report = check(&longer, Budget::default());

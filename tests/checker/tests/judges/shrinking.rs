@@ -1,5 +1,5 @@
-//! Tests explanations: dropping allowed calls keeps a linearizable history linearizable, and a shrunk violation is still a
-//! violation.
+//! Tests the shrinking of violations. Dropping the calls that `may_drop` allows must keep a linearizable history linearizable,
+//! and a shrunk violation must still be a violation.
 
 use kontiki_checker::explain::{explain, may_drop};
 use kontiki_checker::history::Operation;

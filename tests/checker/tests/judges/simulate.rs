@@ -1,5 +1,5 @@
-//! Generates executions that are linearizable by construction, and corrupts them. Every call takes effect on the
-//! reference's state at one moment between its invocation and its return.
+//! Generates executions that are linearizable by construction, and corrupts them. Every call takes effect on the reference
+//! checker's state at one moment between its invocation and its return.
 
 use kontiki_checker::history::{Call, Operation, Outcome, Reply};
 
