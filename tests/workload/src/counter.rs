@@ -1,5 +1,6 @@
-//! Counters. Callers that share a counter alternate between an atomic add and a read followed by a compare-and-swap on its
-//! version. A caller that owns a counter never reads it, so a retry that was applied twice is detected at once.
+//! Counters. Callers that share a counter alternate between two ways to increment it: an atomic add, and a read followed by a
+//! compare-and-swap on the version. The sole writer of a counter never reads it, so a retry that was applied twice is detected at
+//! once.
 
 use kontiki_checker::history::{Call, Outcome, Reply};
 use kontiki_client::WriteBatch;
@@ -7,7 +8,7 @@ use kontiki_types::{Error, ErrorKind, Level, OpResult, Version};
 
 use crate::{Caller, failed_read, failed_write};
 
-/// Attempts to increment before the caller gives up.
+/// The number of attempts at one increment before the caller gives up.
 const ATTEMPTS: usize = 5;
 
 /// Increments and reads random counters that other callers use too.
@@ -18,8 +19,8 @@ pub async fn run(mut caller: impl Caller) {
         let fine = if caller.chance(1, 4) {
             count(&caller, &key).await
         } else {
-            // Below its cluster level, an add waits and then fails without effect. The first is tried regardless, because it
-            // refreshes the level that the client knows.
+            // If the cluster level (feature version) is too low for atomic adds, an add waits and then fails without effect. The
+            // first increment is an add regardless, because that refreshes the client's cached level.
             let adds = increments == 0 || (increments.is_multiple_of(2) && caller.client().map().level >= Level::COUNTERS);
             increments += 1;
             increment(&caller, &key, adds).await
@@ -31,7 +32,7 @@ pub async fn run(mut caller: impl Caller) {
 }
 
 /// Increments a counter that no other caller writes, up to `most` times. Ends early when the outcome of a write is unknown,
-/// because then the caller no longer knows the number.
+/// because the caller then no longer knows the counter's value.
 pub async fn increment_alone(caller: &mut impl Caller, key: &str, most: u64) {
     let (mut number, mut version) = (0, Version::ZERO);
     while number < most && caller.turn().await {

@@ -46,7 +46,8 @@ pub trait Caller: Send + Sync {
     /// A random key for an object of this kind: `r` register, `c` counter, `s` set, `l` list.
     fn key(&mut self, kind: char) -> String;
 
-    /// Returns one key prefix of this kind per partition: `a` for accounts, `d` for duties.
+    /// Returns one key prefix per partition for a transaction workload (see `txn`): `a` for account balances, `d` for the on-duty
+    /// keys that test write skew.
     fn prefixes(&self, kind: char) -> Vec<String>;
 
     /// Calls `write` with the recorder and the current time in µs.
@@ -58,7 +59,7 @@ pub trait Caller: Send + Sync {
     /// Records that a call begins.
     fn begin(&self, operation: Operation) -> Ticket;
 
-    /// Records the maximum age that the response to a stale read reported, in µs.
+    /// Records the upper bound on staleness that the response to a stale read reported, in µs.
     fn state_age(&self, ticket: &Ticket, age_us: u64);
 
     /// Records the end of a call.
@@ -72,7 +73,7 @@ pub trait Caller: Send + Sync {
         self.below(of) < part
     }
 
-    /// Records that a call begins, with the partition of its key. `mark` sets further fields.
+    /// Records that a call begins, with the partition of its key. The closure `mark` may set further fields of the operation.
     fn invoke(&self, key: &str, call: Call, mark: impl FnOnce(&mut Operation)) -> Ticket {
         let mut operation = Operation::invoked(self.process(), key, call);
         let home = self.client().map().lookup(&key::internal(NamespaceId::DEFAULT, key.as_bytes())).map(|home| home.id.0);

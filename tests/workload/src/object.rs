@@ -10,11 +10,11 @@ use crate::{Caller, counter, register, set};
 /// The kind of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// A value.
+    /// A single value that is read and overwritten.
     Register,
-    /// A number.
+    /// A number that is incremented.
     Counter,
-    /// Elements.
+    /// A grow-only set of elements.
     Set,
 }
 

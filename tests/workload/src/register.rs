@@ -6,8 +6,8 @@ use kontiki_types::{Error, ReadLevel, Row, Version};
 
 use crate::{Caller, failed_read, failed_write};
 
-/// Added to the age that a response reports. That age is truncated to whole ms, and the clocks of two simulated machines
-/// may be a step apart.
+/// The slack added to the staleness that a response reports. That staleness is truncated to whole ms, and the clocks of two
+/// simulated machines may be one simulation step apart.
 const AGE_SLACK_MS: u64 = 2;
 
 /// Makes calls of all kinds on random registers until the workload ends. A compare-and-swap expects the value that the
@@ -39,7 +39,7 @@ pub async fn run(mut caller: impl Caller) {
     }
 }
 
-/// Only reads random registers. Such a caller never learns of a new leader from a failed write.
+/// Reads random registers and never writes, so that this caller cannot learn of a new leader from a failed write.
 pub async fn run_reader(mut caller: impl Caller) {
     while caller.turn().await {
         let key = caller.key('r');
@@ -49,7 +49,7 @@ pub async fn run_reader(mut caller: impl Caller) {
     }
 }
 
-/// Reads a register. `session` is the session whose token the call carries.
+/// Reads a register. `session` is the session whose read token the call carries.
 ///
 /// # Errors
 ///

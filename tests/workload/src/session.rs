@@ -1,5 +1,5 @@
-//! Session guarantees: on any replica that it reads with its token, a session sees its own writes, and never sees older
-//! data than before. The caller also makes occasional bounded-staleness reads.
+//! Tests session guarantees. With its read token, a session must see its own writes on any replica, and must never see older data
+//! than before. The caller also makes occasional bounded-staleness reads.
 
 use kontiki_types::ReadLevel;
 
@@ -15,7 +15,7 @@ pub async fn run(mut caller: impl Caller) {
             2 => register::delete(&caller, &key, session).await,
             3 => register::get(&caller, &key, ReadLevel::Linearizable, session).await.is_ok(),
             4 => {
-                // Outside the session: the answer may be older than what the session knows.
+                // This read is not part of the session, so it may return older data than the session has seen.
                 let level = ReadLevel::BoundedStale { age_ms_max: STALE_MS_MAX };
                 register::get(&caller, &key, level, None).await.is_ok()
             }

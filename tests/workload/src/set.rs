@@ -10,7 +10,7 @@ use kontiki_types::{Error, ErrorKind};
 
 use crate::{Caller, failed_read, failed_write};
 
-/// The suffix of a twin's key.
+/// The suffix of the twin key, which is written in the same batch as each element's key to check atomicity.
 const TWIN: char = '+';
 /// The number of rows per page, small enough that faults interrupt scans.
 const PAGE_ROWS: u32 = 14;

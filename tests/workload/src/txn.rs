@@ -2,8 +2,8 @@
 //!
 //! - Lists: the history, which includes plain gets and single-key writes, must be strictly serializable.
 //! - Accounts: every snapshot, batch get and transaction must see balances that sum to 0.
-//! - Duties: callers insert a key only if no range has one, and at most one may succeed. This rules out write skew and
-//!   phantoms.
+//! - Duties: a caller goes "on duty" by inserting a key, but only if all the scanned ranges are empty. At most one caller may
+//!   succeed, which rules out write skew and phantoms.
 
 use futures::TryStreamExt as _;
 use kontiki_checker::history::{Fate, ListOp, Outcome};
@@ -44,7 +44,7 @@ async fn lists(caller: &mut impl Caller) -> Result<(), Error> {
         ops.push(ListOp::Read(key.clone(), vec![]));
     }
     on_lists(caller, ops).await?;
-    // A read right after the response may arrive before its partition has learned of the commit.
+    // Read again at once, because the read may then reach its partition before that partition has learned of the commit.
     on_lists(caller, keys.into_iter().max().map(|key| ListOp::Read(key, vec![])).into_iter().collect()).await
 }
 
@@ -152,7 +152,7 @@ async fn duty(caller: &mut impl Caller) -> Result<(), Error> {
         .await?;
     match &taken[..] {
         [] => {}
-        // Take over the duty, or otherwise clear it.
+        // Replace the one on-duty key with this caller's. If that write's conditions fail, delete all on-duty keys instead.
         [one] => {
             let take = WriteBatch::new()
                 .if_version(one.key.clone(), one.version)
