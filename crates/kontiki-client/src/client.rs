@@ -1,5 +1,5 @@
-//! The client API that applications call. It takes and returns user keys, while the router below it works with internal
-//! keys.
+//! The client API that applications call. It takes and returns user keys. The router below it works with internal keys, which are
+//! user keys with a namespace prefix.
 //!
 //! ```text
 //!   transaction                             reads and one write, retried on a conflict
@@ -52,8 +52,8 @@ use crate::router::{Call, Router};
 pub struct Seen<T> {
     /// The result of the call.
     pub value: T,
-    /// The versions that the call observed. A read at `ReadLevel::AtLeast` with this token returns the same or newer data,
-    /// on any node.
+    /// A read token with the versions that the call observed. A read at `ReadLevel::AtLeast` with this token returns the same or
+    /// newer data, on any node.
     pub token: Token,
     /// An upper bound on the staleness of the data, in ms. It is 0 for linearizable reads and for writes.
     pub age_ms: u64,
@@ -83,19 +83,21 @@ impl Shared {
 
 /// A client of one cluster. See the crate documentation for its guarantees.
 ///
-/// It is cheap to clone, and clones share their connections, partition map, sessions and token. It can be used from any
+/// It is cheap to clone, and clones share their connections, partition map, sessions and read token. It can be used from any
 /// tokio runtime. If the runtime in which it was created shuts down, it reconnects.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
     timeout: Duration,
-    /// An upper bound on the timeout of one attempt, in addition to the one in the options.
+    /// An upper bound on the timeout of one attempt. It applies in addition to `ClientOptions::attempt_timeout`.
     attempt_max: Duration,
     /// The namespace of all keys passed to this client.
     namespace: NamespaceId,
-    /// `Namespace::named_at` if the namespace was looked up by name, otherwise zero.
+    /// Snapshot versions and sessions older than this are rejected, because they may belong to an earlier namespace of the same
+    /// name. It is `Namespace::named_at` if the namespace was looked up by name, otherwise zero.
     named_at: Version,
-    /// The callers whose permissions apply. `None` means the client's own.
+    /// The callers on whose behalf requests are made, and whose permissions apply. With `None`, the client's own permissions
+    /// apply.
     on_behalf: Option<Arc<OnBehalf>>,
 }
 
@@ -160,8 +162,8 @@ impl Client {
     /// responsible for securing the connections.
     pub fn embedded(node: NodeId, local: Arc<dyn Endpoint>, dial: Arc<dyn Dial>, options: ClientOptions) -> Self {
         let options = if options.check().is_ok() { options } else { ClientOptions::default() };
-        // A node of a new cluster learns the cluster id after it starts, but before its map has the addresses of other
-        // nodes.
+        // The cluster id is looked up for each new connection. A node of a new cluster learns the id only after it starts, but
+        // before its partition map has the addresses of other nodes.
         let own = Arc::clone(&local);
         let known = move || KnownCluster::is(own.cluster());
         Self::new(Some((node, local)), Vec::new(), remotes(dial, options.clone(), known), &options)
@@ -211,7 +213,7 @@ impl Client {
         self.shared.token.lock().observe(partition, version);
     }
 
-    /// Returns the highest version that this client has observed, directly or through a merged token.
+    /// Returns the highest version that this client has observed, directly or in a read token passed to `merge_token`.
     fn highest_seen(&self) -> Version {
         self.router().newest().max(Version(self.shared.merged.load(Ordering::Relaxed)))
     }
@@ -228,7 +230,7 @@ impl Client {
         }
     }
 
-    /// Returns a token of this cluster that contains a single version.
+    /// Returns a read token for this cluster that contains only this version of one partition.
     fn token_of(&self, partition: PartitionId, version: Version) -> Token {
         let mut token = Token { cluster: self.cluster(), ..Token::default() };
         token.observe(partition, version);
@@ -249,15 +251,15 @@ fn remotes(dial: Arc<dyn Dial>, options: ClientOptions, known: impl Fn() -> Know
     })
 }
 
-/// Tokens, cluster id and partition map.
+/// Read tokens, the cluster id and the partition map.
 impl Client {
-    /// Returns the highest version that this client has read or written in each partition.
+    /// Returns the client's read token: the highest version that it has read or written in each partition.
     pub fn token(&self) -> Token {
         Token { cluster: self.cluster(), ..self.shared.token.lock().clone() }
     }
 
-    /// Merges another client's token into this client's token. Afterwards `ReadLevel::AtLeast(client.token())` covers the
-    /// other client's versions, and this client's writes get higher versions.
+    /// Merges another client's read token into this client's. Afterwards, reads at `ReadLevel::AtLeast(client.token())` see
+    /// everything that the other token covers, and this client's writes get higher versions than any in that token.
     ///
     /// Fails with `ErrorKind::HistoryChanged` if the token is from another cluster.
     pub fn merge_token(&self, other: &Token) -> Result<(), Error> {

@@ -85,8 +85,8 @@ pub trait Endpoint: Send + Sync + 'static {
     /// Applies one atomic write. `write.epoch` equals `route.epoch`.
     fn write(&self, route: Route, write: Write<Bytes>, timeout: Duration) -> Answer<WriteReply>;
 
-    /// Like [`Endpoint::write`], but for keys in any partitions. The route is that of the anchor partition, whose leader
-    /// coordinates the transaction.
+    /// Like [`Endpoint::write`], but for keys in any partitions. `route` names the partition of the transaction's anchor key
+    /// (`Txn::anchor`). That partition's leader coordinates the transaction.
     fn commit(&self, route: Route, txn: Txn, timeout: Duration) -> Answer<(Branch, WriteReply)> {
         if txn.otherwise.is_some() {
             return without_transactions();
@@ -94,8 +94,8 @@ pub trait Endpoint: Send + Sync + 'static {
         Box::pin(self.write(route, txn.write, timeout).map_ok(|reply| (Branch::Then, reply)))
     }
 
-    /// Like [`Endpoint::commit`], but fails with `StaleEpoch` unless the keys outside the anchor are in exactly the given
-    /// partitions. The caller records those partitions in its token.
+    /// Like [`Endpoint::commit`], but fails with `StaleEpoch` unless the given partitions are exactly those that the transaction
+    /// touches besides the coordinating one. The caller records them in its read token.
     fn commit_among(&self, route: Route, txn: Txn, _others: Vec<PartitionId>, timeout: Duration) -> Answer<(Branch, WriteReply)> {
         self.commit(route, txn, timeout)
     }
@@ -142,8 +142,8 @@ pub trait Endpoint: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(CallError::unavailable("this node cannot change the cluster"))))
     }
 
-    /// Splits or merges at a key. Does nothing if the boundaries are already as requested (leader of the system partition
-    /// only).
+    /// Splits or merges partitions at a key. Does nothing if the boundaries are already as requested (leader of the system
+    /// partition only).
     fn reshape(&self, _bound: Bound, _at: Bytes, _timeout: Duration) -> Answer<Reshaped> {
         without_splits()
     }
@@ -160,12 +160,12 @@ pub trait Endpoint: Send + Sync + 'static {
         without_splits()
     }
 
-    /// Runs one step of a split or merge for the leader of the system partition.
+    /// Runs one step of a split or merge, at the request of the system partition's leader.
     fn reshape_step(&self, _partition: PartitionId, _step: ReshapeStep, _timeout: Duration) -> Answer<Reply> {
         without_splits()
     }
 
-    /// Watches a range on this node's replica. The first delivery is sent immediately, and the stream ends only with an
+    /// Watches a range on this node's replica. The first batch of events is sent immediately, and the stream ends only with an
     /// error.
     fn watch(&self, _route: Route, _asked: Subscription, _timeout: Duration) -> Answer<Answers<Delivery>> {
         without_leases()
@@ -202,13 +202,13 @@ pub trait Endpoint: Send + Sync + 'static {
         without_namespaces()
     }
 
-    /// Returns the usage of namespaces on this node.
+    /// Returns the resource usage of namespaces, as measured on this node.
     fn usages(&self, _query: UsageQuery, _timeout: Duration) -> Answer<Usages> {
         without_namespaces()
     }
 
-    /// Handles a request for the partition of a pinned namespace. Changes, renewals and linearizable queries require its
-    /// leader.
+    /// Handles a request for the partition of a pinned (etcd-compatible) namespace. Only the partition's leader serves changes,
+    /// lease renewals and linearizable queries.
     fn pinned(&self, _route: Route, _call: pinned::Call, _timeout: Duration) -> Answer<pinned::Answer> {
         Box::pin(std::future::ready(Err(CallError::unavailable("this node does not support pinned namespaces"))))
     }
@@ -234,7 +234,7 @@ pub trait Endpoint: Send + Sync + 'static {
         unsupported()
     }
 
-    /// Changes the access rules, unless an identical change was made since version `after`. Returns the version that
+    /// Changes the access rules, unless an identical change was made since rules version `after`. Returns the rules version that
     /// contains the change (leader of the system partition only).
     fn change_access(&self, _change: AccessChange, _after: u64, _timeout: Duration) -> Answer<u64> {
         unsupported()
@@ -260,7 +260,7 @@ pub trait Endpoint: Send + Sync + 'static {
         unsupported()
     }
 
-    /// Streams the audit rows with a number above `after`, and with `follow` also future rows (leader of the system
+    /// Streams the audit log entries numbered above `after`. With `follow`, continues with new entries (leader of the system
     /// partition only).
     fn audit(&self, _after: u64, _follow: bool, _timeout: Duration) -> Answer<Answers<AuditRow>> {
         unsupported()
@@ -290,8 +290,8 @@ pub trait Endpoint: Send + Sync + 'static {
         None
     }
 
-    /// Returns an endpoint for the same node that serves linearizable reads although its replica is a follower, or `None`
-    /// if that is not supported. It is used for no other request, and after any error the caller asks the leader.
+    /// Returns an endpoint for the same node that may serve linearizable reads from a follower replica, or `None` if that is not
+    /// supported. Callers use it only for such reads, and ask the leader after any error.
     #[doc(hidden)]
     fn as_follower(&self) -> Option<Arc<dyn Endpoint>> {
         None

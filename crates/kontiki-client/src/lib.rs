@@ -22,8 +22,8 @@
 //!
 //! - **Writes are applied exactly once.** Each write carries a session and a sequence number, and a retry gets the reply of
 //!   the first attempt. The first write to a partition opens the session, which all clones of the client share.
-//! - **An error says whether the write may have been applied.** `ErrorKind::Ambiguous` means that the outcome is unknown.
-//!   The write may also have been applied after `Session`, `Storage` and `Internal`. After any other kind, it was not.
+//! - **An error says whether the write may have been applied.** `ErrorKind::Ambiguous` means that the outcome is unknown. The
+//!   write may also have been applied if the kind is `Session`, `Storage` or `Internal`. With any other kind, it was not applied.
 //!   [`Error::may_have_applied`] makes this distinction.
 //! - **Reads are linearizable** unless the caller requests another [`ReadLevel`]. Scans read all partitions
 //!   at one version, except at the bounded-stale level.

@@ -40,7 +40,7 @@ pub struct ClientOptions {
     pub seed: Option<u64>,
     /// The authentication token of a user. Default: none.
     ///
-    /// If a token, certificates or the secret is set, the client uses only TLS. It authenticates with the first of these
+    /// If any of `token`, `certificates` and `secret` is set, the client uses only TLS. It authenticates with the first of these
     /// three that it has.
     pub token: Option<UserToken>,
     /// The certificate authorities with which the client verifies nodes, and optionally the client's own certificate.

@@ -65,12 +65,12 @@ const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 /// The flow-control window of the connection, shared by all streams.
 const CONNECTION_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
-/// How long after the caller's deadline gRPC's timeout fires, so that the caller gets this client's error, which names the
-/// cause.
+/// How long after the caller's deadline gRPC's own timeout fires. The slack lets this client's timeout fire first, because its
+/// error names the cause.
 const GRPC_TIMEOUT_SLACK: Duration = Duration::from_millis(100);
 
-/// The id of the cluster that a client is connected to. It arrives with the first map and is sent with every later call. A
-/// node of another cluster at the same address, such as a restored one, then rejects the call.
+/// The id of the cluster that a client is connected to. It arrives with the first partition map and is sent with every later
+/// call. If a node of another cluster, such as a restored one, takes over the address, it rejects the call.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KnownCluster(Arc<OnceLock<ClusterId>>);
 
@@ -113,7 +113,7 @@ pub struct Remote {
 /// The state that all calls to the node share.
 struct Node {
     addr: Arc<str>,
-    /// The destination node, if the node at `addr` only forwards the calls.
+    /// The final destination of the calls, if the node at `addr` is only a proxy.
     behind: Option<NodeId>,
     kv: KvClient<Channel>,
     cluster: ClusterClient<Channel>,
@@ -134,7 +134,7 @@ struct Node {
     home: Arc<Home>,
 }
 
-/// The outcome of the last call.
+/// Whether the last call reached the node.
 #[derive(Default)]
 struct LastCall(AtomicU8);
 
@@ -162,7 +162,7 @@ impl LastCall {
     }
 }
 
-/// An idle task in the connection's runtime. It finishes when that runtime shuts down, which shows that the connection is
+/// An idle task that detects the shutdown of the connection's tokio runtime. The task finishes only then, and the connection is
 /// gone too.
 struct Home(JoinHandle<()>);
 
@@ -277,11 +277,12 @@ impl Remote {
         Self { deadline: Some(deadline), ..self }
     }
 
-    /// Builds a request with its timeout, its callers and the metadata of [`Remote::addressed`].
+    /// Builds a request with its timeout, the callers on whose behalf it is made, and the metadata of [`Remote::addressed`].
     pub(crate) fn request<T>(&self, message: T, timeout: Duration) -> Request<T> {
         let mut request = self.addressed(message);
         if let Some(deadline) = self.deadline {
-            // gRPC's own timeout includes the time on the network, at both ends.
+            // gRPC's own timeout includes transfer time, on both client and server. Set it to the deadline, and send the
+            // attempt's timeout as metadata.
             let left = deadline.saturating_duration_since(Instant::now());
             request.set_timeout(if left > timeout { left + GRPC_TIMEOUT_SLACK } else { timeout });
             let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1);
@@ -341,8 +342,8 @@ impl Remote {
         self.call(timeout, applies, call).await
     }
 
-    /// Returns the shared stream to the node if it is open. Otherwise starts opening one, provided that the cluster id is
-    /// known: the stream sends the id once for all its calls.
+    /// Returns the shared stream to the node if it is open. Otherwise starts opening one, but only if the cluster id is known,
+    /// because the id is sent just once, when the stream is opened.
     fn lane(&self) -> Option<Arc<Lane>> {
         self.node.pipeline.lane(|calls| self.known.get().map(|_| (self.node.kv.clone(), self.addressed(calls))))
     }
@@ -366,8 +367,8 @@ impl Remote {
         })
     }
 
-    /// For a call that every node implements: replaces the error with an explanation if it shows that the server is not a
-    /// Kontiki node.
+    /// Replaces an error with an explanation if it shows that the server is not a Kontiki node. Use it only for calls that every
+    /// node implements.
     fn or_wrong_server(&self, status: Status) -> Status {
         match self.node.greeting.explain(&self.node.addr, &status) {
             Some(why) => error::to_status(&Reject::invalid(why).into()),
@@ -375,8 +376,8 @@ impl Remote {
         }
     }
 
-    /// Runs one call, subject to the circuit breaker and the timeout. `applies` marks a write, whose outcome is ambiguous
-    /// without a response.
+    /// Runs one call, subject to the circuit breaker and the timeout. `applies` is true for a write, whose outcome is ambiguous
+    /// if no response arrives.
     async fn call<T>(
         &self,
         timeout: Duration,
@@ -444,7 +445,7 @@ fn host_and_port<'a>(addr: &'a str, options: &ClientOptions) -> Result<&'a str, 
     Ok(plain)
 }
 
-/// Derives the node's reachability from a status. An error sent by the node counts as a response, but a transport timeout
+/// Derives the node's reachability from a gRPC status. An error sent by the node counts as a response, but a transport timeout
 /// does not.
 fn outcome(status: &Status) -> Outcome {
     match status.code() {
@@ -459,7 +460,7 @@ fn outcome(status: &Status) -> Outcome {
 struct Probe<'a> {
     node: &'a Node,
     since: Instant,
-    /// The connection's read count when the call started.
+    /// The value of `Activity::reads` when the call started. It shows whether the node has sent any data since.
     heard: u64,
     outcome: Outcome,
 }

@@ -57,16 +57,18 @@ use crate::dial::activity::unless_stalled;
 use crate::endpoint::{Answer, Endpoint};
 use crate::options::ClientOptions;
 
-/// The number of consecutive redirects (a leader hint or a new map) that are followed immediately. The next one backs off
-/// like a failure, because two nodes may point at each other.
+/// The number of consecutive redirects (a leader hint or a new partition map) that are followed immediately. After that, the
+/// router backs off as after a failure, because two nodes may point at each other.
 const REDIRECTS_MAX: u32 = 3;
-/// The number of failures to find a serving node after which a call refreshes the map, because the nodes' addresses may
-/// have changed.
+/// A call refreshes the partition map after every this many attempts that found no node to serve it, because the nodes' addresses
+/// may have changed.
 const FAILURES_PER_REFRESH: u32 = 3;
-/// How long the router waits beyond an endpoint's timeout, counted from the last transfer, before it abandons the attempt.
+/// How long the router waits beyond an attempt's timeout before it abandons the attempt itself. Each data transfer restarts that
+/// timeout.
 const GRACE: Duration = Duration::from_millis(250);
 
-/// The time within which other nodes take over the partitions of a stopping node, which transfers its leaderships.
+/// The time within which other nodes are expected to take over from a stopping node, which transfers its Raft leaderships to
+/// them.
 const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(1);
 
 /// The state that all calls of a client share.
@@ -80,7 +82,7 @@ pub(crate) struct Router {
     /// The highest version in any reply. A snapshot at this version or a lower one is known to exist.
     newest: AtomicU64,
     replaced: Replaced,
-    /// When the map was last refreshed because a token named an unknown partition.
+    /// When the map was last refreshed because a read token referred to an unknown partition.
     refreshed_for_token: parking_lot::Mutex<Option<Instant>>,
 }
 
@@ -89,17 +91,17 @@ pub(crate) struct Router {
 enum Aim {
     /// The leader.
     Leader,
-    /// The local replica if there is one, otherwise the leader, because followers may not have reached a recent snapshot
-    /// version yet.
+    /// The local replica if there is one, otherwise the leader. A remote follower is not preferred, because it may not have
+    /// reached a recent snapshot version yet.
     Near,
-    /// The leader first, if it is known, although another replica can also serve the call. Used for a snapshot version that
-    /// the local replica has not reached.
+    /// The leader, if it is known, but other replicas can serve the call too. Used for a read at a snapshot version that the
+    /// local replica has not reached.
     LeaderFirst,
     /// The local replica if there is one, otherwise any replica.
     Any,
 }
 
-/// The result of locating a request on the map.
+/// The result of looking up a request's keys in the partition map.
 enum Place<R> {
     /// The request belongs to one partition. Contains the partition's index in the map, and the request to send there.
     At(usize, R),
@@ -178,7 +180,7 @@ impl Router {
         }
     }
 
-    /// Records the version of a reply.
+    /// Records a version seen in a reply, which proves that the cluster has reached it.
     pub(crate) fn named(&self, version: Version) {
         self.newest.fetch_max(version.0, Relaxed);
     }
@@ -218,7 +220,7 @@ impl Router {
                 }
             };
             if view.map.level < Level::ACCESS && call.on_behalf.as_ref().is_some_and(|callers| callers.is_limited()) {
-                // An older node would ignore the restriction to the user's permissions.
+                // A node that predates access control would ignore the restriction to the user's permissions.
                 self.refresh_and_pause(call, view.generation, "acting as a user needs cluster level 3").await?;
                 continue;
             }
@@ -250,8 +252,8 @@ impl Router {
         }
     }
 
-    /// Sends one request and records its outcome. Returns the response, or how the call continues. `applies` marks a write.
-    /// The outer `Err` ends the call.
+    /// Makes one attempt and records its outcome. Returns the response, or an inner `Err` that says how to retry. The outer `Err`
+    /// ends the call. `applies` is true for a write.
     async fn attempt<T>(
         &self,
         call: &mut Call,
@@ -272,12 +274,13 @@ impl Router {
                 Ok(Ok(answer))
             }
             Err(error) => {
-                // The node times out before the client does. A coordinator, for example, gives up after three quarters of
-                // the time. A late redirect is no timeout: the upload was slow, and the leader's count must be kept.
+                // A node gives up before the attempt's timeout, so a late error also counts as a timeout. A transaction
+                // coordinator, for example, gives up after three quarters of the time. A late redirect does not count: it shows
+                // only a slow upload, and recording it would reset the leader's timeout count.
                 let has_timed_out = match &error {
                     CallError::Retry(Retry::NotLeader { .. }) => false,
-                    // A leader queues a write for half of the time. The retry starts at the back of the queue, so with the
-                    // same time it would be refused again.
+                    // A leader keeps a write queued for half of the attempt's timeout. A retry starts at the back of the queue,
+                    // so it would be rejected again unless it gets a longer timeout.
                     CallError::Retry(Retry::Overloaded { .. }) => since.elapsed() >= time / 3,
                     _ => since.elapsed() >= time * 2 / 3,
                 };
@@ -289,8 +292,8 @@ impl Router {
         }
     }
 
-    /// Records an error, backs off if necessary, and returns how the call continues. `applies` marks a write. `Err` ends
-    /// the call.
+    /// Records a failed attempt, backs off if necessary, and returns how to retry. `Err` ends the call. `applies` is true for a
+    /// write.
     async fn after(&self, call: &mut Call, target: &Target, error: CallError, applies: bool) -> Result<Next, CallError> {
         debug!(partition = %target.partition, node = %target.node, %error, "attempt failed");
         if applies && may_be_applied(&error) {
@@ -312,7 +315,7 @@ impl Router {
                 }
                 return Ok(Next::NewSession(session));
             }
-            // The node belongs to this cluster, so it is the caller's token that is from another one.
+            // The node belongs to this client's cluster, so the caller's token must come from another cluster.
             (_, CallError::Reject(Reject::OtherCluster { here, .. })) if self.peers.cluster() == Some(*here) => {
                 return Err(call.final_error(error));
             }
@@ -322,7 +325,8 @@ impl Router {
         let free = call.redirects < REDIRECTS_MAX;
         call.redirects += 1;
         let learned = match &error {
-            // A split rejects many calls at once. All but the first find that the map already has the new route.
+            // After a split, many calls are rejected at once. Only the first updates the map; the others find that the map
+            // already has the partition's new epoch.
             CallError::Reject(Reject::StaleEpoch { descriptors, .. }) => {
                 self.map.learn(descriptors)
                     || self.map.view().map.get(target.partition).is_none_or(|now| now.route() != target.route)
@@ -357,7 +361,8 @@ impl Router {
             Action::Follow(None) | Action::Elsewhere => {
                 self.map.forget_leader(target.partition, target.node);
                 call.turn += 1;
-                // If the nodes have new addresses, no redirect comes from the old ones, so refresh the map periodically.
+                // If the nodes have moved to new addresses, nothing at the old addresses sends a redirect, so refresh the map
+                // periodically.
                 call.failures += 1;
                 if call.failures.is_multiple_of(FAILURES_PER_REFRESH)
                     && let Err(error) = self.refresh(call, generation).await
@@ -378,8 +383,8 @@ impl Router {
             }
             Action::Wait(at_least) => {
                 self.pause(call, at_least).await?;
-                // An overloaded node may accept a write and not finish it in the little time that is left, which would
-                // turn a definite refusal into an unknown outcome.
+                // Do not retry a write shortly before the deadline. An overloaded node might accept it and not finish in time,
+                // which would turn a definite rejection into an unknown outcome.
                 if applies && !call.may_be_applied && call.left() < self.attempt_timeout.min(call.timeout / 4) {
                     return Err(call.expired());
                 }
@@ -412,8 +417,8 @@ impl Router {
         if self.peers.is_over() && self.is_left_alone(call) { Err(call.given_up()) } else { Ok(()) }
     }
 
-    /// Returns whether the client of a stopped node should give up: either there are no other nodes, or they have had
-    /// enough time to take over.
+    /// Returns whether a call should give up after the client's embedded node has stopped: either there are no other nodes, or
+    /// they have had enough time to take over.
     fn is_left_alone(&self, call: &Call) -> bool {
         call.elapsed() >= TAKEN_OVER_WITHIN || self.peers.everyone(&self.map.view().map).len() <= 1
     }
@@ -435,7 +440,7 @@ enum Next {
     NewSession(SessionId),
 }
 
-/// Awaits an endpoint's response. Gives up shortly after `time` has passed without a transfer, or shortly after the call's
+/// Awaits an endpoint's response. Gives up shortly after `time` has passed without any data transfer, or shortly after the call's
 /// deadline.
 async fn limited<T>(
     call: &Call,

@@ -15,7 +15,7 @@ use kontiki_types::{Error, NodeId, PartitionId, PartitionMap};
 use super::Client;
 use crate::endpoint::Endpoint;
 
-/// How long a change waits for all members to confirm it.
+/// How long to wait for all members to confirm that they enforce a change of the access rules.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 
 /// A committed change of the access rules.
@@ -41,8 +41,8 @@ impl Client {
         self.on_behalf(OnBehalf { callers: vec![Caller::ActingAs(user.into())], rules_version: 0 })
     }
 
-    /// Returns a clone for requests that a node forwards on behalf of `callers`. Any callers that this client already acts
-    /// for stay first in the list.
+    /// Returns a clone for requests that a node forwards on behalf of `callers`. If this client already acts for other callers,
+    /// `callers` are appended to that list.
     pub fn on_behalf(&self, mut callers: OnBehalf) -> Self {
         if let Some(before) = &self.on_behalf {
             callers.callers.splice(..0, before.callers.iter().cloned());
@@ -55,8 +55,8 @@ impl Client {
         self.router().users(true, self.call()).await.map_err(|error| self.failed(error))
     }
 
-    /// Returns the certificate keys that are revoked because their nodes were removed. Requires the admin permission and
-    /// cluster level 10.
+    /// Returns the fingerprints of the certificate keys that were revoked because their nodes were removed. Requires the admin
+    /// permission and cluster level 10.
     pub async fn revoked_node_keys(&self) -> Result<BTreeMap<Fingerprint, NodeId>, Error> {
         self.router().revoked_node_keys(self.call()).await.map_err(|error| self.failed(error))
     }
@@ -79,7 +79,7 @@ impl Client {
         AccessChanged { version, unconfirmed }
     }
 
-    /// Creates a user without any grants, unless the user exists, and returns a new token for that user. The token expires
+    /// Creates a user without any grants, unless the user exists, and returns a new access token for that user. The token expires
     /// after `valid`, if that is given. It is generated in this process and cannot be retrieved later.
     pub async fn add_user(&self, user: impl Into<String>, valid: Option<Duration>) -> Result<(UserToken, AccessChanged), Error> {
         let now = self.router().users(false, self.call()).await.map_err(|error| self.failed(error))?;
@@ -106,8 +106,8 @@ impl Client {
         Ok(members(&map).zip(answers).map(|(node, answer)| (node, answer.map_err(|error| self.failed(error)))).collect())
     }
 
-    /// Streams the audit rows with a number above `after`, each exactly once, oldest first. With `follow`, the stream
-    /// continues with new rows, even across leader changes. The stream ends after an error.
+    /// Streams the audit log entries numbered above `after`, each exactly once, oldest first. With `follow`, the stream continues
+    /// with new entries, even across leader changes. The stream ends after an error.
     pub fn audit(&self, after: u64, follow: bool) -> BoxStream<'static, Result<AuditRow, Error>> {
         let rows = stream::try_unfold((self.clone(), None, after), move |(client, mut rows, after)| async move {
             client.router().await_access_level(&mut client.call()).await.map_err(|error| client.failed(error))?;

@@ -13,7 +13,8 @@ impl Client {
     /// within the timeout of one attempt. Former members are not queried.
     pub async fn status(&self) -> Result<Vec<(NodeInfo, Result<NodeStatus, Error>)>, Error> {
         let view = self.router().map.view();
-        // Bounds the refresh, so that a poll does not wait for several unresponsive nodes in sequence.
+        // Limit the map refresh to the time of one attempt, so that this call does not wait for several unresponsive nodes in
+        // sequence.
         let refresh = self.with_timeout(self.timeout.min(self.attempt_max)).call();
         if view.map.nodes.is_empty() {
             self.refresh_map().await?;
@@ -47,8 +48,8 @@ impl Client {
 
     /// Moves replicas of a partition: adds a replica on each node in `add`, and removes the replicas in `remove`.
     ///
-    /// `conf` is the `epoch.conf` of the descriptor that the decision is based on, or 0 to accept any. Returns once the
-    /// change is recorded. The partition's leader then carries it out.
+    /// `conf` is the partition's membership epoch (`epoch.conf` in its descriptor) as the caller last saw it, or 0 to accept any
+    /// epoch. Returns once the change is recorded. The partition's leader then carries it out.
     pub async fn change_replicas(
         &self,
         partition: PartitionId,

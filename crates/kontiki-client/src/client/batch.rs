@@ -10,8 +10,8 @@ use kontiki_types::{Condition, Epoch, KeyRange, NamespaceId, Op, Version, Write,
 use super::keys::user;
 use super::lease::Lease;
 
-/// Something that a write can require to be still held, such as a lock. It is represented by a key whose version stays the
-/// same for as long as it is held.
+/// A lock or similar claim on which a write can be made conditional. It is represented by a key whose version stays the same for
+/// as long as the claim is held.
 pub trait Fence {
     /// Returns the key, and the version that the key has while the fence is held.
     fn fence(&self) -> (Bytes, Version);
@@ -34,7 +34,7 @@ pub(super) fn ms(ttl: Duration) -> u64 {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use = "a batch does nothing until it is given to Client::write"]
 pub struct WriteBatch {
-    /// These contain user keys. The client adds its namespace prefix.
+    /// The conditions and operations contain user keys. The client adds its namespace prefix when it sends them.
     pub(crate) conditions: Vec<Condition<Bytes>>,
     pub(crate) ops: Vec<Op<Bytes>>,
     /// The leases that the batch attaches keys to.
@@ -86,8 +86,8 @@ impl WriteBatch {
         self.condition(Condition::Unchanged { start: start.into(), end: end.into(), since })
     }
 
-    /// Creates a write that only consumes a version in the partition that contains `start`. Its single condition always
-    /// holds.
+    /// Creates a write that changes no key, and only advances the clock of the partition that contains `start`. Its single
+    /// condition always holds.
     #[doc(hidden)]
     pub fn moving_clock_at(start: &[u8]) -> Self {
         Self::new().if_version_below(Bytes::copy_from_slice(if start.is_empty() { &[0] } else { start }), Version::MAX)
@@ -139,7 +139,7 @@ impl WriteBatch {
         other.leases.iter().fold(self, Self::using)
     }
 
-    /// Makes this write grant the lease, unless it has already been granted.
+    /// Makes this write also grant (create) the lease, unless an earlier write has done so.
     pub(super) fn using(mut self, lease: &Lease) -> Self {
         if self.leases.last() != Some(lease) {
             self.leases.push(lease.clone());
@@ -166,9 +166,9 @@ impl WriteBatch {
         self.op(Op::PutKeepingTtl { key: key.into(), value: value.into() })
     }
 
-    /// Adds to a counter, as [`Client::add`](crate::Client::add) does. [`OpResult::number`](kontiki_types::OpResult::number)
-    /// returns the new value from this operation's result. If the add is refused, the whole write fails, even if it has an
-    /// else branch.
+    /// Adds to a counter, as [`Client::add`](crate::Client::add) does. To get the new value, call
+    /// [`OpResult::number`](kontiki_types::OpResult::number) on this operation's result. If the increment is rejected, the whole
+    /// write fails, even if it has an else branch (see `Client::write_or_else`).
     pub fn add(self, key: impl Into<Bytes>, increment: impl Into<Increment>) -> Self {
         self.op(Op::Add { key: key.into(), increment: Box::new(increment.into()) })
     }
@@ -180,9 +180,9 @@ impl WriteBatch {
 
     /// Deletes the keys in `[start, end)`. An empty `end` means no upper bound.
     ///
-    /// At most `limits::DELETE_RANGE_KEYS_MAX` keys are deleted in each partition. If there are more, the operation stops
-    /// at the limit and its result says where to resume. A batch with an else branch, a TTL, a lease, an append or an add
-    /// is rejected instead. `Client::delete_range` handles ranges of any size.
+    /// At most `limits::DELETE_RANGE_KEYS_MAX` keys are deleted in each partition. If there are more, the operation stops at the
+    /// limit and its result says where to resume. However, if the batch has an else branch, a TTL, a lease, an append or an
+    /// `add`, exceeding the limit fails the whole write. `Client::delete_range` handles ranges of any size.
     pub fn delete_range(self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         self.op(Op::DeleteRange { start: start.into(), end: end.into() })
     }
@@ -251,8 +251,8 @@ fn life_of(lease: &Lease) -> Box<Life<Bytes>> {
 }
 
 impl From<Write<Bytes>> for WriteBatch {
-    /// Converts a write with internal keys, as decoded by the gRPC services. Its namespace, epoch and request id are
-    /// dropped.
+    /// Converts a write with internal keys, as decoded by the gRPC services, to a batch with user keys. The write's namespace,
+    /// epoch and request id are dropped.
     fn from(write: Write<Bytes>) -> Self {
         let mut batch = Self { conditions: write.conditions, ops: write.ops, leases: Vec::new() };
         batch.convert(user, |start, end| KeyRange::new(user(start), user(end)));

@@ -5,7 +5,7 @@
 //!   state at `after`  +  changes(after, T)  =  state at T
 //! ```
 //!
-//! Unlike a scan, it does not prefetch, because one page may have to examine many keys to return a few changes.
+//! Unlike a scan, this does not prefetch the next page, because a page may have to examine many keys to return a few changes.
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -24,7 +24,7 @@ use crate::router::Failure;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "options do nothing until they are given to Client::changes"]
 pub struct ChangesOptions {
-    /// The bounds are user keys, like all keys that callers pass.
+    /// `start` and `end` are user keys: they have no namespace prefix.
     start: Bytes,
     end: Bytes,
     after: Version,
@@ -62,7 +62,7 @@ impl ChangesOptions {
         self
     }
 
-    /// Converts a `Kv.Changes` request that has no route to options.
+    /// Builds the options from a gRPC `Kv.Changes` request that is not addressed to a particular partition.
     pub fn from_request(request: v1::ChangesRequest) -> Result<Self, Reject> {
         let (at, changes) = convert::read_of_changes(v1::ChangesRequest { route: None, ..request })?.body;
         let Changes { range, after, rows_max, bytes_max } = changes;
@@ -89,13 +89,13 @@ pub struct ChangesPage {
     pub resume: Option<Bytes>,
     /// The version at which the page was read.
     pub version: Version,
-    /// The partition versions observed by reading this page.
+    /// A read token with the partition versions observed by reading this page.
     pub token: Token,
 }
 
 struct Pager {
     client: Client,
-    /// The remaining work. The start of its range is the current position.
+    /// The request for the changes that are still unread. The next page begins at the start of its range.
     left: Changes,
     version: Option<Version>,
     done: bool,

@@ -1,5 +1,5 @@
-//! Queues the transactions of one client that had a conflict on the same key. With backoff alone they would keep aborting
-//! each other, and the oldest would retry least often. The queues affect only fairness, not correctness.
+//! Makes the transactions of one client retry in FIFO order after a conflict on the same key. With backoff alone they would keep
+//! aborting each other, and the oldest would retry least often. The queues affect only fairness, not correctness.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -24,8 +24,8 @@ pub struct Contention {
 }
 
 impl Contention {
-    /// Waits for at most `within` after a conflict on a key. After the first conflict, it waits to reach the head of the
-    /// key's queue. After later conflicts, it backs off for a random time.
+    /// Delays the transaction's retry after a conflict on `key`, by at most `within`. After its first conflict, the transaction
+    /// waits to reach the head of the key's queue. After later conflicts, it backs off for a random time.
     pub async fn wait(&mut self, client: &Client, key: Bytes, within: Duration) {
         self.conflicts += 1;
         if self.conflicts > 1 {

@@ -1,5 +1,5 @@
-//! Keeps the partition map of a remote client up to date. Calls that reach the right leader do not reveal new members.
-//! Without this task, a client that connected to a one-node cluster would know no other node when that node fails.
+//! A background task that keeps the partition map of a remote client up to date. A client whose calls all succeed never learns of
+//! new members otherwise. If it had connected to a one-node cluster, it would know no other node when that node fails.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -14,10 +14,11 @@ use super::Shared;
 use crate::router::Call;
 use crate::router::peers::Connect;
 
-/// The delay before a new client subscribes to map changes: most clients that exit sooner make only one call. It is also
-/// the polling interval for clusters that do not support watches.
+/// The delay before a new client subscribes to map changes. Most clients that exit sooner make only one call and need no updates.
+/// This is also the polling interval for clusters that do not support watches.
 const ASK_EVERY: Duration = Duration::from_secs(5);
-/// How long the client stays subscribed to one node. A node that is isolated from the others would never send an update.
+/// How long the client stays subscribed to one node before it chooses a node again. A node that is isolated from the others would
+/// never send an update.
 const FOLLOWED_FOR: Duration = Duration::from_secs(60);
 /// The delay between the end of one subscription and the start of the next.
 const AGAIN_AFTER: Duration = Duration::from_millis(250);

@@ -20,10 +20,10 @@ pub fn copied(data: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(data.as_ref())
 }
 
-/// A key that consists of plain bytes followed by a tuple. Either part may be empty. Pass it, or a reference to it,
-/// wherever a key is expected.
+/// A key that consists of a raw byte prefix followed by an encoded tuple. Either part may be empty. Pass it, or a reference to
+/// it, wherever a key is expected.
 ///
-/// Keys with the same plain bytes sort as their tuples do. See [`EncodeKey`] for the types that a tuple can contain.
+/// Keys with the same raw prefix sort as their tuples do. See [`EncodeKey`] for the types that a tuple can contain.
 ///
 /// ```
 /// use kontiki_client::Key;

@@ -9,8 +9,8 @@ pub(super) fn internal(namespace: NamespaceId, user: &[u8]) -> Result<Bytes, Err
     Ok(key::internal(namespace, user))
 }
 
-/// Converts an internal key to a user key without copying. The end of a namespace becomes the empty key, which has the same
-/// meaning as the end of a user's range.
+/// Converts an internal key to a user key without copying. The upper bound of a namespace becomes the empty key, which at the end
+/// of a user's range means "no upper bound".
 pub(super) fn user(internal: &Bytes) -> Bytes {
     match key::split_internal(internal) {
         Some(_) => internal.slice(key::NAMESPACE_PREFIX_BYTES..),

@@ -29,15 +29,15 @@ enum Standing {
 
 struct Held {
     client: Client,
-    /// The lease id, and the home key as an internal key.
+    /// The lease id, and the home key (which selects the lease's partition) with its namespace prefix.
     name: LeaseRef,
     /// How long the holder considers the lease valid after a renewal.
     ttl: Duration,
     /// How much longer than `ttl` the cluster keeps the lease.
     delay: Duration,
     standing: watch::Sender<Standing>,
-    /// When a grant was first sent with a caller-supplied request id. A retry gets the reply of that first attempt, so the
-    /// TTL must count from then.
+    /// When the write that grants the lease was first sent, if the caller supplied its request id. A retry with that id gets the
+    /// reply of the first attempt, so the TTL must count from then.
     first_sent: OnceLock<Instant>,
     /// Whether the last renewal was rejected. If so, the lease is renewed in a separate request, so that it cannot make the
     /// renewal of other leases fail.
@@ -126,12 +126,13 @@ impl Lease {
         self.0.client.end_lease(self.id(), self.at()).await.map(drop)
     }
 
-    /// Returns the TTL in ms with which to grant the lease, or `None` once no grant is needed.
+    /// Returns the TTL in ms with which to grant the lease, or `None` if the lease is already granted, expired or revoked.
     pub(super) fn to_grant(&self) -> Option<u64> {
         (*self.0.standing.borrow() == Standing::Ungranted).then(|| ms(self.0.ttl.saturating_add(self.0.delay)))
     }
 
-    /// Records that a write which may grant the lease is being sent, and that its caller may retry it.
+    /// Records the send time of a write that may grant the lease, in case the caller later retries that write with the same
+    /// request id.
     pub(super) fn note_repeatable(&self, sent: Instant) {
         self.0.first_sent.get_or_init(|| sent);
     }
@@ -217,8 +218,8 @@ impl Client {
         self.router().leases(&KeyRange::namespace(self.namespace), listing, self.call()).await.map_err(|error| self.failed(error))
     }
 
-    /// Renews leases that are given with internal keys, or with `only_look` just queries them. Returns the TTL of each, or
-    /// 0 for a lease that no longer exists.
+    /// Renews leases, or with `only_look` just queries them. Their home keys must be internal keys. Returns the TTL of each lease
+    /// in ms, or 0 for a lease that no longer exists.
     #[doc(hidden)]
     pub async fn renew_leases(&self, leases: &[LeaseRef], only_look: bool) -> Result<Vec<u64>, Error> {
         self.router().renew_all(leases, only_look, self.call()).await.map_err(|error| self.failed(error))

@@ -10,8 +10,8 @@ use super::access::AccessChanged;
 
 /// Namespaces.
 impl Client {
-    /// Returns a client for the keys of the named namespace. It shares this client's connections, partition map, sessions
-    /// and token. It stores the namespace id, so renaming the namespace does not affect it.
+    /// Returns a client for the keys of the named namespace. It shares this client's connections, partition map, sessions and
+    /// read token. It stores the namespace id, so renaming the namespace does not affect it.
     ///
     /// Fails with `ErrorKind::NoNamespace` if the namespace does not exist or the caller has no permission in it.
     ///
@@ -27,7 +27,7 @@ impl Client {
         Ok(Self { named_at: found.named_at, ..self.in_namespace(found.id) })
     }
 
-    /// Rejects a snapshot version from a period when the name may have belonged to another namespace.
+    /// Rejects a snapshot read at a version so old that this namespace's name may then have belonged to another namespace.
     pub(super) fn check_level(&self, level: &ReadLevel) -> Result<(), Reject> {
         match level {
             ReadLevel::Snapshot(version) => Held::Snapshot(*version).check(self.named_at),
@@ -35,7 +35,7 @@ impl Client {
         }
     }
 
-    /// Returns a client for a namespace from a listing of this cluster.
+    /// Returns a client for a namespace that `Client::namespaces` has listed for this cluster.
     pub fn namespace_of(&self, listed: &Namespace) -> Self {
         self.in_namespace(listed.id)
     }
@@ -97,12 +97,12 @@ impl Client {
         Self { namespace: id.max(NamespaceId::DEFAULT), named_at: Version::ZERO, ..self.clone() }
     }
 
-    /// Sends a request to the client's namespace, which must be pinned.
+    /// Sends a request to the client's namespace, which must be pinned (etcd-compatible).
     pub async fn pinned(&self, call: pinned::Call) -> Result<pinned::Answer, CallError> {
         self.router().pinned(self.namespace, call, self.call()).await
     }
 
-    /// Returns the usage of namespaces on one node.
+    /// Returns the resource usage of namespaces, as measured on one node.
     pub async fn usages_of(&self, node: NodeId, query: &UsageQuery) -> Result<Usages, CallError> {
         self.router().usages(node, query, self.call()).await
     }

@@ -1,4 +1,4 @@
-//! Manual splits and merges, the settings for automatic ones, and the statistics that automatic ones are based on.
+//! Manual splits and merges of partitions, and the settings and statistics that drive automatic splits and merges.
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -57,7 +57,7 @@ impl Client {
 /// Internal calls between nodes.
 #[doc(hidden)]
 impl Client {
-    /// Returns the replica reports of one node, and passes the settings on to that node.
+    /// Returns one node's reports on its replicas, and passes the settings for automatic splits and merges on to that node.
     pub async fn reports_of(&self, node: NodeId, settings: Option<PartitionSettings>) -> Result<Vec<ReplicaReport>, CallError> {
         self.router().reports(node, settings, self.call()).await
     }
@@ -68,7 +68,7 @@ impl Client {
         self.router().reshape_step(partition, on, step, self.call()).await
     }
 
-    /// Adds descriptors to the cached map, unless no map has been fetched yet.
+    /// Adds partition descriptors to the cached partition map, unless no map has been fetched yet.
     pub fn learn(&self, descriptors: &[Descriptor]) {
         if !self.map().partitions.is_empty() {
             self.router().map.learn(descriptors);

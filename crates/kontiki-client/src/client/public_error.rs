@@ -1,4 +1,4 @@
-//! Converts the router's errors to the public one.
+//! Converts the router's `CallError` to the public `Error` type.
 
 use kontiki_types::{CallError, Error, Reject};
 

@@ -14,7 +14,7 @@ use kontiki_types::{Error, ErrorKind};
 const NULL: u8 = 0x00;
 /// The empty byte string, which is the smallest element after [`NULL`].
 const EMPTY: &[u8] = b"\x01\x00";
-/// Follows a zero byte that is part of a string. No element starts with it.
+/// Escapes a zero byte inside a string by following it. No element starts with this byte.
 pub(super) const ESCAPE: u8 = 0xff;
 
 /// A value that can be part of a [`Key`](crate::Key). Encoded values of one type sort as the values do by `Ord`.
@@ -22,8 +22,8 @@ pub(super) const ESCAPE: u8 = 0xff;
 /// It is implemented for integers, `bool`, strings, byte strings, references, `Option`, and tuples of up to eight values.
 /// The width of an integer does not affect its encoding, and nested tuples are flattened.
 ///
-/// For your own type, encode its fields in the order in which they should sort. The elements of one value must never be a
-/// prefix of those of another, so end a list with a terminator, and start an enum with a tag.
+/// For your own type, encode its fields in the order in which they should sort. The encoded elements of one value must never be a
+/// prefix of those of another value, so end a list with a terminator, and start an enum with a tag.
 ///
 /// ```
 /// use kontiki_client::{DecodeKey, EncodeKey, Error, Key};
@@ -57,7 +57,7 @@ pub trait DecodeKey: Sized {
     fn decode_key(input: &mut &[u8]) -> Result<Self, Error>;
 }
 
-/// An element and the bytes after it. By itself, the tuple library decodes only whole inputs.
+/// The first decoded element of an input, and the remaining bytes. By itself, the tuple library decodes only whole inputs.
 struct First<'a, T>(T, &'a [u8]);
 
 impl<'a, T: TupleUnpack<'a>> TupleUnpack<'a> for First<'a, T> {
@@ -75,7 +75,7 @@ fn element<'a, Packed: TupleUnpack<'a> + TuplePack, T: TryFrom<Packed>>(input: &
         Error::new(ErrorKind::Invalid, format!("expected a `{}`, but found {found}", type_name::<T>()))
     };
     let First::<Packed>(packed, rest) = First::unpack_root(whole).map_err(|_| mismatch())?;
-    // The library accepts padded integers, with which two keys would decode to the same value.
+    // Reject non-canonical encodings. The library accepts padded integers, so two different keys could decode to the same value.
     if packed.pack_to_vec() != whole[..whole.len() - rest.len()] {
         return Err(mismatch());
     }
@@ -163,8 +163,9 @@ fn needs_escape(content: &[u8]) -> bool {
     content.first().is_none_or(|code| *code == NULL) || after_empty(content).is_some()
 }
 
-/// `None` is the null element, and `Some(value)` is `value`. To keep `Some(None)` apart from `None`, an empty byte string
-/// precedes a value that has no elements, or that starts with null or with an empty byte string.
+/// `None` is encoded as the null element, and `Some(value)` as `value`. To keep `Some(None)` distinct from `None`, some values
+/// are escaped with a leading empty byte string: those that have no elements, and those that start with null or with an empty
+/// byte string.
 impl<T: EncodeKey> EncodeKey for Option<T> {
     fn encode_key(&self, output: &mut Vec<u8>) {
         let Some(value) = self else { return output.push(NULL) };

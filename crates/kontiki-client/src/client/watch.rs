@@ -110,7 +110,7 @@ impl Client {
         let told = stream::try_unfold(Watcher::new(self.clone(), options), |mut watcher| async {
             watcher.next().await.map(|told| Some((told, watcher)))
         });
-        // While the watcher waits for a response, the stream repeats the last resume token.
+        // If the watcher produces nothing for `UPDATE_EVERY`, yield an empty update that repeats the last resume token.
         let updates = stream::unfold((told.boxed(), None::<(Mark, Option<Instant>)>), |(mut told, mut last)| async {
             let next = match &last {
                 None => told.next().await?,

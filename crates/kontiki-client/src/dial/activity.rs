@@ -1,5 +1,5 @@
-//! The state that a connection's monitor shares with the calls on that connection, and a timeout that is extended while
-//! data is being transferred.
+//! The traffic state that a connection's keepalive monitor (`Monitored`) shares with the calls on that connection. Also provides
+//! a timeout that is extended while data is being transferred.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -19,19 +19,19 @@ pub struct Activity {
 }
 
 impl Activity {
-    /// Returns the time of the last bulk transfer in either direction. Pings and occasional small messages do not count. A
-    /// congested link may stall for seconds, so a grace period is then added, and the instant can be in the future.
+    /// Returns the time of the last bulk transfer in either direction. Pings and occasional small messages do not count. If the
+    /// link is congested, it may stall for seconds, so a grace period is added and the instant can be in the future.
     pub fn last_transfer(&self) -> Option<Instant> {
         *self.last_transfer.lock()
     }
 
-    /// Allows the monitor to send its report frames. Enable them only for peers that are known to be Kontiki: other gRPC
-    /// libraries also ignore unknown frames, but some log an error for each.
+    /// Allows the monitor to send progress reports, which are custom HTTP/2 frames. Enable them only for peers that are known to
+    /// be Kontiki. Other gRPC libraries ignore unknown frames, but some log an error for each.
     pub fn enable_reports(&self) {
         self.sends_reports.store(true, Relaxed);
     }
 
-    /// Whether the monitor sends reports.
+    /// Whether the monitor sends progress reports to the peer.
     pub fn sends_reports(&self) -> bool {
         self.sends_reports.load(Relaxed)
     }
@@ -41,7 +41,7 @@ impl Activity {
         self.timeout_ms.store(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX), Relaxed);
     }
 
-    /// The number of reads that have returned bytes.
+    /// The number of reads from the connection that have returned data.
     pub(crate) fn reads(&self) -> u64 {
         self.reads.load(Relaxed)
     }
@@ -59,8 +59,8 @@ impl Activity {
     }
 }
 
-/// Awaits `work`, or returns `None` once `timeout` has passed both since the start and since the last transfer.
-/// Transfers extend the wait at most until `deadline`.
+/// Awaits `work`, or returns `None` after `timeout`. Each data transfer restarts the timeout, but does not extend it beyond
+/// `deadline`.
 pub async fn unless_stalled<T>(
     timeout: Duration,
     deadline: Option<Instant>,

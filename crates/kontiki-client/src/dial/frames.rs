@@ -16,14 +16,14 @@ pub(super) struct Frames {
     /// The bytes that remain before the next header.
     skip: usize,
     header: [u8; HEADER_BYTES],
-    /// How much of `header` has been seen.
+    /// The number of bytes of `header` that have been filled so far.
     filled: usize,
-    /// Whether the protocol prescribes the next frame: the first SETTINGS, or the rest of a header block.
+    /// Whether HTTP/2 allows only one kind of frame next: the initial SETTINGS, or the continuation of a header block.
     is_next_prescribed: bool,
 }
 
 impl Frames {
-    /// A stream whose first frame follows a preface of this length.
+    /// Starts tracking a stream whose first frame follows a preface of this length.
     pub(super) fn after(preface_bytes: usize) -> Self {
         Self { skip: preface_bytes, header: [0; HEADER_BYTES], filled: 0, is_next_prescribed: true }
     }

@@ -1,24 +1,24 @@
 //! Distinguishes a slow HTTP/2 connection from a dead one. The monitor sits between the HTTP/2 library and the decrypted
 //! byte stream.
 //!
-//! The library still sends the keepalive pings, but it must not time them out: on a slow link, a ping waits in the socket
-//! buffers behind megabytes of data. The monitor fails a connection only if a ping is unanswered and no data arrives at
-//! all. The sender of a large message would receive nothing for just as long, so the receiver sends it progress reports:
+//! The library still sends the keepalive pings, but it must not time them out: on a slow link, a ping waits in the socket buffers
+//! behind megabytes of data. The monitor fails a connection only if a ping is unanswered and no data arrives at all. While one
+//! end uploads a large message, it would normally receive nothing, so the receiver sends it progress reports:
 //!
 //! ```text
 //!   sender ── DATA ── DATA ── DATA ── ... ── PING ──> receiver
 //!          <── RECEIVING ──── RECEIVING ── ... ─────  at each tick in which data has arrived
 //! ```
 //!
-//! If a ping stays unanswered while such reports arrive, it is waiting in a long queue, which means that the link is
-//! congested. TCP then needs seconds to recover from a lost packet, and delivers nothing in the meantime. The sender
-//! reports `CONGESTED`, and both ends tolerate longer silences for a while.
+//! If a ping stays unanswered while such reports arrive, the ping is waiting in a long queue, which means that the link is
+//! congested. TCP then needs seconds to recover from a lost packet, and delivers nothing in the meantime. The sender reports
+//! `CONGESTED`, and both ends tolerate longer silences for a while.
 //!
-//! A node uses a long timeout for clients, because a client may only be paused. If the client is running and only its
-//! sending direction is broken, it learns that from `NOT_RECEIVING` reports and reconnects.
+//! A node uses a long timeout for clients, because a silent client may merely be paused. If the client is running but its packets
+//! do not reach the node, the node's `NOT_RECEIVING` reports tell it to reconnect.
 //!
-//! Reports are empty extension frames, which peers ignore if they do not support them (RFC 9113, section 5.5). Time is
-//! counted in ticks of this process, so a pause of this process is not mistaken for silence of the peer.
+//! Reports are empty HTTP/2 extension frames, which peers ignore if they do not support them (RFC 9113, section 5.5). Time is
+//! measured by counting this process's timer ticks, so a pause of this process is not mistaken for a silent peer.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -33,7 +33,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use super::activity::Activity;
 use super::frames::{Frames, HEADER_BYTES, PREFACE};
 
-/// The longest time between two ticks.
+/// The maximum interval of the monitor's timer ticks.
 const TICK_MAX: Duration = Duration::from_millis(250);
 /// The number of bytes per tick that counts as a bulk transfer. Pings and watch heartbeats are far smaller.
 const TRANSFER_BYTES_MIN: usize = 1024;
@@ -50,7 +50,7 @@ const CONGESTED_FOR: Duration = Duration::from_secs(10);
 /// The frame type of pings, and the flag that marks their acknowledgements.
 const PING: u8 = 0x6;
 const ACK: u8 = 0x1;
-/// The frame type of reports, and their flags.
+/// The custom frame type of the monitor's progress reports, followed by the flags that a report can carry.
 const REPORT: u8 = 0xf4;
 const RECEIVING: u8 = 0x1;
 const NOT_RECEIVING: u8 = 0x2;
@@ -82,7 +82,8 @@ pub struct Monitored {
     activity: Arc<Activity>,
     keep_alive: KeepAlive,
     ticks: Interval,
-    /// The part of the preface that has not arrived yet. Until it arrives, the peer could be using another protocol.
+    /// The part of the HTTP/2 connection preface that has not arrived yet. Until it arrives, the peer could be using another
+    /// protocol.
     awaited_preface: &'static [u8],
     is_other_protocol: bool,
     incoming: Frames,
@@ -92,7 +93,7 @@ pub struct Monitored {
     silent_for: Duration,
     /// The age of the unanswered ping, if there is one.
     pinged_for: Option<Duration>,
-    /// The ticks in which the peer has reported progress since that ping was sent.
+    /// The number of ticks in which the peer has reported progress since the unanswered ping was sent.
     reports_since_ping: u32,
     /// How much longer the link counts as congested.
     congested_for: Duration,
@@ -102,7 +103,8 @@ pub struct Monitored {
     is_blocked: bool,
     /// The flags of a pending report, which is sent at the next frame boundary.
     due_flags: u8,
-    /// The last report, how much of it is still to be written, and whether it is still to be flushed.
+    /// The last report frame. The next two fields say how many of its bytes are still to be written, and whether it still needs a
+    /// flush.
     report: [u8; HEADER_BYTES],
     report_unwritten: usize,
     is_report_unflushed: bool,
@@ -114,7 +116,7 @@ struct Tick {
     read_bytes: usize,
     /// Whether a blocked write was able to continue, which shows that the peer is reading.
     was_unblocked: bool,
-    /// The flags of the peer's reports.
+    /// The flags of all progress reports received from the peer during this tick.
     reported: u8,
 }
 
@@ -129,7 +131,7 @@ impl Monitored {
         Self::new(io, activity, keep_alive, TICK_MAX).accepting()
     }
 
-    /// Like [`Monitored::server`], but for clients that are never sent reports. It wakes up far less often.
+    /// Like [`Monitored::server`], but for clients that are never sent progress reports. Its timer fires far less often.
     pub fn server_without_reports(io: Box<dyn Io>, keep_alive: KeepAlive) -> Self {
         Self::new(io, Arc::default(), keep_alive, Duration::MAX).accepting()
     }
@@ -195,7 +197,7 @@ impl Monitored {
         });
     }
 
-    /// Evaluates the tick that has ended, and decides what to report.
+    /// Updates the liveness and congestion state at the end of a timer tick, and decides which report to send to the peer.
     fn end_tick(&mut self) -> io::Result<()> {
         let (tick, period) = (std::mem::take(&mut self.tick), self.ticks.period());
         let (is_receiving, is_received) = (tick.read_bytes >= TRANSFER_BYTES_MIN, tick.reported & RECEIVING != 0);
@@ -243,19 +245,21 @@ impl Monitored {
         Ok(())
     }
 
-    /// Runs the ticks while the connection waits for its peer. Returns `Ready` only with an error.
+    /// Processes timer ticks while a read or write is pending. Returns `Ready` only with an error.
     fn poll_waiting<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         while !self.is_other_protocol && self.ticks.poll_tick(cx).is_ready() {
             self.end_tick()?;
         }
-        // A write error is left for the library's next write to discover, because there may still be responses to read.
+        // Ignore a write error here, because there may still be responses to read. The HTTP/2 library discovers it on its next
+        // write.
         if self.poll_write_report(cx).is_ready() && self.is_report_unflushed {
             self.is_report_unflushed = Pin::new(&mut self.io).poll_flush(cx).is_pending();
         }
         Poll::Pending
     }
 
-    /// Writes the rest of the previous report, or the pending report if the library is at a frame boundary.
+    /// Finishes a partly written report frame, or writes the pending report if the HTTP/2 library's output is at a frame
+    /// boundary.
     fn poll_write_report(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.due_flags != 0 && self.report_unwritten == 0 && self.outgoing.allows_insertion() {
             self.report = [0, 0, 0, REPORT, std::mem::take(&mut self.due_flags), 0, 0, 0, 0];
@@ -270,7 +274,7 @@ impl Monitored {
         Poll::Ready(Ok(()))
     }
 
-    /// Runs a write or flush of the library, after writing any report that must precede it.
+    /// Runs a write or flush for the HTTP/2 library, after writing any report frame that must precede it.
     fn poll_output<T>(
         &mut self,
         cx: &mut Context<'_>,

@@ -13,7 +13,7 @@ pub enum ClusterChange {
     Replicas {
         /// The partition.
         partition: PartitionId,
-        /// The `epoch.conf` of the descriptor that the decision is based on, or 0 to accept any.
+        /// The partition's membership epoch (`epoch.conf` in its descriptor) as the caller last saw it, or 0 to accept any epoch.
         conf: u64,
         /// The nodes on which to add a replica.
         add: Vec<NodeId>,

@@ -1,4 +1,4 @@
-//! The status of a node and its replicas, for operators: `Cluster.Status` in plain types.
+//! The status of a node and its replicas, for operators: the response of the gRPC call `Cluster.Status` as plain Rust types.
 
 use std::collections::BTreeMap;
 
@@ -41,8 +41,8 @@ pub struct NodeStatus {
     pub known_level: Level,
     /// The current cluster level, as known to this node.
     pub cluster_level: Level,
-    /// The earlier starts from this data directory, oldest first. They are reported until the current start is registered.
-    /// Empty if the node's binary does not report them.
+    /// The earlier times that a node was started on this data directory, oldest first. They are reported until the cluster has
+    /// registered the current start. Empty if the node's binary does not report them.
     pub earlier_starts: Vec<Incarnation>,
     /// The replication factor that was set when the cluster was created, or 0 if the node does not know it.
     pub replicas: u32,
@@ -51,8 +51,8 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Returns whether the node is running on an outdated copy of the data directory whose latest registered start is
-    /// `known`.
+    /// Returns whether the node is running on an outdated copy of its data directory. `known` is the latest start of the node
+    /// that the cluster has registered for that directory.
     pub fn is_older_copy_of(&self, known: Incarnation) -> bool {
         let starts = self.earlier_starts.iter().copied().chain([self.node.incarnation]).collect();
         Lineage::from_starts(starts).is_some_and(|lineage| lineage.is_older_copy_of(known))
@@ -82,7 +82,7 @@ pub struct PartitionStatus {
     pub keys_hint: Option<u64>,
     /// The reason why this replica has stopped, if it has.
     pub fault: Option<String>,
-    /// The partition's own descriptor. Present only if the replica believes that it is the leader.
+    /// The partition's descriptor as the replica itself stores it. Present only if the replica believes that it is the leader.
     pub descriptor: Option<Descriptor>,
     /// The current voters. Present only if a quorum has just confirmed that this replica is the leader. While replicas are
     /// being moved, they differ from the voters in the descriptor.

@@ -81,7 +81,7 @@ impl Breaker {
             (State::Closed { failures }, Outcome::Unreached) if failures + 1 >= self.failures_max => open,
             (State::Closed { failures }, Outcome::Unreached) => State::Closed { failures: failures + 1 },
             (State::Probing { .. }, Outcome::Unreached | Outcome::Unknown) => open,
-            // An attempt that was made before the breaker opened.
+            // The attempt started before the breaker opened, so its outcome changes nothing.
             (state, Outcome::Unreached | Outcome::Unknown) => state,
         };
     }

@@ -17,7 +17,8 @@ pub(super) struct Silence {
     /// The length of silence after which the node counts as unreachable. A connection with an unanswered ping is closed
     /// after the same time.
     pub(super) lasts_max: Duration,
-    /// The read count and start time of the first unanswered call since the node last sent data.
+    /// The value of `Activity::reads` and the time when the first unanswered call started, among the calls since the node last
+    /// sent data.
     first: Mutex<Option<(u64, Instant)>>,
 }
 
@@ -26,7 +27,7 @@ impl Silence {
         Self { activity, lasts_max, first: Mutex::default() }
     }
 
-    /// Records a call that ended without a response. It started at `since`, when the read count was `heard`. Returns how
+    /// Records a call that ended without a response. The call started at `since`, when `Activity::reads` was `heard`. Returns how
     /// long the node has been silent, if that is long enough to count as unreachable.
     pub(super) fn note(&self, since: Instant, heard: u64) -> Option<Duration> {
         if self.activity.reads() != heard {

@@ -1,5 +1,5 @@
-//! Multiplexes all watches on one node over a single stream. The first watch opens the stream, and it closes after the last
-//! watch.
+//! Multiplexes all watches on one node over a single gRPC stream. The stream opens with the first watch, and closes when the last
+//! watch ends.
 //!
 //! ```text
 //!   watch ── create, credit, cancel ──> Line ──> node
@@ -30,18 +30,18 @@ use crate::endpoint::{Answer, Answers};
 
 /// The flow-control credit: how many bytes a node may send to a watch that is not being read.
 const CREDIT: u64 = UPDATE_BYTES_MAX as u64;
-/// How often this process sends its timestamp to the node.
+/// How often this process sends the time on its own clock to the node, which uses it to stamp responses with their send time.
 const STAMP_EVERY: Duration = Duration::from_secs(1);
 
-/// A delivery with its cost in credit, or the status that ended the watch.
+/// A batch of events with the flow-control credit that it consumes, or the gRPC status that ended the watch.
 type Received = Result<(Delivery, u64), Status>;
 
-/// One multiplexed stream.
+/// The gRPC stream that all watches on one node share.
 pub(super) struct Line {
-    /// This needs no bound: a watch sends one create, one cancel, and one message for each quarter of its credit that it
-    /// consumes.
+    /// This channel needs no bound: a watch sends only one create request, one cancel request, and one message for each quarter
+    /// of its flow-control credit that it consumes.
     requests: mpsc::UnboundedSender<(u64, Option<Asked>)>,
-    /// `None` once the stream has ended.
+    /// The queue of responses for each watch, by watch id. `None` once the stream has ended.
     queues: Mutex<Option<BTreeMap<u64, mpsc::UnboundedSender<Received>>>>,
     next_id: AtomicU64,
     /// The instant that timestamps are relative to.
@@ -60,8 +60,8 @@ impl Line {
             None => {
                 let mark = Mark::from_bytes(&response.mark).map_err(|error| Status::unavailable(error.to_string()))?;
                 let (events, made_at) = (Arc::new(response.events.into_iter().map(Into::into).collect()), Instant::now());
-                // The age is relative to a timestamp from this process's own clock, because the response may have been
-                // delayed in transit.
+                // The response may have been delayed in transit, so count its age from `stamp_ms`: the node's estimate of the
+                // send time on this process's clock.
                 let sent_at = self.began.checked_add(Duration::from_millis(response.stamp_ms)).map(|at| at.min(made_at));
                 let complete_at = response.age_ms.and_then(|age_ms| sent_at?.checked_sub(Duration::from_millis(age_ms)));
                 Ok((Delivery { events, reached: mark.into_parts().1, complete_at, made_at }, response.cost))
@@ -116,7 +116,7 @@ struct Watched {
     line: Arc<Line>,
     id: u64,
     queue: mpsc::UnboundedReceiver<Received>,
-    /// The credit that was consumed but not yet returned to the node.
+    /// The flow-control credit that the watch has consumed but not yet granted back to the node.
     owed: u64,
 }
 

@@ -28,8 +28,8 @@ impl Greeting {
         }
     }
 
-    /// Returns an explanation for the user if the error shows that the server is the wrong one. The call must be one that
-    /// every node implements.
+    /// Returns an explanation for the user if the error shows that the server is not the gRPC port of a Kontiki node. The error
+    /// must come from a call that every node implements.
     pub(super) fn explain(&self, addr: &str, status: &Status) -> Option<String> {
         if !status.details().is_empty() {
             return None;

@@ -16,7 +16,7 @@ pub(super) fn system(map: &PartitionMap) -> Place<()> {
 }
 
 impl Router {
-    /// Waits until the cluster level shows that all nodes support these calls.
+    /// Waits until the cluster level shows that all nodes support access control.
     pub(crate) async fn await_access_level(&self, call: &mut Call) -> Result<(), CallError> {
         loop {
             let view = self.map.view();
@@ -50,8 +50,8 @@ impl Router {
         self.change_rules(call, |endpoint, after, time| endpoint.change_access(change.clone(), after, time)).await
     }
 
-    /// Retries a change until it gets a response. Every attempt carries the rules version from before the first attempt, so
-    /// that the leader can detect duplicates.
+    /// Retries a change of the access rules or of a namespace until it gets a response. Every attempt carries the version that
+    /// the rules had before the first attempt, so that the leader can detect duplicates.
     pub(super) async fn change_rules(
         &self,
         mut call: Call,
@@ -67,12 +67,12 @@ impl Router {
         }
     }
 
-    /// Returns whether a node confirms a version of the rules before the call's deadline.
+    /// Returns whether a node confirms, before the call's deadline, that it enforces this version of the access rules.
     pub(crate) async fn confirms(&self, map: &PartitionMap, node: NodeId, version: u64, mut call: Call) -> bool {
         loop {
             match self.ask_node(map, node, &call, |endpoint, time| endpoint.await_rules(version, time), |()| node).await {
                 Ok(()) => return true,
-                // The caller has removed its own user, so the node already enforces the change.
+                // The change removed the caller's own user, so this denial shows that the node already enforces it.
                 Err(CallError::Denied(denied)) if denied.reason == Denial::Unauthenticated => return true,
                 Err(_) if self.pause(&mut call, Duration::ZERO).await.is_ok() => {}
                 Err(_) => return false,

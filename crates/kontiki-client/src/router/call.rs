@@ -18,20 +18,21 @@ pub(crate) struct Call {
     pub(super) deadline: Instant,
     /// An upper bound on the timeout of one attempt, in addition to the client's attempt timeout.
     pub(super) attempt_max: Duration,
-    /// Whether an attempt may exceed the client's attempt timeout, because the amount of work is unbounded.
+    /// Whether an attempt may exceed the client's attempt timeout, because the request may cause an unbounded amount of work.
     pub(super) is_patient: bool,
     /// Extra time for each attempt, so that a large write can be replicated over slow links.
     pub(super) allowance: Duration,
     /// The last node at which an attempt timed out, and the number of timeouts there.
     timed_out: Option<(NodeId, u32)>,
-    /// The callers whose permissions apply. `None` means the client's own.
+    /// The callers on whose behalf the call is made, and whose permissions apply. With `None`, the client's own permissions
+    /// apply.
     pub(super) on_behalf: Option<Arc<OnBehalf>>,
     /// Attempts made so far.
     pub(super) attempts: u32,
     pub(super) pauses: u32,
     pub(super) redirects: u32,
-    /// The number of attempts that found no serving node. Unlike `turn`, it is not reset by a leader hint, which may point
-    /// to a dead address again.
+    /// The number of attempts that found no node to serve the call. Unlike `turn`, it is not reset by a leader hint, because the
+    /// hint may point to an unreachable address again.
     pub(super) failures: u32,
     /// Incremented when the next attempt should go to another replica.
     pub(super) turn: usize,
@@ -74,7 +75,7 @@ impl Call {
         Self { attempt_max: attempt_max.min(self.attempt_max), ..self }
     }
 
-    /// Wraps an endpoint with this call's deadline and callers.
+    /// Wraps an endpoint so that it uses this call's deadline and acts on behalf of this call's callers.
     pub(super) fn through(&self, endpoint: Arc<dyn Endpoint>) -> Result<Arc<dyn Endpoint>, CallError> {
         let endpoint = self.extensible(endpoint);
         let Some(callers) = &self.on_behalf else { return Ok(endpoint) };
@@ -95,15 +96,16 @@ impl Call {
         self.timed_out.filter(|(last, _)| *last == node).map_or(0, |(_, count)| count)
     }
 
-    /// Returns the factor by which to multiply the attempt timeout at a node. If a leader needs more than one timeout
-    /// because its links to the followers are slow, retries of the same length would never succeed. A small request first
-    /// gets one more attempt at the normal timeout, because it is cheap to repeat and its leader is more likely to be
-    /// failing than slow.
+    /// Returns the factor by which to multiply the attempt timeout at a node. It doubles with each timeout there, because a
+    /// leader with slow links to its followers may never finish within the normal timeout.
+    ///
+    /// A small request first gets one more attempt at the normal timeout: it is cheap to repeat, and its leader is more likely to
+    /// be failing than slow.
     pub(super) fn escalation_at(&self, node: NodeId) -> u32 {
         1 << self.timeouts_at(node).saturating_sub(self.allowance.is_zero().into()).min(16)
     }
 
-    /// Creates a sub-call with the same deadline and callers.
+    /// Creates a sub-call that inherits this call's deadline and `on_behalf`, with its own retry state.
     pub(crate) fn part(&self) -> Self {
         Self::new(self.left()).on_behalf(self.on_behalf.clone())
     }
@@ -142,15 +144,17 @@ impl Call {
     fn last(&self) -> String {
         match &self.last_error {
             None => "nothing answered".to_owned(),
-            // The error that quotes this one is ambiguous too, and gives the advice.
+            // Use only the reason. The error that quotes this text is `Ambiguous` too, and already tells the user what to do.
             Some(CallError::Ambiguous(ambiguous)) if self.may_be_applied => ambiguous.reason.clone(),
             Some(error) => error.to_string(),
         }
     }
 
-    /// Returns the error with which the call ends after `error`. If an earlier attempt may have been applied, the rejection
-    /// of a retry leaves the outcome ambiguous. The exception is a rejection that results from evaluating the request
-    /// itself: the session table answers a retry before anything else is checked.
+    /// Returns the error with which the call ends after `error`. If an earlier attempt may have been applied, a rejected retry
+    /// leaves the outcome ambiguous.
+    ///
+    /// The exception is a rejection from evaluating the request itself, such as a failed condition. The partition looks up a
+    /// retry in its session table first, so it would have returned the earlier attempt's reply instead.
     pub(super) fn final_error(&self, error: CallError) -> CallError {
         let answers_all = match &error {
             CallError::Reject(Reject::ConditionFailed { .. } | Reject::SessionConflict { .. }) => true,

@@ -15,8 +15,8 @@ use crate::endpoint::{Answer, Endpoint};
 type Way = (NodeId, Arc<dyn Endpoint>);
 
 impl Router {
-    /// Chooses the node and endpoint for the next attempt. The first attempt goes to the most likely node. After a failure
-    /// the other nodes are tried, and the node that just failed comes last.
+    /// Chooses the node and endpoint for the next attempt. The first attempt goes to the node most likely to serve the call.
+    /// After a failure the other nodes are tried, and the node that just failed comes last.
     pub(super) fn choose(&self, map: &PartitionMap, descriptor: &Descriptor, aim: Aim, call: &Call) -> Option<Way> {
         let (replicas, leader) = (&descriptor.replicas, self.map.leader(descriptor.id));
         // Fast path: nearly every call goes to a known leader that is responsive.
@@ -52,14 +52,14 @@ impl Router {
             let turn = call.turn % nodes.len();
             nodes.rotate_left(turn);
         }
-        // The sort is stable: only the node that has just failed moves.
+        // Move the node that has just failed to the end. The sort is stable, so the others keep their order.
         nodes.sort_by_key(|node| call.turn > 0 && call.last_target.is_some_and(|(_, last)| last == *node));
         self.way(map, descriptor, &nodes, leader.filter(|_| aim == Aim::Leader), call.failures as usize)
     }
 
-    /// Returns the first of `nodes` that is likely to respond. If `leader` does not respond at its own address, it is
-    /// called through another node, because no other replica can serve the request. The other nodes are called indirectly
-    /// only if none of them responds.
+    /// Returns the first of `nodes` that is likely to respond. If `leader` does not respond at its own address, it is called
+    /// through another node as a proxy, because no other replica can serve the request. The other nodes are called through a
+    /// proxy only if none of them responds directly.
     fn way(&self, map: &PartitionMap, of: &Descriptor, nodes: &[NodeId], leader: Option<NodeId>, turn: usize) -> Option<Way> {
         let detour = |node| Some((node, self.peers.detour(map, node, turn)?));
         let (mut silent, mut found) = (Vec::new(), None);
@@ -133,7 +133,7 @@ impl Router {
         };
         match ask(&detour).await {
             Ok(answer) if answerer(&answer) == node => Ok(answer),
-            // A node of an older version does not forward.
+            // The proxy answered the call itself, because it runs an older version that does not forward calls.
             Ok(answer) => {
                 Err(why.unwrap_or_else(|| CallError::unavailable(format!("{} answers in place of {node}", answerer(&answer)))))
             }

@@ -22,8 +22,8 @@ impl Router {
 
     /// Generates a random id for a new lease.
     pub(crate) fn draw_lease(&self) -> u64 {
-        // Clients with the same seed draw the same numbers. Mix in the newest version that this client has seen, which
-        // rarely matches.
+        // Clients with the same seed generate the same random numbers. Mix in the newest version that this client has seen, which
+        // is rarely the same for two clients.
         (self.pace.pick(u32::MAX as usize) as u64) << 32 ^ self.pace.pick(u32::MAX as usize) as u64 ^ self.newest().0
     }
 
@@ -115,8 +115,8 @@ impl Router {
         Ok(self.perform(&mut call, Aim::Leader, |map| place_of_key(map, key), send).await.map_err(Failure::into_call)?.1)
     }
 
-    /// Returns the first page of the expiring keys in a range, and the part of the range that is in the responding
-    /// partition.
+    /// Returns the first page of the keys in a range that have a TTL or a lease. Also returns the part of the range that is in
+    /// the responding partition.
     pub(crate) async fn lifetimes(
         &self,
         range: &KeyRange,
@@ -131,7 +131,7 @@ impl Router {
             target.endpoint.lifetimes(target.route, cut.clone(), at, time).map_ok(|page| (page, cut)).boxed()
         };
         match self.perform(&mut call, Aim::LeaderFirst, place, send).await.map_err(Failure::into_call) {
-            // A read at that version advances the clock of an idle partition to it.
+            // An idle partition may not have reached version `at`. A snapshot read at that version advances its clock.
             Err(CallError::Reject(Reject::VersionInFuture { .. })) => {
                 self.clock_at(&range.start, &ReadLevel::Snapshot(at), call.part()).await?;
                 Ok(self.perform(&mut call, Aim::LeaderFirst, place, send).await.map_err(Failure::into_call)?.1)
@@ -141,7 +141,7 @@ impl Router {
     }
 }
 
-/// Merges the pages of all partitions, up to the highest lease id that all of them cover.
+/// Merges one page of leases from each partition. The result stops at the highest lease id that all those pages cover.
 fn joined(pages: Vec<Vec<LeaseStatus>>) -> Vec<LeaseStatus> {
     let pages: Vec<_> = pages.into_iter().map(page_of).collect();
     let last = pages.iter().filter(|(_, is_full)| *is_full).filter_map(|(page, _)| Some(page.last()?.id)).min();

@@ -1,4 +1,5 @@
-//! Waits briefly for a new cluster to reach a cluster level. Older nodes do not support the calls that a level introduces.
+//! Waits briefly for a new cluster to reach the cluster level (cluster version) that a feature needs. Older nodes do not support
+//! the calls that a level introduces.
 
 use kontiki_types::{CallError, Level};
 

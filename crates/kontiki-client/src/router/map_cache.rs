@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use kontiki_types::{Descriptor, NodeId, PartitionId, PartitionMap};
 use parking_lot::{Mutex, RwLock};
 
-/// A map, and its generation.
+/// An immutable snapshot of the cached partition map, with its generation number.
 #[derive(Debug, Default)]
 pub(crate) struct View {
     /// The map.
@@ -16,7 +16,8 @@ pub(crate) struct View {
     /// Incremented by every change and every refresh, so that a caller can detect that the map is newer than the one it
     /// used.
     pub(crate) generation: u64,
-    /// The partitions that were merged away: they were in an earlier map, but are missing from a later map without gaps.
+    /// The partitions that a merge has removed: they were in an earlier map, but are missing from a later map that covers the
+    /// whole key space.
     pub(crate) gone: Arc<BTreeSet<PartitionId>>,
 }
 
@@ -24,7 +25,8 @@ pub(crate) struct View {
 #[derive(Debug, Default)]
 pub(crate) struct MapCache {
     view: ArcSwap<View>,
-    /// Held while the view is being changed. Contains the partitions of all maps since the last map without gaps.
+    /// Held while `view` is being changed. Contains the ids of all partitions seen since the last map that covered the whole key
+    /// space.
     change: Mutex<BTreeSet<PartitionId>>,
     /// Held during a refresh, so that concurrent callers share one.
     pub(crate) refreshing: super::takeover::TakeoverLock,
@@ -49,8 +51,9 @@ impl MapCache {
         self.view.store(Arc::new(View { map: Arc::new(map), generation: before.generation + 1, gone }));
     }
 
-    /// Installs a map fetched from a node. Cached descriptors that are newer, because they came from replies, are kept. So
-    /// is a higher cluster level: the level never falls, but a node that lags behind may not know it yet.
+    /// Installs a map fetched from a node. Cached descriptors that are newer than the fetched ones are kept; these come from
+    /// replies. A higher cached cluster level is kept too, because the level never falls, and a lagging node may not know the
+    /// current one.
     pub(crate) fn install(&self, mut fetched: PartitionMap) {
         let mut ids = self.change.lock();
         let ours = self.view.load_full();

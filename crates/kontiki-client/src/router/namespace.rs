@@ -20,7 +20,7 @@ impl Router {
         Ok(self.perform(&mut call, Aim::Leader, system, send).await.map_err(Failure::into_call)?.1)
     }
 
-    /// Changes a namespace exactly once, and returns the version of the rules.
+    /// Changes a namespace exactly once, and returns the version of the access rules that contains the change.
     pub(crate) async fn change_namespace(&self, change: &NamespaceChange, mut call: Call) -> Result<u64, CallError> {
         change.check()?;
         match change {
@@ -33,7 +33,7 @@ impl Router {
         self.change_rules(call, |endpoint, after, time| endpoint.change_namespace(change.clone(), after, time)).await
     }
 
-    /// Returns the usage of namespaces on one node.
+    /// Returns the resource usage of namespaces, as measured on one node.
     pub(crate) async fn usages(&self, node: NodeId, query: &UsageQuery, call: Call) -> Result<Usages, CallError> {
         let map = self.map_with(node, &call).await;
         self.ask_node(&map, node, &call, |endpoint, time| endpoint.usages(query.clone(), time), |_| node).await

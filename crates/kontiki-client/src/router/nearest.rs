@@ -21,21 +21,23 @@ use tracing::debug;
 use super::{Aim, Call, Router, Target, limited};
 use crate::endpoint::{Answer, Endpoint};
 
-/// After a follower has failed a read, the partition's reads go to the leader for this many times as long as the failure
-/// took. A follower that keeps failing therefore wastes only a small part of the callers' time.
+/// After a follower fails a read, the partition's reads go to the leader for the duration of the failed attempt times this
+/// factor. A follower that keeps failing therefore wastes only a small part of the callers' time.
 const PAUSE_FACTOR: u32 = 50;
-/// The longest such pause.
+/// The maximum time for which reads avoid followers after such a failure.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// The number of gets between two measurements of a partition. A client that reads little opens no extra connections.
+/// The number of gets between two measurements of the latency to a partition's replicas. A client that reads little never
+/// measures, and so opens no extra connections.
 const MEASURE_AFTER_GETS: u32 = 256;
-/// The minimum interval between two measurements of a partition.
+/// The minimum interval between two latency measurements of a partition's replicas.
 const MEASURE_EVERY: Duration = Duration::from_secs(10);
-/// The number of probes per replica. The quickest counts, because the others may include a connection setup or a queue.
+/// The number of probe reads per replica in one measurement. Only the fastest counts, because the others may include connection
+/// setup or queueing.
 const PROBES: usize = 5;
 /// The timeout of one probe.
 const PROBE_WITHIN: Duration = Duration::from_secs(1);
-/// A follower is chosen only if it saves a quarter of the leader's latency, and this much more.
+/// A follower is chosen only if its latency is at least this much below three quarters of the leader's.
 const GAIN_MIN: Duration = Duration::from_millis(1);
 
 /// A node, and an endpoint through which it serves reads as a follower.
@@ -52,7 +54,7 @@ struct Choice {
     /// The remote follower that was clearly quicker than the leader at the last measurement.
     quickest: Option<NodeId>,
     measured_at: Option<Instant>,
-    /// The number of gets since a measurement was last considered.
+    /// The number of gets since the last check of whether a latency measurement is due.
     gets: u32,
 }
 
@@ -68,7 +70,7 @@ impl Choice {
         self.paused_until.is_some()
     }
 
-    /// Counts a get, and returns whether a measurement should start.
+    /// Counts a get, and returns whether it is time to measure the replicas' latencies.
     fn count_get(&mut self) -> bool {
         self.gets = (self.gets + 1) % MEASURE_AFTER_GETS;
         let is_due = self.gets == 0 && self.measured_at.is_none_or(|at| at.elapsed() >= MEASURE_EVERY);
@@ -131,7 +133,7 @@ impl Router {
             Err(error) => error,
         };
         debug!(partition = %target.partition, %node, %error, "a follower did not serve a read");
-        // A follower that is cut off names an old leader, so its hint replaces the cached one only if it names itself.
+        // An isolated follower may name a former leader, so its hint replaces a cached leader only if the follower names itself.
         if let CallError::Retry(Retry::NotLeader { leader: Some(leader), .. }) = error
             && (leader == node || self.map.leader(target.partition).is_none())
         {

@@ -14,7 +14,7 @@ impl Router {
         self.await_level(Level::SPLITS, "splits and merges", call).await
     }
 
-    /// Splits or merges at a key.
+    /// Splits or merges partitions at a key.
     pub(crate) async fn reshape(&self, bound: Bound, at: Bytes, mut call: Call) -> Result<Reshaped, CallError> {
         self.await_splits(&mut call).await?;
         let send = |target: &Target, (), time| target.endpoint.reshape(bound, at.clone(), time);
@@ -23,7 +23,7 @@ impl Router {
         Ok(reshaped)
     }
 
-    /// Reads or changes the settings.
+    /// Reads or changes the settings for automatic splits and merges.
     pub(crate) async fn partition_settings(
         &self,
         change: SettingsChange,
@@ -48,7 +48,7 @@ impl Router {
         Ok(reports)
     }
 
-    /// Sends one step to the replica at node `on` if that is given, otherwise to the leader.
+    /// Sends one step of a split or merge to the replica on node `on` if that is given, otherwise to the leader.
     pub(crate) async fn reshape_step(
         &self,
         partition: PartitionId,

@@ -55,7 +55,7 @@ impl Peers {
         self.local.as_ref().map(|(node, _)| *node)
     }
 
-    /// Whether this is the client of a node that was stopped.
+    /// Whether this client is embedded in a node that has stopped.
     pub(crate) fn is_over(&self) -> bool {
         self.local.as_ref().is_some_and(|(_, endpoint)| endpoint.contact() == Contact::Over)
     }
@@ -77,14 +77,14 @@ impl Peers {
         }
     }
 
-    /// Returns whether any node responds at an address that came from the map and is not a seed.
+    /// Returns whether any node responds at an address that came from the partition map rather than from the application.
     fn has_entered(&self) -> bool {
         let by_addr = self.by_addr.lock();
         by_addr.iter().any(|(addr, endpoint)| !self.seeds.contains(addr) && endpoint.contact() == Contact::Answers)
     }
 
-    /// Returns an endpoint that reaches `node` through another, responsive node. If there are several, `turn` rotates among
-    /// them.
+    /// Returns an endpoint that reaches `node` through a responsive node as a proxy. If there are several possible proxies,
+    /// `turn` selects one in round-robin order.
     pub(crate) fn detour(&self, map: &PartitionMap, node: NodeId, turn: usize) -> Option<Arc<dyn Endpoint>> {
         let own = map.node(node).map(|info| info.addr.as_str());
         let by_addr = self.by_addr.lock();

@@ -1,4 +1,4 @@
-//! Routes the calls of a pinned namespace to its single partition.
+//! Routes the calls for a pinned (etcd-compatible) namespace to its single partition.
 
 use kontiki_types::pinned::{self, Answer, Change, Freshness, PinnedStep, Query};
 use kontiki_types::{CallError, KeyRange, NamespaceId, PartitionMap, limits};
@@ -14,7 +14,7 @@ fn place(map: &PartitionMap, namespace: NamespaceId) -> Place<()> {
 }
 
 impl Router {
-    /// Sends a call. A change is applied exactly once, or the error says that its outcome is unknown.
+    /// Sends a request to a pinned namespace. A change is applied exactly once, or the error says that its outcome is unknown.
     pub(crate) async fn pinned(&self, namespace: NamespaceId, asked: pinned::Call, mut call: Call) -> Result<Answer, CallError> {
         call.is_patient = !asked.is_small();
         let aim = match asked {
@@ -22,7 +22,7 @@ impl Router {
             pinned::Call::Query(_, Freshness::AtLeast(_)) => Aim::Any,
             pinned::Call::Query(_, Freshness::Linearizable) | pinned::Call::Renew(_) => Aim::Leader,
         };
-        // A long range may need all of the call's time, and a follower gets only half.
+        // Large range reads skip the followers: they may need the call's whole timeout, and a follower gets only half of it.
         let mut may_try_follower =
             !call.is_patient && matches!(asked, pinned::Call::Query(Query::Read(_), Freshness::Linearizable));
         loop {
@@ -42,7 +42,8 @@ impl Router {
 
     async fn change_pinned(&self, namespace: NamespaceId, change: Change, mut call: Call) -> Result<Answer, CallError> {
         change.check_size()?;
-        // On a slow link, each retry of a large change would queue behind the copy that is still being replicated.
+        // Give a large change the call's whole timeout. On a slow link, a retry would only queue behind the earlier attempt that
+        // is still being replicated.
         call.is_patient |= !limits::replication_allowance(change.size_bytes()).is_zero();
         let mut ticket = None::<Ticket>;
         loop {

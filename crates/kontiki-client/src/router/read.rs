@@ -138,8 +138,8 @@ impl Router {
                 }
                 Err(Failure::Call(error)) => return Err(error),
             };
-            // If a split has created a child in the meantime, the child's clock was not read, and does not advance with its
-            // parent's.
+            // If a partition has split in the meantime, the new partition's clock was not read, and it does not advance with its
+            // parent's clock.
             let has_changed = || shape(&self.map.view().map, range) != touched;
             let moved = || Reject::StaleEpoch { partition: touched[0].0, descriptors: vec![] };
             if has_changed() {
@@ -247,8 +247,8 @@ impl Router {
             let newest = clocks.iter().filter_map(|clock| clock.as_ref().ok().copied()).max().unwrap_or_default();
             if newest < version {
                 if asked.is_empty() || users() != asked {
-                    // A partition missing from the map may have reached the version. The read is retried, and ends up here
-                    // again.
+                    // A partition missing from the map may have reached the version. Refresh the map; the retried read then
+                    // repeats this check.
                     return Ok(self.refresh(call, generation).await?);
                 }
                 // A partition that did not respond may also have reached it.
@@ -257,25 +257,27 @@ impl Router {
             }
         }
         match self.advance(partition, version, call.part()).await {
-            // If the partition was merged away, the read finds its successor.
+            // If a merge has removed the partition, the retried read finds the partition that now holds its keys.
             Ok(_) | Err(Failure::Across(_)) => Ok(()),
             Err(failure) => Err(failure),
         }
     }
 
-    /// Boxed, because a read may need clocks, which are reads.
+    /// Reads a partition's clock. The future is boxed because of recursion: a read may need to fetch clocks, which is itself a
+    /// read.
     fn clock_boxed(&self, partition: PartitionId, call: Call) -> BoxFuture<'_, Result<Version, Failure>> {
         Box::pin(async move { Ok(self.clock(partition, &ReadLevel::Linearizable, call).await?.reply.clock) })
     }
 }
 
-/// Returns the partitions that overlap a range, with their range epochs. The result is empty if the map has a gap there.
+/// Returns the partitions that overlap a range, with their range epochs. The result is empty if the map does not cover the whole
+/// range.
 pub(super) fn shape(map: &PartitionMap, range: &KeyRange) -> Vec<(PartitionId, u64)> {
     let touched = map.cut(range).unwrap_or_default().into_iter().map(|(at, _)| &map.partitions[at]);
     touched.map(|descriptor| (descriptor.id, descriptor.epoch.bounds)).collect()
 }
 
-/// Returns the index of the partition that holds the scan's next keys.
+/// Returns the position in the map of the partition that holds the scan's next keys.
 fn near_end(map: &PartitionMap, scan: &Scan) -> Option<usize> {
     if !scan.reverse {
         return map.index_of(&scan.range.start);
@@ -286,7 +288,7 @@ fn near_end(map: &PartitionMap, scan: &Scan) -> Option<usize> {
         false => map.partitions.partition_point(|descriptor| descriptor.range.start < *end),
     };
     let at = at.checked_sub(1)?;
-    // After a split the map may have a gap at the end of the range, which the scan must not skip.
+    // After a split, the cached map may lack the partition at the end of the range. The scan must not skip its keys.
     let own = &map.partitions[at].range;
     (own.overlaps(&scan.range) && own.intersect(&scan.range).end == *end).then_some(at)
 }

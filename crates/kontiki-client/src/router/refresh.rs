@@ -11,8 +11,8 @@ use super::{Call, REDIRECTS_MAX, Router, limited};
 use crate::endpoint::{Contact, Endpoint};
 
 impl Router {
-    /// Refreshes the map, unless it has changed since generation `seen`. If no node returns a map and one is of another
-    /// cluster, the error names that cluster.
+    /// Refreshes the map, unless it has changed since generation `seen`. If no node returns a map and one of the nodes belongs to
+    /// another cluster, the error names that cluster.
     pub(crate) async fn refresh(&self, call: &Call, seen: u64) -> Result<(), CallError> {
         let Ok(_one) = tokio::time::timeout_at(call.deadline, self.map.refreshing.lock()).await else {
             return Err(call.expired());
@@ -62,7 +62,7 @@ impl Router {
         }
         Err(match untrusted.first() {
             Some(denied) if untrusted.len() == count => denied.clone().into(),
-            // A node that is down may turn out to be trusted when it comes back.
+            // Report a retryable error, because a node that is down now may pass authentication when it comes back.
             Some(denied) if matches!(last, CallError::Retry(_)) => CallError::unavailable(denied.message.clone()),
             _ => last,
         })
@@ -113,8 +113,8 @@ impl Router {
     }
 }
 
-/// Sorts by descending likelihood. Each likelihood is computed once: it may change meanwhile, and an inconsistent sort
-/// may panic.
+/// Sorts by descending `likelihood`. It is evaluated only once for each element, because it may change during the sort, and
+/// sorting by an inconsistent order may panic.
 fn likely_first<T, L: Ord>(all: &mut [T], likelihood: impl Fn(&T) -> L) {
     all.sort_by_cached_key(|one| Reverse(likelihood(one)));
 }

@@ -7,20 +7,21 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// If only nodes of another cluster respond for this long, the cluster counts as replaced. A restarting node is back
-/// sooner.
+/// If only nodes of another cluster respond for this long, this cluster counts as replaced. A node that is merely restarting is
+/// back sooner.
 const REPLACED_AFTER: Duration = Duration::from_secs(1);
 
-/// Observations older than this are discarded. The client has been idle since then, and nodes of this cluster may have been
-/// available in the meantime.
+/// Responses from another cluster that are older than this no longer count. The client has been idle since then, and nodes of
+/// this cluster may have been available in the meantime.
 const REPLACED_FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
 
 /// Tracks for how long only nodes of another cluster have responded.
 pub(super) struct Replaced {
     began: Instant,
-    /// The time of the first such observation, in ms after `began` plus 1, or 0 if there is none.
+    /// The first time that only another cluster responded, as 1 plus the ms since `began`. It is 0 if that has not happened since
+    /// this cluster last responded.
     since_ms: AtomicU64,
-    /// The time of the latest such observation.
+    /// The latest time that only another cluster responded, in the same form.
     last_ms: AtomicU64,
 }
 

@@ -63,7 +63,7 @@ pub(crate) struct Pace {
 
 struct PaceState {
     rng: SmallRng,
-    /// In fifths of a retry.
+    /// The remaining retry budget, in fifths of a retry.
     budget: u32,
 }
 
@@ -80,9 +80,9 @@ impl Pace {
         state.budget = state.budget.saturating_add(1).min(self.budget_max);
     }
 
-    /// Returns the delay before retry number `repeat`, counted from 0. It is at least half of the exponential step, so that
-    /// no retry is immediate, plus a random part of the other half, so that retries spread out. If the budget is exhausted,
-    /// the maximum step is used.
+    /// Returns the delay before retry number `repeat`, counted from 0. The delay is random, so that retries spread out. It lies
+    /// between half and all of the exponential backoff, so that no retry is immediate. If the retry budget is exhausted, the
+    /// maximum backoff is used.
     pub(crate) fn pause(&self, repeat: u32) -> Duration {
         let mut state = self.state.lock();
         let step = if state.budget < SUCCESSES_PER_REPEAT {

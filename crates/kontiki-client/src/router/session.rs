@@ -10,14 +10,15 @@
 //!
 //! **Invariant:** each sequence number is assigned once, and always identifies the same write.
 //!
-//! **Invariant:** the span from the oldest outstanding number to the newest is at most `limits::SESSION_REPLIES_MAX`. A
-//! partition caches that many replies, so it never evicts a reply that a caller is still waiting for.
+//! **Invariant:** the span from the oldest outstanding sequence number to the newest is at most `limits::SESSION_REPLIES_MAX`. A
+//! session at that limit is full. A partition caches that many replies, so it never evicts a reply that a caller is still waiting
+//! for.
 //!
-//! Each namespace has a separate session with a partition. A write that waits for its quota keeps its number, and would
-//! otherwise block the writes of other namespaces.
+//! Each namespace has a separate session with a partition. A write that is throttled by its namespace's quota keeps its sequence
+//! number, so in a shared session it would block the writes of other namespaces.
 //!
-//! A caller that drops its future releases its number. If the write arrives later, the partition rejects it as too old. A
-//! caller that only stops polling keeps its number, and the session fills up. The client then opens another session for new
+//! A caller that drops its future releases its sequence number. If the write arrives later, the partition rejects it as too old.
+//! A caller that only stops polling keeps its number, and the session fills up. The client then opens another session for new
 //! writes, and the paused write can still finish in the old one.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,8 +33,8 @@ use tokio::time::{Instant, timeout};
 
 use super::takeover::{TAKE_OVER_AFTER, TakeoverLock};
 
-/// A session that has been full for this long is replaced even if most of its writes are outstanding. Until then it applies
-/// backpressure, which is intended while its partition is slow.
+/// A session that has had no free sequence number for this long is replaced, even if most of its writes are still in progress.
+/// Until then it blocks new writes, which is the intended backpressure while its partition is slow.
 const FULL_FOR_MAX: Duration = Duration::from_secs(5);
 
 /// The sequence numbers of one session.
@@ -42,7 +43,7 @@ struct Book {
     next: u64,
     outstanding: BTreeSet<u64>,
     span_max: u64,
-    /// Since when the session has been too full to assign a new number.
+    /// The time at which the session ran out of free sequence numbers, if it is still full.
     full_since: Option<Instant>,
 }
 
@@ -51,7 +52,7 @@ impl Book {
         Self { next: 1, outstanding: BTreeSet::new(), span_max, full_since: None }
     }
 
-    /// Returns the lowest number that is not finished.
+    /// Returns the lowest sequence number whose write has not finished, or the next number if all have.
     fn floor(&self) -> u64 {
         self.outstanding.first().copied().unwrap_or(self.next)
     }
@@ -85,7 +86,7 @@ impl Book {
 struct Session {
     id: SessionId,
     book: Mutex<Book>,
-    /// Notified when a number is finished.
+    /// Notified when a write finishes and releases its sequence number.
     room: Notify,
 }
 
@@ -142,8 +143,8 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    /// Assigns a sequence number in the client's session for `place`. Opens the session with `open` if there is none, and
-    /// waits while the session is full. It has no deadline, and its errors come from opening the session.
+    /// Assigns a sequence number in the client's session for `place`. Opens the session with `open` if there is none, and waits
+    /// while the session has no free number. This has no deadline, and fails only if `open` fails.
     pub(crate) async fn begin<O>(&self, place: Place, open: O) -> Result<Ticket, CallError>
     where
         O: AsyncFnOnce() -> Result<SessionId, CallError>,
@@ -170,7 +171,7 @@ impl Sessions {
             if let Some(ticket) = session.begin() {
                 return Ok(ticket);
             }
-            // Registered before the second try, so that no notification is lost between the two.
+            // Register for the notification before trying again, so that a number released in between is not missed.
             let mut room = std::pin::pin!(session.room.notified());
             room.as_mut().enable();
             if let Some(ticket) = session.begin() {
@@ -185,8 +186,8 @@ impl Sessions {
         }
     }
 
-    /// Retires a session that is blocked, or that the partition no longer knows. Its writes in progress run to completion,
-    /// and the next write opens a new session.
+    /// Stops using a session that is blocked by paused writes, or that the partition no longer knows. Its writes in progress run
+    /// to completion, and the next write opens a new session.
     pub(crate) fn retire(&self, place: Place, session: SessionId) {
         let Some(slot) = self.slots.lock().get(&place).cloned() else { return };
         let mut current = slot.current.lock();

@@ -12,9 +12,9 @@ use super::{Aim, Call, Failure, Router, Target};
 use crate::endpoint::{Answer, Answers, Endpoint};
 
 impl Router {
-    /// Returns the next item of a stream from a partition's leader, or `None` if the stream is complete. `stream` is
-    /// initially `None`. `open` requests the items after the last one returned. Each reopening has the timeout of one
-    /// `call`.
+    /// Returns the next item of a stream from a partition's leader, or `None` if the stream is complete. `stream` is initially
+    /// `None`. `open` must request the items after the last one returned. Each time the stream is reopened, `call` supplies a new
+    /// timeout.
     pub(crate) async fn next_item<T>(
         &self,
         stream: &mut Option<Answers<T>>,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::timeout;
 
-/// How long a call waits for another one that may be paused.
+/// How long a call waits for another call, which may be paused, before it takes over.
 pub(super) const TAKE_OVER_AFTER: Duration = Duration::from_secs(1);
 
 /// A lock that a paused holder cannot hold indefinitely.

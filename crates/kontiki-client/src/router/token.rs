@@ -1,9 +1,9 @@
-//! Determines which version a token requires of one partition. Tokens refer to partitions, but splits and merges move keys
-//! between partitions.
+//! Determines which version a replica must have reached to serve a read with a read token. A token has one version for each
+//! partition, but splits and merges move keys between partitions.
 //!
-//! If the map contains every partition in the token, the range epoch in the route excludes replicas that have not applied a
-//! split or merge. A partition that is missing from the map may be a child of the partition being read, whose lagging
-//! replicas would still serve the child's keys.
+//! If the map contains every partition in the token, the range epoch in the request excludes replicas that have not applied a
+//! split or merge. A partition that is missing from the map, however, may have been split off the partition being read. Lagging
+//! replicas of the latter would then still serve the keys that have moved.
 
 use std::time::Duration;
 
@@ -13,13 +13,16 @@ use tokio::time::Instant;
 use super::map_cache::View;
 use super::{Call, Router};
 
-/// The minimum interval between two map refreshes caused by a token. A partition that was merged away never appears.
+/// The minimum interval between two map refreshes caused by an unknown partition in a read token. If a merge has removed that
+/// partition, no refresh will find it.
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 /// A short timeout for the refresh, because the fallback, a linearizable read, does not need a newer map.
 const REFRESH_WITHIN: Duration = Duration::from_millis(250);
 
-/// Returns whether a replica only has to reach the token's version for its own partition. A child's versions are above its
-/// parent's clock at the split, so a replica of the parent that has reached one of them has applied the split.
+/// Returns whether it is enough for a replica of `partition` to reach the token's version for that partition.
+///
+/// Unknown partitions with no higher version in the token do not matter. After a split, the child's versions are above the
+/// parent's clock at the split, so a replica of the parent that has reached such a version has applied the split.
 pub(super) fn suffices(token: &Token, view: &View, partition: PartitionId) -> bool {
     let (own, partitions) = (token.at(partition), &view.map.partitions);
     // Fast path: until the first split or merge, partition ids are consecutive in key order.
@@ -40,7 +43,7 @@ pub(super) fn level_for(level: &ReadLevel, partition: PartitionId) -> ReadLevel 
 }
 
 impl Router {
-    /// Refreshes the map because a token refers to an unknown partition, unless that was tried very recently. Returns
+    /// Refreshes the map because a read token refers to an unknown partition, unless that was tried very recently. Returns
     /// whether there is a new map.
     pub(super) async fn refresh_for_token(&self, call: &Call) -> bool {
         {

@@ -11,14 +11,14 @@ use kontiki_types::{CallError, Level, NodeId, PartitionMap, Reject, Version, lim
 
 use super::{Aim, Call, Failure, Place, Router, Target};
 
-/// With more ranges than this in one partition, a validation first sends only one. The clock in the response may show that
-/// the others are unchanged.
+/// If a partition has more ranges than this to validate, the first request carries only one range. The partition's clock in the
+/// response may already prove that the others are unchanged.
 const PROBED_ABOVE: usize = 32;
 
 /// The maximum backoff after a conflict is 2 to the power of this value, in ms.
 const BACKOFF_DOUBLINGS_MAX: u32 = 7;
 
-/// The time within which a new cluster is expected to reach its cluster level.
+/// The time within which a new cluster is expected to reach the newest cluster level that its nodes support.
 pub(super) const LEVEL_RISES_WITHIN: Duration = Duration::from_secs(3);
 
 impl Router {
@@ -103,15 +103,16 @@ impl Router {
             let (_, Some(clock)) = self.perform(&mut call, Aim::Leader, |map| place_of_route(map, route), send).await? else {
                 return Ok(None);
             };
-            // Every write and every lock advances the clock, so ranges read at the current clock are unchanged.
+            // Every write and every lock advances the partition's clock, so ranges that were read at the current clock value are
+            // unchanged.
             left.retain(|read| read.since < clock);
             (count, lowest) = (most, lowest.min(clock));
         }
         Ok(Some(lowest))
     }
 
-    /// Applies a step of a two-phase commit. Fails with `StaleEpoch` if the partition's range epoch no longer matches the
-    /// route, and with `Ambiguous` if a `Commit` may have been applied.
+    /// Applies a step of a two-phase commit. Fails with `StaleEpoch` if the partition's range epoch no longer matches the one in
+    /// `route`, and with `Ambiguous` if a `Commit` may have been applied.
     pub(crate) async fn step(&self, route: Route, step: &TxnStep, waits: bool, mut call: Call) -> Result<StepReply, CallError> {
         call.allowance = limits::replication_allowance(step.size_bytes());
         loop {
@@ -119,8 +120,8 @@ impl Router {
                 self.target(&mut call, Aim::Leader, |map| place_of_route(map, route)).await.map_err(Failure::into_call)?;
             let send = |time| target.endpoint.step(target.route, step.clone(), waits, time);
             match self.attempt(&mut call, &target, Aim::Leader, step.is_commit(), send).await? {
-                // An expired session does not mean an abort: the anchor may have applied an earlier attempt and then
-                // dropped its reply.
+                // An expired session does not prove an abort: the coordinating partition may have applied an earlier attempt, and
+                // then discarded the cached reply.
                 Ok(StepReply::Decided { outcome: Outcome::Rejected(expired @ Reject::SessionExpired { .. }), .. })
                     if call.may_be_applied =>
                 {

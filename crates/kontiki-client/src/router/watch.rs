@@ -14,17 +14,18 @@ use crate::dial::activity::unless_stalled;
 use crate::endpoint::Answers;
 use crate::endpoint::delivery::Delivery;
 
-/// The silence after which a replica is abandoned. A replica sends each watch a delivery twice per second.
+/// A replica that sends nothing for this long is abandoned. A healthy replica sends each watch a message twice per second.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
-/// The age above which a replica counts as stale. A replica in contact with its leader reports an age of at most about a
-/// second.
+/// A replica counts as stale if the data that it delivers lags by more than this. A replica in contact with its leader reports a
+/// lag of at most about a second.
 const OLD_ABOVE: Duration = Duration::from_secs(2);
 /// How long a replica may be stale before another one is tried.
 const OLD_FOR: Duration = Duration::from_millis(1500);
-/// A delivery of this size shows that the watch is lagging, not the replica.
+/// A batch of events of at least this size shows that the watch is working through a backlog, so its lag is not blamed on the
+/// replica.
 const BACKLOG_BYTES: usize = 256 * 1024;
 
-/// The partition stream of a watch. The name is unrelated to Raft followers.
+/// A watch's stream of events from one partition. The name is unrelated to Raft followers.
 pub(crate) struct Follower {
     /// The subscription. Its `after` position advances with each delivery.
     asked: Subscription,

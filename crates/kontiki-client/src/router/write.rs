@@ -16,8 +16,9 @@ use super::{Aim, Call, Failure, Next, Place, Router, Target, limited};
 use crate::endpoint::Answer;
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
 
-/// The factor on the replication allowance for a multi-partition write. Its parts are transferred twice, to their leaders
-/// and on to the followers, and the coordinator reserves some of the time for the commit.
+/// A multi-partition write gets this multiple of the usual extra time for replication (`limits::replication_allowance`). Its data
+/// is transferred twice, to the partitions' leaders and on to their followers, and the coordinator reserves some of the time for
+/// the commit.
 const COORDINATED_ALLOWANCES: u32 = 4;
 
 /// How many partitions a write may span.
@@ -31,18 +32,18 @@ pub(crate) enum Extent {
 
 /// A write that was applied.
 pub(crate) struct Written {
-    /// The partition of its anchor.
+    /// The partition that decided the outcome: the one that holds `Txn::anchor`.
     pub(crate) partition: PartitionId,
-    /// Its other partitions.
+    /// The other partitions that the write touched.
     pub(crate) others: Vec<PartitionId>,
     pub(crate) branch: Branch,
     pub(crate) reply: WriteReply,
 }
 
 impl Router {
-    /// Applies one atomic write exactly once. If its outcome is unknown, the error says so. Unless the caller supplied a
-    /// request id, the write gets a sequence number in the client's session with the anchor's partition. `seen` is the
-    /// highest version that the client has observed.
+    /// Applies one atomic write exactly once. If its outcome is unknown, the error says so. Unless the caller supplied a request
+    /// id, the write gets a sequence number in the client's session with the coordinating partition. `seen` is the highest
+    /// version that the client has observed.
     pub(crate) async fn write(&self, mut txn: Txn, seen: Version, extent: Extent, mut call: Call) -> Result<Written, Failure> {
         limits::check_txn(&txn).map_err(CallError::from)?;
         let allowance = limits::replication_allowance(txn.size_bytes());
@@ -85,8 +86,8 @@ impl Router {
             };
             let attempted = self.attempt(&mut call, &target, Aim::Leader, true, send).await;
             if txn.after > demanded && matches!(attempted, Err(CallError::Reject(Reject::VersionInFuture { .. }))) {
-                // A clock that is far ahead in one partition, or a bad token, must not block the client's writes to all
-                // other partitions.
+                // Retry without requiring a version above `seen`. A clock that is far ahead in one partition, or a bad read
+                // token, must not block the client's writes to all other partitions.
                 txn.after = demanded;
                 continue;
             }
@@ -141,7 +142,7 @@ impl Router {
         let Some(ticket) = ticket.filter(|_| request.is_none()) else {
             return Err(call.final_error(expired.into()));
         };
-        // A session that another partition opened, before a split, is still valid there.
+        // If another partition opened the session before a split, the session is still valid in that partition, so keep it.
         if ticket.session().partition == place.0 {
             self.sessions.retire(place, ticket.session());
         }
@@ -179,8 +180,8 @@ impl Router {
     }
 }
 
-/// Turns a rejection into a final result, even one that the router would retry for a write. The caller based its decision
-/// on an earlier view of the cluster, and has to reevaluate it.
+/// Turns a rejection into a final result, even a rejection that the router would retry for a write. The caller based its request
+/// on an earlier view of the cluster, and has to decide again.
 pub(super) fn final_refusal<T: 'static>(answer: Answer<T>) -> Answer<Result<T, Reject>> {
     let settled = answer.map(|answer| match answer {
         Err(CallError::Reject(reject)) if !matches!(reject, Reject::OtherCluster { .. }) => Ok(Err(reject)),
@@ -206,7 +207,8 @@ pub(super) fn place_of_partition(map: &PartitionMap, partition: PartitionId) -> 
     }
 }
 
-/// Locates the partition of a write's anchor, and lists its other partitions.
+/// Locates the partition that coordinates a write (the one that holds `Txn::anchor`), and lists the other partitions that the
+/// write touches.
 fn place(map: &PartitionMap, txn: &Txn, extent: Extent) -> Place<Vec<PartitionId>> {
     let Some(at) = map.index_of(txn.anchor()) else { return Place::Nowhere };
     let home = &map.partitions[at];

@@ -88,7 +88,7 @@ async fn break_things(cluster: Cluster, pipes: Option<Arc<Pipes>>, seed: u64) {
             _ => pipes.iter().for_each(|pipes| pipes.break_all()),
         }
     }
-    // Heal.
+    // Remove all faults.
     let mut state = cluster.state();
     state.down.clear();
     state.faults.clear();
@@ -138,7 +138,7 @@ async fn every_acknowledged_increment_is_there_exactly_once() {
     check(false).await;
 }
 
-/// The same over real gRPC, where connections break too.
+/// Runs the same check over real gRPC, where connections break too.
 #[tokio::test(start_paused = true)]
 async fn over_grpc_too() {
     check(true).await;

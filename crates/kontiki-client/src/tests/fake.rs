@@ -63,7 +63,7 @@ pub(super) struct State {
     pub(super) old_maps: BTreeMap<NodeId, PartitionMap>,
     /// The leader hints that nodes return. A node without an entry knows the real leader.
     pub(super) hints: BTreeMap<(NodeId, PartitionId), Option<NodeId>>,
-    /// Nodes that do not hold a partition, whatever the map says.
+    /// Nodes that have no replica of the given partition, even if the map says that they do.
     pub(super) strangers: BTreeSet<(NodeId, PartitionId)>,
     pub(super) faults: VecDeque<Fault>,
     /// The clocks of lagging followers.
@@ -82,7 +82,7 @@ pub(super) struct State {
     pub(super) sessions_opened: u32,
     /// How often each request was executed.
     pub(super) executed: BTreeMap<(SessionId, u64), u32>,
-    /// The content of each request, without what may differ between attempts.
+    /// The content of each write, without the request id and epoch, which may differ between attempts.
     contents: BTreeMap<(SessionId, u64), Write<Bytes>>,
     /// The number of writes that are still in transit, and arrive after their sender has given up.
     pub(super) late: u32,
@@ -119,7 +119,8 @@ pub(super) fn node_at(addr: &str) -> NodeId {
 }
 
 impl Cluster {
-    /// Partition 2 holds the keys below the first boundary, 3 those below the next, and so on. Node 1 leads all.
+    /// Creates a cluster with these split keys. Partition 2 holds the keys below the first split key, partition 3 those below the
+    /// next, and so on. Node 1 leads all partitions.
     pub(super) fn new(boundaries: &[&'static str]) -> Self {
         let boundaries: Vec<Bytes> = boundaries.iter().map(|boundary| Bytes::from_static(boundary.as_bytes())).collect();
         let cluster = Self::default();
@@ -207,7 +208,7 @@ impl Cluster {
         self.state().map()
     }
 
-    /// The newest value, straight from the state.
+    /// Returns the newest value of a key, read directly from the cluster's state.
     pub(super) fn value(&self, user: &str) -> Option<Bytes> {
         self.at(user, u64::MAX)
     }
@@ -331,7 +332,7 @@ impl Partition {
             Op::DeleteRange { start, end } => {
                 let range = KeyRange::new(start.clone(), end.clone());
                 let keys = self.history.keys().filter(|key| range.contains(key) && self.get(key, u64::MAX).is_some());
-                // Three at a time, so that tests see several pages.
+                // Delete at most three keys at a time, so that tests see several pages.
                 let mut keys: Vec<Bytes> = keys.take(4).cloned().collect();
                 let resume = if keys.len() == 4 { keys.pop() } else { None };
                 for key in &keys {
@@ -365,7 +366,7 @@ impl State {
         Ok(())
     }
 
-    /// Returns the partition if the route is current and, with `leader_only`, the node is its leader.
+    /// Returns the partition if the request's epoch is current and, with `leader_only`, the node is its leader.
     fn enter(&mut self, node: NodeId, route: Route, leader_only: bool) -> Result<&mut Partition, CallError> {
         self.reach(node)?;
         let hint = self.hints.get(&(node, route.partition)).copied();

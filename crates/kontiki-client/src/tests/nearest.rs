@@ -9,7 +9,7 @@ use super::fake::Cluster;
 use super::options;
 use crate::Client;
 
-/// A cluster that node 1 leads, with one key.
+/// Returns a cluster that stores one key, with node 1 as the leader.
 async fn cluster() -> Cluster {
     let cluster = Cluster::new(&[]);
     cluster.state().level = Level::FEW_PARTITIONS;

@@ -1,4 +1,4 @@
-//! Reads and scans: levels, replicas, one version over all partitions.
+//! Tests reads and scans: consistency levels, the choice of replica, and reading all partitions at one version.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -85,7 +85,7 @@ async fn at_least_reads_prefer_the_local_replica_and_fall_back_when_it_lags() {
     let seen = read().await.expect("read");
     assert_eq!(seen.value.expect("there").value, "a");
     assert_eq!(cluster.reads_asked(), [(NodeId(3), PartitionId(2))]);
-    // The local replica has not applied the write in the token, so another replica responds.
+    // The local replica has not applied the write that the read token covers, so another replica responds.
     cluster.state().follower_clock.insert((NodeId(3), PartitionId(2)), 1);
     client.put("a", "new").await.expect("written");
     assert_eq!(read().await.expect("read").value.expect("there").value, "new");
@@ -191,8 +191,8 @@ async fn a_scan_reads_one_version_while_writes_splits_and_elections_go_on() {
 
 #[tokio::test(start_paused = true)]
 async fn a_scan_by_a_map_that_hides_a_split_sees_every_acknowledged_write() {
-    // If the old map has one partition, its clock would become the scan's version. If it has several, their highest clock
-    // would not include the child's.
+    // If the outdated map has one partition, that partition's clock would become the scan's version. If it has several, the
+    // highest of their clocks would be used, which ignores the partition that was split off.
     for boundaries in [&[] as &[&'static str], &["c"]] {
         let cluster = Cluster::new(boundaries);
         let scanner = cluster.client(options());
@@ -396,7 +396,8 @@ async fn an_address_that_another_cluster_has_now_is_a_dead_one_unless_nobody_els
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options());
     client.put("k", "v").await.expect("written");
-    // As after a restore, the map from the seed addresses still has the port on which the node was built.
+    // Right after a restore, the map from the seed addresses may still list the port that a node had while it was restored.
+    // Another cluster now responds there.
     let maps = cluster.state().maps_given;
     cluster.state().replaced.insert(NodeId(1));
     let reading = tokio::spawn({

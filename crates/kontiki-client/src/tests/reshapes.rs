@@ -1,4 +1,4 @@
-//! Reads and scans with a map that predates a split or a merge, or has a gap.
+//! Tests reads and scans with a partition map that predates a split or a merge, or does not cover all keys.
 
 use futures::{StreamExt, TryStreamExt};
 use kontiki_types::{PartitionId, ReadLevel, Row, Token, Version};
@@ -66,7 +66,7 @@ async fn a_token_with_an_unknown_partition_asks_the_leader_unless_the_partition_
     assert_eq!(last_level(&cluster), ReadLevel::Linearizable);
     client.get_with("z", ReadLevel::AtLeast(token(written))).await.expect("reads");
     assert!(matches!(last_level(&cluster), ReadLevel::AtLeast(_)));
-    // The token has no version for the child, and the client discovers the split only during the call.
+    // The read token has no version for the partition that is split off, and the client discovers the split only during the call.
     cluster.split(2, "m", 3);
     client.get_with("z", ReadLevel::AtLeast(token(written))).await.expect("reads");
     assert_eq!(last_level(&cluster), ReadLevel::Linearizable);

@@ -99,7 +99,8 @@ async fn where_the_advertised_addresses_work_nothing_is_passed_on() {
     assert_eq!(pipes.passed_on.load(Ordering::SeqCst), 0);
     assert!(pipes.dialed.load(Ordering::SeqCst) <= NODES.len() as u32, "one connection for each node");
 
-    // A client that connects by a name outside the map uses that name only until it knows that the map's addresses work.
+    // A client that connects through an address that is not in the map uses that address only until it knows that the map's
+    // addresses work.
     pipes.tunnels.lock().insert(TUNNEL.into(), NodeId(1));
     let client =
         Client::connect_by(pipes.dial(), [TUNNEL], ClientOptions { seed: Some(9), ..options() }).await.expect("connects");
@@ -110,8 +111,8 @@ async fn where_the_advertised_addresses_work_nothing_is_passed_on() {
     assert_eq!(pipes.passed_on.load(Ordering::SeqCst), before);
 }
 
-/// Returns a client of all nodes. From now on, its connections to the node that leads every partition are accepted but
-/// never answered.
+/// Returns a client that was given the addresses of all nodes. From now on, its connections to the node that leads every
+/// partition are accepted but never answered.
 async fn cut_by_silence(cluster: &Cluster) -> (Arc<Pipes>, Client) {
     let pipes = Pipes::new(cluster);
     let client = connect(&pipes).await;

@@ -37,7 +37,7 @@ use super::options;
 use crate::endpoint::Endpoint;
 use crate::{Client, ClientOptions, Dial, Io, Remote, ScanOptions, WriteBatch};
 
-/// One node's services. They handle only routed calls, which is all that a client sends.
+/// One node's gRPC services. They handle only calls that name their partition, because a client sends no others.
 #[derive(Clone)]
 struct Service {
     id: NodeId,
@@ -251,7 +251,7 @@ pub(super) struct Pipes {
     pub(super) dialed: AtomicU32,
     /// Notified on each connection attempt.
     dialing: tokio::sync::Notify,
-    /// The far ends of silent pipes, kept open.
+    /// The server ends of connections that never respond. They are stored here to keep them open.
     silent: Mutex<Vec<DuplexStream>>,
     /// The tasks that copy bytes between the ends of each connection. Aborting one breaks its connection.
     carrying: Mutex<Vec<tokio::task::JoinHandle<()>>>,

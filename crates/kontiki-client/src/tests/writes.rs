@@ -17,8 +17,7 @@ async fn a_put_goes_to_the_leader_and_follows_hints() {
     client.put("a", "1").await.expect("written");
     assert_eq!(cluster.value("a").expect("there"), "1");
     client.put("a", "2").await.expect("written");
-    // The session was opened at the hinted leader. No write went to a wrong node, and the second went straight to the
-    // leader.
+    // The client followed the leader hint while opening the session, so both writes went straight to the leader.
     assert_eq!(cluster.writes_asked().iter().map(|(node, _)| node.0).collect::<Vec<_>>(), [3, 3]);
     assert_eq!(cluster.state().sessions_opened, 1);
 }
@@ -112,7 +111,7 @@ async fn overload_is_waited_out_and_named_if_it_lasts() {
     assert_eq!(error.kind(), ErrorKind::Overloaded, "{error}");
 }
 
-/// Makes every write fail as overloaded after `queued`, and returns the timeouts of the attempts of one put.
+/// Makes every write fail as overloaded after waiting for `queued`. Returns the timeout of each attempt of one put.
 async fn attempts_of_an_overloaded_put(queued: Duration) -> Vec<Duration> {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options()).with_timeout(Duration::from_secs(10));

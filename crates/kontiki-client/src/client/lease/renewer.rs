@@ -21,7 +21,8 @@ use crate::router::Failure;
 const ROUND_EVERY: Duration = Duration::from_millis(50);
 /// The minimum timeout of one renewal attempt.
 const ATTEMPT_MIN: Duration = Duration::from_millis(500);
-/// The schedule size from which dropped leases are swept out. A smaller schedule keeps them until they are due.
+/// Dropped leases are purged from the schedule only once it has this many entries. In a smaller schedule, they stay until their
+/// renewal is due.
 const SWEPT_FROM: usize = 1024;
 
 /// The renewal schedule of one client, and the task that runs it. Cheap to clone.
@@ -39,7 +40,7 @@ struct Inner {
 struct Schedule {
     due: BTreeMap<(Instant, u64), Weak<Held>>,
     added: u64,
-    /// The number of entries left after the last sweep.
+    /// The number of entries left after dropped leases were last purged.
     swept_to: usize,
     task: Option<JoinHandle<()>>,
 }
@@ -92,7 +93,8 @@ impl Renewer {
         }
     }
 
-    /// Removes the leases that are due from the schedule, and groups them by caller and partition.
+    /// Removes the leases that are due for renewal from the schedule. Groups them by partition, and by the caller on whose behalf
+    /// they are renewed.
     fn take_due(&self) -> Vec<Vec<Arc<Held>>> {
         let due = {
             let mut schedule = self.0.schedule.lock();

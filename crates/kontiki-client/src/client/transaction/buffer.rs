@@ -1,5 +1,5 @@
-//! The buffered writes of a transaction: what its own reads see of them, and the write that commits them. All keys are
-//! internal keys, except in rows.
+//! Buffers the writes of a transaction, overlays them on its reads, and builds the write that commits them. All keys are internal
+//! keys (with the namespace prefix), except the keys in returned rows.
 //!
 //! **Invariant:** a successful commit leaves each key as a read at the end of the transaction would have seen it.
 
@@ -13,15 +13,18 @@ use crate::client::keys::user;
 
 #[derive(Default)]
 pub(super) struct Buffer {
-    /// The plain puts and deletes that no later batch affects. They apply after `ops`. `None` is a delete.
+    /// The writes from `Transaction::put` and `Transaction::delete` whose keys no later batch touches. They apply after `ops`.
+    /// `None` is a delete.
     plain: BTreeMap<Bytes, Option<Bytes>>,
     /// All other operations, in order, except for appends.
     ops: Vec<Op<Bytes>>,
-    /// For each key, the positions in `ops` that determine its value: at most one put or delete, followed by any adds.
+    /// For each key, the positions in `ops` that determine its value: at most one put or delete, followed by any counter
+    /// increments.
     positions: BTreeMap<Bytes, Vec<usize>>,
     /// The ranges that `ops` deletes.
     cleared: Vec<KeyRange>,
-    /// The commit starts with these, so that the caller knows their positions, which become part of their keys.
+    /// The append operations. They come first in the commit, so that the caller knows their positions, which become part of the
+    /// new keys.
     appends: Vec<Op<Bytes>>,
     /// The caller's conditions.
     pub(super) conditions: Vec<Condition<Bytes>>,
@@ -42,7 +45,8 @@ impl Buffer {
     pub(super) fn extend(&mut self, batch: Write<Bytes>) {
         self.conditions.extend(batch.conditions);
         for op in batch.ops {
-            // Only the plain writes that this operation affects must precede it. The others can still be overwritten in place.
+            // Move only the entries of `plain` that this operation touches into `ops`, ahead of it. The others stay in `plain`,
+            // where later writes can still replace them.
             let range = op.span();
             let affected = self.plain.range::<Bytes, _>(&range.start..).take_while(|(key, _)| range.contains(key));
             for earlier in affected.map(|(key, value)| plain_op((key.clone(), value.clone()))).collect::<Vec<_>>() {
@@ -74,14 +78,14 @@ impl Buffer {
         self.positions.get(key).into_iter().flatten().map(|position| &self.ops[*position])
     }
 
-    /// Returns whether the stored row of a key has no effect on what the transaction sees.
+    /// Returns whether a buffered write overwrites or deletes the key, so that the transaction does not see its stored row.
     pub(super) fn hides(&self, key: &[u8]) -> bool {
         self.plain.contains_key(key)
             || self.cleared.iter().any(|range| range.contains(key))
             || self.ops_of(key).any(|op| !matches!(op, Op::Add { .. }))
     }
 
-    /// Returns an upper bound on the number of stored rows in a range that are deleted.
+    /// Returns an upper bound on the number of stored rows in a range that the buffered writes delete.
     pub(super) fn deleted_in(&self, range: &KeyRange) -> usize {
         if self.cleared.iter().any(|cleared| cleared.overlaps(range)) {
             return usize::MAX;
@@ -95,7 +99,8 @@ impl Buffer {
         plain.chain(self.positions.range::<Bytes, _>(from).map(|(key, _)| key).take_while(|key| range.contains(key)))
     }
 
-    /// Returns the row that the transaction sees instead of `stored`. Fails if an add to the key is not possible.
+    /// Returns the row that the transaction sees after its buffered writes are applied to `stored`. Fails if a buffered counter
+    /// increment cannot be applied to the key.
     pub(super) fn row(&self, key: &Bytes, stored: Option<Row>, keys_only: bool) -> Result<Option<Row>, Reject> {
         let own =
             |value: Bytes| Row { key: user(key), value: if keys_only { Bytes::new() } else { value }, version: Version::ZERO };
@@ -138,9 +143,9 @@ impl Buffer {
         let Self { plain, mut ops, positions, cleared, appends, conditions: required } = self;
         let mut conditions = reads;
         conditions.extend(required);
-        // With only plain operations, the cluster would delete a part of a range that is too large, instead of rejecting the
-        // write. A range condition that always holds has the same limit, and does reject it. It counts only stored keys, so
-        // the transaction's own puts must not be left for the range delete to remove.
+        // If a write has only plain puts and deletes, the cluster truncates an oversized range delete instead of rejecting the
+        // write. To get a rejection, add a range condition that always holds, because it has the same size limit. That condition
+        // counts only stored keys, so also drop the transaction's own puts that a range delete would remove.
         if !cleared.is_empty() && ops.iter().chain(&appends).all(|op| op.level() == Level::FIRST) {
             let last: Vec<_> = positions.values().flatten().map(|position| ops[*position].clone()).collect();
             ops.retain(|op| matches!(op, Op::DeleteRange { .. }));

@@ -115,7 +115,7 @@ impl WatchOptions {
         self
     }
 
-    /// Converts a gRPC watch request that has no route to options.
+    /// Builds the options from a gRPC watch request that is not addressed to a particular partition.
     pub fn from_request(create: &v1::CreateWatch) -> Result<Self, Reject> {
         if create.until_version != 0 {
             return Err(Reject::invalid(

@@ -1,7 +1,7 @@
 //! Sorts events by version. They arrive out of order from several partitions and from stored history.
 //!
-//! The buffer is bounded. When it is full, the newer half is dropped. The watch then requests only versions up to that
-//! point, until all partitions have reached it.
+//! The buffer is bounded. When it is full, the newer half is dropped. The watch then requests events only up to the highest
+//! version that was kept, until all partitions have reached that version.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,8 @@ pub(super) struct Sorter {
     pub(super) released: Version,
     /// The highest version that the watch requests.
     pub(super) until: Version,
-    /// An instant and a version: every write acknowledged before the instant has at most that version.
+    /// An instant and a version such that no write acknowledged before the instant has a higher version. Once that version is
+    /// released, the instant becomes `complete_at`.
     vouched: Option<(Instant, Version)>,
     /// Every write acknowledged before this instant has been released.
     pub(super) complete_at: Option<Instant>,
@@ -56,8 +57,8 @@ impl Sorter {
         if self.until < Version::MAX { Some(self.until) } else { self.held.last_key_value().map(|((version, _), _)| *version) }
     }
 
-    /// Releases the events for one update: complete versions, up to `reached`. All partitions have delivered every write
-    /// acknowledged before `complete_at`.
+    /// Releases the events for one update, up to version `reached`. The events of one version are never split between updates.
+    /// The caller guarantees that all partitions have delivered every write acknowledged before `complete_at`.
     pub(super) fn release(&mut self, reached: Version, complete_at: Option<Instant>) -> Vec<Event> {
         self.vouched = self.vouched.or_else(|| Some((complete_at?, self.wanted().unwrap_or_default())));
         let mut events: Vec<Event> = Vec::new();

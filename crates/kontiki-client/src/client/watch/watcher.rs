@@ -1,7 +1,7 @@
 //! Runs one watch across all partitions of its range.
 //!
-//! **Invariant:** the frontier of a `Piece` advances only when its events have been delivered or buffered in the sorter.
-//! Partition streams can therefore be dropped at any time and reopened at their frontiers.
+//! **Invariant:** the position (`Frontier`) of a `Piece` advances only when its events have been delivered or buffered in the
+//! sorter. The stream from a partition can therefore be dropped at any time and reopened at that position.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ const MOVE_EVERY: Duration = Duration::from_millis(400);
 /// The delay after a failed attempt to find a replica.
 const AGAIN_AFTER: Duration = Duration::from_millis(100);
 
-/// An update that has an instant instead of an age.
+/// Like `Update`, but instead of an age it has `complete_at`: every write acknowledged before that instant has been delivered.
 pub(super) struct Told {
     pub(super) events: Vec<Event>,
     pub(super) mark: Mark,
@@ -68,11 +68,11 @@ pub(super) struct Watcher {
     phase: Phase,
     /// The pieces cover the range without gaps or overlaps, in key order.
     pieces: Vec<Piece>,
-    /// One partition stream for each piece that has not reached `until`. If there is none, the range must be divided into
-    /// pieces again.
+    /// One partition stream for each piece that has not reached the sorter's version limit, `until`. If there are no streams, the
+    /// range must be divided into pieces again.
     following: FuturesUnordered<BoxFuture<'static, Followed>>,
     sorter: Option<Sorter>,
-    /// When the last update was delivered, and whether it had an age.
+    /// When the last update was delivered, and whether the watch had caught up by then.
     told: Option<(Instant, bool)>,
     moved_at: Option<Instant>,
 }
@@ -166,14 +166,14 @@ impl Watcher {
         Ok(())
     }
 
-    /// Returns a version that covers all acknowledged writes and is below all future writes.
+    /// Returns a version that is at or above all acknowledged writes, and below all future writes.
     async fn now(&mut self) -> Result<Version, CallError> {
         let router = self.client.router();
         let now = router.common_version(&self.range, &ReadLevel::Linearizable, self.client.call()).await?;
         if now > Version::ZERO {
             return Ok(now);
         }
-        // Version zero is not kept readable, so advance the clock with an empty write.
+        // A snapshot at version zero is not kept readable, so advance the partition's clock with an empty write.
         let nothing = WriteBatch::moving_clock_at(&self.options.start).into_write(self.client.namespace);
         match router.write(nothing.into(), Version::ZERO, Extent::Any, self.client.call()).await.map_err(Failure::into_call) {
             Err(CallError::Ambiguous(unknown)) => return Err(CallError::unavailable(unknown.reason)),
@@ -215,7 +215,7 @@ impl Watcher {
         Ok(self.tell(rows.into_iter().map(|row| Event::new(user(&row.key), Some(row.value), row.version)).collect(), restarts))
     }
 
-    /// Processes one delivery, and returns an update if one is due.
+    /// Processes one batch of events from a partition, and returns an update for the caller if one is due.
     async fn events(&mut self) -> Result<Option<Told>, CallError> {
         if let Some(told) = self.release() {
             return Ok(Some(told));
@@ -266,7 +266,7 @@ impl Watcher {
             self.moved_at = Some(Instant::now());
             for piece in self.pieces.iter().filter(|piece| piece.reached.highest() < wanted) {
                 let (client, key) = (self.client.with_timeout(MOVE_EVERY * 5), piece.range.start.clone());
-                // A failure shows up as a growing age, and the next round retries.
+                // If this fails, the watch's reported `age` grows, and the next round retries.
                 tokio::spawn(async move { client.router().advance_at(&key, wanted, client.call()).await.is_ok() });
             }
         }

@@ -1,4 +1,4 @@
-//! Two monitored ends, with a link between them that is slow or loses everything.
+//! Tests the monitors at both ends of a link that is slow or drops all data.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex, split};
 use tokio::time::{sleep, timeout};
@@ -23,7 +23,8 @@ async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin
     }
 }
 
-/// Returns a client and a server that have sent their first frames. The buffers can hold a whole upload, as a kernel's can.
+/// Returns a client and a server that have sent their first frames. Like a kernel's socket buffers, the link's buffers can hold a
+/// whole upload.
 async fn connected(upward_bytes_per_second: u32, downward_bytes_per_second: u32) -> (Monitored, Monitored) {
     let ((near, up), (down, far)) = (duplex(1 << 22), duplex(1 << 22));
     let ((from_client, to_client), (from_server, to_server)) = (split(up), split(down));
@@ -52,8 +53,8 @@ async fn a_ping_behind_a_slow_upload_does_not_end_the_connection() {
     let (mut client, mut server) = connected(20_000, 20_000).await;
     tokio::spawn(async move { until_failure(&mut server).await });
     client.write_all(&[frame(0x0, 10_000).repeat(20), frame(PING, 8)].concat()).await.expect("written");
-    // The upload takes 10 s. This server never acknowledges pings, which counts only after the upload and the congestion
-    // grace period.
+    // The upload takes 10 s. This server never acknowledges pings, but the connection must fail only after the upload and the
+    // congestion grace period.
     let (why, took) = until_failure(&mut client).await;
     assert!(why.contains("has sent nothing") && (20..21).contains(&took.as_secs()), "{why}, after {took:?}");
     assert!(client.activity.last_transfer().is_some_and(|last| last.elapsed() <= Duration::from_secs(2)));
