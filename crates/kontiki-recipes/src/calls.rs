@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 /// The maximum length of the name of a lock, a queue or a service.
 pub(crate) const NAME_BYTES_MAX: usize = 1024;
-/// The delay after a call that found no quorum. The client has already retried for its whole timeout.
+/// The delay before repeating a call that failed for lack of a quorum. The client has already retried for its whole timeout.
 pub(crate) const AGAIN_AFTER: Duration = Duration::from_millis(200);
 
 /// Returns `NAME/.KIND/`, the prefix of a recipe's keys. Rejects a name whose keys could overlap with those of another

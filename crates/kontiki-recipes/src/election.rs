@@ -1,4 +1,4 @@
-//! Leader election: the wait queue of a lock, with a value in each entry.
+//! Leader election. It uses the same wait queue as a lock, and each candidate stores a value in its entry.
 
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ impl Election {
         Self(Line::new(client, name.as_ref()))
     }
 
-    /// Sets how long an unresponsive leader or candidate keeps its position. See [`crate::Lock::ttl`].
+    /// Sets how long an unresponsive leader or candidate keeps its position in the wait queue. See [`crate::Lock::ttl`].
     pub fn ttl(self, ttl: Duration) -> Self {
         Self(Line { ttl, ..self.0 })
     }

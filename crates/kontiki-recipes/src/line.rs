@@ -7,8 +7,8 @@
 //!
 //! Each waiter watches only its predecessor, so a release wakes only one waiter.
 //!
-//! **Invariant:** a new key never sorts before an existing entry. A read at any version since an entry was written can
-//! therefore prove that the entry is first.
+//! **Invariant:** a new key never sorts before an existing entry. If an entry is first at any version since it was written, it
+//! therefore stays first, and even a stale read can prove that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -24,7 +24,7 @@ use crate::calls::{AGAIN_AFTER, home};
 use crate::mirror::{Mirror, next_update};
 use crate::tenancy::Tenancy;
 
-/// The default TTL. A third of it, the renewal interval, is longer than a Raft election takes.
+/// The default TTL. Leases are renewed every third of the TTL, which is longer than a Raft election takes.
 const TTL: Duration = Duration::from_secs(10);
 /// How long to wait for an entry to be removed before returning an error. After that, the removal continues in the
 /// background.
@@ -90,8 +90,8 @@ impl std::fmt::Debug for Place {
 }
 
 impl Place {
-    /// Returns whether the entry was first when it was written, and its lease is known to be valid. This read needs no
-    /// quorum.
+    /// Returns whether the entry was first in the queue when it was written, and its lease is known to be valid. This is a
+    /// snapshot read, which needs no quorum.
     pub(crate) async fn is_first_at_once(&self) -> Result<bool, Error> {
         let sight = self.look(ReadLevel::Snapshot(self.version)).await?;
         Ok(matches!(sight, Sight::First) && !self.tenancy.lease.is_in_doubt())
@@ -118,8 +118,8 @@ impl Place {
         }
     }
 
-    /// Returns the entry if `waited` is `Ok`. Otherwise removes the entry before returning the error, because a program
-    /// that then exits would block the other candidates for a TTL.
+    /// Returns the entry if `waited` is `Ok`. Otherwise removes the entry before returning the error. If the program exited
+    /// first, the entry would block the other candidates for a TTL.
     pub(crate) async fn keep_if<T>(self, waited: Result<T, Error>) -> Result<(Self, T), Error> {
         match waited {
             Ok(value) => Ok((self, value)),
@@ -150,7 +150,8 @@ impl Place {
 
     /// Reads this entry and its predecessor.
     async fn look(&self, level: ReadLevel) -> Result<Sight, Error> {
-        // `head` is past this entry only if this entry is gone. The scan must still cover its key to detect that.
+        // Start the scan no later than this entry's key. `head` can be past this entry only if the entry is gone, and the scan
+        // must detect that.
         let head = WriteBatch::appended(&self.prefix, self.version.min(Version(self.head.load(Relaxed))), 0);
         let ahead = ScanOptions::range(head, key::successor(&self.key)).reverse().keys_only().limit(2);
         let mut scan = self.client.scan(ahead.level(level));
@@ -181,7 +182,7 @@ impl Place {
                         return;
                     }
                 }
-                // Even without a watch, the lease reports a possible expiry in time.
+                // The watch has failed. Retrying is not urgent, because `in_doubt` still reports a possible lease expiry in time.
                 sleep(5 * AGAIN_AFTER).await;
             }
         };

@@ -14,7 +14,7 @@ use crate::mirror::{Mirror, Rows};
 /// The state of the watch.
 #[derive(Debug)]
 struct Health {
-    /// When the last update arrived, and its age at that time.
+    /// When the last watch update arrived, and how stale it was at that time.
     heard: (Instant, Duration),
     ended: Option<Error>,
 }

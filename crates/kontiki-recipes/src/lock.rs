@@ -39,7 +39,8 @@ impl Lock {
         Self(Line::new(client, name.as_ref()))
     }
 
-    /// Sets how long an unresponsive holder or waiter keeps its position. The minimum is 500 ms, and the default is 10 s.
+    /// Sets how long an unresponsive holder or waiter keeps its position in the wait queue. The minimum is 500 ms, and the
+    /// default is 10 s.
     pub fn ttl(self, ttl: Duration) -> Self {
         Self(Line { ttl, ..self.0 })
     }
@@ -93,8 +94,8 @@ impl Held {
         self.0.version.0
     }
 
-    /// Waits until the lock may have been lost: either no renewal has succeeded for a TTL, or a caller has removed the
-    /// holder. Except after such a removal, this returns before another holder can acquire the lock.
+    /// Waits until the lock may have been lost: either no lease renewal has succeeded for a TTL, or someone has removed the
+    /// holder's entry from the wait queue. Except after such a removal, this returns before another holder can acquire the lock.
     ///
     /// If the cluster rejects the renewals, [`Held::release`] returns the reason.
     pub async fn lost(&self) {

@@ -23,8 +23,8 @@ impl Mirror {
         Self { watch: client.watch(keys.rows_first().newest_only()), rows: Rows::new(), has_changed: true }
     }
 
-    /// Waits for an update after which the copy is complete. Returns the age of the copy, and whether it has changed. This
-    /// is cancel safe.
+    /// Waits for a watch update after which the copy has all rows. Returns the staleness of the copy, and whether it has changed.
+    /// This is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<(Duration, bool), Error> {
         loop {
             let update = next_update(&mut self.watch).await?;

@@ -1,5 +1,5 @@
-//! A durable job queue. Each job completes exactly once, and jobs with the same order key run in FIFO order. The order keys
-//! are hashed into shards, called lanes, which workers claim.
+//! A durable job queue. Each job completes exactly once. A job has an order key, like a message group id, and jobs with the same
+//! order key run in FIFO order. The order keys are hashed into shards, called lanes, which workers claim.
 //!
 //! ```text
 //!   worker   a worker's main loop under one lease: claims lanes, reads them, runs jobs
@@ -28,7 +28,8 @@ use self::stored::{Keys, Stored, lane_of, number_of};
 use self::worker::Worker;
 use crate::calls::AGAIN_AFTER;
 
-/// A durable job queue. Each job completes exactly once, and jobs with the same order key run one at a time, in FIFO order.
+/// A durable job queue. Each job completes exactly once. Jobs that were pushed with the same order key (a message group id) run
+/// one at a time, in FIFO order.
 ///
 /// ```no_run
 /// # async fn send(_: &[u8], _: u128) -> std::io::Result<String> { Ok(String::new()) }

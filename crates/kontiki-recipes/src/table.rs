@@ -14,8 +14,8 @@
 //!   layout   the keys of rows and index entries
 //! ```
 //!
-//! **Invariant:** an index entry counts only if its row exists and has the indexed value. A stale entry therefore never
-//! returns a wrong row, and never blocks a unique value.
+//! **Invariant:** an index entry is used only if its row exists and has the indexed value. A stale entry therefore never returns
+//! a wrong row, and never causes a false uniqueness violation.
 
 mod codec;
 mod index;
@@ -90,8 +90,8 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     /// Creates a handle for the named table, with values stored as JSON. The name must be 1 to 1024 bytes long and must
     /// not contain `/.`.
     ///
-    /// The store does not know a table's indexes. Every handle that this function returns needs its own declarations, so
-    /// create the table and its indexes in one function that all writers call.
+    /// The store does not know a table's indexes, so they must be declared on every handle that this function returns. Create the
+    /// table and its indexes in one function that all writers call.
     pub fn new(client: &Client, name: &str) -> Result<Self, Error>
     where
         V: Serialize + DeserializeOwned,
@@ -105,8 +105,8 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         Ok(Self(Arc::new(Typed { raw, codec: Arc::new(codec), decode_key: |rows, key| rows.decode_suffix(key) })))
     }
 
-    /// Declares an index on the result of `value`, which must depend only on its argument. Rows that already exist enter
-    /// the index with [`Index::rebuild`].
+    /// Declares an index on the result of `value`, which must depend only on its argument. Call [`Index::rebuild`] to index the
+    /// rows that already exist.
     ///
     /// The name must be 1 to 1024 bytes long, must not contain `/`, and must differ from the table's other index names.
     /// Fails with `ErrorKind::Invalid` if this handle or one of its clones has already been used for a write.
@@ -176,9 +176,9 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     /// Inserts or replaces a row, which then has no TTL. Without indexes this is a single write. With indexes it is a
     /// transaction that first reads the old row.
     ///
-    /// Fails with `ErrorKind::ConditionFailed` if another row has the same value in a unique index (see
-    /// [`UniqueViolation`]), and with `Invalid` if the value could not be decoded again. JSON stores a float that is not
-    /// finite as `null`, so a plain float is rejected, but an optional one is read back as `None`.
+    /// Fails with `ErrorKind::ConditionFailed` if another row has the same value in a unique index (see [`UniqueViolation`]), and
+    /// with `Invalid` if the encoded value cannot be decoded. JSON stores NaN and infinity as `null`, so they are rejected in a
+    /// plain float field, and read back as `None` in an optional one.
     pub async fn put<Q: EncodeKey + ?Sized>(&self, key: &Q, value: &V) -> Result<(), Error>
     where
         K: Borrow<Q>,
@@ -269,8 +269,9 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         self.watch_with(WatchOptions::rows_first)
     }
 
-    /// Watches the table with other options. `options` receives those of a watch that delivers every change from now on.
-    /// For example, `|options| options.after(mark)` resumes a watch. With `keys_only`, the events of puts do not decode.
+    /// Watches the table with custom options. The closure receives the options of a watch that delivers every change from now on,
+    /// and returns the options to use. For example, `|options| options.after(mark)` resumes a watch. With `keys_only`, put events
+    /// have no value and fail to decode.
     pub fn watch_with(&self, options: impl FnOnce(WatchOptions) -> WatchOptions) -> TableStream<TableUpdate<K, V>> {
         let table = Arc::clone(&self.0);
         let updates = table.raw.client.watch(options(table.raw.watch_options()));

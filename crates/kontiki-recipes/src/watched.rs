@@ -15,7 +15,7 @@ use crate::mirror::Rows;
 
 /// The maximum number of compare-and-swap attempts in one update.
 const UPDATE_ROUNDS_MAX: u32 = 64;
-/// The delay after a failed attempt, multiplied by the attempt's number.
+/// The delay after a failed compare-and-swap is this value times the number of the attempt.
 const UPDATE_PAUSE: Duration = Duration::from_millis(2);
 
 /// The cached state of the key.

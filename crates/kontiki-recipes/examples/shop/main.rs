@@ -1,4 +1,4 @@
-//! A shop of several equal processes, which uses four recipes together. `scripts/shop up` starts three of them.
+//! A shop made of several identical processes, which uses four recipes together. `scripts/shop up` starts three such processes.
 //!
 //! ```text
 //!   election       the leader takes orders ----> queue: each process works on its share
@@ -23,12 +23,12 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
-/// Short, so that a failover is quickly visible.
+/// The TTL of the shop's leases. It is short, so that a failover is quickly visible.
 const TTL: Duration = Duration::from_secs(3);
 const CUSTOMERS: [&str; 7] = ["Anna", "Bengt", "Chidi", "Dana", "Erik", "Fatu", "Gao"];
-/// The number of the last order.
+/// The key that stores the number of the last order.
 const TAKEN: &str = "shop/taken";
-/// The prefix of the receipts, which expire after a minute.
+/// The key prefix of the receipts for served orders. They expire after a minute.
 const SERVED: &str = "shop/served/";
 
 /// The configuration, at `shop/menu`.
@@ -78,7 +78,7 @@ impl Shop {
         }
     }
 
-    /// Numbers the orders and queues them. The guard prevents a former leader from assigning a number twice.
+    /// Numbers the orders and queues them. Each write is conditional on `term`, so a former leader cannot assign a number twice.
     async fn take_orders(&self, term: &Term) -> Result<(), JobError> {
         for order in taken(&self.client).await? + 1.. {
             let push =
@@ -89,7 +89,7 @@ impl Shop {
         Ok(())
     }
 
-    /// Serves one order. If the till fails during the call, the queue retries the job.
+    /// Serves one order. If the till (the billing service) fails during the call, the queue retries the job.
     async fn serve(&self, job: Job) -> Result<WriteBatch, JobError> {
         let (order, taken_by) = serde_json::from_slice(&job.body)?;
         let (customer, bill) = (String::from_utf8_lossy(&job.order_key).into_owned(), till::ask(self.tills.clone()).await?);

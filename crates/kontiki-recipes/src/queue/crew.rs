@@ -1,27 +1,27 @@
-//! One worker's view of a queue's workers and their claims. This module does no I/O.
+//! One worker's view of a queue's workers, and of their claims on lanes (the queue's shards). This module does no I/O.
 //!
-//! Lane `n` is assigned to worker `n mod count`, with workers ordered by id. Views may differ briefly, which is safe
-//! because only the claim matters and the store checks it.
+//! Lane `n` is assigned to worker `n mod count`, with workers ordered by id. Workers may briefly disagree about the assignment.
+//! That is safe, because a worker can complete a lane's jobs only while it holds the lane's claim key, which the store checks.
 
 use kontiki_types::{Version, key};
 
 use super::stored::{Keys, LANES};
 use crate::mirror::Rows;
 
-/// The owner of a lane.
+/// Which worker has claimed a lane (a shard of the queue).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Claim {
     Free,
-    /// This worker, whose claim has this version.
+    /// This worker has claimed the lane. Contains the version of the claim key.
     Own(Version),
     Other,
 }
 
-/// One lane, as one worker sees it.
+/// The claim and assignment of one lane (queue shard), as one worker sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Seat {
     pub(super) claim: Claim,
-    /// Whether the lane is assigned to this worker.
+    /// Whether this worker should own the lane, whoever has claimed it now.
     pub(super) is_due: bool,
 }
 

@@ -1,4 +1,5 @@
-//! The oldest jobs of one claimed lane, cached in memory, and which of them may run. This module does no I/O.
+//! Caches the oldest jobs of one lane (queue shard) that this worker has claimed, and tracks which of them may run. This module
+//! does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,14 +8,14 @@ use kontiki_types::Version;
 
 use super::stored::Stored;
 
-/// More jobs of a lane are read while fewer than this many are in memory. It is also the limit of one read.
+/// More jobs of a lane are read while fewer than this many are in memory. This is also the maximum number of jobs in one read.
 pub(super) const WINDOW_JOBS: u32 = 512;
-/// Like `WINDOW_JOBS`, but for the size of the jobs.
+/// Like `WINDOW_JOBS`, but for the total size of the jobs in bytes.
 pub(super) const WINDOW_BYTES: u32 = 512 * 1024;
 
-/// The in-memory state of one claimed lane.
+/// The in-memory state of one lane (queue shard) that this worker has claimed.
 pub(super) struct Lane {
-    /// The version of the claim.
+    /// The version of the key with which this worker claimed the lane.
     pub(super) claim: Version,
     /// The key at which the next read starts, or `None` while a read is in progress.
     unread: Option<Bytes>,
@@ -67,7 +68,8 @@ impl Lane {
         Some(stored)
     }
 
-    /// Records that the first job of an order key has run. If it is `kept` for a retry, it waits until [`Lane::wake`].
+    /// Records that an attempt at the first job of an order key has finished. If the job is `kept` for a retry, it does not run
+    /// again until [`Lane::wake`] is called.
     pub(super) fn end_run(&mut self, order_key: &Bytes, kept: Option<Stored>) {
         self.running -= 1;
         let Some(turn) = self.waiting.get_mut(order_key) else { return };

@@ -1,7 +1,7 @@
 //! One attempt at a job, and the write that completes the job or records its failure.
 //!
-//! **Invariant:** every write is conditional on the lane's claim and on the job's version. Writes are therefore safe to
-//! retry, and only one of them can complete the job.
+//! **Invariant:** every write is conditional on the worker still holding its claim on the job's lane (queue shard), and on the
+//! job's version. Writes are therefore safe to retry, and only one of them can complete the job.
 
 use std::time::Duration;
 
@@ -19,12 +19,12 @@ pub(super) fn pause(failures: u32) -> Duration {
     PAUSE_MAX.min(PAUSE_FIRST * 2u32.pow(failures.saturating_sub(1).min(16)))
 }
 
-/// Returns the error for a worker that has lost its lanes.
+/// Returns the error for a worker that has lost its claims on the queue's lanes (shards).
 pub(super) fn dismissed(why: &str) -> Error {
     Error::new(ErrorKind::LeaseEnded, format!("the worker has lost its lanes: {why}"))
 }
 
-/// One attempt at a job, under one claim.
+/// One attempt at a job, tied to one version of the worker's claim on the job's lane.
 pub(super) struct Run {
     pub(super) client: Client,
     pub(super) keys: Keys,
@@ -35,7 +35,7 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Writes the result of the attempt. Returns the job if it is still in its lane.
+    /// Writes the result of the attempt. Returns the job if it is still queued for a retry.
     pub(super) async fn settle(&self, result: Result<WriteBatch, String>) -> Result<Option<Stored>, Error> {
         let Stored { key, job, .. } = &self.stored;
         let error = match result {
@@ -53,7 +53,8 @@ impl Run {
         };
         match self.write(count).await {
             Ok(()) => tracing::warn!(number = %job.number, is_dead, error, "a job has failed"),
-            // Either an earlier write was applied and its response was lost, or the claim is gone.
+            // Either an earlier attempt at this write or at the completion was applied and its response was lost, or the worker
+            // has lost its claim on the lane.
             Err(refusal) if refusal.kind() == ErrorKind::ConditionFailed => {}
             Err(refusal) => return Err(refusal),
         }

@@ -14,12 +14,12 @@ use kontiki_types::{Error, Reject, Row, Version, key, limits};
 
 use crate::calls::home;
 
-/// The number of lanes in a queue, and therefore the maximum number of workers that get jobs.
+/// The number of lanes (shards) in a queue, and therefore the maximum number of workers that get jobs.
 pub(super) const LANES: usize = 64;
 const FORMAT: u8 = 1;
 const ORDER_KEY_BYTES_MAX: usize = 1024;
 const ERROR_BYTES_MAX: usize = 1024;
-/// Leaves room in a value for the order key and the error.
+/// The maximum size of a job's body. It leaves room in the stored value for the order key and the last error message.
 const BODY_BYTES_MAX: usize = limits::VALUE_BYTES_MAX - 4096;
 
 /// The error with which a job fails.
@@ -40,7 +40,7 @@ pub struct Job {
     pub failures: u32,
 }
 
-/// The lane of an order key.
+/// Returns the lane (shard) that an order key hashes to.
 pub(super) fn lane_of(order_key: &[u8]) -> usize {
     crc32fast::hash(order_key) as usize % LANES
 }
@@ -71,7 +71,7 @@ impl Keys {
         self.below(&format!("jobs/{lane:02}/"))
     }
 
-    /// The lane of a key below [`Keys::jobs`].
+    /// Returns the lane number in a key that starts with the prefix [`Keys::jobs`].
     pub(super) fn lane_at(&self, key: &[u8]) -> Option<usize> {
         let digits = key.get(self.0.len() + "jobs/".len()..)?.get(..2)?;
         str::from_utf8(digits).ok()?.parse().ok().filter(|lane| *lane < LANES)
@@ -98,7 +98,7 @@ impl Keys {
     }
 }
 
-/// The value of a job that has not run yet.
+/// Encodes the stored value of a job that has not run yet.
 pub(super) fn new_value(order_key: &[u8], body: &[u8]) -> Result<Bytes, Error> {
     limits::at_most("size in bytes of a job's order key", order_key.len(), ORDER_KEY_BYTES_MAX)?;
     limits::at_most("size in bytes of a job's body", body.len(), BODY_BYTES_MAX)?;
@@ -111,7 +111,7 @@ fn encode(failures: u32, order_key: &[u8], error: &str, body: &[u8]) -> Bytes {
     [&[FORMAT][..], &failures.to_be_bytes(), &length(order_key), order_key, &length(error), error, body].concat().into()
 }
 
-/// A job with its row.
+/// A job, with the key and version under which it is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Stored {
     pub(super) key: Bytes,
@@ -121,7 +121,7 @@ pub(super) struct Stored {
 }
 
 impl Stored {
-    /// Reads a row of a lane.
+    /// Decodes a stored row of the given lane as a job.
     pub(super) fn read(lane: usize, row: &Row) -> Result<Self, Error> {
         let number = row.key.last_chunk::<10>().map(|appended| {
             let mut appended = &appended[..];

@@ -25,10 +25,10 @@ use crate::calls::insist;
 use crate::mirror::{Mirror, next_update};
 use crate::tenancy::Tenancy;
 
-/// The time after which the watch on the workers has usually delivered a write of claims.
+/// The time within which a write that claims or releases lanes usually shows up in the watch on the workers' keys.
 const CLAIMS_SHOW_AFTER: Duration = Duration::from_millis(100);
 
-/// A lane and the version of its claim. Results that belong to an earlier claim are ignored.
+/// A lane (queue shard), and the version of this worker's claim on it. Results that belong to an earlier claim are ignored.
 type Claimed = (usize, Version);
 
 /// The settings of one worker.
@@ -93,7 +93,7 @@ impl Worker {
         }
     }
 
-    /// Writes claims. The outcome arrives through the watch on the workers.
+    /// Writes a batch that claims or releases lanes. The worker learns the outcome from its watch on the workers' keys.
     async fn claim(&self, batch: WriteBatch) -> Result<(), Error> {
         match self.client.write(batch).await {
             Err(error) if !error.is_retryable() && error.kind() != ErrorKind::ConditionFailed => Err(error),
@@ -101,7 +101,7 @@ impl Worker {
         }
     }
 
-    /// Reads one page of a lane.
+    /// Reads one page of a lane's jobs.
     async fn read(&self, claimed: Claimed, from: Bytes) -> Result<(Claimed, Read), Error> {
         let rest = ScanOptions::range(from.clone(), key::prefix_end(&self.keys.lane(claimed.0)));
         let rest = rest.limit(WINDOW_JOBS.into()).page(WINDOW_JOBS, WINDOW_BYTES);
@@ -122,22 +122,22 @@ async fn after<T>(pause: Duration, value: T) -> T {
     value
 }
 
-/// One page of a lane.
+/// One page of a lane's jobs.
 struct Read {
     jobs: Vec<Stored>,
     unread: Bytes,
     has_more: bool,
 }
 
-/// A worker's lanes, and the decisions about what to do next. It does no I/O.
+/// The lanes (queue shards) that a worker holds, and the logic that decides what it does next. It does no I/O.
 struct Desk {
     keys: Keys,
     lease: Lease,
     id: String,
-    /// Empty until the set of workers is known.
+    /// The claim and assignment of every lane. Empty until the set of workers is known.
     seats: Vec<Seat>,
     lanes: BTreeMap<usize, Lane>,
-    /// For each lane, the last claim that this worker gave up. It never works under that claim again.
+    /// For each lane, the version of the last claim that this worker gave up. The worker never runs jobs under that claim again.
     left: [Version; LANES],
 }
 
@@ -146,8 +146,8 @@ impl Desk {
         Self { keys, id: lease.id().to_string(), lease, seats: Vec::new(), lanes: BTreeMap::new(), left: [Version::ZERO; LANES] }
     }
 
-    /// Starts on the lanes that this worker has claimed. Gives up lanes that are assigned to other workers, once none of
-    /// their jobs is running.
+    /// Starts serving the lanes that this worker has claimed. Gives up each lane that is now assigned to another worker, once
+    /// none of its jobs is running.
     fn take_and_leave_lanes(&mut self) -> Result<(), Error> {
         for (at, seat) in self.seats.iter().enumerate() {
             match (self.lanes.get(&at), seat.claim) {

@@ -26,9 +26,9 @@ const CONNECTED_WITHIN: Duration = Duration::from_secs(5);
 /// A load-balancing channel for tonic's generated clients. It is cheap to clone, and its connections close when the last
 /// clone is dropped.
 ///
-/// Each call goes to the less busy of two connected instances. An instance that is silent for 500 ms is pinged, and
-/// disconnected if it stays silent for another 500 ms. Calls already sent to it fail with `Unavailable` and are not
-/// retried. A call that was not sent yet goes to another instance, waiting up to 5 s for one to connect.
+/// Each call picks two connected instances and goes to the less busy one. An instance that is silent for 500 ms is pinged, and
+/// disconnected if it stays silent for another 500 ms. Calls already sent to it fail with `Unavailable` and are not retried. A
+/// call that was not sent yet goes to another instance, waiting up to 5 s for one to connect.
 ///
 /// Servers must allow pings at this rate. Servers built with tonic do.
 #[derive(Clone, Debug)]

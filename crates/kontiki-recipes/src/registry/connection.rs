@@ -19,8 +19,8 @@ use tonic::body::Body;
 
 use super::instance::Instance;
 
-/// An instance is disconnected within a second once no data at all arrives from it. The acknowledgement of a ping may take
-/// longer, because on a slow link it is queued behind data.
+/// An instance is disconnected within a second after it stops sending data. While other data arrives, the acknowledgement of a
+/// ping may take longer, because on a slow link it is queued behind that data.
 const KEEP_ALIVE: KeepAlive = KeepAlive::new(Duration::from_millis(500), Duration::from_millis(400));
 const CONNECT_WITHIN: Duration = Duration::from_secs(3);
 /// The delay between connection attempts doubles from `PAUSE_FIRST` up to `PAUSE_MAX`.

@@ -68,13 +68,13 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
         Query::new(&self.table, Some(&self.raw), Span::range(&self.raw.entries, values))
     }
 
-    /// Selects the rows whose tuple values start with the given whole elements.
+    /// Selects the rows whose indexed value is a tuple that starts with the given elements. Only whole elements match.
     pub fn prefix(&self, elements: impl EncodeKey) -> Query<K, V> {
         Query::new(&self.table, Some(&self.raw), Span::prefix(&self.raw.entries.with(elements)))
     }
 
-    /// Adds missing entries and deletes stale ones, and returns how many it corrected. Call it once every writer declares
-    /// the index. It works page by page while writers continue, and can be cancelled or repeated at any time.
+    /// Adds missing index entries and deletes stale ones, and returns how many it corrected. Call it after all writers have
+    /// declared the index. It works page by page while writers continue, and can be cancelled or repeated at any time.
     ///
     /// If some rows cannot be indexed, it completes all others and then returns the error for the first such row:
     /// `ErrorKind::ConditionFailed` for a duplicate in a unique index, `Conflict` for a row that changed during every

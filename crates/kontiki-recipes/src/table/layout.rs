@@ -23,19 +23,20 @@ type FormatKey = fn(&Key, &[u8]) -> Result<String, Error>;
 /// Returns the encoded index values of a stored value, or the reason why it does not decode.
 type Extract = Box<dyn Fn(&[u8]) -> Result<Vec<Key>, String> + Send + Sync>;
 
-/// A table without its types.
+/// The untyped part of a table, which works on bytes.
 pub(super) struct RawTable {
     pub(super) client: Client,
     name: String,
     /// The prefix of all rows.
     pub(super) rows: Key,
     format_key: FormatKey,
-    /// The indexes declared so far. The first write moves them to `sealed`, so that no write can miss an index.
+    /// The indexes declared so far. The first write moves them to `sealed` and prevents further declarations, so that no write
+    /// can miss an index.
     declared: Mutex<Option<Vec<Arc<RawIndex>>>>,
     sealed: OnceLock<Vec<Arc<RawIndex>>>,
 }
 
-/// An index without its types.
+/// The untyped part of an index, which works on bytes.
 pub(super) struct RawIndex {
     pub(super) name: String,
     /// The prefix of all entries.
@@ -76,7 +77,7 @@ impl RawTable {
         self.sealed.get_or_init(|| self.declared.lock().take().unwrap_or_default())
     }
 
-    /// Rejects a transaction in which the table's keys would refer to another namespace.
+    /// Rejects a transaction that runs in another namespace than the table's client.
     pub(super) fn check_namespace(&self, tx: &Transaction) -> Result<(), Error> {
         let (name, own, other) = (&self.name, self.client.namespace_id(), tx.namespace_id());
         if own == other {
@@ -91,18 +92,19 @@ impl RawTable {
         WatchOptions::range(start, end)
     }
 
-    /// Returns the value of the entries that point to a row.
+    /// Returns the value stored in the index entries that point to a row: the row's key without the table's prefix.
     pub(super) fn pointer(&self, row_key: &Bytes) -> Bytes {
         row_key.slice(self.rows.as_ref().len()..)
     }
 
-    /// Returns the key of the row that an entry points to. It can be read even if the entry is damaged.
+    /// Returns the key of the row that an index entry points to. The key is truncated to the size limit, so that reading it is
+    /// valid even if the entry is corrupt.
     pub(super) fn target(&self, entry: &Row) -> Bytes {
         self.rows.as_ref().iter().chain(&entry.value).take(limits::KEY_BYTES_MAX).copied().collect()
     }
 
-    /// Returns the keys of the entries that a row should have. They are derived from the stored value, so that a field
-    /// which the codec drops cannot make writers and readers disagree.
+    /// Returns the keys of the index entries that a row should have. They are derived from the encoded value, so that writers and
+    /// readers agree even if the codec drops a field.
     fn entries(&self, index: &RawIndex, key: &Bytes, value: &[u8]) -> Result<BTreeSet<Bytes>, Error> {
         let suffix = if index.is_unique { Bytes::new() } else { self.pointer(key) };
         let values = (index.extract)(value).map_err(|why| self.undecodable(key, &why))?;
@@ -118,12 +120,13 @@ impl RawTable {
         Err(self.invalid(key, &why))
     }
 
-    /// Returns whether a row has the value of an entry that points to it. A row that does not decode may have it.
+    /// Returns whether a row really has the indexed value of an entry that points to it. A row that does not decode is assumed to
+    /// have it.
     pub(super) fn confirms(&self, index: &RawIndex, row: &Row, entry_key: &Bytes) -> bool {
         self.entries(index, &row.key, &row.value).ok().is_none_or(|entries| entries.contains(entry_key))
     }
 
-    /// Names a row in a message.
+    /// Describes a row for an error message.
     pub(super) fn describe(&self, row_key: &[u8]) -> String {
         let typed = (self.format_key)(&self.rows, row_key).unwrap_or_else(|_| format!("`{}`", row_key.escape_ascii()));
         format!("the row {typed} of the table `{}`", self.name)
@@ -191,7 +194,7 @@ impl Span {
         self.start >= self.end || self.limit == 0
     }
 
-    /// Removes the keys up to and including `last`, in the span's direction.
+    /// Narrows the span to the keys that come after `last` in its scan direction.
     pub(super) fn skip_through(&mut self, last: &Bytes) {
         if self.reverse {
             self.end = last.clone();
@@ -200,7 +203,8 @@ impl Span {
         }
     }
 
-    /// Removes the keys up to and including those that start with `position`, in the span's direction.
+    /// Narrows the span to the keys that come after `position`, and after all tuples that extend it, in the span's scan
+    /// direction.
     pub(super) fn after(self, position: &Key) -> Self {
         let (before, after) = position.range();
         if self.reverse {

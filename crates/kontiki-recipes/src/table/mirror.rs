@@ -60,7 +60,7 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
         self.decode(Span::range(&self.table.raw.rows, keys))
     }
 
-    /// Decodes the rows whose tuple keys start with the given whole elements, in key order.
+    /// Decodes the rows whose tuple keys start with the given elements, in key order. Only whole elements match.
     pub fn prefix(&self, elements: impl EncodeKey) -> Result<Vec<(K, V)>, Error> {
         self.decode(Span::prefix(&self.table.raw.rows.with(elements)))
     }
@@ -87,12 +87,12 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
 struct State {
     /// The rows, or the error that ended the watch.
     rows: Result<Rows, Error>,
-    /// When the last update arrived, and its age at that time.
+    /// When the last watch update arrived, and how stale it was at that time.
     updated: (Instant, Duration),
 }
 
 impl State {
-    /// Reads the snapshot that begins with `update`.
+    /// Reads a watch's initial snapshot of all rows, of which `update` is the first part.
     async fn load(watch: &mut Watch, mut update: Update) -> Result<Self, Error> {
         let mut rows = Rows::new();
         loop {

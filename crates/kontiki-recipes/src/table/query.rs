@@ -20,7 +20,8 @@ pub struct Query<K, V> {
     table: Arc<Typed<K, V>>,
     index: Option<Arc<RawIndex>>,
     span: Span,
-    /// This is applied last, because its effect depends on the direction.
+    /// The position from `Query::after`. It is applied to `span` only when the query runs, because its effect depends on the
+    /// direction.
     after: Option<Key>,
 }
 
@@ -47,8 +48,8 @@ impl<K: 'static, V: 'static> Query<K, V> {
         self
     }
 
-    /// Continues after the last row of an earlier page, in either direction. The position is the row's key in a query of
-    /// a table, its value in a unique index, and the pair `(value, key)` in any other index.
+    /// Continues after the last row of an earlier page, in either direction. `position` identifies that row. For a table it is
+    /// the row's key, for a unique index the indexed value, and for any other index the pair `(value, key)`.
     pub fn after(mut self, position: impl EncodeKey) -> Self {
         self.after = Some(self.index.as_ref().map_or(&self.table.raw.rows, |index| &index.entries).with(position));
         self

@@ -12,10 +12,10 @@ use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version};
 
 use super::layout::{RawIndex, RawTable, Span};
 
-/// The maximum number of keys that one step of a lookup or a check reads.
+/// The maximum number of keys that an index lookup or an index check reads at a time.
 pub(super) const PAGE_KEYS_MAX: usize = 1024;
 
-/// One consistent state of the store.
+/// Where reads get one consistent state of the store: a snapshot or a transaction.
 pub(super) enum Source<'a> {
     Snapshot(&'a Client, Version),
     Transaction(&'a mut Transaction),
@@ -37,11 +37,12 @@ impl Source<'_> {
     }
 }
 
-/// Reads a list of keys in batches, and holds only one batch of rows in memory. Each key has an item of the caller's.
+/// Reads a list of keys in batches, and holds only one batch of rows in memory. The caller attaches a `T` to each key, and gets
+/// it back with the row.
 pub(super) struct Fetcher<T> {
     unread: VecDeque<(Bytes, T)>,
     read: VecDeque<(T, Option<Row>)>,
-    /// Shrinks until the rows of a batch fit in one response.
+    /// The maximum number of keys in a batch. It shrinks until the rows of a batch fit in one response.
     batch_keys_max: usize,
 }
 
@@ -69,11 +70,12 @@ impl<T> Fetcher<T> {
 struct Lookup {
     table: Arc<RawTable>,
     index: Arc<RawIndex>,
-    /// The entries that have not been scanned, and the number of rows still wanted.
+    /// The range of index entries that is still to be scanned, and the number of rows still wanted.
     span: Span,
     /// The rows of the scanned entries, each with the key of its entry.
     rows: Fetcher<Bytes>,
-    /// Pages grow by this number, so that a small limit does not step over stale entries one at a time.
+    /// The number of stale index entries seen so far. Each scan fetches this many extra entries, so that a query with a small
+    /// limit does not step over stale entries one at a time.
     stale: u64,
 }
 
@@ -133,8 +135,9 @@ impl RawTable {
         })
     }
 
-    /// Like [`RawTable::owner_in`], for a unique index and without a transaction. A row that has the value is its only
-    /// owner at the moment of that read, so only a value that moves between the two reads needs a transaction.
+    /// Like [`RawTable::owner_in`], but for a unique index and outside a transaction. It reads the entry and then the row. If the
+    /// row has the indexed value, it is the only such row at that moment. A transaction is needed only if it does not, because
+    /// the value may have moved to another row between the two reads.
     pub(super) fn owner<'a>(&'a self, index: &'a RawIndex, entry_key: &'a Bytes) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         Box::pin(async move {
             let Some(entry) = self.client.get(entry_key.clone()).await? else { return Ok(None) };
@@ -145,15 +148,16 @@ impl RawTable {
         })
     }
 
-    /// Returns a version that includes all acknowledged writes to the rows, and to the index entries from `first_entry`
-    /// on. The version of the index alone would not do, because a row can change without its entries.
+    /// Returns a version that includes all acknowledged writes to the rows, and to the index entries from `first_entry` on. A
+    /// version taken from the index alone is not enough, because a row can change while its index entries stay the same.
     pub(super) async fn snapshot_version(&self, first_entry: Bytes) -> Result<Version, Error> {
         let both = ScanOptions::range(first_entry, self.rows.range().1).keys_only().limit(1);
         let page = self.client.scan_pages(both).try_next().await?;
         Ok(page.ok_or_else(|| Error::new(ErrorKind::Internal, "a scan has returned no page"))?.version)
     }
 
-    /// Streams the rows in `span`, or those of the entries in `span`, at one version.
+    /// Streams the rows in `span` at one version. With an index, `span` selects index entries, and the rows that they point to
+    /// are streamed.
     pub(super) fn stream(self: Arc<Self>, index: Option<Arc<RawIndex>>, span: Span) -> BoxStream<'static, Result<Row, Error>> {
         let Some(index) = index else { return self.client.scan(span.options()).boxed() };
         let start = async move {

@@ -1,7 +1,7 @@
 //! Compares an index with the rows, and corrects it, while writers continue.
 //!
-//! The comparison moves to a new snapshot every few seconds, so it may take longer than history is retained. Each
-//! correction is a transaction that reads the row and the entry again.
+//! The comparison moves to a new snapshot every few seconds, so it can safely run for longer than the history retention period.
+//! Each correction is a transaction that reads the row and the index entry again.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,16 +20,17 @@ use super::read::{Fetcher, PAGE_KEYS_MAX, Source};
 const MISMATCHES_MAX: usize = 1000;
 /// The maximum number of concurrent corrections.
 const REPAIRS_MAX: usize = 64;
-/// How long pages share a snapshot. A new one can cost a log entry in each partition of the table.
+/// How long a comparison reads from one snapshot before it takes a new one. A new snapshot can cost a Raft log entry in each
+/// partition of the table.
 const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The way in which an index differs from the rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MismatchKind {
-    /// A row lacks an entry, so lookups do not find it.
+    /// A row lacks its index entry, so lookups do not find it.
     Missing,
-    /// The row of an entry is absent or has another value. Lookups ignore the entry.
+    /// An index entry points to a row that is absent or has another value. Lookups ignore the entry.
     Stale,
     /// Another row holds this row's value in a unique index.
     Duplicate,
@@ -37,15 +38,15 @@ pub enum MismatchKind {
     Invalid,
 }
 
-/// A mismatch, with stored keys.
+/// Like `Mismatch`, but with the undecoded keys under which the row and the index entry are stored.
 pub(super) struct RawMismatch {
     pub(super) kind: MismatchKind,
     pub(super) row_key: Bytes,
-    /// This is empty for an invalid row.
+    /// The key of the index entry. Empty for `MismatchKind::Invalid`.
     entry_key: Bytes,
 }
 
-/// The progress of a comparison, which covers first the entries and then the rows.
+/// The progress of comparing an index with its table. The index entries are scanned first, and then the rows.
 struct Comparison<'a> {
     table: &'a RawTable,
     index: &'a RawIndex,
@@ -63,7 +64,7 @@ impl<'a> Comparison<'a> {
     async fn next(&mut self) -> Result<Option<Vec<RawMismatch>>, Error> {
         if let Some((version, _)) = self.snapshot.filter(|(_, taken)| taken.elapsed() < SNAPSHOT_AGE_MAX) {
             match self.next_at(version).await {
-                // The cluster retains less history than that.
+                // The snapshot has expired, because the cluster retains less history than `SNAPSHOT_AGE_MAX`. Take a new one.
                 Err(error) if error.kind() == ErrorKind::Version => {}
                 page => return page,
             }

@@ -98,19 +98,21 @@ impl RawTable {
 
     async fn replace_in(&self, tx: &mut Transaction, key: &Bytes, value: Option<&Bytes>) -> Result<bool, Error> {
         let (old_row, pointer) = (tx.get(key.clone()).await?, self.pointer(key));
-        // The transaction gets the writes only at the end, because the caller may handle an error and still commit.
+        // Add the writes to the transaction only after all checks have passed, because the caller may handle an error and still
+        // commit.
         let mut writes = vec![(key.clone(), value.cloned())];
         for index in self.seal() {
             let new = value.map_or(Ok(BTreeSet::new()), |value| self.storable_entries(index, key, value))?;
-            // The entries of a row that cannot be indexed are unknown. If it has any, they stay behind as stale entries.
+            // If the old row cannot be indexed, its index entries are unknown. Any that exist stay behind as stale entries.
             let old = old_row.as_ref().and_then(|row| self.storable_entries(index, key, &row.value).ok()).unwrap_or_default();
             if index.is_unique && old != new {
-                // The transaction caches these entries, so the loops below need no round trip for each.
+                // Prefetch the index entries. The transaction caches them, so the loops below need no round trip for each.
                 let changed = old.symmetric_difference(&new).cloned().collect();
                 tx.batch_get(changed).await?;
             }
             for entry_key in old.difference(&new) {
-                // A row that is older than the index may share its value with the entry's owner.
+                // Delete a unique entry only if it points to this row. A row that predates the index may have the same value as
+                // the row that the entry points to.
                 if !index.is_unique || tx.get(entry_key.clone()).await?.is_some_and(|entry| entry.value == pointer) {
                     writes.push((entry_key.clone(), None));
                 }
