@@ -1,4 +1,4 @@
-//! The HTTP service. It decides which requests are answered at all, and adds the headers that every response carries.
+//! The HTTP service. It rejects requests with a wrong method or host, and adds the headers that every response carries.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -42,14 +42,14 @@ pub struct Console {
 }
 
 impl Console {
-    /// Creates a console that shows what `client` may see, in all namespaces. A node's own client may see everything:
+    /// Creates a console that shows what `client` may see, in all namespaces. A node's embedded client has all permissions, so
     /// restrict it with [`Client::acting_as`].
     pub fn new(client: Client) -> Self {
         Self { client: client.with_timeout(CALL_MAX).with_attempts_of(ATTEMPT_MAX), hosts: Arc::new([]), shows_keys: true }
     }
 
-    /// Adds host names under which browsers reach the console. A port after a name is ignored, and so is anything that
-    /// is not a host name, such as a URL.
+    /// Adds host names under which browsers reach the console. A port after a name is ignored. Entries that are not host names,
+    /// such as URLs, are skipped.
     ///
     /// IP addresses and `localhost` are always accepted. A request for any other host is refused, because a foreign web
     /// site could point its own name at your server and then read the pages (DNS rebinding).
@@ -58,7 +58,7 @@ impl Console {
         Self { hosts: self.hosts.iter().cloned().chain(added).collect(), ..self }
     }
 
-    /// Leaves out everything that contains a key: keys and values, the bounds of partitions, hot keys, leases, locks,
+    /// Hides everything that could reveal a stored key: keys and values, partition boundaries, hot keys, leases, locks,
     /// transactions and the audit log. The remaining pages need only the `observe` permission.
     pub fn without_keys(self) -> Self {
         Self { shows_keys: false, ..self }
@@ -72,7 +72,7 @@ impl Console {
         self.answer(request.method(), host, request.uri().query().unwrap_or_default())
     }
 
-    /// Not generic and not inlined, so that the pages are compiled once, in this crate.
+    /// This function is neither generic nor inlined, so that the code of the pages is compiled once, in this crate.
     #[inline(never)]
     fn answer(&self, method: &Method, host: &str, query: &str) -> Pin<Box<dyn Future<Output = Response<Bytes>> + Send>> {
         let refusal = self.refusal(method, host);

@@ -10,15 +10,16 @@ use kontiki_client::{
 
 use crate::layout::Tone;
 
-/// A replica is lagging if it has more than this many committed entries to apply. The nodes answer at slightly different
-/// times, so a small difference means nothing.
+/// A replica is lagging if it has more than this many committed Raft entries left to apply. The nodes answer at slightly
+/// different times, so a small difference means nothing.
 const LAG_ENTRIES_MAX: u64 = 5000;
 
 pub(crate) struct Health {
     pub(crate) nodes: Vec<Member>,
-    /// In key order. Empty if no node has responded, because then nothing shows that the caller may see them.
+    /// The partitions in key order. Empty if no node has responded, because then no node has confirmed that the caller has
+    /// permission to see them.
     pub(crate) partitions: Vec<Partition>,
-    /// The zones and hosts that hold a majority of the replicas of some partitions.
+    /// Each zone or host that holds a majority of some partition's replicas, with the partitions affected.
     pub(crate) zone_risks: BTreeMap<String, Vec<PartitionId>>,
 }
 
@@ -33,7 +34,7 @@ pub(crate) struct Partition {
     pub(crate) leader: Option<NodeId>,
     pub(crate) state: PartitionState,
     pub(crate) figures: Option<Figures>,
-    /// Why it begins where it does.
+    /// The reason for the partition boundary at its start key.
     pub(crate) boundary: Option<BoundaryReason>,
 }
 
@@ -60,14 +61,14 @@ pub(crate) enum PartitionState {
 impl Health {
     /// Queries all members concurrently. Fails if the caller lacks the `observe` permission.
     pub(crate) async fn survey(client: &Client, shows_keys: bool) -> Result<Self, Error> {
-        // An embedded client that is rarely used has no map, or one from before the cluster reached its level.
+        // An embedded client that is rarely used may have no partition map, or one with an outdated cluster level.
         let known = if client.map().level < Level::SPLITS { client.refresh_map().await? } else { client.map() };
-        // `Client::replica_reports` would wait for a new map first, which an unresponsive node can delay.
+        // Ask the nodes directly. `Client::replica_reports` would refresh the map first, which an unresponsive node can delay.
         let asked = known.nodes.iter().filter(|node| node.state.is_member() && known.level >= Level::SPLITS);
         let asked: Vec<_> = asked.map(|node| client.reports_of(node.id, None)).collect();
         let (statuses, reports) = join(client.status(), join_all(asked)).await;
         let mut nodes: Vec<Member> = statuses?.into_iter().map(|(info, status)| Member { info, status }).collect();
-        // A fault may quote the key of a corrupt record.
+        // If keys are hidden, hide the fault messages too: they may quote the key of a corrupt record.
         for status in nodes.iter_mut().filter(|_| !shows_keys).filter_map(|node| node.status.as_mut().ok()) {
             let faults = status.partitions.iter_mut().map(|replica| &mut replica.fault).chain([&mut status.fault]);
             faults.flatten().for_each(|fault| *fault = "The node's log says why.".to_owned());

@@ -5,7 +5,7 @@ use maud::{DOCTYPE, Markup, html};
 use crate::query::{Link, Query};
 use crate::text;
 
-/// The sections of the navigation: page, title, and whether the page contains keys.
+/// The entries of the navigation bar: page name, title, and whether the page reveals stored keys.
 pub(crate) const SECTIONS: [(&str, &str, bool); 8] = [
     ("overview", "Overview", false),
     ("nodes", "Nodes", false),
@@ -17,7 +17,7 @@ pub(crate) const SECTIONS: [(&str, &str, bool); 8] = [
     ("audit", "Audit", true),
 ];
 
-/// How serious something is, from least to most.
+/// The severity of a notice or a state, from lowest to highest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tone {
     Good,
@@ -93,7 +93,7 @@ pub(crate) fn notice(tone: Tone, title: &str, detail: &str) -> Markup {
     html! { div class={ "notice " (tone.class()) } { strong { (title) } @if !detail.is_empty() { p { (detail) } } } }
 }
 
-/// Stands in for a table that has no rows.
+/// Renders a placeholder for a table that has no rows.
 pub(crate) fn empty(sentence: &str) -> Markup {
     html! { p.card.empty { (sentence) } }
 }
@@ -102,7 +102,7 @@ pub(crate) fn tile(label: &str, figure: &str) -> Markup {
     html! { div.card { dt { (label) } dd { (figure) } } }
 }
 
-/// A key in a table.
+/// Renders a stored key for a table cell, shortened if it is long.
 pub(crate) fn key(key: &[u8]) -> Markup {
     html! { code.key { (text::short(key, 96)) } }
 }

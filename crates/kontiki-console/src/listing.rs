@@ -1,7 +1,7 @@
 //! Lists one page of the keys and folders under a prefix. A folder is a longer prefix that ends with `/`. The listing skips
 //! from a folder's first key to its end, so the work depends on the size of the page, not on the number of keys.
 //!
-//! Each scan stays within one partition. A scan over several would first write to their logs to agree on a version.
+//! Each scan stays within one partition. A scan across several would first write to their Raft logs to agree on a version.
 
 use std::time::Duration;
 
@@ -14,15 +14,15 @@ use tokio::time::Instant;
 const ENTRIES_MAX: usize = 50;
 /// The maximum number of partitions that are read at once.
 const WIDTH_MAX: usize = 64;
-/// After this time, a page that has entries ends early.
+/// After this time, a listing that has found at least one entry stops early and returns a partial page.
 const BUDGET: Duration = Duration::from_millis(150);
-/// After this time, a page ends even without entries. Skipping deleted keys can take any amount of time.
+/// After this time, a listing stops even if it has found no entry. Skipping deleted keys can take any amount of time.
 const EMPTY_BUDGET: Duration = Duration::from_secs(1);
 
 pub(crate) struct Entry {
     /// The whole key, or the prefix of a folder.
     pub(crate) key: Bytes,
-    /// `None` for a folder.
+    /// The version of the key, or `None` for a folder.
     pub(crate) version: Option<Version>,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
-    /// Lists from the key `prefix ++ from`.
+    /// Lists one page of the entries under `prefix`, starting at the key that consists of `prefix` followed by `from`.
     pub(crate) async fn read(client: &Client, prefix: &[u8], from: &[u8], level: &ReadLevel) -> Result<Self, Error> {
         let mut listing = Self { entries: Vec::new(), next: Some([prefix, from].concat().into()), age_ms: 0 };
         let (end, started, mut width) = (key::prefix_end(prefix), Instant::now(), 1);
@@ -48,7 +48,7 @@ impl Listing {
             for piece in pieces(client, start, &end, width) {
                 scans.push_back(scan(client, piece, level));
             }
-            // Read further ahead while partitions turn out to contribute little.
+            // Scan more partitions concurrently in the next round, as long as each yields only a few entries.
             width = (width * 4).min(WIDTH_MAX);
             while let Some((piece, page)) = scans.next().await {
                 if listing.is_in(&piece) {
@@ -85,15 +85,15 @@ impl Listing {
         self.skip_to(prefix, resume.unwrap_or_else(|| piece.end.clone()));
     }
 
-    /// Advances the position to `key`, unless it is further already. An empty key is the end of the key space.
+    /// Advances the position to `key`, unless it is already past that key. An empty key means the end of the key space.
     fn skip_to(&mut self, prefix: &[u8], key: Bytes) {
         let is_inside = !key.is_empty() && key.starts_with(prefix);
         self.next = self.next.take().filter(|_| is_inside).map(|next| next.max(key));
     }
 }
 
-/// Cuts `[start, end)` at the bounds of partitions, and returns the first `count` pieces, as ranges of user keys. An outdated
-/// map does no harm, because the pieces cover the range wherever it is cut.
+/// Divides `[start, end)` at the partition boundaries, and returns the first `count` pieces as ranges of user keys. An outdated
+/// partition map does no harm, because the pieces cover the range wherever it is divided.
 fn pieces(client: &Client, start: Bytes, end: &Bytes, count: usize) -> Vec<KeyRange> {
     let (map, whole) = (client.map(), KeyRange::in_namespace(client.namespace_id(), &start, end));
     let cuts = map.partitions.iter().map(|descriptor| &descriptor.range.start);
@@ -102,7 +102,7 @@ fn pieces(client: &Client, start: Bytes, end: &Bytes, count: usize) -> Vec<KeyRa
     bounds.windows(2).map(|pair| KeyRange::new(pair[0].clone(), pair[1].clone())).collect()
 }
 
-/// Reads the first keys of a piece.
+/// Reads the first keys of `piece`, a range within one partition.
 async fn scan(client: &Client, piece: KeyRange, level: &ReadLevel) -> (KeyRange, Result<Option<Page>, Error>) {
     let options = ScanOptions::range(piece.start.clone(), piece.end.clone()).level(level.clone());
     // The extra key shows whether there is a next page.

@@ -26,9 +26,9 @@ use crate::problems::Problems;
 use crate::query::Query;
 use crate::text;
 
-/// The limit for all calls of a page together.
+/// The total time limit for all client calls that one page makes.
 const PAGE_MAX: Duration = Duration::from_secs(4);
-/// The level at which keys are read if their partition has no leader.
+/// The read level for keys whose partition has no leader. It accepts data of any staleness.
 const ANY_AGE: ReadLevel = ReadLevel::BoundedStale { age_ms_max: u64::MAX };
 
 pub(crate) fn response(status: StatusCode, content_type: &'static str, body: Bytes) -> Response<Bytes> {

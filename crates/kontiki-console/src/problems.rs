@@ -11,7 +11,7 @@ use crate::health::{Health, Partition, PartitionState, ReplicaState};
 use crate::layout::{self, Tone};
 use crate::text;
 
-/// The number of partitions that one problem names.
+/// The maximum number of partitions that the description of one problem lists.
 const NAMED_MAX: usize = 8;
 
 pub(crate) struct Problems(Vec<(Tone, String, String)>);
@@ -65,7 +65,7 @@ impl Problems {
 
     fn of_nodes(&mut self, health: &Health) {
         let mut add = |tone, title: String, detail: String| self.0.push((tone, title, detail));
-        // The console has no wall clock. The newest write is a lower bound on the time.
+        // The console does not read the wall clock. The timestamp of the newest write is a lower bound on the current time.
         let now_ms = health.statuses().flat_map(|status| &status.partitions).map(|replica| replica.clock.ms()).max();
         for node in &health.nodes {
             let id = node.info.id;

@@ -1,4 +1,4 @@
-//! The query string, which selects a page and its contents, and the links that produce one.
+//! Parses the query string, which selects a page and its contents, and builds the query strings of links.
 
 use std::fmt;
 use std::time::UNIX_EPOCH;
@@ -17,15 +17,15 @@ pub(crate) struct Query {
     pub(crate) page: String,
     /// The name of a namespace. `None` means that of the console's client.
     pub(crate) namespace: Option<String>,
-    /// A key or a prefix. Links pass its bytes as `key`, and forms pass its escaped text as `typed`.
+    /// A key or a prefix. Links pass its bytes in the parameter `key`, and forms pass its escaped text in the parameter `typed`.
     pub(crate) key: Bytes,
-    /// Where a listing of keys continues, without the prefix.
+    /// The key at which a listing continues, without the listed prefix.
     pub(crate) from: Bytes,
     /// The version at which keys are read. `None` means the newest.
     pub(crate) at: Option<Version>,
-    /// A lease, or the first of a page of leases.
+    /// The id of the lease to show, or the id at which a page of leases starts.
     pub(crate) lease: LeaseId,
-    /// The audit row that follows the page.
+    /// The page shows only audit log rows with a number below this one.
     pub(crate) before: Option<u64>,
 }
 

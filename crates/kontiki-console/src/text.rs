@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use kontiki_client::Version;
 
-/// A version below this time is a revision of a pinned namespace, not a timestamp.
+/// A version whose time is earlier than this is not a timestamp, but a revision of an etcd-compatible namespace.
 const YEAR_2001_MS: u64 = 978_307_200_000;
 /// The first time that RFC 3339 cannot express.
 const YEAR_10000_MS: u64 = 253_402_300_800_000;
@@ -101,7 +101,7 @@ pub(crate) fn latency(us: u64) -> String {
     format!("{:.1} ms", us as f64 / 1000.0)
 }
 
-/// Formats a load that is given in microseconds of processor time per second.
+/// Formats a load that is given in microseconds of CPU time per second.
 pub(crate) fn load(us: u64) -> String {
     format!("{} ms/s", us.saturating_add(500) / 1000)
 }

@@ -12,8 +12,8 @@ use crate::{layout, text};
 const ROWS_MAX: usize = 50;
 
 pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error> {
-    // The log can only be read forward, so the newest page reads all of it: at most `AUDIT_ROWS_MAX` rows. One row more than
-    // the page holds shows whether there are older ones.
+    // The audit log can only be read forward, so showing the newest page means reading the whole log, at most `AUDIT_ROWS_MAX`
+    // rows. One extra row is kept, to show whether there is an older page.
     let mut stream = client.audit(query.before.map_or(0, |before| before.saturating_sub(ROWS_MAX as u64 + 2)), false);
     let mut rows = VecDeque::new();
     while let Some(row) = stream.try_next().await?.filter(|row| query.before.is_none_or(|before| row.number < before)) {

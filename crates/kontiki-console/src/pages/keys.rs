@@ -10,7 +10,7 @@ use crate::listing::{Entry, Listing};
 use crate::query::{Link, Query};
 use crate::{layout, text};
 
-/// The number of folders that the path above a listing shows.
+/// The maximum number of folders in the breadcrumb path above a listing.
 const CRUMBS_MAX: usize = 12;
 
 pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error> {
@@ -22,7 +22,7 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error
         Err(error) if may_read_stale(query, &error) => {
             (Listing::read(client, &query.key, &query.from, &ANY_AGE).await.map_err(|_| error)?, true)
         }
-        // The node's message names the range of one scan, whose bounds the caller may not know.
+        // Replace the node's error message. It names the range of one internal scan, whose bounds the caller may not know.
         Err(error) if error.kind() == ErrorKind::Denied => {
             let why = "listing needs valid credentials, and the right to read every key with this prefix";
             return Err(Error::new(ErrorKind::Denied, why));
@@ -50,7 +50,7 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error
 }
 
 fn row(query: &Query, entry: &Entry) -> Markup {
-    // A key is named from its folder on. The key that is the folder's own prefix keeps its whole name.
+    // Show each key relative to the listed folder. A key that equals the folder's prefix is shown in full.
     let folder_bytes = query.key.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
     let name = if entry.key.len() == folder_bytes { &entry.key[..] } else { &entry.key[folder_bytes..] };
     html! {
@@ -97,7 +97,8 @@ pub(super) fn path(query: &Query) -> Markup {
     }
 }
 
-/// Lists the prefixes that the caller may read. It helps a user whom a listing was denied, so it is empty after an error.
+/// Lists the prefixes that the caller may read, as a hint for a user who was denied a listing. It is only a hint, so an error
+/// yields empty markup.
 pub(super) async fn readable(client: &Client) -> Markup {
     let (Ok(users), Ok(list)) = (client.users().await, client.list_namespaces(Selection::All).await) else { return html! {} };
     let grants = users.users.values().flat_map(|user| &user.grants);

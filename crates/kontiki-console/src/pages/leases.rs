@@ -14,14 +14,14 @@ use crate::layout::{self, Tone};
 use crate::query::Query;
 use crate::text;
 
-/// The number of leases, of locks, and of the keys of one lease that a page shows.
+/// The maximum number of rows in each table: of leases, of locks, and of the keys of one lease.
 const ROWS_MAX: usize = 100;
-/// The recipes keep the candidates of a lock or an election under its name followed by this. That prefix is also the home
-/// key of their leases.
+/// `kontiki-recipes` stores the candidates of a lock or an election under a prefix that consists of its name and this suffix.
+/// That prefix is also the home key of the candidates' leases.
 const LOCK_SUFFIX: &[u8] = b"/.lock/";
 
 pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error> {
-    // `Client::leases` would fetch all pages.
+    // Fetch only one page of leases. `Client::leases` would fetch all pages.
     let (mut leases, is_full) = page_of(client.list_leases(Listing::From(query.lease)).await?);
     let after = leases.last().filter(|_| is_full).and_then(|last| last.id.0.checked_add(1));
     leases.retain(|lease| lease.ttl_ms > 0);
@@ -92,7 +92,8 @@ async fn locks(client: &Client, query: &Query, leases: &[LeaseStatus], are_more:
     }
 }
 
-/// Returns the version of the first candidate of a lock, unless one read does not find it.
+/// Returns the version of the first entry in a lock's wait queue, which is the holder's. Returns `None` if the first page of the
+/// scan is empty or fails.
 async fn holder(client: &Client, prefix: Bytes) -> Option<Version> {
     let page = client.scan_pages(ScanOptions::prefix(prefix).keys_only().limit(1)).next().await?.ok()?;
     Some(page.rows.first()?.version)

@@ -69,7 +69,7 @@ fn round_trips(health: &Health) -> Markup {
             tr {
                 th { (status.node.id) }
                 @for to in &health.nodes {
-                    // The average for a node that is down dates from before its failure.
+                    // Hide the round-trip time to a node that is down, because that average dates from before its failure.
                     @let trip_us = status.round_trips_us.get(&to.info.id).filter(|_| to.status.is_ok());
                     td.number { (trip_us.map_or_else(|| "–".to_owned(), |us| text::latency(*us))) }
                 }

@@ -1,4 +1,4 @@
-//! The first page: problems, totals, the picture of the partitions, and the nodes.
+//! The overview page: problems, totals, the diagram of the partitions, and the nodes.
 
 use maud::{Markup, html};
 

@@ -1,5 +1,6 @@
-//! The picture of the partitions on the nodes: a row for each node, a column for each partition in key order, and below each
-//! column a bar for its size. Many partitions wrap into several bands, so that a cell never becomes too small to read.
+//! The SVG diagram of where the partitions are stored. It has a row for each node, a column for each partition in key order, and
+//! below each column a bar for the partition's size. With many partitions, the columns wrap into several horizontal bands, so
+//! that a cell never becomes too small to read.
 
 use maud::{Markup, html};
 
@@ -7,20 +8,21 @@ use crate::health::{Health, Partition, ReplicaState};
 use crate::query::Link;
 use crate::text;
 
-/// The width of a band, in the units of its `viewBox`, like all lengths here.
+/// The width of one horizontal band of the diagram. All lengths here are in SVG `viewBox` units.
 const WIDTH: usize = 1080;
-/// The room for the names of the rows.
+/// The width of the left margin, which holds the row labels.
 const LEFT: usize = 40;
-/// The room for the names of the columns.
+/// The height of the top margin, which holds the column labels.
 const TOP: usize = 18;
 const ROW: usize = 22;
 const BAR: usize = 22;
 const GAP: usize = 3;
 const COLUMNS_MAX: usize = 52;
 const COLUMN_WIDTH_MAX: usize = 130;
-/// The room that the name of a column needs.
+/// The width that a column label needs.
 const LABEL: usize = 36;
-/// The size of a full bar, unless a partition is larger. It keeps an empty cluster from looking full.
+/// The partition size that fills a whole bar, unless some partition is larger. This minimum keeps an empty cluster from looking
+/// full.
 const FULL_BYTES_MIN: u64 = 1024 * 1024;
 
 const LEGEND: [ReplicaState; 7] = [

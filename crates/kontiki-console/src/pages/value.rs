@@ -8,7 +8,7 @@ use crate::layout::{self, Tone};
 use crate::query::Query;
 use crate::text;
 
-/// How much of a value a page shows. The download has all of it.
+/// The maximum number of bytes of a value that a page shows as text or as a hex dump. The download has the whole value.
 const TEXT_BYTES_MAX: usize = 32 * 1024;
 const DUMP_BYTES_MAX: usize = 1024;
 const FILE_NAME_BYTES_MAX: usize = 64;
@@ -87,7 +87,7 @@ fn contents(value: &[u8]) -> Markup {
             @if shown_bytes < value.len() {
                 p.muted { "These are the first " (text::size(shown_bytes as u64)) ". The download has the whole value." }
             }
-            // Browsers drop the first line break in this element, which must not be the value's own.
+            // Browsers drop a leading line break in `pre`, so add one to preserve a value that starts with a line break.
             pre class=(class) { "\n" (shown) }
         }
     }
