@@ -19,12 +19,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     client.put("shop/orders/1", r#"{"item":"tea"}"#).await?;
     client.put("secrets/api-key", "not for the console").await?;
 
-    // The console shows what its client may see. This user may see the cluster's status, and the keys of the shop.
+    // The console shows only what its client may see. This user may see the cluster's status, and the keys under `shop/`.
     client.add_user("support", None).await?;
     client.grant("support", [Right::Observe.everywhere(), Right::Read.on_prefix("shop/")]).await?;
     let console = Console::new(client.acting_as("support")).hosts(["shop.example.com"]);
 
-    // The console has no login. In a real service, this route belongs behind yours.
+    // The console has no login. In a real service, put this route behind your own authentication.
     let app = Router::new().route("/", get(async || "the shop")).route_service("/admin/store", console);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     println!("http://{}/admin/store", listener.local_addr()?);

@@ -1,6 +1,6 @@
-//! A job registry inside one process: each job is submitted once, claimed by one worker, and done. An embedded Kontiki
-//! node stores the jobs, in one partition (the default), so that a job moves between its states in one atomic write.
-//! With three nodes, workers in three processes share the jobs in the same way.
+//! A job registry inside one process: each job is submitted once, claimed by one worker, and completed. An embedded Kontiki node
+//! stores the jobs in one partition (the default), so that each state change of a job is one atomic write. With three nodes,
+//! workers in three processes share the jobs in the same way.
 //!
 //!     cargo run --example embedded
 

@@ -1,7 +1,7 @@
-//! A saga on the queue: reserve a seat, charge a card, and release the seat again if the card is declined.
+//! A saga built on the job queue: reserve a seat, charge a card, and release the seat again if the card is declined.
 //!
-//! Each step returns a batch with its own writes and the next step. The queue commits that batch together with the
-//! completion of the job, so after a crash the saga continues, and no step's writes are applied twice.
+//! Each step returns a batch that contains its own writes and enqueues the next step. The queue commits that batch together with
+//! the completion of the job, so after a crash the saga continues, and no step's writes are applied twice.
 //!
 //!     cargo run --example saga --features recipes
 

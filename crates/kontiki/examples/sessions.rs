@@ -1,4 +1,4 @@
-//! Web sessions that expire, behind axum. The store deletes each session after its TTL, so the service needs no cleanup
+//! An axum service with web sessions that expire. The store deletes each session after its TTL, so the service needs no cleanup
 //! task. The example calls itself over loopback, and leaves out the password check that a real login needs.
 //!
 //!     cargo run --example sessions --features recipes
