@@ -52,18 +52,19 @@ pub enum Command<B> {
         /// The version to reach.
         to: Version,
     },
-    /// Like `Writes`, but may include transaction steps. Also used for callers that have seen a higher version elsewhere.
+    /// Like `Writes`, but may include two-phase commit steps. Also used for plain writes whose caller has seen a higher version
+    /// in another partition.
     Steps {
         /// As in `Writes`.
         stamp_ms: u64,
-        /// The clock moves to at least this version first.
+        /// The partition's clock advances to at least this version before the steps are applied.
         after: Version,
         /// The steps; one `StepReply` each.
         steps: Vec<Step<B>>,
     },
     /// A split, or a step of a merge.
     Reshape(Box<Reshape>),
-    /// Like `Steps`, with a timestamp of the partition's lease clock, which some of the steps need.
+    /// Like `Steps`, but also carries a timestamp of the partition's lease clock. Steps that involve leases or TTLs need it.
     Led {
         /// The lease clock timestamp, in ms. The state machine keeps the highest timestamp that it has applied.
         led_ms: u64,
@@ -74,17 +75,18 @@ pub enum Command<B> {
         /// As in `Steps`.
         steps: Vec<Step<B>>,
     },
-    /// Makes the partition record every session that it evicts from now on, so that it can adopt sessions safely.
+    /// Makes the partition record every session that it evicts from now on. It can then accept sessions that other partitions
+    /// opened (`AdoptSession`) without applying a retry twice.
     TrackEvictions {
-        /// No session that was opened at or below this version is adopted afterwards.
+        /// From now on, the partition adopts no session that was opened at or below this version.
         floor: Version,
     },
-    /// Adds a session of another partition to the table, unless it may have been evicted here. Implies `TrackEvictions`.
-    /// The reply is that of `OpenSession`, or `SessionExpired`.
+    /// Adds a session that another partition opened to this partition's session table, unless this partition may have evicted it
+    /// before. Implies `TrackEvictions`. The reply is that of `OpenSession`, or `SessionExpired`.
     AdoptSession {
         /// As in `Writes`.
         stamp_ms: u64,
-        /// The session. The clock moves to at least the version at which it was opened.
+        /// The session. The partition's clock advances to at least the version at which the session was opened.
         session: SessionId,
     },
 }
@@ -137,8 +139,8 @@ pub enum Op<B> {
         /// When the key expires.
         life: Box<Life<B>>,
     },
-    /// Sets a new key that sorts after the keys appended earlier (see `lease::appended_key`). The result is the same as a
-    /// put's.
+    /// Creates a key under a prefix, which sorts after all keys appended to that prefix earlier (see `lease::appended_key`). The
+    /// result is the same as a put's.
     Append {
         /// The routing key, which is the `lease::append_slot` of the prefix.
         slot: B,
@@ -171,7 +173,7 @@ pub enum Op<B> {
         /// The amount, the bounds, and the TTL of a new key.
         increment: Box<Increment>,
     },
-    /// Sets a key. An existing key keeps its deadline or its lease. The result is the same as a put's.
+    /// Sets a key. An existing key keeps its expiry time or its lease. The result is the same as a put's.
     PutKeepingTtl {
         /// The key.
         key: B,
@@ -295,7 +297,8 @@ impl<B> Op<B> {
         }
     }
 
-    /// Returns the TTL or lease of the key that the operation sets, if it has either whatever the key held before.
+    /// Returns the TTL or lease that the operation always gives its key. Returns `None` if it gives none, or if the expiry
+    /// depends on the key's previous state.
     pub fn life(&self) -> Option<&Life<B>> {
         match self {
             Self::PutFor { life, .. } | Self::Append { life: Some(life), .. } => Some(life),
@@ -303,7 +306,7 @@ impl<B> Op<B> {
         }
     }
 
-    /// Returns whether the operation sets a deadline, and so needs a lease clock timestamp.
+    /// Returns whether the operation sets an expiry time, and so needs a lease clock timestamp.
     pub fn needs_time(&self) -> bool {
         match self {
             Self::Grant { .. } => true,
@@ -337,7 +340,7 @@ impl<B: AsRef<[u8]>> Condition<B> {
         if let Self::Unchanged { .. } = self { range.contains_range(&self.span()) } else { range.contains(self.key()) }
     }
 
-    /// Payload bytes: key and value.
+    /// Returns the payload size in bytes, which counts keys and values.
     pub fn size_bytes(&self) -> usize {
         self.key().len()
             + match self {
@@ -399,7 +402,7 @@ impl<B: AsRef<[u8]>> Write<B> {
     }
 }
 
-/// Returns the range of keys that an append with this slot may create.
+/// Returns the range of keys that an append with the routing key `slot` may create.
 pub fn append_span(slot: &[u8]) -> KeyRange {
     KeyRange::new(key::successor(append_prefix(slot)), key::successor(slot))
 }

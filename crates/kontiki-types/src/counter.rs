@@ -1,8 +1,9 @@
 //! Counters: signed 64-bit integers that are stored as decimal text and changed by an atomic add (see `docs/counters.md`).
 //!
-//! Programs match exhaustively on [`OpResult`] and [`Reject`], so an add uses their existing variants. Its new value is the
-//! `count` of an `OpResult::DeletedRange`, and its refusal is a failed condition with a reserved index. Sessions and prepared
-//! transactions therefore store both like any other outcome. Only this file knows these two encodings.
+//! Applications match exhaustively on [`OpResult`] and [`Reject`], so an add reuses their existing variants. The counter's new
+//! value is returned as the `count` of an `OpResult::DeletedRange`. A refused add is returned as a failed condition with a
+//! reserved index. Sessions and prepared transactions therefore store both like any other outcome. Only this file knows these two
+//! encodings.
 
 use std::error::Error as _;
 use std::fmt;
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Error, ErrorKind, OpResult, Reject, key, limits};
 
-/// The length of the longest value of a counter, which is that of `i64::MIN`.
+/// The maximum length of a counter's decimal text in bytes, which is the length of `i64::MIN`.
 pub const TEXT_BYTES_MAX: usize = 20;
 
 /// The amount of an atomic add, with optional bounds and a TTL. A plain `i64` converts into it.
@@ -88,7 +89,7 @@ impl AddRefusal {
         }
     }
 
-    /// The index of the failed condition that stands for it. Part of the format.
+    /// Returns the reserved `ConditionFailed` index that encodes this refusal. The values are part of the stored format.
     fn index(self) -> u32 {
         match self {
             Self::NotANumber => u32::MAX - 1,
@@ -102,7 +103,7 @@ impl AddRefusal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RefusedAdd {
-    /// The counter's key. A key of about 3 KiB or more may be cut to its first 2 KiB.
+    /// The counter's key. A key of about 3 KiB or more may be truncated to its first 2 KiB.
     pub key: Bytes,
     /// Why the add was refused.
     pub reason: AddRefusal,
@@ -121,7 +122,7 @@ impl fmt::Display for RefusedAdd {
 
 impl std::error::Error for RefusedAdd {}
 
-/// The error is deliberately not a failed condition, which callers take for a conflict and retry.
+/// The error kind is deliberately not `ConditionFailed`, because callers treat that as a conflict and retry.
 impl From<RefusedAdd> for Error {
     fn from(refused: RefusedAdd) -> Self {
         Self::with_source(ErrorKind::Invalid, refused.to_string(), refused)
@@ -148,12 +149,12 @@ pub fn result(value: i64) -> OpResult {
     OpResult::DeletedRange { count: value.cast_unsigned(), resume: None }
 }
 
-/// Returns the rejection that stands for a refused add.
+/// Encodes a refused add as a `Reject`.
 pub fn reject(key: Bytes, reason: AddRefusal) -> Reject {
     Reject::ConditionFailed { index: reason.index(), key, version: None }
 }
 
-/// Returns the refused add that a rejection stands for, if any.
+/// Decodes the refused add that `reject` encodes, if it encodes one.
 pub fn refused(reject: &Reject) -> Option<RefusedAdd> {
     let Reject::ConditionFailed { index, key, .. } = reject else { return None };
     let reasons = [AddRefusal::NotANumber, AddRefusal::Overflow, AddRefusal::OutOfBounds];
@@ -169,7 +170,8 @@ pub fn add(stored: Option<&[u8]>, increment: &Increment) -> Result<i64, AddRefus
     i64::try_from(sum).map_err(|_| AddRefusal::Overflow)
 }
 
-/// Accepts only the text that an add would write, so that all versions of the program agree on what a number is.
+/// Parses a counter. Only text that an add could have written is accepted, so that all Kontiki releases agree on what a number
+/// is.
 fn parse(text: &[u8]) -> Option<i64> {
     if text.len() > TEXT_BYTES_MAX {
         return None;

@@ -59,7 +59,8 @@ pub fn decode<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeErr
     decode_by(bytes, CONFIG)
 }
 
-/// Like [`decode`], but for a node's response to a call on a pinned namespace, which may be far larger than any request.
+/// Like [`decode`], but with a higher size limit, for a node's response to a call on an etcd-compatible (pinned) namespace. Such
+/// a response may be far larger than any request.
 pub fn decode_answer<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeError> {
     decode_by(bytes, CONFIG.with_limit::<{ 2 * PINNED_ANSWER_BYTES_MAX }>())
 }

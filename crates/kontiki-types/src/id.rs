@@ -35,9 +35,9 @@ number_id!(
     PartitionId, u64, "p"
 );
 number_id!(
-    /// Identifies a replica within its group, and serves as openraft's node id. It is allocated from the descriptor's
-    /// counter and never reused, even when a partition moves back to a node that it left. Reuse could form a second quorum
-    /// from an old membership.
+    /// Identifies a replica within its Raft group, and serves as openraft's node id. It is allocated from a counter in the
+    /// partition's descriptor and never reused, even when a partition moves back to a node that it left. With reused ids, an old
+    /// membership could form a second quorum.
     ReplicaId, u64, "r"
 );
 number_id!(
@@ -51,7 +51,7 @@ impl PartitionId {
 }
 
 impl NamespaceId {
-    /// The namespace of the system's own keys: map, nodes and settings. No user key can reach it.
+    /// The namespace of Kontiki's own keys: the partition map, the nodes and the settings. Users cannot address keys in it.
     pub const SYSTEM: Self = Self(0);
     /// The namespace that exists from the start.
     pub const DEFAULT: Self = Self(1);

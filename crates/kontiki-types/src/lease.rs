@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{KeyRange, Reject, Version, key, limits};
 
-/// The number of bytes that an append adds to its prefix: the write's version and the operation's index.
+/// The length of the suffix that an append adds to its key prefix. It holds the write's version and the operation's index.
 pub const APPENDED_BYTES: usize = 10;
 
 /// The id of a lease, chosen by its holder. Prints as 16 hexadecimal digits.
@@ -111,54 +111,55 @@ pub struct LeaseRef {
     pub at: Bytes,
 }
 
-/// A step that a leader proposes to manage the expiry of its partition's leases and keys.
+/// A replicated action, proposed by a leader, that manages the expiry of its partition's leases and keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndStep {
-    /// Only records the lease clock timestamp of its log entry.
+    /// Does nothing except record the lease clock timestamp of its log entry.
     Time,
     /// Renews leases for their full TTL. The reply is `StepReply::Renewed`.
     Renew {
         /// The leases.
         leases: Vec<LeaseId>,
     },
-    /// Expires the listed leases and keys whose deadlines have passed at the entry's lease clock timestamp, all at one
-    /// version. The reply is `StepReply::Ended`.
+    /// Expires those of the listed leases and keys that are due at the log entry's lease clock timestamp. They all expire at the
+    /// same version. The reply is `StepReply::Ended`.
     Expire {
         /// Leases whose home keys are in this partition.
         leases: Vec<LeaseId>,
         /// Keys with a TTL.
         keys: Vec<Bytes>,
     },
-    /// Deletes the keys of remote leases that have expired or were revoked in their home partitions. The reply is
-    /// `StepReply::Ended`.
+    /// Deletes this partition's keys of remote leases (leases whose home key is in another partition) that have expired or were
+    /// revoked there. The reply is `StepReply::Ended`.
     Gone {
         /// The remote leases.
         leases: Vec<LeaseId>,
-        /// This partition's clock before the leader queried the home partitions. A remote lease with a newer key is kept,
-        /// because it may have been granted since.
+        /// This partition's clock before the leader queried the leases' home partitions. A remote lease is kept if one of its
+        /// keys has a newer version, because the lease may have been granted since the query.
         asked_at: Version,
     },
-    /// Drops the leases and deadlines of permanently removed namespaces, regardless of their remaining time. The reply is
+    /// Drops the leases and key expiry times of permanently removed namespaces, whether or not they are due. The reply is
     /// `StepReply::Ended`.
     Purge {
-        /// The keys of these namespaces. A lease or a key outside it is left alone.
+        /// The key range of these namespaces. Leases and keys outside it are not affected.
         range: KeyRange,
         /// Leases whose home keys are in the range.
         leases: Vec<LeaseId>,
-        /// Keys in the range that have a deadline.
+        /// Keys in the range that have a TTL.
         keys: Vec<Bytes>,
     },
     /// Makes the partition record the version at which each new lease is granted, from now on.
     TrackGrants,
     /// Deletes the keys of expired or revoked leases whose ids were reused by new leases. The reply is `StepReply::Ended`.
     Superseded {
-        /// Pairs of a lease id and a version below the new lease's grant. The id's keys up to that version are deleted.
+        /// Pairs of a lease id and a version from before the new lease was granted. Keys attached to that id are deleted if they
+        /// were written at or below that version.
         leases: Vec<(LeaseId, Version)>,
     },
 }
 
 impl EndStep {
-    /// Payload bytes.
+    /// Returns the payload size in bytes.
     pub fn size_bytes(&self) -> usize {
         match self {
             Self::Time | Self::TrackGrants => 0,
@@ -171,7 +172,7 @@ impl EndStep {
     }
 }
 
-/// A lease, as the leaders of its partitions see it.
+/// The status of a lease, as reported by the leaders of the partitions that hold it or its keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LeaseStatus {
@@ -179,7 +180,7 @@ pub struct LeaseStatus {
     pub id: LeaseId,
     /// The lease's home key.
     pub at: Bytes,
-    /// The TTL in ms. A partition that only holds keys of a remote lease reports 0.
+    /// The TTL in ms. A partition that holds some of the lease's keys, but not its home key, reports 0.
     pub ttl_ms: u64,
     /// The time in ms until the lease expires, unless it is renewed.
     pub left_ms: u64,
@@ -218,9 +219,9 @@ pub enum Listing {
     Only(LeaseId),
 }
 
-/// Returns the routing key for appends to `prefix`. It is the highest key that an append can create before the year 2248.
-/// Its suffix sorts below all printable text, so a split between text keys with the same prefix does not separate it from
-/// the appended keys.
+/// Returns the key by which appends to `prefix` are routed. It is the highest key that an append can create before the year 2248.
+/// Its suffix sorts below all printable text. A split between text keys with the same prefix therefore leaves it in the same
+/// partition as the appended keys.
 pub fn append_slot(prefix: &[u8]) -> Bytes {
     [prefix, &[0x07], &[0xff; APPENDED_BYTES - 1]].concat().into()
 }

@@ -8,9 +8,9 @@
 //!   proposer, transport, storage ── ClusterLevel::allows(2)? one atomic load <── raised on each node <────┘
 //! ```
 //!
-//! The level rises automatically once all members have announced the next level in one round. A member that is down holds
-//! it back until that member is removed. The level never falls. After it has risen, the other nodes reject a node that runs
-//! an older program, with an error that names the node.
+//! The level rises automatically once all members have announced the next level in the same round of polling. While a member is
+//! down, the level cannot rise unless that member is removed. The level never falls. After it has risen, the other nodes reject a
+//! node that runs an older program, with an error that names the node.
 //!
 //! # How a feature adds a level
 //!
@@ -46,33 +46,35 @@ impl Level {
     /// Nodes announce the level that they support, and a data directory records the level at which it was used.
     pub const STATED: Self = Self(2);
 
-    /// Users, grants and audit rows in the system partition, the file `ACCESS`, and calls on behalf of another caller.
+    /// Users, grants and the audit log in the system partition, the file `ACCESS`, and calls on behalf of another caller.
     pub const ACCESS: Self = Self(3);
-    /// Messages between nodes that carry the appends, or the leadership checks, of many groups; the file `MEMBERS`.
+    /// Messages between nodes that batch the log appends, or the leadership checks, of many Raft groups; the file `MEMBERS`.
     pub const BATCHED: Self = Self(4);
-    /// Transactions: `Command::Steps`, conditions on ranges and on the order of versions, lock and decision records.
+    /// Transactions: `Command::Steps`, conditions on key ranges, conditions that compare versions, and the records of locks and
+    /// commit decisions.
     pub const TRANSACTIONS: Self = Self(5);
-    /// Splits and merges: `Command::Reshape`, the records of seals and inherited state, and the system keys for settings,
-    /// split keys and the next partition id.
+    /// Splits and merges: `Command::Reshape`, the records of a partition that is frozen for a merge and of the state inherited in
+    /// a split or merge, and the system keys for settings, split keys and the next partition id.
     pub const SPLITS: Self = Self(6);
     /// Watches and leases: their services, `Command::Led`, operations with a TTL or a lease, flags in rows, and the records
     /// of the lease clock, leases, leased keys and keys with a TTL.
     pub const LEASES: Self = Self(7);
-    /// Namespaces: their service, their fields in requests and grants, their system keys and their part of the file
-    /// `ACCESS`, and splits at their bounds.
+    /// Namespaces: their gRPC service, the namespace fields in requests and grants, their system keys, their part of the file
+    /// `ACCESS`, and splits at namespace boundaries.
     pub const NAMESPACES: Self = Self(8);
-    /// Pinned namespaces: their service, `Step::Pinned`, `Reshape::Pin`, and the records of pairs, history and members.
+    /// Pinned (etcd-compatible) namespaces: their gRPC service, `Step::Pinned`, `Reshape::Pin`, and the records of etcd's
+    /// key-value pairs, revision history and members.
     pub const PINNED: Self = Self(9);
-    /// Sessions that are valid in all partitions, leases that are checked across partitions, the purge of a deleted
-    /// namespace's leases, and the record of names that pinned namespaces have lost.
+    /// Sessions that are valid in all partitions, leases that are checked across partitions, the purge of a deleted namespace's
+    /// leases, and the record of the former names of pinned (etcd-compatible) namespaces.
     pub const HARDENING: Self = Self(10);
-    /// The versions at which leases were granted and at which namespaces took over a name, and paginated range deletes
-    /// across partitions.
+    /// Paginated range deletes across partitions, and records of the version at which a lease was granted or a namespace took
+    /// over another namespace's name.
     pub const CATCH_UP: Self = Self(11);
     /// Atomic adds, puts that keep a key's TTL or lease, and the call that reads a key's remaining TTL.
     pub const COUNTERS: Self = Self(12);
-    /// The planner that splits only for a reason, which changes the meaning of the `auto` limits, and the system keys that
-    /// record why a partition boundary exists. The message with which followers request a read index.
+    /// Adaptive split limits, which change the meaning of `auto` so that a partition is split only where that helps. Also the
+    /// system keys that record why each partition boundary exists, and the message with which followers request a read index.
     pub const FEW_PARTITIONS: Self = Self(13);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self::FEW_PARTITIONS;
@@ -129,7 +131,7 @@ impl ClusterLevel {
         self.known
     }
 
-    /// Whether this node may propose, send and store what `level` introduced.
+    /// Whether this node may propose, send and store the commands and formats that `level` introduced.
     pub fn allows(&self, level: Level) -> bool {
         level <= self.now()
     }

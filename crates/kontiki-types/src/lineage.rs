@@ -1,6 +1,6 @@
-//! The start history of a data directory: the newest start and its ancestors. It distinguishes a restart from the start of
-//! an older copy of the directory. The number of starts alone cannot, because a copy that is started often enough catches
-//! up.
+//! The history of the times that a node was started on a data directory. It distinguishes a normal restart from a start on an
+//! older copy of the directory. The start count alone cannot do that, because the count of a copy catches up if the copy is
+//! started often enough.
 //!
 //! ```text
 //!   n1's directory:  5 ── 6 ── 7        the cluster has registered 7
@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::partition::Incarnation;
 
-/// The maximum number of remembered starts. If more occur before the cluster registers one, the oldest are dropped.
+/// The maximum number of node starts that are remembered. If more occur before the cluster registers one of them, the oldest are
+/// dropped.
 const STARTS_MAX: usize = 1024;
 
-/// The starts of a data directory, from the last one that the cluster has registered to the newest.
+/// The node starts on one data directory, from the last start that the cluster has registered to the newest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     before: Vec<Incarnation>,
@@ -22,7 +23,8 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    /// Creates a lineage of one start without known ancestors. An older copy is then recognised by its start count alone.
+    /// Creates a lineage of one start, with no record of earlier starts. An older copy of the directory is then recognised by its
+    /// start count alone.
     pub fn of(newest: Incarnation) -> Self {
         Self { before: Vec::new(), newest }
     }
@@ -57,22 +59,22 @@ impl Lineage {
         Self { newest: next, ..self }
     }
 
-    /// Returns the lineage up to `start`, or `None` if it has no such start. Starts are matched by nonce, because their
-    /// count may have grown since.
+    /// Returns the lineage up to `start`, or `None` if it has no such start. Starts are matched by nonce, because a running node
+    /// periodically increments its start count.
     pub fn at(&self, start: Incarnation) -> Option<Self> {
         let at = self.starts().position(|known| known.nonce == start.nonce)?;
         Some(Self { before: self.starts().take(at).collect(), newest: start })
     }
 
-    /// Returns whether this is an older copy of the directory whose start the cluster has registered as `known`. Returns
-    /// false if either start is unknown. Also returns false if `known` is older than all starts here, which means that the
-    /// sender has not yet learned of the later starts.
+    /// Returns whether this is an older copy of the directory whose start the cluster has registered as `known`. Returns false if
+    /// either start is unknown. Also returns false if `known` is older than all starts in this lineage, which means that the node
+    /// that reported `known` has not yet learned of the later starts.
     pub fn is_older_copy_of(&self, known: Incarnation) -> bool {
         if self.newest.starts == 0 || known.starts == 0 || self.newest.nonce == known.nonce {
             return false;
         }
         match self.before.iter().find(|start| start.nonce == known.nonce) {
-            // It is an older copy if that start's count has grown since the copy was taken.
+            // The directory is an older copy if the original went on incrementing that start's count after the copy was taken.
             Some(start) => start.starts < known.starts,
             None => self.starts().next().is_some_and(|oldest| oldest.starts <= known.starts),
         }

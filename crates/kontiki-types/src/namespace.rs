@@ -26,7 +26,8 @@ use crate::{KeyRange, NamespaceId, Reject, Version, key};
 pub const DEFAULT_NAME: &str = "default";
 /// The id of the first namespace that is created.
 const FIRST: NamespaceId = NamespaceId(2);
-/// The `gone_at_ms` of a namespace that is waiting for its pinned partition. It counts as deleted, but is never removed.
+/// The `gone_at_ms` of an etcd-compatible namespace whose partition has not been created yet. Such a namespace counts as deleted,
+/// but is never removed.
 const RESERVED: u64 = u64::MAX;
 
 /// Checks that `name` is a valid namespace name.
@@ -147,7 +148,7 @@ impl fmt::Display for QuotaChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Namespace {
-    /// The prefix of its internal keys.
+    /// Its id, which is the prefix of its internal keys.
     pub id: NamespaceId,
     /// Its name.
     pub name: String,
@@ -159,9 +160,9 @@ pub struct Namespace {
     pub gone_at_ms: Option<u64>,
     /// The version at which this namespace took over a name from another namespace, or zero if it never did.
     ///
-    /// It is above the former owner's versions, and at or below every version that callers get from this namespace
-    /// afterwards. Callers that select the namespace by name may not use an older version or session. The field requires
-    /// cluster level 11, and is stored after the other fields.
+    /// It is higher than all versions of the other namespace, and no higher than any version that callers get from this namespace
+    /// afterwards. Callers that select the namespace by name may not use an older version or session. The field requires cluster
+    /// level 11, and is stored after the other fields.
     #[serde(skip)]
     pub named_at: Version,
 }
@@ -172,7 +173,7 @@ impl Namespace {
         Self { id, name: name.into(), aliases: Vec::new(), quotas: Quotas::default(), gone_at_ms: None, named_at: Version::ZERO }
     }
 
-    /// Returns whether the namespace is waiting for its pinned partition.
+    /// Returns whether this is an etcd-compatible namespace whose partition has not been created yet.
     pub fn is_reserved(&self) -> bool {
         self.gone_at_ms == Some(RESERVED)
     }
@@ -193,7 +194,7 @@ pub struct Usage {
     pub reads: u64,
     /// The writes requested in the last second, counted as for `Quotas::writes`.
     pub writes: u64,
-    /// Processor time according to the cost model for partition load, in us per second.
+    /// The CPU time in us per second, as estimated by the cost model for partition load.
     pub load_us: u64,
 }
 
@@ -212,9 +213,9 @@ pub type Usages = BTreeMap<NamespaceId, Usage>;
 /// One node's request for another node's namespace usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UsageQuery {
-    /// Whether to report only namespaces that have a limit.
+    /// Whether to report only namespaces that have a quota.
     pub only_limited: bool,
-    /// The namespaces whose size is estimated again if it may have changed.
+    /// The namespaces whose size should be estimated again before it is reported, if it may have changed.
     pub fresh: Vec<NamespaceId>,
 }
 
@@ -234,7 +235,7 @@ pub enum Selection {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NamespaceList {
-    /// The version of the rules.
+    /// The version of the access rules, which also covers the namespace table.
     pub version: u64,
     /// The namespaces, sorted by id.
     pub namespaces: Vec<Namespace>,

@@ -1,8 +1,8 @@
 //! Partitions and the partition map. A partition is a half-open range of internal keys, replicated by one Raft group.
 //!
-//! The authoritative descriptor of a partition is in its own state machine. The map in the system partition is a copy, as
-//! is every map that a node or client holds, so maps are only hints. A replica responds to an outdated hint with
-//! `StaleEpoch` and the correct descriptor.
+//! The authoritative descriptor of a partition is in its own state machine. The map in the system partition is a copy, as is
+//! every map that a node or client holds, so maps are only hints. A replica answers a request that was routed by an outdated map
+//! with `StaleEpoch` and the correct descriptor.
 
 mod zones;
 
@@ -21,8 +21,8 @@ pub enum ClockKind {
     /// Milliseconds plus a counter. Versions are comparable between partitions.
     #[default]
     Hybrid,
-    /// The previous version plus one. Versions have no gaps, and are comparable only within the partition. Such a partition
-    /// holds a pinned namespace.
+    /// Each version is the previous version plus one. Versions have no gaps, and are comparable only within the partition. Such a
+    /// partition holds a pinned (etcd-compatible) namespace.
     Counter,
 }
 
@@ -42,8 +42,8 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// The role of a replica in its group. The descriptor states the desired roles. The partition's leader changes the Raft
-/// membership step by step until it matches them, and then writes a descriptor without pending roles.
+/// The role of a replica in its Raft group. The descriptor states the desired roles. The partition's leader changes the Raft
+/// membership step by step until it matches them, and then writes a descriptor with no joining or leaving replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Role {
     /// A learner that is catching up, to become a voter.
@@ -76,7 +76,7 @@ impl Replica {
 /// A partition: its key range and its replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Descriptor {
-    /// The partition and its group.
+    /// The id of the partition and of its Raft group.
     pub id: PartitionId,
     /// The internal keys it holds.
     pub range: KeyRange,
@@ -108,7 +108,7 @@ impl Descriptor {
         self.replicas.iter().any(|replica| replica.role != Role::Voter)
     }
 
-    /// Whether it holds a pinned namespace.
+    /// Whether the partition holds a pinned (etcd-compatible) namespace.
     pub fn is_pinned(&self) -> bool {
         self.clock == ClockKind::Counter
     }
@@ -119,14 +119,14 @@ impl Descriptor {
     }
 }
 
-/// One start of a node. Before anything else, a starting node writes the next start count to its directory. The cluster
-/// remembers the newest count, so it can detect an older copy of the directory. A running node periodically raises its
-/// count under the same nonce, so that a copy taken while it was running also counts as older.
+/// Identifies one start of a node. Before anything else, a starting node increments the start count in its data directory. The
+/// cluster remembers the newest count, so it can detect an older copy of the directory. A running node also increments its count
+/// periodically, keeping the same nonce, so that a copy taken while it was running is detected too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Incarnation {
     /// The start count, or 0 if unknown. It grows with each start, and periodically while the node runs.
     pub starts: u64,
-    /// A random number chosen at the start. It distinguishes two started copies of one directory.
+    /// A random number chosen at startup. It distinguishes nodes that were started on two copies of one directory.
     pub nonce: u64,
 }
 
@@ -183,10 +183,10 @@ pub struct NodeInfo {
     pub store: Option<StoreId>,
     /// Where it serves gRPC to clients and peers: `host:port`.
     pub addr: String,
-    /// Its failure domain, such as a rack or data centre: the replicas of a partition are spread over zones where
-    /// possible. Empty: none.
+    /// Its failure domain, such as a rack or data centre, or empty if it has none. The replicas of a partition are spread over
+    /// zones where possible.
     pub zone: String,
-    /// Its newest start.
+    /// The incarnation of its most recent start.
     pub incarnation: Incarnation,
     /// Its membership state.
     pub state: NodeState,
@@ -204,7 +204,7 @@ pub struct PartitionMap {
 }
 
 impl PartitionMap {
-    /// Builds the map of a cluster at the first level, from parts in any order.
+    /// Builds the map of a cluster at cluster level 1. The partitions and nodes may be in any order.
     pub fn new(mut partitions: Vec<Descriptor>, mut nodes: Vec<NodeInfo>) -> Self {
         partitions.sort_by(|a, b| a.range.start.cmp(&b.range.start));
         nodes.sort_by_key(|node| node.id);
@@ -251,8 +251,8 @@ impl PartitionMap {
         first.range.start.is_empty() && last.range.end.is_empty() && self.partitions.windows(2).all(meet)
     }
 
-    /// Returns whether a descriptor is newer than the map's entries for its partition and for its keys. This relies on the
-    /// range epoch of any key's partition only ever growing.
+    /// Returns whether a descriptor is newer than the map's entry for the same partition, and than all entries that overlap its
+    /// range. This relies on an invariant: for any key, the range epoch of the partition that holds it never decreases.
     pub fn is_news(&self, descriptor: &Descriptor) -> bool {
         // Most descriptors are already known, and this lookup finds them without a linear search.
         if self.lookup(&descriptor.range.start).is_some_and(|known| known.id == descriptor.id && known.epoch >= descriptor.epoch)

@@ -9,34 +9,35 @@ use serde::{Deserialize, Serialize};
 use crate::reshape::Seal;
 use crate::{Descriptor, NodeId, Reject};
 
-/// The lowest size limit: below it, the estimates of sizes are too coarse.
+/// The lowest size limit for splits that can be configured. Size estimates are too coarse for a lower limit.
 pub const SPLIT_BYTES_MIN: u64 = 1024 * 1024;
-/// The lowest load limit, in ms of processor time per second.
+/// The lowest load limit for splits that can be configured, in ms of CPU time per second.
 pub const SPLIT_LOAD_MS_MIN: u64 = 1;
 
 /// A limit above which a partition is split.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SplitLimit {
-    /// The cluster chooses it.
+    /// The cluster chooses the limit.
     #[default]
     Auto,
-    /// No partition is split for this reason.
+    /// There is no limit, so it triggers no split.
     Off,
     /// An explicit limit.
     At(u64),
 }
 
-/// The settings for automatic splits and merges. They are stored in the system partition. [`Default`] gives those of a
-/// cluster that has stored none. A new cluster also has `merge` on.
+/// The settings for automatic splits and merges. They are stored in the system partition. [`Default`] gives the settings of a
+/// cluster that has stored none. A new cluster starts with the same settings, except that `merge` is on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PartitionSettings {
-    /// The size limit, in bytes of the newest versions. `Auto` splits above 16 GiB of stored bytes, or earlier if a disk
-    /// is small, the nodes need finer pieces for balance, or the partition nears a limit on leases.
+    /// The size limit in bytes, counting only the newest version of each key. `Auto` instead splits above 16 GiB on disk. It
+    /// splits earlier if a disk is small, if smaller partitions are needed to balance the nodes, or if the partition nears a
+    /// limit on leases.
     pub split_size: SplitLimit,
-    /// The load limit, in ms of processor time per second. `Auto` follows the cores of the leader's node.
+    /// The load limit, in ms of CPU time per second. `Auto` scales with the number of cores on the leader's node.
     pub split_load: SplitLimit,
-    /// Whether neighbours are merged once there is no reason to keep them apart.
+    /// Whether adjacent partitions are merged automatically once there is no reason to keep them apart.
     pub merge: bool,
 }
 
@@ -76,8 +77,8 @@ impl SettingsChange {
         Self { split_load: Some(limit), ..self }
     }
 
-    /// Switches merging on or off. From cluster level 13 on, a change that switches it on and sets nothing else also allows
-    /// merges to treat boundaries of [unknown](BoundaryReason::Unknown) origin like those that the cluster has made.
+    /// Switches automatic merges on or off. From cluster level 13 on, a change that only switches them on has a second effect:
+    /// merges then treat partition boundaries of [unknown](BoundaryReason::Unknown) origin like those from automatic splits.
     pub fn merge(self, is_on: bool) -> Self {
         Self { merge: Some(is_on), ..self }
     }
@@ -114,22 +115,22 @@ pub struct ReplicaReport {
     pub descriptor: Descriptor,
     /// Whether the replica has applied an entry or was created with state. If not, it is waiting for a snapshot.
     pub has_state: bool,
-    /// Set while the partition waits to be absorbed.
+    /// Set while the partition is frozen, waiting to be merged into its left neighbour.
     pub seal: Option<Seal>,
     /// The size and load. Reported only by a leader that has measured them for the current range.
     pub figures: Option<Figures>,
-    /// The resources of the node. `None` if it runs an older program.
+    /// The resources of the node. `None` if it runs an older Kontiki release.
     pub capacity: Option<Capacity>,
-    /// Why each user partition but the first begins where it does, by its first internal key. Only the leader of the system
-    /// partition reports this, in the report on that partition.
+    /// The reason for each boundary between user partitions, keyed by the first internal key after the boundary. Only the leader
+    /// of the system partition fills this in, in its report on that partition.
     pub boundaries: BTreeMap<Bytes, BoundaryReason>,
-    /// Whether an operator has allowed merges to treat boundaries of unknown origin like those that the cluster has made. It
-    /// is reported together with `boundaries`.
+    /// Whether an operator has allowed merges to treat partition boundaries of unknown origin like those from automatic splits.
+    /// It is reported together with `boundaries`.
     pub merges_unknown: bool,
 }
 
 impl ReplicaReport {
-    /// Creates the report of a replica that has state, no seal and no measurements.
+    /// Creates the report of a replica that has state, is not frozen for a merge, and has no measurements.
     pub fn new(node: NodeId, descriptor: Descriptor) -> Self {
         let boundaries = BTreeMap::new();
         Self { node, descriptor, has_state: true, seal: None, figures: None, capacity: None, boundaries, merges_unknown: false }
@@ -140,7 +141,7 @@ impl ReplicaReport {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capacity {
-    /// The processor cores that the node may use, in thousandths.
+    /// The CPU cores that the node may use, in thousandths of a core.
     pub millicores: Option<u32>,
     /// The size of the file system that holds its data directory.
     pub disk_bytes: Option<u64>,
@@ -155,9 +156,9 @@ pub enum BoundaryReason {
     /// No reason was recorded, because the boundary comes from a backup or from before cluster level 13.
     #[default]
     Unknown,
-    /// A user has asked for it. Automatic merges keep it.
+    /// A user requested the boundary. Automatic merges keep it.
     Manual,
-    /// A pinned namespace begins or ends here. No merge removes it.
+    /// A pinned (etcd-compatible) namespace begins or ends here. No merge removes the boundary.
     Pinned,
     /// It was made to give a namespace its own partition.
     Namespace,
@@ -165,11 +166,11 @@ pub enum BoundaryReason {
     Size,
     /// The partition was too large to spread the data evenly over the nodes.
     Balance,
-    /// The partition had used more than half of a limit on leases.
+    /// The partition had used more than half of its limit on leases, on leased keys or on their bytes.
     Leases,
-    /// Another machine could take a part of the leader's load.
+    /// The split allowed another machine to take over part of the leader's load.
     Load,
-    /// Another core could take a part of the work of applying writes.
+    /// The split allowed another CPU core to take over part of the work of applying writes.
     Apply,
 }
 
@@ -192,49 +193,52 @@ impl BoundaryReason {
         }
     }
 
-    /// Returns the reason with this name. A name from a later version gives `Unknown`.
+    /// Returns the reason with this name, or `Unknown` for a name that a later release introduced.
     pub fn named(name: &str) -> Self {
         Self::ALL.into_iter().find(|reason| reason.name() == name).unwrap_or_default()
     }
 }
 
-/// The size and load of a partition, as measured by its leader. A load is processor time according to a cost model, in us
-/// per second.
+/// The size and load of a partition, as measured by its leader. Loads are CPU time in us per second, as estimated by a cost
+/// model.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Figures {
-    /// Bytes of the newest versions, estimated.
+    /// The estimated size in bytes, counting only the newest version of each key.
     pub size_bytes: u64,
-    /// An internal key near the middle of the data, if the partition is large enough to have one.
+    /// A candidate split key: an internal key near the middle of the data, if the partition is large enough to have one.
     pub size_cut: Option<Bytes>,
-    /// The current load, including the cost of log entries.
+    /// The current load, including the fixed cost of each Raft log entry.
     pub load_us: u64,
     /// The highest load of the last ten minutes. `None` until this leader has observed the current range for that long.
     pub peak_load_us: Option<u64>,
     /// Where the load is concentrated, once the partition has been hot for two consecutive measurement windows.
     pub hot: Option<Hot>,
-    /// Whether writes go to the end of the range, so that the right half should stay with the parent.
+    /// Whether writes go to the end of the key range. If so, the parent should keep the right half in a split.
     pub writes_at_end: bool,
-    /// The bytes on disk, which include old versions, or `size_bytes` if that is more. `None` if the leader runs an older
-    /// program, which reports none of the following figures either.
+    /// The size on disk including old versions, but at least `size_bytes`. `None` if the leader runs an older release, which
+    /// reports none of the following fields either.
     pub stored_bytes: Option<u64>,
-    /// An internal key near the middle of the stored bytes, if at least a fifth of them lies on each side.
+    /// A candidate split key: an internal key near the middle of the data on disk, if at least a fifth of the data is on each
+    /// side.
     pub stored_cut: Option<Bytes>,
-    /// The load of calls without the cost of log entries. The `Auto` load limit is compared with it.
+    /// The load of calls, excluding the fixed cost of each Raft log entry. The `Auto` load limit is compared with this value.
     pub calls_us: u64,
-    /// The highest `calls_us` of the last ten minutes. `None` as long as `peak_load_us` is.
+    /// The highest `calls_us` of the last ten minutes. `None` while `peak_load_us` is `None`.
     pub peak_calls_us: Option<u64>,
-    /// An internal key that divides `calls_us` well. Reported only under the `Auto` load limit, for calls that overlap in time.
+    /// A candidate split key: an internal key that divides `calls_us` well. Reported only if the load limit is `Auto` and calls
+    /// run concurrently.
     pub calls_cut: Option<Bytes>,
     /// The part of `calls_us` that lies to the left of `calls_cut`.
     pub left_calls_us: u64,
-    /// The time that each replica spends applying writes, which one partition does on one core.
+    /// The CPU time that each replica spends applying writes, in us per second. A replica uses only one core for this.
     pub apply_us: u64,
-    /// The highest `apply_us` of the last ten minutes. `None` as long as `peak_load_us` is.
+    /// The highest `apply_us` of the last ten minutes. `None` while `peak_load_us` is `None`.
     pub peak_apply_us: Option<u64>,
-    /// The use of the fullest of the partition's limits on leases, leased keys and their bytes, in percent.
+    /// The highest utilisation among the partition's limits on leases, on leased keys and on their bytes, in percent.
     pub lease_percent: u64,
-    /// An internal key that divides what counts towards that limit, once more than half of the limit is used.
+    /// A candidate split key: an internal key that divides the usage behind `lease_percent`. Reported once that usage exceeds
+    /// half of its limit.
     pub lease_cut: Option<Bytes>,
 }
 

@@ -11,7 +11,7 @@ pub use self::txn::{Block, Compare, Delete, Field, Op, OpReply, Order, Page, Put
 use crate::limits::{self, PINNED_IMPORT_BYTES_MAX, PINNED_MEMBER_BYTES_MAX};
 use crate::{KeyRange, NodeId, Reject, RequestId};
 
-/// The count of changes. It is the partition's clock, and the version of its rows.
+/// An etcd revision, which counts the changes to a namespace. It serves as the partition's clock and as the version of its rows.
 pub type Revision = i64;
 
 /// The revision of a namespace that has never been changed.
@@ -28,7 +28,7 @@ pub struct Pair<B = Bytes> {
     pub key: B,
     /// Its value.
     pub value: B,
-    /// The revision of its first put since it was last absent.
+    /// The revision at which the key was created, or recreated after its last deletion.
     pub created: Revision,
     /// The revision of its last change.
     pub modified: Revision,
@@ -65,7 +65,7 @@ impl<B: AsRef<[u8]>> Pair<B> {
         self.version == 0
     }
 
-    /// Returns the size that counts towards limits: the key, the value and the fixed fields.
+    /// Returns the size that counts towards size limits: the key, the value and the fixed-size fields.
     pub fn size_bytes(&self) -> usize {
         self.key.as_ref().len() + self.value.as_ref().len() + size_of::<Pair>()
     }
@@ -87,8 +87,8 @@ impl Event {
     }
 }
 
-/// The member record shown to etcd clients, with details that the map lacks. It describes a current node or a node that has
-/// yet to join.
+/// The member record shown to etcd clients, with details that the partition map lacks. It describes a current node or a node that
+/// has yet to join.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The member id that etcd clients see.
@@ -106,8 +106,8 @@ pub struct Member {
 /// One step of importing the keys and revisions of another store into a namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Import {
-    /// Advances to a revision, compacts at it, and rejects changes from callers from then on. Requires a namespace that has
-    /// never been changed, or an unfinished import from the same source.
+    /// Starts the import. It advances the namespace to `revision`, compacts at that revision, and rejects changes from callers
+    /// from then on. The namespace must never have been changed, or must hold an unfinished import from the same source.
     Begin {
         /// Identifies the source store.
         source: u64,
@@ -134,14 +134,14 @@ pub enum Import {
     Finish,
 }
 
-/// A change that is proposed to the log of a pinned partition.
+/// A change that is proposed to the Raft log of a pinned (etcd-compatible) namespace's partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// Runs a transaction. Returns [`Body::Txn`].
     Txn(Txn),
     /// Compacts at a revision. Reads and watches below it are rejected from then on.
     Compact(Revision),
-    /// Removes part of the compacted history. Returns [`Body::Trimmed`].
+    /// Physically deletes one batch of the history that has been compacted. Returns [`Body::Trimmed`].
     Trim,
     /// Grants a lease.
     Grant {
@@ -161,7 +161,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// Payload bytes.
+    /// Returns the payload size in bytes.
     pub fn size_bytes(&self) -> usize {
         match self {
             Self::Txn(txn) => txn.size_bytes(),
@@ -175,7 +175,7 @@ impl Change {
         }
     }
 
-    /// Returns whether the change sets a deadline, and so needs a lease clock timestamp.
+    /// Returns whether the change sets an expiry time, and so needs a lease clock timestamp.
     pub fn needs_time(&self) -> bool {
         matches!(self, Self::Grant { .. } | Self::Import(_))
     }
@@ -190,10 +190,10 @@ impl Change {
     }
 }
 
-/// One item of `Command::Steps`.
+/// A change to a pinned namespace with its request id, as one item of `Command::Steps`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PinnedStep {
-    /// `None` for steps that the leader makes itself.
+    /// The request id, or `None` for a change that the leader makes itself.
     pub request: Option<RequestId>,
     /// The change.
     pub change: Change,
@@ -210,8 +210,9 @@ pub struct History {
     pub upto: Revision,
     /// Whether to include each event's previous pair. Previous pairs beyond the response size limit are omitted.
     pub with_previous: bool,
-    /// Whether the watcher has caught up. If so, the replica waits briefly for `from`, and serves from its in-memory buffer
-    /// even if that revision is compacted. It rejects a revision that is too large for that buffer.
+    /// Whether the watcher has caught up. If so, the replica waits briefly for the revision `from`, and serves from its in-memory
+    /// event buffer even if that revision is compacted. The query is rejected if one revision's events are too large for that
+    /// buffer.
     pub is_live: bool,
 }
 
@@ -248,10 +249,10 @@ pub enum Freshness {
     AtLeast(Revision),
 }
 
-/// One call to a pinned partition.
+/// One call to the partition of a pinned (etcd-compatible) namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Call {
-    /// Applies a change once.
+    /// Applies a change. A retry with the same request id does not apply it again.
     Change(PinnedStep),
     /// Renews a lease for its full TTL. Returns [`Body::Lease`].
     Renew(i64),
@@ -260,7 +261,7 @@ pub enum Call {
 }
 
 impl Call {
-    /// Returns whether the response holds at most one pair and needs no scan.
+    /// Returns whether the response holds at most one key-value pair and needs no scan.
     pub fn is_small(&self) -> bool {
         match self {
             Self::Change(PinnedStep { change: Change::Txn(txn), .. }) | Self::Query(Query::Read(txn), _) => txn.is_small(),
@@ -288,7 +289,7 @@ pub enum Refusal {
     EmptyKey,
     /// A branch puts a key twice, or puts and deletes it.
     DuplicateKey,
-    /// The lists of a transaction are too long, or its blocks do not form a tree.
+    /// A transaction has too many comparisons or operations, or its nested blocks do not form a tree.
     TooManyOps,
     /// The request has too many bytes.
     RequestTooLarge,
@@ -304,7 +305,7 @@ pub enum Refusal {
     OutOfStep,
 }
 
-/// A lease, as its leader sees it.
+/// The state of a lease on the partition's leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     /// The TTL that it was granted.
@@ -324,7 +325,7 @@ pub struct Status {
     pub committed_index: u64,
     /// The last entry that it has applied.
     pub applied_index: u64,
-    /// The bytes of the partition in tables on disk.
+    /// The size of the partition's data in the storage engine's SST files.
     pub bytes: u64,
     /// Whether the namespace has reached its quota of bytes.
     pub is_full: bool,
@@ -339,7 +340,7 @@ pub enum Body {
     Txn(TxnReply),
     /// Whether no compacted history is left.
     Trimmed(bool),
-    /// All events of whole revisions in order, and the revision up to which the list is complete.
+    /// The events in order, and the revision up to which the list is complete. No revision is included only in part.
     Events(Vec<Event>, Revision),
     /// The lease, or `None` if it does not exist.
     Lease(Option<Lease>),

@@ -19,13 +19,13 @@ pub enum ReadLevel {
     /// quorum has confirmed the leader.
     #[default]
     Linearizable,
-    /// Served by any replica once it has applied the versions in the token. This gives read-your-writes and monotonic reads
+    /// Served by any replica once it has applied the versions in the read token. This gives read-your-writes and monotonic reads
     /// on any node.
     AtLeast(Token),
     /// Served by any replica whose data is no staler than the bound. The reply states the data's age. Works without a
     /// quorum.
     BoundedStale {
-        /// The greatest age accepted, in ms.
+        /// The maximum staleness accepted, in ms.
         age_ms_max: u64,
     },
     /// Reads the state at a version, from any replica whose clock has reached it. Reads at one version are consistent
@@ -59,7 +59,7 @@ pub struct Changes {
     pub after: Version,
     /// At most this many changes; at least 1.
     pub rows_max: u32,
-    /// Stop after the change that reaches this many bytes of keys and values; a page always makes progress.
+    /// The page ends once its keys and values total this many bytes. It can always hold at least one change.
     pub bytes_max: u32,
 }
 
@@ -85,7 +85,7 @@ pub struct Scan {
     pub keys_only: bool,
     /// At most this many rows; at least 1.
     pub rows_max: u32,
-    /// Stop after the row that reaches this many bytes of keys and values; a page always makes progress.
+    /// The page ends once its keys and values total this many bytes. It can always hold at least one row.
     pub bytes_max: u32,
 }
 
@@ -104,8 +104,8 @@ pub struct Row {
 /// A replica's answer to a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadReply {
-    /// The partition's clock at the time of the read. The read saw every write at or below it, unless an older snapshot was
-    /// requested. The caller adds it to its token.
+    /// The partition's clock at the time of the read. The read saw every write at or below this version, unless an older snapshot
+    /// was requested. The caller adds the version to its read token.
     pub clock: Version,
     /// How old the replica's data may be, in ms; 0 for linearizable reads.
     pub age_ms: u64,
@@ -138,8 +138,8 @@ pub enum ReadData {
     },
 }
 
-/// A consistency token, which holds the highest version that a client has read or written in each partition. A read with
-/// this token sees at least those versions, on any node.
+/// A read token, which holds the highest version that a client has read or written in each partition. A read with this token sees
+/// at least those versions, on any node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     /// Highest version seen, by partition.

@@ -28,13 +28,13 @@ pub enum Reply {
     Rejected(Reject),
     /// The entry was one of openraft's own: a blank entry or a membership change.
     None,
-    /// The horizon after `AdvanceHorizon`.
+    /// The partition's horizon (the oldest readable version) after `AdvanceHorizon`.
     Horizon(Version),
     /// One for each step of `Command::Steps`, in order. Also the reply to `Command::Writes` if a write ran into a lock.
     Steps(Vec<StepReply>),
     /// The descriptors of the parent and the child after `Reshape::Split`.
     Split(Box<[Descriptor; 2]>),
-    /// The seal after `Reshape::Seal`.
+    /// The record that `Reshape::Seal` has frozen the partition for a merge.
     Sealed(Seal),
 }
 

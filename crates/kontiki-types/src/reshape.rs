@@ -9,14 +9,15 @@ use crate::key::{self, NAMESPACE_PREFIX_BYTES};
 use crate::lease::LeaseId;
 use crate::{ClockKind, Descriptor, Epoch, KeyRange, NamespaceId, NodeId, PartitionId, Reject};
 
-/// A command that performs or prepares a split or merge. Each carries the full epoch for which it was decided.
+/// A command that performs or prepares a split or merge. Each carries the epoch (both membership and range) on which the decision
+/// was based.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reshape {
     /// Gives one half of the range to a new partition. The reply is `Reply::Split`.
     Split {
         /// The split key and other parameters.
         split: Split,
-        /// The log position at which the child begins. Opaque to storage.
+        /// The position at which the child's Raft log begins. Opaque to the storage layer.
         position: Bytes,
         /// The child's Raft membership. Opaque to storage.
         membership: Bytes,
@@ -29,22 +30,22 @@ pub enum Reshape {
         /// The left partition, and the only epoch at which it may absorb the right partition.
         into: Route,
     },
-    /// Removes a seal. May be proposed only after the left partition has moved past the seal's epoch without absorbing. The
-    /// reply is `Reply::Descriptor`.
+    /// Cancels a merge by unfreezing the right partition. May be proposed only after the left partition has moved past the epoch
+    /// named in the seal without absorbing the right partition. The reply is `Reply::Descriptor`.
     Unseal {
         /// The seal to remove. A later seal is not affected.
         seal: Seal,
     },
-    /// Takes over the range and the state of the right neighbour. May be proposed only when the seal is durable on all
-    /// nodes of both partitions. The reply is `Reply::Descriptor`.
+    /// Completes a merge, in which the left partition takes over the range and the state of its right neighbour. May be proposed
+    /// only when the neighbour's seal is durable on all nodes of both partitions. The reply is `Reply::Descriptor`.
     Absorb {
         /// The right partition.
         right: PartitionId,
         /// Its seal.
         seal: Seal,
     },
-    /// Like `Split`, but the child is pinned. It gets one whole namespace that was never written, and its clock counts
-    /// changes.
+    /// Like `Split`, but the child becomes the partition of a pinned (etcd-compatible) namespace. It gets one whole namespace
+    /// that was never written, and its versions count changes, as etcd's revisions do.
     Pin {
         /// The split key and other parameters.
         split: Split,
@@ -70,7 +71,7 @@ pub struct Split {
     pub first: NodeId,
 }
 
-/// The state of a partition that waits to be absorbed.
+/// The record that a partition is frozen, waiting to be merged into its left neighbour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seal {
     /// The left partition, and the only epoch at which it may absorb this partition.
@@ -109,18 +110,18 @@ impl Reshaped {
     }
 }
 
-/// A request to one replica, usually from the leader of the system partition.
+/// A request to one replica, usually a step of a split or merge that the leader of the system partition sends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReshapeStep {
     /// On the leader: proposes [`Reshape::Split`].
     Split(Split),
-    /// On the leader: proposes a command of a merge.
+    /// On the leader: proposes one of the commands that make up a merge.
     Propose(Reshape),
-    /// On the leader: increments the range epoch if the current epoch equals this value, so that no `Absorb` for that epoch
-    /// can apply any more.
+    /// On the leader: increments the range epoch if the current epoch equals this value. A delayed `Absorb` (merge) for that
+    /// epoch then fails.
     Fence(Epoch),
-    /// On any replica: waits until the replica has state at this range epoch, and has this seal if one is given. Then
-    /// flushes the node.
+    /// On any replica: waits until the replica has state at this range epoch and, if `seal` is given, is frozen by that seal.
+    /// Then flushes the node's storage engine to disk.
     Flush {
         /// The target node.
         node: NodeId,
@@ -134,13 +135,13 @@ pub enum ReshapeStep {
     /// Sent by a follower to its leader to compare their lease clocks. The reply is `Reply::None` if they agree, and an
     /// empty `Reply::Steps` if the follower should ask again.
     CompareTime {
-        /// An entry that the follower had applied before it read its lease clock.
+        /// The index of a log entry that the follower had applied before it read its lease clock.
         applied_index: u64,
         /// The follower's lease clock, in ms.
         led_ms: u64,
     },
-    /// Sent to any replica by a partition that holds keys of these leases, to get the versions at which they were granted.
-    /// The reply is `StepReply::GrantVersions`.
+    /// Requests the versions at which these leases were granted. A partition that holds keys of the leases sends it to any
+    /// replica of their home partition. The reply is `StepReply::GrantVersions`.
     GrantVersions {
         /// The lease ids and home keys.
         leases: Vec<(LeaseId, Bytes)>,

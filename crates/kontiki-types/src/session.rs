@@ -1,10 +1,10 @@
 //! Sessions and request ids. They identify a client and each of its requests, so that a retry is applied only once (Ongaro,
 //! "Consensus: Bridging Theory and Practice", chapter 6.3).
 //!
-//! A session is opened by a command, and gets the id `partition ++ version` when that command is applied. A new session
-//! therefore never reuses the id of an evicted session. Other partitions adopt the session at its first write to them. A
-//! partition that may have evicted the session rejects the write with `SessionExpired` instead of applying it a second
-//! time.
+//! A session is opened by a command, and gets the id `partition ++ version` when that command is applied. A new session therefore
+//! never reuses the id of an evicted session. Each other partition adopts the session (adds it to its own session table) when the
+//! session first writes to it. A partition that may have evicted the session rejects the write with `SessionExpired` instead of
+//! applying it a second time.
 
 use std::fmt;
 

@@ -60,14 +60,14 @@ impl ReadRange {
     }
 }
 
-/// One attempt to commit a request. At most one attempt of a request commits.
+/// Identifies one attempt to commit a transaction. At most one attempt per request commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TxnId {
-    /// The caller's session with the anchor's partition.
+    /// The caller's session with the partition that decides the transaction (the anchor key's partition).
     pub session: SessionId,
     /// The request's sequence number in the session.
     pub sequence: u64,
-    /// The fingerprint of the whole request, independent of how it is divided among partitions.
+    /// A hash of the whole request, independent of how it is divided among partitions.
     pub fingerprint: u32,
     /// The attempt number, starting at 0.
     pub attempt: u32,
@@ -139,7 +139,7 @@ pub struct Vote {
     pub version: Version,
     /// The first condition that fails.
     pub unmet: Option<Unmet>,
-    /// The results that their operations will have, by [`Branch`].
+    /// The results that the participants' operations will have, for each [`Branch`].
     pub results: [Indexed<OpResult>; 2],
 }
 
@@ -152,12 +152,12 @@ impl Vote {
     }
 }
 
-/// The decision that an attempt has committed.
+/// The decision to commit an attempt of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
-    /// The version of all its rows.
+    /// The commit version, which all rows of the transaction get.
     pub version: Version,
-    /// The operations that apply.
+    /// The branch whose operations are applied.
     pub branch: Branch,
 }
 
@@ -166,11 +166,11 @@ pub struct Decision {
 pub enum Step<B> {
     /// As in `Command::Writes`.
     Write(Write<B>),
-    /// A step of a transaction, with the epoch by which it was routed.
+    /// A two-phase commit step, with the partition epoch that was used to route it.
     Txn(Epoch, Box<TxnStep>),
-    /// An expiry step for leases and keys with a TTL, with the epoch for which it was decided.
+    /// An expiry step for leases and keys with a TTL, with the partition epoch on which it was based.
     Ends(Epoch, Box<EndStep>),
-    /// A change to a pinned namespace. It needs no epoch, because the partition's range never changes.
+    /// A change to a pinned (etcd-compatible) namespace. It needs no epoch, because the partition's range never changes.
     Pinned(Box<PinnedStep>),
 }
 
@@ -191,7 +191,7 @@ impl<B> Step<B> {
         }
     }
 
-    /// Whether it may grant a lease outside a pinned namespace.
+    /// Returns whether the step may grant a lease. Leases in pinned (etcd-compatible) namespaces do not count.
     pub fn grants(&self) -> bool {
         let is_grant = |op: &Op<Bytes>| matches!(op, Op::Grant { .. });
         match self {
@@ -213,7 +213,7 @@ impl<B> Step<B> {
 }
 
 impl Step<Bytes> {
-    /// Payload bytes.
+    /// Returns the payload size in bytes.
     pub fn size_bytes(&self) -> usize {
         match self {
             Self::Write(write) => write.size_bytes(),
@@ -227,7 +227,7 @@ impl Step<Bytes> {
 /// A step of the two-phase commit. Every step is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnStep {
-    /// Checks and locks a participant's part.
+    /// The first phase on a participant: checks its part of the transaction, and locks the keys of that part.
     Prepare {
         /// The attempt.
         txn: TxnId,
@@ -236,9 +236,9 @@ pub enum TxnStep {
         /// The part.
         part: Part,
     },
-    /// Checks and writes the anchor's part, which decides the transaction.
+    /// Checks and writes the part of the transaction that is in the anchor key's partition. This step decides the outcome.
     Commit(Commit),
-    /// Ensures, in the anchor's partition, that an attempt never commits unless it already has.
+    /// Ensures that an attempt never commits, unless it already has. It is applied in the partition that decides the outcome.
     Abort {
         /// The attempt.
         txn: TxnId,
@@ -247,16 +247,16 @@ pub enum TxnStep {
     Resolve {
         /// The attempt.
         txn: TxnId,
-        /// The decision returned by the anchor's partition.
+        /// The commit decision from the anchor key's partition, if the attempt has committed.
         decision: Option<Decision>,
     },
-    /// Removes decisions that all participants have resolved.
+    /// Removes the records of commit decisions that all participants have applied with `Resolve`.
     Forget {
-        /// Their attempts.
+        /// The attempts whose decisions are removed.
         txns: Vec<TxnId>,
     },
-    /// Like `Prepare`, with two differences. First, it prevents the leases from expiring or being revoked until `Resolve`.
-    /// Second, a branch that cannot be applied does not reject the step, because the other branch may be chosen. It is
+    /// Like `Prepare`, with two differences. First, it prevents `leases` from expiring or being revoked until `Resolve`. Second,
+    /// the step is not rejected if one branch cannot be applied, because the other branch may be chosen. The failing branch is
     /// reported in `StepReply::VotedInPart` instead.
     PrepareBranches {
         /// The attempt.
@@ -300,9 +300,9 @@ pub struct Commit {
     pub acknowledged_below: u64,
     /// The anchor key. The decision is stored in the partition that holds this key.
     pub anchor: Bytes,
-    /// The anchor's part.
+    /// The part of the transaction that is in the anchor key's partition.
     pub part: Part,
-    /// The ranges of the participants.
+    /// The key ranges of the other participating partitions.
     pub others: Vec<KeyRange>,
     /// Their merged votes.
     pub vote: Vote,
@@ -336,9 +336,9 @@ impl TxnStep {
         self.leases().into_iter().flatten().flatten().map(|(_, at)| at)
     }
 
-    /// Payload bytes.
+    /// Returns the payload size in bytes.
     pub fn size_bytes(&self) -> usize {
-        /// The size of an encoded result with its index. That of an add may be up to twice as large.
+        /// The size of an encoded operation result with its index. The result of an atomic add may be up to twice as large.
         const RESULT_BYTES: usize = 8;
         let leases: usize = self.lease_homes().map(|at| at.len() + size_of::<LeaseId>()).sum();
         match self {
@@ -369,8 +369,8 @@ pub enum Outcome {
     Otherwise(WriteReply),
     /// No attempt up to and including this one can commit. A later attempt may.
     Aborted(u32),
-    /// For a change to a pinned namespace, the revision on top of which it was applied, or its refusal. The reply is
-    /// reconstructed from that revision.
+    /// For a change to a pinned (etcd-compatible) namespace, the revision just before the change, or the reason why the change
+    /// was refused. The reply to a retry is reconstructed from that revision.
     Pinned(Result<Revision, Refusal>),
 }
 
@@ -381,14 +381,14 @@ pub enum StepReply {
     Written(WriteReply),
     /// The step was refused, and has changed no key and no lock.
     Rejected(Reject),
-    /// The reply to `Write` or `Prepare` if this transaction has locked one of the keys. Nothing was changed.
+    /// The reply to `Write` or `Prepare` if another transaction, with this id, has locked one of the keys. Nothing was changed.
     Locked(TxnId),
     /// The reply to `Prepare`.
     Voted(Vote),
     /// The reply to `Commit` and `Abort`.
     Decided {
-        /// How to resolve this attempt's locks. `None` means that they may be released without writing rows, because the
-        /// attempt never commits or was resolved everywhere before they were taken.
+        /// How to resolve this attempt's locks. `None` means that they may be released without writing rows. Either the attempt
+        /// will never commit, or it was already resolved in all partitions before these locks were taken.
         decision: Option<Decision>,
         /// The outcome to return to the caller.
         outcome: Outcome,
@@ -399,12 +399,12 @@ pub enum StepReply {
     Renewed(Vec<u64>),
     /// The reply to `Expire`, `Gone`, `Purge` and `Superseded`: how many leases and keys with a TTL were removed.
     Ended {
-        /// The number of leases, local or remote.
+        /// The number of leases, including those whose home key is in another partition.
         leases: u64,
         /// The number of keys with a TTL.
         keys: u64,
     },
-    /// The reply to `Pinned`. Its term is 0 until the leader fills it in.
+    /// The reply to `Pinned`. Its Raft term is 0 until the leader fills it in.
     Pinned(Box<Answer>),
     /// The reply to `PrepareBranches` if a branch cannot be applied.
     VotedInPart(Box<(Vote, BranchRefusals)>),
@@ -420,13 +420,14 @@ pub struct TxnStatus {
     pub id: String,
     /// The partition.
     pub partition: PartitionId,
-    /// The anchor, as a user key. Its partition decides the outcome.
+    /// The anchor key, as a user key. The partition that holds it decides the transaction's outcome.
     pub anchor: Bytes,
     /// The namespace of its keys.
     pub namespace: NamespaceId,
-    /// The number of keys and ranges that the transaction has locked in this partition. 0 in the anchor's partition.
+    /// The number of keys and ranges that the transaction has locked in this partition. It is 0 in the partition that decides the
+    /// outcome.
     pub locks: u64,
-    /// The commit version. Set only in the anchor's partition.
+    /// The commit version. Set only in the partition that decides the outcome.
     pub committed: Option<Version>,
     /// How long the node has known of the transaction, in ms.
     pub age_ms: u64,

@@ -27,7 +27,7 @@ impl Version {
         Self(ms.min((1 << (64 - COUNTER_BITS)) - 1) << COUNTER_BITS)
     }
 
-    /// The milliseconds part. Meaningless for a partition with a counter clock.
+    /// Returns the milliseconds part. It is meaningless for a partition whose versions are etcd revisions (`ClockKind::Counter`).
     pub fn ms(self) -> u64 {
         self.0 >> COUNTER_BITS
     }

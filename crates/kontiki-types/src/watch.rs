@@ -9,7 +9,7 @@ pub use self::frontier::Frontier;
 pub use self::mark::Mark;
 use crate::{KeyRange, Row, Version};
 
-/// The fixed size that each event counts towards limits, in addition to its key and values.
+/// The fixed overhead that each event counts towards size limits, in addition to its key and values.
 const EVENT_BYTES: usize = 64;
 
 /// One write to one key. Events share buffers, so copy any events that you keep for long.
@@ -41,7 +41,7 @@ impl Event {
     }
 }
 
-/// Which events a watcher gets, and how much of each.
+/// Selects which events a watcher gets, and which fields they include.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Filters {
     /// Omits values.

@@ -9,10 +9,10 @@ use crate::{Reject, StoreId, encoding, key};
 
 /// The user that has all rights, and always exists.
 pub const ROOT: &str = "root";
-/// The name under which callers without an identity are counted.
+/// The user name that stands for callers without an identity, for example in call counts.
 pub const ANONYMOUS: &str = "anonymous";
 
-/// The maximum size of an encoded [`OnBehalf`] in bytes. It fits several callers with several names each.
+/// The maximum size of an encoded [`OnBehalf`] in bytes. It leaves room for several callers with several names each.
 const ON_BEHALF_BYTES_MAX: usize = 2048;
 
 /// Checks that `name` is a valid user name.
@@ -46,24 +46,25 @@ impl fmt::Debug for Fingerprint {
 /// A caller's identity, before it is looked up in the access rules.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Caller {
-    /// The caller presented no key.
+    /// The caller presented no public key.
     Anonymous,
-    /// The caller holds this key, which no certificate authority has signed. Tokens authenticate this way.
+    /// The caller owns this public key, which no certificate authority has signed. Access tokens authenticate this way.
     Key(Fingerprint),
     /// A certificate authority vouches for these names. The first name that matches a user applies.
     Certified(Vec<String>),
     /// A certificate authority vouches that the caller is a node.
     Node {
-        /// The key of its certificate.
+        /// The fingerprint of the public key in the node's certificate.
         key: Fingerprint,
         /// The data directory named in the certificate, if the node generated the certificate itself.
         store: Option<StoreId>,
     },
-    /// A caller with all rights restricts itself to this user's rights. The restriction applies even in an open cluster.
+    /// A caller with all rights restricts itself to this user's rights. The restriction applies even in a cluster without
+    /// authentication.
     ActingAs(String),
 }
 
-/// What the other end of a connection has proven in its handshake.
+/// The identity that the other end of a connection has proven in its handshake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proof {
     /// The caller.
@@ -86,13 +87,14 @@ impl Proof {
     }
 }
 
-/// The chain of callers of a forwarded call, with the original caller last. A node that forwards a call prepends its own
-/// caller. The receiver trusts an entry only if the preceding entry has all rights, so naming a caller never gains a right.
+/// The chain of callers of a forwarded call, with the original caller last. A node that forwards a call prepends the caller from
+/// which it received the call. The receiver trusts an entry only if the preceding entry has all rights, so adding an entry never
+/// gains a right.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OnBehalf {
     /// The callers.
     pub callers: Vec<Caller>,
-    /// The version of the rules on the forwarding node. The receiver never authorizes the call with older rules.
+    /// The version of the access rules on the forwarding node. The receiver never authorizes the call with older rules.
     pub rules_version: u64,
 }
 

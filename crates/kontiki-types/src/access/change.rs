@@ -14,7 +14,7 @@ use crate::{Reject, encoding};
 /// One change to the access rules.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum AccessChange {
-    /// Creates the user if it does not exist, and adds a key to it.
+    /// Creates the user if it does not exist, and adds the public key of an access token to it.
     AddUser {
         /// The user's name.
         user: String,
@@ -26,7 +26,7 @@ pub enum AccessChange {
         /// The user's name.
         user: String,
     },
-    /// Removes one key of a user.
+    /// Removes one of a user's public keys.
     RemoveKey {
         /// The user.
         user: String,
@@ -47,11 +47,11 @@ pub enum AccessChange {
         /// The grants to revoke.
         grants: Vec<Grant>,
     },
-    /// Opens or closes the cluster, which turns enforcement of the rules off or on.
+    /// Turns enforcement of the access rules on (a closed cluster) or off (an open cluster).
     SetMode {
         /// The new mode.
         mode: Mode,
-        /// Whether to close the cluster even if a member does not respond.
+        /// Whether to turn enforcement on even if a member does not respond.
         force: bool,
     },
 }
@@ -77,7 +77,7 @@ impl AccessChange {
         }
     }
 
-    /// Returns the text for the change's audit row, using the namespace names in `table`.
+    /// Describes the change for the audit log, using the namespace names in `table`.
     pub fn described(&self, table: &Namespaces) -> String {
         let listed = self.grants().iter().map(|grant| grant.described(table)).collect::<Vec<_>>().join(", ");
         match self {
@@ -109,7 +109,8 @@ impl AccessChange {
         grants.iter().try_for_each(Grant::check)
     }
 
-    /// Returns the rules after this change, leaving their version unchanged. `now_ms` determines which keys have expired.
+    /// Returns the rules after this change, without incrementing their version. `now_ms` determines which users' keys have
+    /// expired.
     pub fn apply(&self, mut rules: Rules, now_ms: u64) -> Result<Rules, Reject> {
         self.check()?;
         match self {
@@ -129,7 +130,8 @@ impl AccessChange {
             }
             Self::Revoke { user, grants } => {
                 let held = &mut existing(&mut rules, user)?.grants;
-                // Success would suggest to the administrator that these keys are now excluded from a wider grant.
+                // Reporting success would mislead the administrator into thinking that these keys are now excluded from a wider
+                // grant.
                 if let Some(grant) = grants.iter().find(|grant| !held.contains(grant)) {
                     return Err(Reject::invalid(format!(
                         "{user} has no grant {grant}; revoke a grant exactly as `kontiki user list` shows it"

@@ -12,7 +12,7 @@ use crate::{KeyRange, Level, NamespaceId, Reject, key};
 /// What a grant allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Right {
-    /// Get, scan, changes, and all conditions.
+    /// Allows gets, scans, reading the changes since a version, and all kinds of write condition.
     Read,
     /// Put, delete, and conditions on existence and version. This right never reveals a value.
     Write,
@@ -48,12 +48,12 @@ impl Right {
         Grant { scope: None, right: self }
     }
 
-    /// Returns a grant of this right on the keys in `default` that start with `prefix`. Use [`Grant::within`] to select
-    /// another namespace.
+    /// Returns a grant of this right on the keys that start with `prefix` in the namespace `default`. Use [`Grant::within`] to
+    /// select another namespace.
     pub fn on_prefix(self, prefix: impl Into<Bytes>) -> Grant {
         let prefix = prefix.into();
-        // An empty prefix, such as an unset variable, must not grant a whole namespace. It maps to the system namespace,
-        // where every grant is rejected.
+        // An empty prefix, for example from an unset variable, must not grant a whole namespace. It is therefore mapped to the
+        // system namespace, where every grant is rejected.
         let namespace = if prefix.is_empty() { NamespaceId::SYSTEM } else { NamespaceId::DEFAULT };
         Grant { scope: Some((namespace, prefix)), right: self }
     }
@@ -101,7 +101,7 @@ impl Grant {
     /// Describes the grant in words. The namespace appears by its name in `table`, or by id if it is not there.
     pub fn described(&self, table: &Namespaces) -> String {
         let Some((id, prefix)) = &self.scope else { return self.right.to_string() };
-        // The prefix is not truncated, because an audit row must distinguish two long prefixes.
+        // The prefix is not truncated, because two long prefixes must be distinguishable in the audit log.
         let keys = match std::str::from_utf8(prefix) {
             Ok("") => String::new(),
             Ok(text) => format!(" on `{}`", text.escape_debug()),

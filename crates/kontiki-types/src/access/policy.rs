@@ -1,5 +1,4 @@
-//! Authorizes calls against the access rules, as a closed (authenticated) cluster does. The node chooses whether to enforce
-//! the decision.
+//! Authorizes calls against the access rules, as if authentication were on. The node chooses whether to enforce the decision.
 //!
 //! **Invariant:** the matches over reads, operations and conditions have no catch-all arm, so a new kind does not compile
 //! until it states which right it requires.
@@ -23,7 +22,7 @@ pub trait Facts {
     fn now_ms(&self) -> u64;
     /// Returns the node that owned this data directory, if that node is no longer a member.
     fn former_member(&self, store: StoreId) -> Option<NodeId>;
-    /// Returns whether the authorizing node uses this key itself. Nodes that share a certificate cannot be told apart.
+    /// Returns whether this public key is also the authorizing node's own. Nodes that share a certificate cannot be told apart.
     fn is_own(&self, key: Fingerprint) -> bool;
 }
 
@@ -46,7 +45,7 @@ pub enum Need<'a> {
     Partition(PartitionId),
     /// Making this read on a partition.
     Read(PartitionId, &'a Read),
-    /// Making this write.
+    /// Using a partition's sessions or its hybrid logical clock.
     Write(&'a Write<Bytes>),
     /// Write access to every key in the range.
     WriteRange(&'a KeyRange),
@@ -61,11 +60,12 @@ pub enum Need<'a> {
 pub struct Policy {
     rules: Rules,
     namespaces: Namespaces,
-    /// The namespaces that have taken over a name, with their `named_at`, in ascending order.
+    /// The namespaces that have taken over another namespace's name, each with the version at which it did so, in ascending
+    /// order.
     namings: Vec<(Version, NamespaceId)>,
     /// Sorted by name.
     users: Vec<Rights>,
-    /// Maps each key to the index of its user and to its expiry time.
+    /// Maps each public key's fingerprint to its owner's index in `users`, and to the key's expiry time.
     keys: BTreeMap<Fingerprint, (usize, Option<u64>)>,
 }
 
@@ -113,8 +113,8 @@ impl Policy {
         Self { keys: keys.collect(), users, rules, namespaces, namings }
     }
 
-    /// Encodes the policy as nodes send and store it. The rules come first, then the namespaces if they are in use, and
-    /// then the versions at which namespaces took over a name, if there are any.
+    /// Encodes the policy in the format that nodes send and store. The rules come first. The namespace table follows unless it is
+    /// still in its initial state, and then the versions at which namespaces took over a name, if there are any.
     pub fn encode(&self) -> Vec<u8> {
         if !self.namings.is_empty() {
             return encoding::encode(&(&self.rules, &self.namespaces, &self.namings));
@@ -139,7 +139,8 @@ impl Policy {
         Ok(Self::with(rules, namespaces))
     }
 
-    /// Returns the namespaces that took over a name at a version above `clock`, each with that version, newest first.
+    /// Returns the namespaces that took over another namespace's name at a version above `clock`, each with that version, newest
+    /// first.
     #[doc(hidden)]
     pub fn named_after(&self, clock: Version) -> impl Iterator<Item = (Version, NamespaceId)> {
         self.namings.iter().rev().copied().take_while(move |(version, _)| *version > clock)
@@ -200,7 +201,7 @@ impl Policy {
         let bound = &self.rules.head.node_keys;
         let is_another = match caller {
             Caller::Node { store: Some(certified), .. } => *certified != store,
-            // A key that belongs to no member is a renewed certificate, which the cluster is about to register.
+            // A public key that belongs to no member comes from a renewed certificate, which the cluster is about to register.
             Caller::Node { store: None, key } => {
                 bound.get(&node).is_some_and(|own| !own.contains(key))
                     && bound.values().any(|keys| keys.contains(key))
@@ -217,10 +218,10 @@ impl Policy {
 }
 
 impl<'p> Subject<'p> {
-    /// The caller inside a node's own process, or any caller of an open cluster.
+    /// The subject without restrictions: a caller inside a node's own process, or any caller if authentication is off.
     pub const UNLIMITED: Self = Self(Kind::Unlimited);
 
-    /// Returns the name used in audit rows and metrics. The names for nodes are not valid user names.
+    /// Returns the name used in the audit log and in metrics. Nodes get names that are not valid user names.
     pub fn name(self) -> &'p str {
         match self.0 {
             Kind::Unlimited | Kind::Root => ROOT,

@@ -1,4 +1,4 @@
-//! Access control reports for administrators: node status, users, refused calls and audit rows.
+//! Access control reports for administrators: node status, users, refused calls and audit log entries.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 use super::caller::Fingerprint;
 use super::rules::{Mode, User};
 
-/// How long before a certificate or token expires the logs and the command line start to warn: 30 days.
+/// The logs and the command line start to warn this long (30 days) before a certificate or access token expires.
 pub const EXPIRY_WARNING_MS: u64 = 30 * 24 * 3600 * 1000;
 
-/// The state of encryption and rules on one node.
+/// The TLS configuration and the state of the access rules on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessStatus {
-    /// Whether the node has a secret or a certificate.
+    /// Whether the node has the cluster secret or a certificate, and so can use TLS.
     pub has_tls: bool,
     /// The access mode that the node applies.
     pub mode: Mode,
@@ -25,7 +25,7 @@ pub struct AccessStatus {
     pub rules_age_ms: Option<u64>,
     /// The earliest expiry among the node's certificate and its issuing authorities, in ms since the Unix epoch.
     pub certificate_expires_ms: Option<u64>,
-    /// The key of the node's certificate, if the certificate was loaded from a file.
+    /// The fingerprint of the public key in the node's certificate, if the certificate was loaded from a file.
     pub certificate_key: Option<Fingerprint>,
     /// Why another member does not accept this node's certificate as a node certificate.
     pub distrusted: Option<String>,
@@ -40,23 +40,23 @@ pub struct Users {
     pub mode: Mode,
     /// The users by name. An administrator sees all users, and any other user sees only itself.
     pub users: BTreeMap<String, User>,
-    /// The public key of the certificate authority derived from the cluster's secret, for use in tokens. Empty if there is
-    /// no such authority.
+    /// The public key of the certificate authority that is derived from the cluster secret. New access tokens embed it. Empty if
+    /// there is no such authority.
     pub authority: Bytes,
     /// The leader's wall clock, in ms since the Unix epoch.
     pub now_ms: u64,
 }
 
-/// The calls that one node has refused since it started or since the mode changed.
+/// The calls that one node has refused since it started or since the access mode changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Refusals {
-    /// The refused calls. During a rehearsal, the calls that would have been refused.
+    /// The refused calls. In `Mode::Rehearsing` (a dry run), the calls that would have been refused.
     pub calls: Vec<Refusal>,
-    /// The hosts that have called without a key. Only a node with TLS lists them.
+    /// The hosts that have called without a token or certificate. Only a node with TLS lists them.
     pub keyless: Vec<Keyless>,
 }
 
-/// The refused calls with the same user, host, method and reason.
+/// A summary of the refused calls that have the same user, host, method and reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     /// The user.
@@ -75,18 +75,18 @@ pub struct Refusal {
     pub message: String,
 }
 
-/// A host that has called without a key.
+/// A host that has called without a token or certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keyless {
     /// Its address.
     pub host: String,
-    /// The number of connections without a key that this host has open now.
+    /// The number of connections without a token or certificate that this host has open now.
     pub connections: u64,
     /// When the last such connection was made, in ms since the Unix epoch.
     pub last_ms: u64,
 }
 
-/// One administrative change.
+/// An entry of the audit log, which records one administrative change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditRow {
     /// The row's sequence number. Numbers start at 1 and have no gaps.

@@ -1,5 +1,5 @@
-//! The access rules of a cluster: whether it is closed (requires authentication), its users, and the keys of its nodes. The
-//! system partition stores the rules, and every node has a copy.
+//! The access rules of a cluster: whether it is closed (requires authentication), its users, and the public keys of its nodes.
+//! The system partition stores the rules, and every node has a copy.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,7 +10,7 @@ use super::caller::Fingerprint;
 use super::grant::Grant;
 use crate::NodeId;
 
-/// The maximum number of keys remembered for one node. Several are kept because replaced certificates may still be valid.
+/// The maximum number of public keys remembered for one node. Several are kept because replaced certificates may still be valid.
 const NODE_KEYS_MAX: usize = 4;
 
 /// Whether a cluster enforces its rules.
@@ -19,9 +19,9 @@ pub enum Mode {
     /// Every caller may do everything.
     #[default]
     Open,
-    /// Like `Open`, but nodes count the calls that they would refuse if the cluster were closed.
+    /// A dry run. Like `Open`, but nodes count the calls that they would refuse in `Closed` mode.
     Rehearsing,
-    /// Callers need TLS, a key, and permission for each call.
+    /// Callers need TLS, an access token or certificate, and permission for each call.
     Closed,
 }
 
@@ -38,13 +38,13 @@ impl fmt::Display for Mode {
 /// One user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// The keys of the user's tokens. A user that authenticates by certificate needs none.
+    /// The public keys of the user's access tokens. A user that authenticates by certificate needs none.
     pub keys: Vec<UserKey>,
     /// Its grants, sorted.
     pub grants: Vec<Grant>,
 }
 
-/// The key of one token.
+/// The public key of one access token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserKey {
     /// The hash of the public key.
@@ -53,23 +53,23 @@ pub struct UserKey {
     pub expires_ms: Option<u64>,
 }
 
-/// The rules without the users. Every change rewrites this part.
+/// The part of the access rules other than the users. Every change to the rules rewrites it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RulesHead {
     /// Grows by one with each change.
     pub version: u64,
     /// Whether the rules are enforced.
     pub mode: Mode,
-    /// The keys of the certificate files that each node has used, the newest last.
+    /// For each node, the fingerprints of the public keys in the certificate files that it has used, newest last.
     pub node_keys: BTreeMap<NodeId, Vec<Fingerprint>>,
-    /// The keys of nodes that were removed.
+    /// The public keys of removed nodes, each with the node that used it.
     pub revoked: BTreeMap<Fingerprint, NodeId>,
-    /// The most recent changes, each as its resulting version and its hash. They make retries idempotent.
+    /// The most recent changes, as pairs of the resulting rules version and the change's hash. They make retries idempotent.
     pub recent: Vec<(u64, u64)>,
 }
 
 impl RulesHead {
-    /// Records that a member uses a key.
+    /// Records that a member node uses a public key.
     pub fn bind(&mut self, node: NodeId, key: Fingerprint) {
         let keys = self.node_keys.entry(node).or_default();
         if !keys.contains(&key) {
@@ -78,7 +78,7 @@ impl RulesHead {
         }
     }
 
-    /// Revokes a node's keys, except for keys that it shares with current members. Returns whether the node had any keys.
+    /// Revokes a node's public keys, except those that it shares with current members. Returns whether the node had any keys.
     pub fn revoke(&mut self, node: NodeId, is_member: impl Fn(NodeId) -> bool) -> bool {
         let Some(keys) = self.node_keys.remove(&node) else { return false };
         let own =
@@ -91,16 +91,16 @@ impl RulesHead {
 /// All rules, at one version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rules {
-    /// Version, mode and nodes.
+    /// The rules' version, the access mode, and the nodes' public keys.
     pub head: RulesHead,
     /// The users by name.
     pub users: BTreeMap<String, User>,
 }
 
 impl Rules {
-    /// The version of the rules that a node assumes until it receives its cluster's rules.
+    /// The version of the placeholder rules that a node uses until it receives its cluster's rules.
     pub const ASSUMED: u64 = 0;
-    /// The rules version of a cluster that has never stored rules, and is therefore open. Stored rules have higher
+    /// The rules version of a cluster that has never stored rules, and therefore has no authentication. Stored rules have higher
     /// versions.
     pub const UNWRITTEN: u64 = 1;
 

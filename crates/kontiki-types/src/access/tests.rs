@@ -82,7 +82,7 @@ proptest! {
     #[test]
     fn a_range_is_allowed_if_all_its_keys_are(grants in grants(), a in short(0..4), b in short(0..4)) {
         let (start, end) = if a < b { (a, b) } else { (a, vec![]) };
-        // A gap between grants begins at the start of the range, or at a key of at most two of these bytes.
+        // Any part of the range that no grant covers begins at the range's start, or at a key made of at most two of these bytes.
         let bytes = [0, 1, 2, 255];
         let probes = bytes.iter().flat_map(|a| bytes.iter().map(|b| vec![*a, *b]).chain([vec![*a]])).chain([start.clone()]);
         let inside: Vec<_> = probes.filter(|key| *key >= start && (end.is_empty() || *key < end)).collect();

@@ -47,19 +47,19 @@ pub enum NamespaceChange {
         /// The namespace.
         name: String,
     },
-    /// Permanently removes a deleted namespace after its day of retention. The leader of the system partition makes this
+    /// Permanently removes a deleted namespace once it has been retained for a day. The leader of the system partition makes this
     /// change.
     Expire {
         /// The namespace.
         name: String,
     },
-    /// Creates a pinned namespace unless it exists. In the table, this only reserves the name. Calls are rejected until the
-    /// namespace has its partition.
+    /// Creates a pinned (etcd-compatible) namespace unless it exists. In the namespace table, this only reserves the name. Calls
+    /// are rejected until the namespace has its own partition.
     Pin {
         /// Its name.
         name: String,
     },
-    /// Opens a reserved namespace to callers. The leader of the system partition makes this change.
+    /// Makes a namespace that `Pin` has reserved available to callers. The leader of the system partition makes this change.
     Open {
         /// The namespace.
         name: String,
@@ -177,7 +177,7 @@ fn created(table: &Namespaces, name: &str) -> Result<Namespace, Reject> {
         let why = format!("the cluster has {NAMESPACES_MAX} namespaces, which is the limit; delete one with --now");
         return Err(Reject::invalid(why));
     }
-    // The key range of the last id would have no upper bound.
+    // The highest id is not used, because its key range would have no upper bound.
     if table.next.0 == u32::MAX {
         return Err(Reject::invalid("the cluster has used up the ids of namespaces; restore it from a backup"));
     }
@@ -234,7 +234,7 @@ fn replace(table: &mut Namespaces, old: Namespace, with: &str, now_ms: u64) -> R
     Ok(id)
 }
 
-/// Formats the change as the text of its audit row.
+/// Formats the change for the audit log.
 impl fmt::Display for NamespaceChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,4 +1,4 @@
-//! Detects versions and sessions that may come from a former owner of a namespace's name. Versions and sessions do not
+//! Detects versions and sessions that may come from an earlier namespace with the same name. Versions and sessions do not
 //! themselves identify a namespace.
 
 use crate::{Reject, RequestId, Version};
@@ -24,8 +24,8 @@ impl Held {
             Self::Snapshot(version) | Self::After(version) if version < named_at => {
                 Err(Reject::VersionTooOld { version, oldest: named_at })
             }
-            // A session's writes have versions above its opening version, so a newer session has not written to the former
-            // owner.
+            // A session's writes have versions above the version at which it was opened. A session opened at or after `named_at`
+            // therefore cannot have written to the earlier namespace of this name.
             Self::Request(RequestId { session, sequence, .. }) if session.opened < named_at => {
                 Err(Reject::SessionExpired { session, sequence })
             }

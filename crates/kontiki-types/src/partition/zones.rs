@@ -7,12 +7,12 @@ use super::{NodeInfo, PartitionMap};
 use crate::id::{NodeId, PartitionId};
 
 impl PartitionMap {
-    /// Returns each zone or host that holds a majority of the voters of some partitions, with those partitions in key
-    /// order. The keys are meant for messages, such as `zone eu-1` or `host 10.0.0.1`.
+    /// Returns each zone or host that holds a majority of the voters of some partitions, with those partitions in key order. The
+    /// keys of the result are labels for messages, such as `zone eu-1` or `host 10.0.0.1`.
     ///
-    /// A zone or host that contains all members is left out, because such a cluster is not meant to survive its failure. So
-    /// are partitions with a single voter. Hosts are told apart by the members' addresses, and all loopback addresses count
-    /// as one host.
+    /// A zone or host that contains all members is omitted, because such a cluster is not meant to survive its failure.
+    /// Partitions with a single voter are omitted too. Hosts are told apart by the members' addresses, and all loopback addresses
+    /// count as one host.
     #[doc(hidden)]
     pub fn zone_risks(&self) -> BTreeMap<String, Vec<PartitionId>> {
         let members = || self.nodes.iter().filter(|node| node.state.is_member());

@@ -1,4 +1,5 @@
-//! Transactions in a pinned namespace. Each has comparisons and two branches, which may contain nested transactions.
+//! Transactions in a pinned (etcd-compatible) namespace. Each has comparisons and two branches, which may contain nested
+//! transactions.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +26,7 @@ pub struct Txn {
     pub blocks: Vec<Block>,
 }
 
-/// A list of comparisons, and the operations to run depending on their result.
+/// One nesting level of a transaction: a list of comparisons, and the operations to run depending on their result.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Block {
     /// The comparisons. They see the keys as they were before the whole transaction.
@@ -97,7 +98,8 @@ pub enum Field {
 /// The direction of a sort.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
-    /// Ascending. As in etcd, only the first `limit` + 1 keys are sorted if there is no filter.
+    /// No order was requested, which sorts ascending. As in etcd, only the first `limit` + 1 keys are sorted if there is no
+    /// filter.
     #[default]
     Unstated,
     /// The least first.
@@ -130,7 +132,7 @@ pub struct Range {
 }
 
 impl Range {
-    /// Returns the request for the first page of a copy of all keys at a revision.
+    /// Returns the request for the first page of a scan that copies all keys as of `revision`.
     pub fn first_page(revision: Revision) -> Self {
         Self { range: KeyRange::all(), revision, limit: PAGE_PAIRS_MIN, skips_count: true, ..Self::default() }
     }
@@ -175,7 +177,8 @@ pub struct TxnReply {
     pub replies: Vec<OpReply>,
 }
 
-/// The result of an operation, with the revision after it. Until the transaction's first change, that is the old revision.
+/// The result of an operation, with the revision after it. Operations before the transaction's first change report the revision
+/// from before the transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OpReply {
     /// The result of a range read.
@@ -251,8 +254,8 @@ impl Txn {
         self.ops().any(|op| matches!(op, Op::Put(_) | Op::Delete(_)))
     }
 
-    /// Returns a transaction that takes the same branches and does nothing else. Comparisons never see the writes of their
-    /// transaction.
+    /// Returns a transaction that only evaluates the comparisons. It takes the same branches, because comparisons never see the
+    /// writes of their own transaction.
     pub fn only_compares(&self) -> Self {
         let nested = |ops: &[Op]| ops.iter().filter(|op| matches!(op, Op::Block(_))).cloned().collect();
         let strip = |block: &Block| Block {
@@ -283,7 +286,7 @@ impl Txn {
         chosen
     }
 
-    /// Payload bytes.
+    /// Returns the payload size in bytes.
     pub fn size_bytes(&self) -> usize {
         let of_range = |range: &KeyRange| range.start.len() + range.end.len();
         let compares = self.compares().map(|Compare { range, target, .. }| {
@@ -297,7 +300,8 @@ impl Txn {
         compares.chain(ops).map(|bytes| bytes + ITEM_BYTES).sum()
     }
 
-    /// Returns whether the transaction returns at most one pair on any path, and each of its ranges covers a single key.
+    /// Returns whether the transaction returns at most one key-value pair, whichever branches it takes, and each of its ranges
+    /// covers a single key.
     pub fn is_small(&self) -> bool {
         let pairs = |op: &Op| match op {
             Op::Range(Range { range, .. }) | Op::Delete(Delete { range, .. }) if !range.is_one_key() => 2,

@@ -32,7 +32,7 @@ impl Txn {
         self.write.conditions.iter().all(|condition| condition.lies_in(range)) && self.ops().all(|op| op.lies_in(range))
     }
 
-    /// Payload bytes of its conditions and both branches.
+    /// Returns the payload size of its conditions and both branches, in bytes.
     pub fn size_bytes(&self) -> usize {
         self.write.size_bytes() + self.otherwise.iter().flatten().map(Op::size_bytes).sum::<usize>()
     }
@@ -67,15 +67,16 @@ impl Txn {
         Some(parts)
     }
 
-    /// Returns whether the transaction has a range delete that stops early if it covers too many keys. A write with an else
-    /// branch, or with a lease, TTL, append or add operation, is rejected in that case instead.
+    /// Returns whether the transaction has a paginated range delete, which stops early if it covers too many keys. Range deletes
+    /// are not paginated in a write with an else branch, or with a lease, TTL, append or add operation. Such a write is rejected
+    /// if its range has too many keys.
     pub fn deletes_a_page(&self) -> bool {
         self.otherwise.is_none()
             && self.ops().any(|op| matches!(op, Op::DeleteRange { .. }))
             && self.ops().all(|op| op.level() == Level::FIRST)
     }
 
-    /// Whether it puts a key under a lease whose home key is outside a range.
+    /// Returns whether the transaction attaches a key to a lease whose home key is outside `range`.
     pub fn uses_lease_outside(&self, range: &KeyRange) -> bool {
         self.ops().filter_map(|op| op.life()?.at()).any(|at| !range.contains(at))
     }
@@ -98,8 +99,9 @@ impl Txn {
     }
 }
 
-/// Returns the leases of the keys that remain after `ops`, except for leases that `ops` grant themselves. As in a single
-/// partition, a put that a later operation overwrites or deletes needs no lease.
+/// Returns the leases that must already exist for `ops`. These are the leases of the keys that remain afterwards, except those
+/// that `ops` grant themselves. As in a write to a single partition, a put that a later operation overwrites or deletes needs no
+/// lease.
 fn leases_needed(ops: &[Op<Bytes>]) -> BTreeSet<(LeaseId, Bytes)> {
     let (mut needed, mut later_keys, mut later_ranges) = (BTreeSet::new(), BTreeSet::new(), Vec::<KeyRange>::new());
     if ops.iter().all(|op| op.life().is_none()) {

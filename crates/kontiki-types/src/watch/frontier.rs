@@ -14,7 +14,7 @@ use crate::{KeyRange, Version};
 /// For each internal key, the version up to which a watch has delivered its writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frontier {
-    /// The version of the keys before the first step.
+    /// The version for the keys below the first entry of `steps`.
     first: Version,
     /// The keys at which the version changes, in order, each with the new version.
     steps: Vec<(Bytes, Version)>,
@@ -44,12 +44,13 @@ impl Frontier {
         self.steps.is_empty().then_some(self.first)
     }
 
-    /// The first key at which the version changes.
+    /// Returns the key of the first entry of `steps`.
     pub(super) fn first_step(&self) -> Option<&Bytes> {
         self.steps.first().map(|(start, _)| start)
     }
 
-    /// Adds a step at `key` that leaves the version unchanged, unless there are steps already.
+    /// If `steps` is empty, adds an entry at `key` that changes no version. The frontier then contains a key, which identifies
+    /// its namespace.
     pub(super) fn anchor_at(&mut self, key: Bytes) {
         if self.steps.is_empty() {
             self.steps.push((key, self.first));
@@ -80,7 +81,7 @@ impl Frontier {
         self.steps.iter().fold(self.first, |highest, (_, version)| highest.max(*version))
     }
 
-    /// Divides a range at the keys where the version changes.
+    /// Divides a range at the keys where the frontier's version changes, and returns each piece with its version.
     pub fn pieces<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = (KeyRange, Version)> + 'a {
         let inside = &self.steps[self.steps.partition_point(|(start, _)| *start <= range.start)..];
         let inside = inside.iter().take_while(|(start, _)| range.contains(start));
@@ -89,7 +90,7 @@ impl Frontier {
         starts.zip(ends).map(|((start, version), end)| (KeyRange::new(start.clone(), end.clone()), version))
     }
 
-    /// Returns a frontier with the same versions inside `range`, and no steps outside it.
+    /// Returns a frontier with the same versions inside `range`, and no changes of version outside it.
     pub fn within(&self, range: &KeyRange) -> Self {
         Self::of(self.pieces(range))
     }
@@ -109,7 +110,7 @@ impl Frontier {
         Self::of(self.pieces(range).map(|(piece, version)| (piece, version.min(most))))
     }
 
-    /// Returns whether the steps are in key order, which a frontier decoded from external bytes may violate.
+    /// Returns whether `steps` is sorted by key, which may not hold for a frontier decoded from external bytes.
     pub(super) fn is_in_order(&self) -> bool {
         self.steps.is_sorted_by(|(one, _), (next, _)| one < next)
     }
@@ -123,7 +124,7 @@ mod tests {
 
     const KEYS: u8 = 8;
 
-    /// An end of `KEYS` stands for no upper bound.
+    /// Builds a range of one-byte keys. `to == KEYS` means no upper bound.
     fn range(from: u8, to: u8) -> KeyRange {
         KeyRange::new(vec![from], if to == KEYS { vec![] } else { vec![to] })
     }

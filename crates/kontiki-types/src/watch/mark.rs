@@ -1,8 +1,7 @@
 //! The resume token of a watch (`Mark`), and the binary and text forms in which callers store it.
 //!
-//! A resume token identifies its namespace through the internal keys that it contains. A token that would contain no key
-//! gets an extra step at the start of the namespace, which changes no version. Older programs read such a token like any
-//! other.
+//! A resume token identifies its namespace through the internal keys that it contains. If it would contain no key, its frontier
+//! gets an extra entry at the start of the namespace, which changes no version. Older releases read such a token like any other.
 
 use std::fmt;
 use std::str::FromStr;
@@ -41,8 +40,8 @@ impl Mark {
         self
     }
 
-    /// Checks that the resume token is not from another namespace. A token from an older program may have no namespace, and
-    /// is then accepted.
+    /// Checks that the resume token is not from another namespace. A token from an older release may name no namespace, and is
+    /// then accepted.
     #[doc(hidden)]
     pub fn check_namespace(&self, watched: NamespaceId) -> Result<(), Reject> {
         match self.namespace() {
@@ -54,8 +53,8 @@ impl Mark {
         }
     }
 
-    /// Returns the version of a resume token that has no namespace. The version is then the only evidence of the token's
-    /// origin.
+    /// Returns the resume token's version if the token names no namespace. The version is then the only hint of which namespace
+    /// the token came from.
     #[doc(hidden)]
     pub fn bare_version(&self) -> Option<Version> {
         self.namespace().is_none().then(|| self.version())
@@ -77,8 +76,8 @@ impl Mark {
         if self.rows_from.is_some() { Version::ZERO } else { self.frontier.lowest() }
     }
 
-    /// Returns the version up to which the writes of one watched user key were delivered. Its partition may be ahead of
-    /// others.
+    /// Returns the version up to which the writes of one watched user key were delivered. It may be higher than `version()`,
+    /// because the key's partition may be ahead of other partitions.
     pub fn version_of(&self, key: &[u8]) -> Version {
         // A resume token that contains no key has the same version for all keys.
         let key = key::internal(self.namespace().unwrap_or(NamespaceId::DEFAULT), key);
@@ -153,7 +152,7 @@ mod tests {
         assert_eq!(named.to_string(), "0107070707070707070707070707070707050104000000020500");
         assert!(named.check_namespace(own).is_ok() && named.check_namespace(other).is_err());
         assert_eq!([named.version(), named.version_of(b"k")], [Version(5); 2]);
-        // Older programs restrict the frontier to the watched keys.
+        // Older releases restrict the frontier to the watched keys, as this does.
         assert_eq!(named.frontier.within(&KeyRange::namespace(own)), Frontier::even(Version(5)));
         assert_eq!(named.into_parts(), older.into_parts());
         assert_eq!(mark().of_namespace(NamespaceId::DEFAULT), mark());
