@@ -10,11 +10,11 @@ use std::collections::BTreeSet;
 
 use kontiki_types::{Descriptor, NodeId, Reject, Replica, ReplicaId, Role};
 
-/// Returns the descriptor that starts a change. The nodes in `add` get joining replicas with new ids, and the replicas in
+/// Returns the descriptor that starts a replica change. The nodes in `add` get joining replicas with new ids, and the replicas in
 /// `remove` are marked as leaving.
 ///
-/// While a change is in progress, the only valid request is to cancel it, by listing all joining replicas (if any) in
-/// `remove`. `votes` are the group's current voters. A change can no longer be cancelled once a joining replica votes.
+/// While a change is in progress, the only valid request is to cancel it, by listing all joining replicas (if any) in `remove`.
+/// `votes` are the Raft group's current voters. A change can no longer be cancelled once a joining replica has become a voter.
 ///
 /// Returns `Invalid` with the reason if the request is not possible.
 pub fn change(

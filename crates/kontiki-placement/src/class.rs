@@ -1,13 +1,13 @@
-//! Smooths the measurements that leaders report, by hysteresis. Measurements fluctuate, and a plan that followed them would
-//! move leaders back and forth. A smoothed value therefore changes only when the measurement leaves 0.8 to 1.25 times that
+//! Smooths the measurements that leaders report, by hysteresis. Measurements fluctuate, and a plan that followed them would move
+//! leaders back and forth. A smoothed value therefore changes only when the measurement is below 0.8 or above 1.25 times that
 //! value. A smoothed load changes only after several consecutive planning rounds outside that band.
 //!
 //! ```text
 //!   Figures of one round ── Classifier::judge ──> View::classes ── plan
 //! ```
 //!
-//! Only the limits on size and leases are compared with the exact measurement. A fluctuation cannot undo a split, because a
-//! merge requires both halves together to be below half of the limit.
+//! Only the limits on size and leases are compared with the unsmoothed measurement. A fluctuation cannot undo a split, because a
+//! merge requires the sum of both halves to be below half of the limit.
 
 use std::collections::BTreeMap;
 
@@ -18,19 +18,21 @@ use kontiki_types::{Descriptor, KeyRange, Level, NodeId, PartitionId};
 use crate::View;
 use crate::limits::{LEASE_PERCENT_MAX, Limits, Scale};
 
-/// The number of consecutive rounds for which a load must deviate before its smoothed value changes. A new leader's first
-/// measurements cover only a second or two.
+/// The number of consecutive planning rounds for which a load must deviate before its smoothed value changes. One round is not
+/// enough, because a new leader's first measurements cover only a second or two.
 const LOOKS_TO_CHANGE: u32 = 5;
-/// The number of rounds for which a class is kept without measurements, such as during an election.
+/// The number of planning rounds for which a partition's smoothed values are kept without new measurements, such as during an
+/// election.
 const LOOKS_TO_FORGET: u32 = 30;
 /// The number of rounds to wait for the first measurements after a split or merge.
 const LOOKS_TO_AWAIT: u32 = 10;
-/// The total load counts as changed when it deviates by more than one part in this many.
+/// The cluster's total load counts as changed when it deviates from the smoothed total by more than that total divided by this.
 const SUM_SLACK_PARTS: u128 = 16;
-/// How far the share of load to the left of a split key may move, in percentage points, before the smoothed share follows.
+/// The smoothed share of load to the left of a split key is updated once the measured share differs by more than this many
+/// percentage points.
 const SHARE_SLACK: u64 = 5;
 
-/// The smoothed measurements of each partition. A missing partition counts as small and cold, and is neither split nor
+/// The smoothed measurements of each partition. A partition without an entry counts as small and idle, and is neither split nor
 /// merged.
 pub type Classes = BTreeMap<PartitionId, Class>;
 
@@ -38,10 +40,11 @@ pub type Classes = BTreeMap<PartitionId, Class>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Class {
-    /// The smoothed live bytes. Replicas are balanced by them, because stored bytes swing with compactions.
+    /// The smoothed size of the newest versions (live bytes). Replicas are balanced by it, because the size on disk fluctuates
+    /// with compactions.
     pub size_bytes: u64,
-    /// The smoothed load in us per second, or 0 if it is too low to count. It excludes log entries if the load limit is
-    /// adaptive.
+    /// The smoothed load in us of CPU time per second, or 0 if it is too low to matter for balancing. If the load limit is
+    /// adaptive, it excludes the fixed cost of Raft log entries.
     pub load_us: u64,
     /// The smoothed peak load of the last ten minutes, once the current range has been observed for that long.
     pub peak_load_us: Option<u64>,
@@ -53,22 +56,24 @@ pub struct Class {
     pub writes_at_end: bool,
     /// Whether the partition was just split or merged and has not reported measurements yet. Balancing pauses until it has.
     pub is_awaited: bool,
-    /// Whether a user may have asked for the boundary at the partition's start, although there is no record of it. Only the
-    /// fixed limits then allow a merge across it. The placement driver sets this.
+    /// Whether the boundary at the partition's start may come from a manual split that was not recorded. If so, a merge across it
+    /// must also satisfy the stricter, non-adaptive merge limits. The placement driver sets this.
     pub may_be_requested: bool,
-    /// Whether the merge across that boundary has just failed, so that other pairs go first. The placement driver sets this.
+    /// Whether the merge with the left neighbour has just failed, so that other pairs are merged first. The placement driver sets
+    /// this.
     pub is_merge_postponed: bool,
-    /// The smoothed bytes that count towards the size limit: stored bytes if it is adaptive, and otherwise live bytes.
+    /// The smoothed size that counts towards the size limit: the size on disk if that limit is adaptive, and otherwise the live
+    /// bytes.
     pub(crate) counted_bytes: u64,
-    /// Like `peak_load_us`, but always including log entries.
+    /// Like `peak_load_us`, but always including the fixed cost of Raft log entries.
     pub(crate) peak_with_entries_us: Option<u64>,
-    /// Why there is a `size_cut`.
+    /// The reason for splitting at `size_cut`.
     pub(crate) size_reason: BoundaryReason,
-    /// The smoothed time spent applying, in us per second.
+    /// The smoothed CPU time spent applying writes, in us per second.
     pub(crate) apply_us: u64,
     /// The smoothed peak of `apply_us`. It is meaningful once `peak_load_us` is known.
     pub(crate) peak_apply_us: u64,
-    /// The use of the fullest limit on leases.
+    /// The highest utilisation among the partition's limits on leases, in percent.
     pub(crate) lease_percent: u64,
     /// The thresholds that apply to the partition.
     pub(crate) limits: Limits,
@@ -95,7 +100,7 @@ struct Known {
 }
 
 impl Classifier {
-    /// Records a node's resources. They count for as long as the node is a member.
+    /// Records a node's CPU and disk capacity. The record is kept for as long as the node is a member.
     pub fn note_capacity(&mut self, node: NodeId, capacity: Capacity) {
         self.capacities.insert(node, capacity);
     }
@@ -140,8 +145,8 @@ impl Classifier {
         self.known.iter().filter_map(|(id, known)| Some((*id, known.class.clone()?))).collect()
     }
 
-    /// Resets all smoothed loads to their measurements if the total load has changed. Otherwise, when the whole cluster
-    /// gets busier or quieter, a mix of loads from before and after would look like an imbalance.
+    /// Resets all smoothed loads to their measurements if the cluster's total load has changed. Otherwise, when the whole cluster
+    /// gets busier or quieter, a mix of updated and outdated smoothed loads would look like an imbalance.
     fn follow_the_sum(&mut self, view: &View, figures: &BTreeMap<PartitionId, Figures>, warm_us: u64) {
         let now_us = |id: &PartitionId| Some(Load::of(figures.get(id)?, view).now_us);
         let heard = self.known.iter_mut().filter_map(|(id, known)| Some((known.class.as_mut()?, now_us(id)?)));
@@ -167,8 +172,8 @@ impl Known {
         let with_entries_before = before.as_ref().and_then(|class| class.peak_with_entries_us);
         let peak_apply_before = before.as_ref().map(|class| class.peak_apply_us);
         let before = before.as_ref().filter(|class| !class.is_awaited);
-        // A new leader has no peak yet, so the former leader's peak still counts. Otherwise, moving a replica for a merge
-        // would cancel that merge.
+        // A new leader has not measured a peak load yet, so the former leader's peak still counts. Otherwise, moving the leader's
+        // replica to prepare a merge would cancel that merge.
         let peak = load.peak_us.or(peak_before.map(|peak| peak.max(load.now_us)));
         let with_entries = figures.peak_load_us.or(with_entries_before).map(|peak| peak.max(figures.load_us));
         let peak_apply = figures.peak_apply_us.unwrap_or(peak_apply_before.unwrap_or(0).max(figures.apply_us));
@@ -221,8 +226,9 @@ impl Known {
     }
 }
 
-/// Returns the class of a partition whose range has changed and has no measurements yet. The result of a merge inherits the
-/// peaks of its two parts, so that it can absorb its next neighbour without being observed for another ten minutes.
+/// Returns the placeholder values for a partition whose range has changed and that has no measurements yet. A merged partition
+/// inherits the sum of its two parts' peak loads, so that it can merge with its next neighbour without being observed for another
+/// ten minutes.
 fn awaited(view: &View, descriptor: &Descriptor, before: &BTreeMap<PartitionId, Known>) -> Class {
     let inherited = || {
         let left = before.get(&descriptor.id).filter(|left| left.range.start == descriptor.range.start)?;

@@ -1,7 +1,7 @@
 //! Balances leaders across nodes. A leaving or slow node leads nothing. All other live nodes lead about the same number of
-//! partitions, because a leader spends CPU on proposals, replication and reads that a follower does not. Between two
-//! equally even distributions, the descriptor's first voter is preferred as leader. That matches the cluster's initial
-//! layout and makes the outcome predictable.
+//! partitions, because a leader spends more CPU time than a follower, on proposals, replication and reads. Between two equally
+//! even distributions, the descriptor's first voter is preferred as leader. That matches the cluster's initial layout and makes
+//! the outcome predictable.
 //!
 //! Stability comes from a cost function, not from timers: only steps that lower the cost are taken. The cost of a view is a
 //! list, compared in this order:
@@ -23,12 +23,12 @@
 //! When no such chain remains, no other distribution is more even, by the augmenting path argument for matchings (Berge,
 //! 1957). The only remaining transfers return partitions to their first voters.
 //!
-//! The above applies to cold partitions. Partitions with a significant load are balanced by [`by_load`] alone, which comes
-//! first in the cost. If leader counts and loads were added up, many idle partitions on one node would push two hot
-//! partitions together on another.
+//! The above applies to partitions with negligible load. Partitions with a significant load are balanced only by [`by_load`],
+//! which has priority in the cost. If leader counts and loads were added into one number, many idle partitions on one node would
+//! force two hot partitions together on another.
 //!
-//! A partition that is filling a new replica keeps its leader as long as that node is fit to lead, because a new leader
-//! would restart the snapshot.
+//! While a partition is copying its data to a new replica, it keeps its leader if that node is fit to lead, because a new leader
+//! would restart the snapshot transfer.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,18 +37,20 @@ use kontiki_types::{Descriptor, NodeId, PartitionId};
 
 use crate::{Step, View, merges};
 
-/// The maximum load that the target may lead after a transfer, as a percentage of the source's load before it. A smaller
-/// gain is not worth an election.
+/// After a leader transfer, the target node's load as leader may be at most this percentage of the source node's load before the
+/// transfer. A smaller gain is not worth an election.
 const TAKER_PERCENT_MAX: u128 = 85;
 
-/// How good a step is: larger is better, compared field by field.
+/// The benefit of a leader transfer. Fields are compared in order, and larger is better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Gain {
-    /// For a partition with a load, the load that the target already leads. Less is better.
+    /// The total load of the partitions that the target node already leads. Less is better. It is 0 if the transferred partition
+    /// has negligible load.
     taker_us: Reverse<u64>,
-    /// How much more evenly leaders are spread: `x - y - 1`.
+    /// How much more evenly leaders are spread: the source node's leader count, minus the target node's, minus 1.
     evenness: isize,
-    /// 1 if the step returns a partition to its first voter, -1 if it moves the partition away from there, and 0 otherwise.
+    /// 1 if the transfer returns leadership to the partition's preferred leader (its first voter), -1 if it moves leadership away
+    /// from that node, and 0 otherwise.
     home: i8,
 }
 
@@ -80,13 +82,14 @@ pub(crate) fn by_load(view: &View) -> Option<Step> {
     best.map(|(_, step)| step)
 }
 
-/// Returns the best step that lowers the cost. Ties go to the lowest partition id, then to the replica listed first.
+/// Returns the best leader transfer that evens out leader counts or restores a preferred leader. Ties go to the lowest partition
+/// id, then to the replica listed first.
 pub(crate) fn spread(view: &View) -> Option<Step> {
     if view.awaits_figures() {
         return None;
     }
-    // The leader of the system partition remembers the peak loads of merged partitions. Its successor would have to observe
-    // them for ten minutes before it could go on merging.
+    // The system partition keeps its leader while merges are pending, because that leader remembers the peak loads of merged
+    // partitions. A new leader would have to observe them for ten minutes before it could continue merging.
     let is_merging = !merges::pairs(view).is_empty();
     let may_move =
         |of: &Descriptor| view.load_us(of.id) == 0 && !view.is_filling(of) && !(is_merging && of.id == PartitionId::SYSTEM);
@@ -98,9 +101,9 @@ pub(crate) fn spread(view: &View) -> Option<Step> {
 /// For each node, the partitions that it leads, paired with the nodes that could take them over.
 type Transfers = BTreeMap<NodeId, Vec<(PartitionId, NodeId)>>;
 
-/// Returns the last transfer of the shortest chain from some node to a node that leads at least two partitions fewer. The
-/// nodes in between lead one more than the last node, or there would be a shorter chain. The transfer therefore leaves the
-/// distribution equally even, and shortens the remaining chain.
+/// Finds the shortest chain of leader transfers from some node to a node that leads at least two fewer partitions, and returns
+/// the chain's last transfer. Each node in between leads one more partition than the last node, or there would be a shorter
+/// chain. The transfer therefore leaves the distribution equally even, and shortens the remaining chain.
 fn chain(view: &View, may_move: impl Fn(&Descriptor) -> bool) -> Option<Step> {
     let counts = view.leads();
     let fewest = counts.values().min()?;
@@ -115,7 +118,8 @@ fn chain(view: &View, may_move: impl Fn(&Descriptor) -> bool) -> Option<Step> {
     chains.min_by_key(|(length, _)| *length).map(|(_, last)| last)
 }
 
-/// Returns the length and the last transfer of the shortest chain that starts at `first`.
+/// Returns the length and the last transfer of the shortest chain of leader transfers from `first` to a node that leads at least
+/// two fewer partitions.
 fn shortest(transfers: &Transfers, counts: &BTreeMap<NodeId, usize>, first: NodeId) -> Option<(usize, Step)> {
     let (mut seen, mut reached, mut length) = (BTreeSet::from([first]), vec![first], 0);
     while !reached.is_empty() {

@@ -1,5 +1,5 @@
 //! Plans the placement of replicas and leaders, and splits and merges, with pure functions. The placement driver
-//! (`cluster/placement.rs` in the server) collects the view and executes the steps.
+//! (`cluster/placement.rs` in the server) collects the cluster's state into a `View`, and executes the planned steps.
 //!
 //! ```text
 //!   View (map, leaders; nodes that are alive, dead, slow, caught up)  ──  plan  ──>  one Step, or nothing to do
@@ -49,7 +49,7 @@ use kontiki_types::{Epoch, NodeId, PartitionId, ReplicaId};
 /// The maximum number of partitions with a replica change in progress. Each copies its data to another node, on top of user
 /// traffic.
 pub const CHANGES_MAX: usize = 4;
-/// The number of unsettled partitions at which no further split or merge starts.
+/// No further split or merge starts while this many partitions are still completing one (`View::unsettled`).
 pub const RESHAPES_MAX: usize = 4;
 
 /// One placement action. Steps are deliberately small, and the cluster is observed again after each.
@@ -88,7 +88,7 @@ pub enum Step {
         epoch: Epoch,
         /// The first internal key of the right half.
         at: Bytes,
-        /// Whether the child gets the left half. The child gets the colder half.
+        /// Whether the child gets the left half. The planner gives the child the half with less load.
         child_is_left: bool,
         /// The node that should lead the child.
         first: NodeId,
@@ -122,7 +122,7 @@ impl Step {
 pub enum SplitReason {
     /// It holds too much data, or too many leases.
     Size,
-    /// Another machine or core can take a part of its load.
+    /// Another machine or CPU core can take over part of its load.
     Load,
 }
 
@@ -147,13 +147,13 @@ impl SplitReason {
 /// 5. Partitions led by nodes that are leaving or slow.
 /// 6. The sums of the squares of what may be split: sizes above the size limit, leases near their limits, loads, and busy
 ///    applies. A merge adds to none of them, because its result is at most half of what may be split.
-/// 7. Boundaries between neighbours that belong together, then the nodes that hold only one partition of such a pair.
+/// 7. Boundaries between neighbours that should be merged, then the nodes that hold only one partition of such a pair.
 /// 8. Pairs of replicas of one partition in the same zone.
-/// 9. The sum of the squared replica weights per node.
-/// 10. The sum of the squared loads led per node.
-/// 11. The sum of the squared leader counts per node.
-/// 12. The number of transfers needed to lower the previous item.
-/// 13. Partitions not led by their first voter.
+/// 9. The sum over nodes of the squared total weight of each node's replicas. A replica's weight grows with its size.
+/// 10. The sum over nodes of the squared total load of the partitions that each node leads.
+/// 11. The sum over nodes of the squared number of partitions that each node leads.
+/// 12. The number of leader transfers needed to lower the previous item.
+/// 13. Partitions not led by their preferred leader, the descriptor's first voter.
 ///
 /// Repeatedly planning and executing steps therefore terminates, as long as nothing else changes the view.
 pub fn plan(view: &View) -> Option<Step> {

@@ -1,9 +1,10 @@
-//! Derives the thresholds for splits and merges from the cluster's settings and its machines. Loads are in us of processor
-//! time per second.
+//! Derives the thresholds for splits and merges from the cluster's settings and its machines. Loads are in us of CPU time per
+//! second.
 //!
-//! From `Level::FEW_PARTITIONS` on, an `Auto` limit is *adaptive*: it follows the machines, because each further partition
-//! makes batches smaller and transactions more expensive. `merges` says how far below the limits two neighbours
-//! must be.
+//! From `Level::FEW_PARTITIONS` on, an `Auto` limit is *adaptive*: it scales with the nodes' disks and cores. This keeps
+//! partitions few, because each additional partition makes write batches smaller and transactions more expensive. The `merges`
+//! module says how far below the limits two neighbours must be to be merged. The table lists the triggers of a split. "A node's
+//! mean" is the mean data per node, and a quarter of it replaces the half if some disk is more than half full.
 //!
 //! ```text
 //!   size    stored bytes above 16 GiB, or above an eighth of the smallest disk
@@ -13,7 +14,8 @@
 //!           applying takes 600 ms/s
 //! ```
 //!
-//! Any other limit is *fixed*. It counts live bytes, and its loads include the cost of log entries.
+//! Any other limit is *fixed*. A fixed size limit counts only the newest versions, and a fixed load limit includes the cost of
+//! Raft log entries.
 //!
 //! ```text
 //!   load   0 ── merged ── counts for balancing ── may be split to even out nodes ── hot
@@ -30,41 +32,42 @@ use kontiki_types::{Descriptor, Level, NodeId, NodeState};
 use crate::View;
 
 const GIB: u64 = 1024 * 1024 * 1024;
-/// The fixed `Auto` size limit while nodes hold few replicas, and the lowest adaptive one. For balancing, this much data
-/// weighs as much as one more replica.
+/// The lowest `Auto` size limit. It is the fixed limit while nodes hold few replicas, and the floor of the adaptive limit. For
+/// balancing, this much data weighs as much as one additional replica.
 pub(crate) const SIZE_BYTES: u64 = GIB / 2;
-/// The fixed `Auto` load limit.
+/// The `Auto` load limit at cluster levels where it is not adaptive.
 const LOAD_US: u64 = 400_000;
-/// The highest adaptive size limit. It bounds the time in which one sender rebuilds a replica.
+/// The highest adaptive size limit. It bounds the time that rebuilding a replica from a single sender takes.
 const CEILING_BYTES: u64 = 16 * GIB;
-/// A partition may fill one part in this many of the smallest disk, because a snapshot is staged beside the old copy.
+/// A partition may be at most as large as the smallest disk divided by this, because a replica keeps its old data while it
+/// receives a snapshot.
 const DISK_PARTS: u64 = 8;
-/// The size up to which an uneven spread of data is cheaper than another partition.
+/// No partition up to this size is split for balance, because an uneven spread of data costs less than an additional partition.
 const BALANCE_BYTES_MIN: u64 = 4 * GIB;
-/// The use of a limit on leases above which a partition is split, in percent.
+/// A partition is split if it uses more than this percentage of one of its limits on leases.
 pub const LEASE_PERCENT_MAX: u64 = 50;
-/// The share of its cores, in percent, at which a node is busy.
+/// The CPU utilisation, in percent, at which a node counts as busy.
 const BUSY_PERCENT: u64 = 60;
-/// The time spent applying at which a partition is split.
+/// The CPU time spent applying writes, in us per second, at which a partition is split.
 pub(crate) const APPLY_US: u64 = 600_000;
-/// The processor time of one core.
+/// The CPU time of one core, in us per second.
 pub(crate) const CORE_US: u64 = 1_000_000;
 /// The number of partitions at which the planner stops splitting. The room between this and the cluster's limit on
 /// partitions is left for manual splits.
 pub const AUTOMATIC_PARTITIONS_MAX: usize = 768;
 
-/// Returns whether a limit follows the machines at this cluster level.
+/// Returns whether a limit is adaptive (scales with the nodes' disks and cores) at this cluster level.
 pub(crate) fn is_adaptive(limit: SplitLimit, level: Level) -> bool {
     limit == SplitLimit::Auto && level >= Level::FEW_PARTITIONS
 }
 
-/// Returns the processor time of a node. A node that has not reported it counts as one core.
+/// Returns the CPU time available to a node, in us per second. A node that has not reported its cores counts as having one.
 fn processor_us(millicores: Option<u32>) -> u64 {
     millicores.filter(|millicores| *millicores > 0).map_or(CORE_US, |millicores| u64::from(millicores) * 1000)
 }
 
-/// Returns the settings by which a leader's [`Gauge`](crate::load::Gauge) looks for a split key if the load limit is
-/// adaptive, or `None` if it is fixed. `calls_us` and `apply_us` are the partition's current figures.
+/// Returns the settings that a leader's [`Gauge`](crate::load::Gauge) uses to look for a split key if the load limit is adaptive,
+/// or `None` if it is fixed. `calls_us` and `apply_us` are the partition's current measurements.
 pub fn adaptive_settings(
     mut settings: PartitionSettings,
     level: Level,
@@ -75,13 +78,14 @@ pub fn adaptive_settings(
         return None;
     }
     let hot_us = processor_us(millicores) * BUSY_PERCENT / 100;
-    // A partition whose apply is nearly busy needs a split key, however little its calls cost.
+    // A partition that nears the limit on apply time needs a split key, however low the load of its calls is.
     let hot_us = if apply_us >= APPLY_US / 4 * 3 { hot_us.min(calls_us) } else { hot_us };
     settings.split_load = SplitLimit::At((hot_us / 1000).max(1));
     Some(settings)
 }
 
-/// Returns the fixed load at which a partition is hot. Even with splits by load turned off, it sets the scale for balancing.
+/// Returns the non-adaptive load limit, at which a partition is hot. The thresholds for balancing are derived from it even if
+/// splits by load are turned off.
 pub(crate) fn hot_load_us(settings: &PartitionSettings) -> u64 {
     match settings.split_load {
         SplitLimit::At(ms) => ms.saturating_mul(1000),
@@ -109,11 +113,11 @@ pub(crate) struct Limits {
     pub(crate) split_bytes: Option<(u64, BoundaryReason)>,
     /// The maximum combined size of two partitions that may be merged.
     pub(crate) merge_bytes: u64,
-    /// The processor time of the leader's node.
+    /// The CPU time available to the leader's node, in us per second.
     pub(crate) processor_us: u64,
     /// The load at which the partition is hot on its leader's node.
     pub(crate) hot_us: u64,
-    /// The load at which it would be hot on the smallest node.
+    /// The load at which the partition would be hot on the node with the fewest cores.
     pub(crate) least_hot_us: u64,
 }
 
@@ -124,7 +128,7 @@ impl Limits {
     }
 }
 
-/// What the limits of all partitions are derived from.
+/// The cluster-wide inputs from which each partition's limits are derived.
 pub(crate) struct Scale<'a> {
     view: &'a View,
     capacities: &'a BTreeMap<NodeId, Capacity>,
@@ -136,7 +140,7 @@ pub(crate) struct Scale<'a> {
 }
 
 impl<'a> Scale<'a> {
-    /// `total_bytes` is the sum of the stored bytes of all partitions, unless some are unknown.
+    /// `total_bytes` is the total size on disk of all partitions, or `None` if the size of some partition is unknown.
     pub(crate) fn new(view: &'a View, capacities: &'a BTreeMap<NodeId, Capacity>, total_bytes: Option<u64>) -> Self {
         let least_processor_us = capacities.values().map(|node| processor_us(node.millicores)).min().unwrap_or(CORE_US);
         let adaptive_bytes = adaptive_bytes(view, capacities, total_bytes);
@@ -196,7 +200,8 @@ fn adaptive_bytes(
     let part_of_mean = |parts: u64| mean.map(|mean| (mean / parts).max(BALANCE_BYTES_MIN));
     let is_half_full = disks().any(|(all, free)| free < all / 2);
     let by_balance = part_of_mean(if is_half_full { 4 } else { 2 }).filter(|bytes| *bytes < ceiling);
-    // Merges always assume a half-full disk, so that a disk near that mark does not cause splits and merges in turn.
+    // The merge limit always assumes a disk that is more than half full, so that a disk near that mark does not cause alternating
+    // splits and merges.
     let finest = part_of_mean(4).unwrap_or(BALANCE_BYTES_MIN).min(ceiling);
     (by_balance.map_or(by_size, |bytes| (bytes, BoundaryReason::Balance)), finest / 2)
 }

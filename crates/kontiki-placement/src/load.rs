@@ -1,5 +1,5 @@
-//! Measures the load of a partition on its leader. Load is processor time estimated by a cost model (`price`) rather than
-//! measured with a clock, so that it is the same on every machine and in a simulation.
+//! Measures the load of a partition on its leader. Load is CPU time estimated by a cost model (`price`) rather than measured with
+//! a clock, so that it is the same on every machine and in a simulation.
 //!
 //! ```text
 //!   request ── cost model ──> a sum, and sometimes a Sample ── once a second ──> Gauge ──> load, peak, hot spot
@@ -19,7 +19,8 @@ use crate::limits;
 
 /// The number of ticks over which the load is averaged.
 const TICKS_AVERAGED: usize = 10;
-/// The number of buckets into which the peak period is divided. A peak can be up to one bucket older than the period.
+/// The number of buckets into which `Periods::peak` is divided. The reported peak load can be up to one bucket older than that
+/// period.
 const PEAK_PARTS: u32 = 10;
 
 /// The measurement periods. Only simulations change the defaults.
@@ -29,7 +30,8 @@ pub struct Periods {
     pub tick: Duration,
     /// The sampling window. A split key must be good in two consecutive windows. Default 30 s.
     pub window: Duration,
-    /// How long a partition must be cold before it is merged. Default 10 min.
+    /// The period over which the peak load is tracked. A partition's load must stay low for this long before it is merged.
+    /// Default 10 min.
     pub peak: Duration,
 }
 
@@ -66,7 +68,8 @@ impl Gauge {
         self.ticks.push_back((elapsed, price_ns));
         let load_us = self.load_us().unwrap_or(0);
         self.note_peak(elapsed, load_us);
-        // The planner's smoothed load may be a quarter higher than the measured load.
+        // The threshold is lowered by a quarter, because the planner's smoothed load may be a quarter higher than the measured
+        // load.
         if load_us < limits::watched_load_us(settings) / 4 * 3 {
             self.finder = None;
         } else if let Some(finder) = &mut self.finder {

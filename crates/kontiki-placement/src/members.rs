@@ -46,7 +46,7 @@ pub struct Progress {
 pub enum MemberStep {
     /// Finish the joint consensus change that is in progress.
     Finish,
-    /// Have the node open this replica, empty, and add it to the group as a learner.
+    /// Have the node create this replica with no data, and add it to the Raft group as a learner.
     AddLearner {
         /// The replica.
         replica: ReplicaId,

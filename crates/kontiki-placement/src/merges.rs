@@ -1,6 +1,7 @@
-//! Decides on merges. Neighbours are merged if together they are far below every limit at which `splits` would separate
-//! them again, and their load has been for ten minutes. A boundary that a user has asked for stays. One that a user may
-//! have asked for is removed only under the fixed limits, which merge far less than the adaptive ones.
+//! Decides on merges. Adjacent partitions are merged if their combined size and load are far below every limit at which `splits`
+//! would separate them again. The load must have stayed that low for ten minutes. A boundary from a manual split is kept. A
+//! boundary that may come from an unrecorded manual split is removed only under the fixed limits, which allow far fewer merges
+//! than the adaptive limits.
 //!
 //! ```text
 //!   left on n1 n2 n3, right on n1 n4 n5 ── one replica of the right at a time ──> both on n1 n2 n3 ── Merge
@@ -35,7 +36,7 @@ fn peak_us(class: &Class) -> u64 {
     class.peak_load_us.unwrap_or(0).max(class.load_us)
 }
 
-/// `total_us` is the sum of the peak loads of all partitions.
+/// Returns whether two adjacent partitions should be merged. `total_us` is the sum of the peak loads of all partitions.
 fn belong_together(view: &View, left: &Descriptor, right: &Descriptor, total_us: u64) -> bool {
     let observed = |descriptor: &Descriptor| {
         let may_change = descriptor.id != PartitionId::SYSTEM && descriptor.clock == ClockKind::Hybrid;
@@ -45,7 +46,8 @@ fn belong_together(view: &View, left: &Descriptor, right: &Descriptor, total_us:
     let joint = |figure: fn(&Class) -> u64| figure(of_left).saturating_add(figure(of_right));
     let (limits, hot_us) = (of_left.limits, of_left.limits.least_hot_us);
     let is_cold = if view.has_adaptive_load() {
-        // A split by load needs another host, a total load that is hot, and a quarter of that in the partition.
+        // A split by load requires a second host, a cluster-wide load of at least `hot_us`, and a quarter of `hot_us` in the
+        // partition. Merge only if one of these is far from being met.
         let keeps_its_leader = !view.has_several_hosts() || total_us <= hot_us / 2 || joint(peak_us) <= hot_us / 8;
         keeps_its_leader && joint(|class| class.peak_apply_us.max(class.apply_us)) <= APPLY_US / 2
     } else {
@@ -61,8 +63,9 @@ fn belong_together(view: &View, left: &Descriptor, right: &Descriptor, total_us:
         && is_cold
 }
 
-/// Merges a pair that is on the same nodes. If there is none, moves a replica of a right partition to a node of its left
-/// partner. Large partitions are merged one pair at a time, because a move copies all data of the right one.
+/// Merges a pair of partitions that are on the same nodes. If there is no such pair, moves one replica of a pair's right
+/// partition to a node of the left partition. From `Level::FEW_PARTITIONS` on, partitions can be large, so only one pair is
+/// merged at a time, because a move copies all data of the right partition.
 pub(crate) fn merge(view: &View) -> Option<Step> {
     let is_one_at_a_time = view.map.level >= Level::FEW_PARTITIONS;
     if !view.is_time_to_reshape() || (is_one_at_a_time && (view.awaits_figures() || !view.unsettled.is_empty())) {

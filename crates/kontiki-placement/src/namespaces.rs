@@ -1,8 +1,9 @@
-//! Decides which namespaces get their own partitions. From `Level::FEW_PARTITIONS` on, only pinned namespaces do: all others
-//! are split and merged like any keys, because quotas and fair shares act at admission and need no group.
+//! Decides which namespaces get their own partitions. From `Level::FEW_PARTITIONS` on, only pinned (etcd-compatible) namespaces
+//! do. All others are split and merged like any other keys, because quotas and fair sharing are enforced when a request is
+//! admitted, and need no separate Raft group.
 //!
-//! Below that level, only small namespaces share a partition. Eventually, a partition holds either several whole namespaces
-//! or a part of one.
+//! Below that level, only small namespaces share a partition. Eventually, a partition holds either several whole namespaces or a
+//! part of one namespace.
 
 use std::collections::BTreeSet;
 
@@ -15,16 +16,16 @@ use crate::limits::AUTOMATIC_PARTITIONS_MAX;
 
 /// The size at which a namespace stops sharing a partition.
 const LARGE_BYTES: u64 = 64 * 1024 * 1024;
-/// The load at which a namespace stops sharing a partition, in us per second. It is a twentieth of a processor.
+/// The load at which a namespace stops sharing a partition, in us of CPU time per second. It is a twentieth of a core.
 const BUSY_US: u64 = 50_000;
 
-/// Returns whether this load, if sustained, justifies giving the namespace its own group.
+/// Returns whether this load, if sustained, justifies giving the namespace its own partition.
 pub fn is_busy(usage: &Usage) -> bool {
     usage.load_us >= BUSY_US
 }
 
-/// Returns the next namespace boundary to split at. It is the first boundary across which a namespace shares a partition
-/// although it is large, stays busy or is already split internally.
+/// Returns the next namespace boundary to split at. It is the first boundary that separates other namespaces in the same
+/// partition from a namespace that is large, stays busy or already contains a split.
 pub fn next_cut(
     map: &PartitionMap,
     table: &Namespaces,
@@ -51,8 +52,8 @@ pub fn next_cut(
     table.all().map(|namespace| namespace.id).filter(stands_alone).flat_map(bounds_of).find(is_shared)
 }
 
-/// Returns the boundaries that automatic merges must keep below `Level::FEW_PARTITIONS`. They are the namespace boundaries,
-/// which [`next_cut`] might otherwise create again, and the manual split keys `cuts` in namespaces that still exist.
+/// Returns the boundaries that automatic merges must keep below `Level::FEW_PARTITIONS`. These are the manual split keys (`cuts`)
+/// in namespaces that still exist, and all namespace boundaries, where [`next_cut`] might otherwise split again.
 pub fn kept_bounds(table: &Namespaces, cuts: &BTreeSet<Bytes>) -> BTreeSet<Bytes> {
     let own = table.all().filter(|_| table.is_used()).flat_map(|namespace| bounds_of(namespace.id));
     own.chain(cuts.iter().filter(|cut| !table.is_gone(key::namespace_of(cut))).cloned()).collect()
@@ -77,8 +78,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the namespaces at whose starts the cluster ends up split. It has namespaces 1 to 6 except 4, and begins with
-    /// a split within the namespace `inside`.
+    /// Returns the ids of the namespaces at whose starts the cluster ends up split. The cluster has namespaces 1 to 6 except 4,
+    /// and initially has one split within the namespace `inside`.
     fn cuts(inside: Option<u32>, large: u32, busy: u32, settings: PartitionSettings) -> Vec<u32> {
         let table = Namespaces::of(NamespaceId(7), [2, 3, 5, 6].map(|id| Namespace::new(NamespaceId(id), id.to_string())));
         let mut usages = Usages::new();

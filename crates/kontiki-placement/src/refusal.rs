@@ -28,7 +28,7 @@ pub enum Refusal {
         /// The node.
         node: NodeId,
     },
-    /// No other node could take over its replica of some partition.
+    /// For some partition, no other node could take over this node's replica.
     NowhereToGo {
         /// The node.
         node: NodeId,
@@ -62,8 +62,8 @@ pub enum Refusal {
         /// The total number of the partition's voters.
         voters: usize,
     },
-    /// A partition has no leader. Its voters may have changed since the map was written, and only a leader knows them. This
-    /// is transient if the partition has a quorum.
+    /// A partition has no leader. Its voters may have changed since the partition map was written, and only a leader knows the
+    /// current voters. This refusal is transient if the partition has a quorum.
     NoLeader {
         /// The node.
         node: NodeId,
@@ -193,7 +193,7 @@ pub fn can_remove(view: &View, node: NodeId, force: bool) -> Result<(), Refusal>
     Ok(())
 }
 
-/// Returns whether a partition has permanently lost its quorum, so that it cannot have changed since.
+/// Returns whether a partition has permanently lost its quorum, in which case its membership cannot have changed since.
 fn is_given_up(view: &View, descriptor: &Descriptor) -> bool {
     let voters = || descriptor.replicas.iter().filter(|replica| replica.votes());
     voters().filter(|replica| view.state(replica.node).is_member()).count() * 2 <= voters().count()

@@ -1,5 +1,5 @@
-//! Decides where replicas should be. Each partition should have the configured number, in different zones and not on dead
-//! or leaving nodes, and nodes should carry equal weight.
+//! Decides where replicas should be. Each partition should have the configured number of replicas, in different zones and not on
+//! dead or leaving nodes. All nodes should hold the same total weight of replicas, where weight grows with size.
 //!
 //! ```text
 //!   bad replica + a node that can take one ──> one change: add there, remove here
@@ -14,9 +14,9 @@ use kontiki_types::{Descriptor, NodeId, NodeState, PartitionId, Replica, Role};
 
 use crate::{CHANGES_MAX, Step, View, merges};
 
-/// Cancels a replica change that would never finish. Either a joining replica's node can no longer take it, or the
-/// remaining replicas have no responsive majority. This does not wait for nodes to be declared dead, because while the
-/// change is pending, none of them can be removed or replaced by restarting it with an empty disk.
+/// Cancels a replica change that would never finish. Either a joining replica's node can no longer hold it, or the replicas that
+/// would remain have no responsive majority. This does not wait for the unresponsive nodes to be declared dead. While the change
+/// is pending, none of those nodes can be removed, or replaced by restarting it with an empty disk.
 pub(crate) fn call_off(view: &View) -> Option<Step> {
     let joining = |replica: &&Replica| replica.role == Role::Joining;
     let never_ends = |descriptor: &&Descriptor| {
@@ -30,7 +30,7 @@ pub(crate) fn call_off(view: &View) -> Option<Step> {
     Some(step(descriptor, &[], &descriptor.replicas.iter().filter(joining).copied().collect::<Vec<_>>()))
 }
 
-/// Moves one partition's replica off a lost or dead node or, if there is none, off a leaving node.
+/// Moves one replica off a lost or dead node. If there is no such replica, moves one off a leaving node.
 pub(crate) fn repair(view: &View) -> Option<Step> {
     let leaving = |node: NodeId| view.state(node) == NodeState::Leaving;
     repair_where(view, &|node| is_missing(view, node)).or_else(|| repair_where(view, &leaving))
@@ -75,8 +75,8 @@ pub(crate) fn resize(view: &View) -> Option<Step> {
             }
             return Some(step(descriptor, &add, &[]));
         }
-        // Shrink only if there are more replicas than configured. Replicas that merely outnumber the currently available
-        // nodes are kept, because the other nodes may return.
+        // Shrink only if there are more replicas than the replication factor. If the replicas merely outnumber the nodes that are
+        // currently available, they are kept, because the other nodes may return.
         let too_many = view.most() > 0 && has > view.most() && is_calm(view);
         too_many.then(|| surplus(view, descriptor)).flatten().map(|replica| step(descriptor, &[], &[replica]))
     })
@@ -96,8 +96,8 @@ pub fn short_of_replicas(view: &View, node: NodeId) -> Option<PartitionId> {
     view.by_id().into_iter().find(|descriptor| may_take(descriptor, node) && is_short(descriptor)).map(|descriptor| descriptor.id)
 }
 
-/// Returns the replica that is cheapest to remove. In order of priority, it prefers a replica that shares its zone with
-/// another, is not the leader, is on the node with the most weight, and is listed last.
+/// Returns the replica that is cheapest to remove. In order of priority, it prefers a replica that shares its zone with another,
+/// is not the leader, is on the node with the highest total replica weight, and is listed last.
 fn surplus(view: &View, descriptor: &Descriptor) -> Option<Replica> {
     let holds = view.weights();
     let leads = |replica: &Replica| view.leaders.get(&descriptor.id) == Some(&replica.node);
@@ -120,7 +120,8 @@ pub(crate) fn gone(view: &View) -> Option<Step> {
     empty.filter(|_| all_have_spoken && !view.map.partitions.is_empty()).map(|node| Step::MarkGone { node: node.id })
 }
 
-/// How much a move improves placement. Fewer pairs of replicas in one zone count first, then more evenly filled nodes.
+/// How much moving a replica improves placement. Having fewer pairs of replicas in one zone has priority over filling the nodes
+/// more evenly.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Gain {
     zones: isize,
@@ -129,12 +130,13 @@ struct Gain {
     follows: bool,
 }
 
-/// Moves one replica to a better node, if there is one: to a zone where the partition has no replica, or from a fuller node
-/// to an emptier node.
+/// Moves one replica to a better node, if there is one: to a zone where the partition has no replica, or from a fuller node to an
+/// emptier node.
 ///
-/// Balancing is optional, so it waits until the cluster is healthy. While a node is unexpectedly unresponsive, or a
-/// partition is under-replicated, a move would only add risk. Moving weight `w` from a node with `x` to a node with `y`
-/// lowers the sum of squares if `x - y > w`. Partitions that are about to be merged stay where the merge needs them.
+/// Balancing is optional, so it waits until the cluster is healthy. While a node is unexpectedly unresponsive, or a partition is
+/// under-replicated, a move would only add risk. Moving a replica of weight `w` from a node with total weight `x` to a node with
+/// `y` lowers the sum of the nodes' squared weights if `x - y > w`. Partitions that are about to be merged stay where the merge
+/// needs them.
 pub(crate) fn balance(view: &View) -> Option<Step> {
     if !is_calm(view) || view.awaits_figures() {
         return None;
@@ -185,9 +187,9 @@ fn settled_partitions(view: &View) -> Vec<&Descriptor> {
     if changing.len() < CHANGES_MAX { settled } else { Vec::new() }
 }
 
-/// Returns the best node for a new replica of a partition. The new replica must coexist with the current replicas, except
-/// the replica on `instead_of`, and with replicas on `besides`. It prefers an unused zone, then the least weight, then the
-/// lowest id.
+/// Returns the best node for a new replica of a partition. The new replica will coexist with the current replicas, except the one
+/// on `instead_of`, and with further new replicas on the nodes in `besides`. The choice prefers an unused zone, then the lowest
+/// total replica weight, then the lowest node id.
 fn best_node(view: &View, descriptor: &Descriptor, instead_of: Option<NodeId>, besides: &[NodeId]) -> Option<NodeId> {
     let holds = view.weights();
     let others: Vec<_> = nodes(descriptor).filter(|node| Some(*node) != instead_of).chain(besides.iter().copied()).collect();

@@ -1,8 +1,9 @@
-//! Decides on splits. A partition is split if it is too large, if it is hot, if its apply is busy, or if its leader's node
-//! leads far more load than the others and no leader transfer can even that out. `limits` has the thresholds.
+//! Decides on splits. A partition is split if it is too large, if it is hot, or if applying its writes takes too much of one
+//! core. It is also split if its leader's node has far more load than the other nodes and no leader transfer can even that out.
+//! `limits` has the thresholds.
 //!
-//! A split by load moves part of a leader's work elsewhere, so it needs a node on another machine to lead the child. Two
-//! groups on one processor only cost more than one group. Only a busy apply is also helped by another core.
+//! A split by load moves part of a leader's work elsewhere, so it needs a node on another machine to lead the child. On a single
+//! machine, two Raft groups just cost more than one. The exception is applying writes, which a split can spread over two cores.
 
 use std::cmp::Reverse;
 
@@ -15,8 +16,8 @@ use kontiki_types::{Descriptor, NodeId, PartitionId};
 use crate::limits::{APPLY_US, AUTOMATIC_PARTITIONS_MAX, CORE_US};
 use crate::{SplitReason, Step, View};
 
-/// The percentage of the mean load above which a node's partitions are split further. It exceeds the error of the smoothed
-/// loads, because a split is not undone while the load lasts.
+/// A node's partitions are split further if its load as leader exceeds this percentage of the mean per node. The margin is larger
+/// than the error of the smoothed loads, because a needless split is not undone while the load lasts.
 const UNEVEN_PERCENT: u128 = 135;
 
 /// Splits the partition with the lowest id among those above the size limit. Choosing the largest would give a different
@@ -31,8 +32,9 @@ pub(crate) fn by_size(view: &View) -> Option<Step> {
     })
 }
 
-/// Splits the hottest partition whose colder part can move to another machine, provided that the target then leads no more
-/// load than the source keeps. With an adaptive limit, the target must also be less than half as busy as a hot node.
+/// Splits the hottest partition whose less loaded half can be led from another machine, provided that the target node's load as
+/// leader then does not exceed the source node's. If the load limit is adaptive, the target's current load must also be below
+/// half of that limit.
 pub(crate) fn by_load(view: &View) -> Option<Step> {
     let has_room = |offer: &Offer<'_>| !view.has_adaptive_load() || offer.taker_us < offer.hot_us / 2;
     let helps = |offer: &Offer<'_>| offer.taker_us.saturating_add(offer.part_us) <= offer.giver_us - offer.part_us;
@@ -42,7 +44,8 @@ pub(crate) fn by_load(view: &View) -> Option<Step> {
         .map(|offer| offer.step())
 }
 
-/// Splits a partition whose apply is busy, if its leader's node has an idle core for the second apply.
+/// Splits a partition that spends too much time applying writes, if its leader's node has an idle core on which to apply the
+/// child's writes.
 pub(crate) fn by_apply(view: &View) -> Option<Step> {
     if !view.has_adaptive_load() || view.awaits_figures() {
         return None;
@@ -71,10 +74,11 @@ impl SplitReason {
     }
 }
 
-/// Splits the hottest partition of a node that leads far more load than the mean, if the cluster's total load is at least
-/// that of one hot partition. It runs after leader balancing, so all of that node's partitions are too heavy to transfer
-/// whole. Halving alone would leave three nodes with loads of 2 : 1 : 1. With an adaptive limit, it also relieves a node
-/// whose partitions are hot together, if another node is less than half as busy.
+/// Splits the hottest partition of a node whose load as leader is far above the mean, if the cluster's total load reaches the
+/// load limit of one partition. This runs after leader balancing, so each of that node's partitions has too much load to be
+/// transferred whole. Without this rule, halving hot partitions would leave three nodes with loads of 2 : 1 : 1. If the load
+/// limit is adaptive, this also relieves a node whose partitions together reach the limit, provided that another node is below
+/// half of it.
 pub(crate) fn to_even_out(view: &View) -> Option<Step> {
     let loads = view.led_loads_us();
     let total: u128 = loads.values().map(|load| u128::from(*load)).sum();
@@ -88,9 +92,9 @@ pub(crate) fn to_even_out(view: &View) -> Option<Step> {
     offers(view).into_iter().find(is_due).map(|offer| offer.step())
 }
 
-/// Returns the node that should lead the child of a split, so that no leader transfer has to follow. Of the voters that may
-/// lead, this is the one that leads the least load or, if the child is expected to be cold, the fewest partitions. If no
-/// voter may lead, it is the parent's leader.
+/// Returns the node that should lead the child of a split, so that no leader transfer has to follow. Of the voters that may lead,
+/// this is the one with the least load as leader. If the child is expected to be idle, it is the one that leads the fewest
+/// partitions. If no voter may lead, it is the parent's leader.
 pub fn first_leader(view: &View, descriptor: &Descriptor) -> NodeId {
     let (heads, loads) = (view.leads(), view.led_loads_us());
     let is_warm = view.classes.get(&descriptor.id).is_some_and(|class| class.load_us > 0 && !class.writes_at_end);
@@ -111,12 +115,12 @@ struct Offer<'a> {
     load_us: u64,
     /// The load at which the partition is hot.
     hot_us: u64,
-    /// The load of the child, which is the colder part.
+    /// The load of the child, which is the half with less load.
     part_us: u64,
-    /// The total load led by the node of the partition's leader.
+    /// The total load of all partitions that the parent leader's node leads.
     giver_us: u64,
     taker: NodeId,
-    /// The total load led by `taker`, the node that would lead the child.
+    /// The total load of all partitions that `taker` leads. `taker` is the node that would lead the child.
     taker_us: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The facts on which a plan is based, and the queries that all rules share.
+//! The cluster state on which a plan is based, and the queries that all planning rules share.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,8 @@ use crate::{Classes, RESHAPES_MAX, limits};
 pub struct View {
     /// The partitions and their replicas, and the nodes.
     pub map: PartitionMap,
-    /// The known leaders. A partition without one is left alone and counts for no node.
+    /// The known leaders. A partition without a known leader is not changed, and is not included in any node's leader count or
+    /// load.
     pub leaders: BTreeMap<PartitionId, NodeId>,
     /// The current voters of each partition as reported by its leader, where known. During a replica change, they may
     /// differ from the map.
@@ -38,8 +39,8 @@ pub struct View {
     pub settings: PartitionSettings,
     /// The internal keys at which users have split manually. The planner never merges across them.
     pub cuts: BTreeSet<Bytes>,
-    /// The partitions that must not be split or merged now. Either they are sealed, or a responsive voter has no state or
-    /// has not applied the latest change of range.
+    /// The partitions that must not be split or merged now. Either they are frozen for a merge, or a responsive voter has no
+    /// state yet or has not applied the latest split or merge.
     pub unsettled: BTreeSet<PartitionId>,
     /// Whether the cluster level allows splits and merges.
     pub may_reshape: bool,
@@ -64,7 +65,7 @@ impl View {
         self.sum_of_replicas(|_| 1)
     }
 
-    /// Returns the total smoothed load that each live node leads, in us per second.
+    /// Returns, for each live node, the total smoothed load of the partitions that it leads, in us of CPU time per second.
     pub fn led_loads_us(&self) -> BTreeMap<NodeId, u64> {
         let mut loads: BTreeMap<_, u64> = self.alive.iter().map(|node| (*node, 0)).collect();
         for (partition, leader) in &self.leaders {
@@ -75,22 +76,22 @@ impl View {
         loads
     }
 
-    /// Returns the smoothed load of a partition, or 0 if it is cold or unknown.
+    /// Returns the smoothed load of a partition, or 0 if the load is negligible or unknown.
     pub(crate) fn load_us(&self, partition: PartitionId) -> u64 {
         self.classes.get(&partition).map_or(0, |class| class.load_us)
     }
 
-    /// Returns whether the size limit follows the machines.
+    /// Returns whether the size limit is adaptive, meaning that it scales with the nodes' disks and data.
     pub(crate) fn has_adaptive_size(&self) -> bool {
         limits::is_adaptive(self.settings.split_size, self.map.level)
     }
 
-    /// Returns whether the load limit follows the machines.
+    /// Returns whether the load limit is adaptive, meaning that it scales with the nodes' CPU cores.
     pub(crate) fn has_adaptive_load(&self) -> bool {
         limits::is_adaptive(self.settings.split_load, self.map.level)
     }
 
-    /// Returns the weight of a partition's replica, which is 1 plus 1 for each 512 MiB.
+    /// Returns the weight of a partition's replica for balancing, which is 1, plus 1 for each 512 MiB of data.
     pub(crate) fn weight(&self, partition: PartitionId) -> usize {
         1 + self.classes.get(&partition).map_or(0, |class| (class.size_bytes / limits::SIZE_BYTES) as usize)
     }
@@ -110,21 +111,21 @@ impl View {
         sums
     }
 
-    /// Returns whether some partition was just split or merged and has no measurements yet. It would be mistaken for small
-    /// and cold.
+    /// Returns whether some partition was just split or merged and has no measurements yet. Such a partition would be mistaken
+    /// for small and idle.
     pub(crate) fn awaits_figures(&self) -> bool {
         self.classes.values().any(|class| class.is_awaited)
     }
 
-    /// Returns whether the cluster can afford a split or merge. All members must respond, none may be slow or being filled
-    /// with replicas, and few splits or merges may be in progress.
+    /// Returns whether the cluster can afford a split or merge. All members must respond, none may be slow or still receiving a
+    /// large share of its replicas, and only a few splits or merges may be in progress.
     pub(crate) fn is_time_to_reshape(&self) -> bool {
         let mut members = self.map.nodes.iter().filter(|node| node.state.is_member());
         let all_are_well = members.all(|node| self.alive.contains(&node.id) && !self.slow.contains(&node.id));
         self.may_reshape && self.unsettled.len() < RESHAPES_MAX && all_are_well && !self.is_filling_a_node()
     }
 
-    /// Returns whether replicas are being copied to a node that has less than half as many as the fullest node.
+    /// Returns whether replicas are being copied to a node that has fewer than half as many replicas as the fullest node.
     fn is_filling_a_node(&self) -> bool {
         let replicas = || self.map.partitions.iter().flat_map(|descriptor| &descriptor.replicas);
         let mut complete: BTreeMap<NodeId, usize> = BTreeMap::new();

@@ -26,7 +26,8 @@ impl Watch {
         Self(Gauge::new(Periods::default()), 0)
     }
 
-    /// `request` is given the second and a number from 0 to 1, and returns the keys of a request.
+    /// Feeds requests to the gauge. `request` takes the current second and a number from 0 to 1, and returns the keys of one
+    /// request.
     fn run(&mut self, seconds: u64, load_ms: u64, request: impl Fn(u64, f64) -> Vec<u64>) -> Option<Hot> {
         let settings = PartitionSettings::default();
         for second in self.1..self.1 + seconds {

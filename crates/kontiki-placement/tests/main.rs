@@ -1,4 +1,4 @@
-//! The tests of placement through its public interface, as one program.
+//! The tests of placement through its public interface, linked into one test executable.
 
 mod load;
 mod members;

@@ -95,7 +95,7 @@ fn finish_changes(view: &mut View) -> Result<(), String> {
     Ok(())
 }
 
-/// The fewest pairs in one zone that `count` replicas can have on the nodes that may take one.
+/// Returns the minimum number of same-zone replica pairs when `count` replicas are placed on the eligible nodes.
 fn fewest_conflicts(view: &View, count: usize) -> usize {
     let mut free: BTreeMap<&str, usize> = BTreeMap::new();
     for node in view.map.nodes.iter().filter(|node| is_good(view, node.id)) {
@@ -158,8 +158,9 @@ fn faults(view: &View) -> Vec<String> {
     faults
 }
 
-/// Finds the lowest sum of squared leader counts by trying every distribution. Each partition either keeps its leader or
-/// moves to a voter that is fit to lead. A partition that is filling a new replica keeps its leader if that is fit.
+/// Finds the lowest sum of squared leader counts by trying every distribution. Each partition's leadership either stays or moves
+/// to a voter that is fit to lead. A partition that is copying data to a new replica keeps its leader if that node is fit to
+/// lead.
 fn most_even(view: &View) -> usize {
     let is_fit = |node: NodeId| {
         let active = view.map.node(node).is_some_and(|info| info.state == NodeState::Active);

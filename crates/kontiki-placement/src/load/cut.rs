@@ -1,14 +1,14 @@
 //! Finds the split key that best divides a partition's load, from samples of its requests.
 //!
-//! A split key is good if at least a quarter of the load is on each side and less than half straddles it. A key is reported
-//! only if the best key of one window is still good in the next. A moving hot spot, such as the end of a queue, has a good
-//! split key in every window, but is entirely on one side of it a moment later.
+//! A split key is good if at least a quarter of the load is on each side, and less than half comes from requests that span it. A
+//! key is reported only if the best key of one sampling window is still good in the next. A moving hot spot, such as the end of a
+//! queue, has a good split key in every window, but is entirely on one side of that key a moment later.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
-/// The maximum number of samples kept per window. It makes shares accurate to about 2%.
+/// The maximum number of samples kept per window. With this many, the share of load on each side is accurate to about 2%.
 const SAMPLES_MAX: usize = 512;
 /// The minimum number of samples for a window to be meaningful.
 const SAMPLES_MIN: usize = 16;
@@ -33,14 +33,14 @@ impl Sample {
     }
 }
 
-/// The result of two consecutive windows.
+/// The split key or hot key found in two consecutive sampling windows.
 #[derive(Clone, Debug)]
 pub(super) enum Finding {
     Cut {
         at: Bytes,
         left_percent: u64,
     },
-    /// There is no good split key. This is the median key of the load.
+    /// There is no good split key. This is the median key, weighted by load.
     Key(Bytes),
 }
 
@@ -94,7 +94,7 @@ impl CutFinder {
     }
 }
 
-/// The first keys and the last keys of a window's samples, each sorted.
+/// The lowest keys and the highest keys of one window's sampled requests, as two sorted lists.
 struct Window {
     firsts: Vec<Bytes>,
     lasts: Vec<Bytes>,

@@ -1,12 +1,13 @@
-//! The cost model, which estimates what a request costs its leader in ns of processor time. `bench splits --part zipf`
-//! prints the estimated total next to the time that the processes actually used.
+//! The cost model, which estimates what a request costs its leader in ns of CPU time. `bench splits --part zipf` prints the
+//! estimated total next to the CPU time that the processes actually used.
 
-/// The cost of a log entry, which covers the replication rounds that all its writes share. It counts only towards a fixed
-/// load limit. Entries are no reason to split, because their number falls as batches grow, and rises with each split.
+/// The fixed cost of a Raft log entry, for the replication round trips that all its writes share. It counts only towards a
+/// non-adaptive load limit. Many entries do not justify a split, because their number falls as batches grow, and each split
+/// raises it.
 pub const ENTRY_NS: u64 = 300_000;
-/// What a write costs its leader beyond [`write_ns`], even in the largest batches: it is logged, sent to the followers and
-/// applied. It counts only towards the adaptive load limit, in place of the entries, so that a leader whose cores are saturated
-/// by writes reaches that limit.
+/// What a write costs its leader in addition to [`write_ns`], even in the largest batches, for being logged, sent to the
+/// followers and applied. It counts only towards the adaptive load limit, in place of `ENTRY_NS`, so that a leader whose cores
+/// are saturated by writes reaches that limit.
 pub const REPLICATED_WRITE_NS: u64 = 10_000;
 const CALL_NS: u64 = 10_000;
 const SCAN_NS: u64 = 20_000;

@@ -29,7 +29,8 @@ struct World {
     view: View,
     sizes: Vec<u64>,
     loads: Vec<u64>,
-    /// The old versions, the time spent applying, and the thousandths of the limit on leases, of each key.
+    /// For each key, these three fields hold the size of its old versions, its apply time, and its use of the limit on leases in
+    /// thousandths.
     history: Vec<u64>,
     applies: Vec<u64>,
     leases: Vec<u64>,
@@ -47,7 +48,7 @@ fn keys_of(descriptor: &Descriptor) -> std::ops::Range<usize> {
     number(&descriptor.range.start)..number(&descriptor.range.end)
 }
 
-/// The key that divides some amounts best, and the amount to its left.
+/// Returns the split key that divides the partition's per-key `amounts` most evenly, and the sum to its left.
 fn middle(amounts: &[u64], descriptor: &Descriptor) -> Option<(Bytes, u64)> {
     let keys = keys_of(descriptor);
     let (all, mut left) = (amounts[keys.clone()].iter().sum::<u64>(), 0);
@@ -140,7 +141,7 @@ impl World {
     }
 }
 
-/// Generates an amount for each key, in runs of zero, small and large amounts.
+/// Generates a size or load for each key, in runs of zero, small and large values.
 fn amounts(much: u64) -> impl Strategy<Value = Vec<u64>> {
     let level = prop_oneof![2 => Just(0), 2 => 0..much / 100, 1 => 0..much];
     prop::collection::vec(level, 20).prop_map(|levels| (0..usize::from(KEYS)).map(|key| levels[key / 10]).collect())
@@ -156,7 +157,7 @@ fn a_world() -> impl Strategy<Value = World> {
     })
 }
 
-/// One partition on three nodes under Zipf's law, in key order or scattered.
+/// Generates one partition on three nodes, with a Zipfian load. The keys' popularity ranks are in key order or shuffled.
 fn a_zipfian_world() -> impl Strategy<Value = World> {
     let ranks = Vec::from_iter(1..=u64::from(KEYS));
     (prop_oneof![Just(ranks.clone()), Just(ranks).prop_shuffle()], LOAD_LIMIT_US + 1000..20 * LOAD_LIMIT_US).prop_map(
@@ -183,7 +184,7 @@ proptest! {
             prop_assert!(!(world.view.settings.merge && is_small && is_cold), "{pair:?} were not merged");
         }
         for (figures, percent) in figures.values_mut().zip(percents.iter().cycle()) {
-            // A size above the limit is always split, so the fluctuation must not exceed the limit.
+            // A partition above the size limit is always split, so the fluctuating size is capped at the limit.
             figures.size_bytes = (figures.size_bytes * percent / 100).min(SIZE_LIMIT_BYTES);
             figures.load_us = figures.load_us * percent / 100;
             figures.peak_load_us = Some(figures.load_us);

@@ -102,7 +102,8 @@ impl Reports {
         }
     }
 
-    /// Updates the measurements after a step. A new range has no split keys and no peak, and a new leader has no peak.
+    /// Updates the measurements after a step. A split or merged partition reports no split keys and no peak load, and a new
+    /// leader reports no peak load.
     pub(crate) fn follow(&mut self, step: &Step, child: PartitionId, has_new_leader: impl Fn(PartitionId) -> bool) {
         let fresh = |size_bytes, load_us| {
             let mut figures = Figures::default();

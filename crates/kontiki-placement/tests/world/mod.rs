@@ -57,7 +57,7 @@ pub(crate) fn carry_out(view: &mut View, step: &Step) -> Result<(), String> {
     }
 }
 
-/// The id of the next child.
+/// Returns the partition id that the next split gives to its child.
 pub(crate) fn next_id(view: &View) -> PartitionId {
     PartitionId(view.map.partitions.iter().map(|descriptor| descriptor.id.0).max().unwrap_or(0) + 1)
 }
@@ -68,7 +68,7 @@ fn to_merge(view: &View, route: &Route) -> Result<Descriptor, String> {
     Ok(descriptor.clone())
 }
 
-/// A Raft group in which every step succeeds, if it may be carried out at all.
+/// A simulated Raft group in which every permissible membership step succeeds.
 pub(crate) struct SimulatedGroup {
     pub(crate) membership: Membership,
     pub(crate) leader: NodeId,
@@ -156,7 +156,7 @@ pub(crate) fn nodes(descriptor: &Descriptor) -> Vec<NodeId> {
     descriptor.replicas.iter().map(|replica| replica.node).collect()
 }
 
-/// Pairs of replicas of one partition in one zone.
+/// Returns the number of pairs of the partition's replicas that share a zone.
 pub(crate) fn conflicts(view: &View, descriptor: &Descriptor) -> usize {
     let mut zones: BTreeMap<String, usize> = BTreeMap::new();
     for node in nodes(descriptor) {

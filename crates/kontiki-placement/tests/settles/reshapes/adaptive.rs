@@ -1,5 +1,5 @@
-//! Tests the adaptive limits, with the settings of a new cluster: a partition is split only for a reason, and neighbours
-//! are merged once there is none.
+//! Tests the adaptive limits, with the settings of a new cluster. A partition must be split only if that helps, and neighbours
+//! must be merged once the split no longer helps.
 
 use kontiki_placement::{Step, plan};
 use kontiki_types::partitioning::{BoundaryReason, Capacity, SplitLimit};
@@ -54,7 +54,7 @@ impl World {
         self.view.map.partitions.len()
     }
 
-    /// Returns the percentage of the mean that the node with the most has.
+    /// Returns the highest value of `of_node` over all nodes, as a percentage of the mean.
     fn most_percent(&self, of_node: impl Fn(NodeId) -> u64) -> u64 {
         let all: Vec<_> = self.view.map.nodes.iter().map(|node| of_node(node.id)).collect();
         all.iter().max().expect("a node") * 100 * all.len() as u64 / all.iter().sum::<u64>()
@@ -183,7 +183,7 @@ fn many_partitions_merge_down_under_load_except_at_a_requested_key() {
 fn the_result_of_a_merge_need_not_be_observed_again_and_one_pair_is_merged_at_a_time() {
     let mut world = World::adaptive(3, &many_cuts());
     world.plan(&world.all_figures(), 1);
-    // No leader has a peak from now on, as after a merge or a leader transfer.
+    // From now on, no leader reports a peak load, as is the case after a merge or a leader transfer.
     while let Some(step) = {
         let mut figures = world.all_figures();
         figures.values_mut().for_each(|figures| (figures.peak_calls_us, figures.peak_apply_us) = (None, None));
