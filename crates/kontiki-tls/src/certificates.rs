@@ -16,10 +16,10 @@ use crate::line::config;
 use crate::signature::USABLE_KEYS;
 use crate::x509::Parsed;
 
-/// The contents of the usual three files. A part that is not needed is `None`.
+/// The contents of the certificate, key and certificate authority files. A part that is not needed is `None`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Pem {
-    /// This end's certificate, with its intermediate certificates.
+    /// The local certificate, with its intermediate certificates.
     pub certificate: Option<String>,
     /// Its private key, without a password: RSA, ECDSA or Ed25519.
     pub key: Option<String>,
@@ -92,8 +92,8 @@ fn load(pem: &Pem) -> Result<Loaded, Error> {
     Ok(Loaded { identity, authorities })
 }
 
-/// Cleans up after editors and templates. It removes byte order marks and indentation, and separates files that were joined
-/// without a line break.
+/// Repairs the damage that editors and templates do to PEM. It removes byte order marks and indentation, and separates files that
+/// were concatenated without a line break.
 fn tidy(pem: &str) -> String {
     let apart = pem.replace('\u{feff}', "").replace("----------", "-----\n-----");
     apart.lines().flat_map(|line| [line.trim(), "\n"]).collect()
@@ -123,7 +123,7 @@ pub(crate) fn identity(pem: &Issued) -> Result<Arc<CertifiedKey>, Error> {
     let parsed = parsed.map_err(|error| config(format!("the certificate is not valid X.509: {error}; issue it again")))?;
     let own = key.public_key().and_then(|public| parsed.iter().position(|one| one.public_key == public.as_ref()));
     let own = own.ok_or_else(|| config("the private key does not belong to the certificate; give a matching pair"))?;
-    // Some tools write the authority first.
+    // Move the leaf certificate to the front, because some tools write the authority's certificate first.
     chain[..=own].rotate_right(1);
     Ok(Arc::new(CertifiedKey::new(chain, key)))
 }

@@ -5,8 +5,9 @@
 //!   leaf ── intermediates that the peer has sent ── a listed authority ── the listed authorities above it
 //! ```
 //!
-//! As in OpenSSL, a listed issuer is preferred to an issuer that the peer sent, and a path continues for as long as its
-//! issuers are listed. It need not reach a root, because an intermediate authority may be listed alone.
+//! As in OpenSSL, an issuer from the trusted list is preferred to an issuer that the peer sent, and a path continues for as long
+//! as its issuers are in that list. The path need not reach a root, because an intermediate authority may be trusted without its
+//! root.
 //!
 //! webpki cannot do this work. It keeps only the name and key of a listed authority, cannot read version 1 certificates,
 //! ignores key usage, and does not report which certificate it rejected.
@@ -18,8 +19,8 @@ use crate::path::{Path, about};
 use crate::signature::{Algorithms, check_key, is_signed_by};
 use crate::x509::Parsed;
 
-/// Returns all paths from `leaf`, of which there is at least one. The error text completes the sentence "the certificate
-/// ...".
+/// Returns all certification paths from `leaf`, or an error if there is none. The error text completes the sentence "the
+/// certificate ...".
 pub(crate) fn paths<'a>(
     leaf: &'a Parsed,
     sent: &'a [Parsed],
@@ -63,7 +64,8 @@ impl<'a> Search<'a> {
             (issuers, first_listed) = (self.issuers(&path, self.sent, &mut obstacle)?, first_listed + 1);
         }
         if issuers.is_empty() && self.refusal.is_none() {
-            // If the peer sent an untrusted root, the error names it as the issuer of the certificate below it.
+            // If the peer sent an untrusted root, the error is reported for the certificate below it, and names the root as its
+            // issuer.
             let depth = if obstacle.is_none() && last.is_issued_by(last) { depth.saturating_sub(1) } else { depth };
             self.refusal = Some(about(depth, path.certificates[depth], &obstacle.unwrap_or_else(|| untrusted(last))));
         }
@@ -97,7 +99,8 @@ impl<'a> Search<'a> {
                      depend on from its file"
                 ));
             }
-            // A listed certificate is trusted regardless of its signature algorithm. Its issuer only adds constraints.
+            // A certificate in the trusted list is accepted regardless of its signature algorithm. Its issuer only adds
+            // constraints.
             match is_signed_by(last, issuer, self.algorithms).or_else(|why| if is_listed { Ok(true) } else { Err(why) }) {
                 Ok(true) if last.claims_self_signature() => {
                     *obstacle =

@@ -1,5 +1,5 @@
-//! The interface that secures connections and authenticates peers. Production uses TLS. Simulations send names in the
-//! clear, because a seed cannot replay the random numbers that cryptography uses.
+//! The interface that secures connections and authenticates peers. Production uses TLS. Simulations send identities in plain
+//! text, because cryptography uses random numbers that a simulation's seed cannot reproduce.
 
 use std::io;
 use std::sync::Arc;
@@ -24,8 +24,9 @@ pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 
-/// What one end of a connection presents and trusts. It presents its token if it has one, otherwise its certificate, and
-/// otherwise a certificate made from the secret. It trusts the authorities of all three.
+/// The credentials that one end of a connection presents and trusts. It presents its access token if it has one, otherwise its
+/// certificate, and otherwise a certificate generated from the cluster secret. It trusts the certificate authorities of all
+/// three.
 #[derive(Clone, Default)]
 pub struct Credentials {
     /// The token of a user.
@@ -34,8 +35,8 @@ pub struct Credentials {
     pub certificates: Option<Certificates>,
     /// The cluster's secret.
     pub secret: Option<Secret>,
-    /// The name patterns that identify a node's certificate. `*` matches any text without a dot or slash. If empty, a
-    /// certificate identifies a node if it is valid for a node's host.
+    /// The name patterns that mark a certificate as belonging to a node. `*` matches any text without a dot or slash. If the list
+    /// is empty, a certificate belongs to a node if it is valid for a node's host.
     pub node_names: Vec<String>,
     /// Present if this end is a node.
     pub node: Option<NodeCredentials>,
@@ -48,7 +49,7 @@ impl Credentials {
     }
 }
 
-/// What a node adds to its credentials.
+/// The additional details that a node, unlike a client, has in its credentials.
 #[derive(Clone)]
 pub struct NodeCredentials {
     /// The id of its data directory.
@@ -61,14 +62,14 @@ pub struct NodeCredentials {
     pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
 }
 
-/// The credential that a guard currently presents.
+/// Describes the credential (access token or certificate) that a `Guard` currently presents to peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Own {
-    /// The key of its certificate, if the certificate was loaded from a file.
+    /// The fingerprint of the certificate's public key, if the certificate was loaded from a file.
     pub key: Option<Fingerprint>,
     /// The earliest expiry of the credential and its issuing authorities, in ms since the Unix epoch.
     pub expires_ms: Option<u64>,
-    /// The public key of the newest trusted authority that is derived from a secret. Empty if there is none.
+    /// The public key of the newest trusted certificate authority that is derived from a cluster secret. Empty if there is none.
     pub authority: Vec<u8>,
     /// A warning for the operator, if the credential expires soon or its replacement was rejected.
     pub warning: Option<String>,
@@ -82,9 +83,9 @@ pub trait Guard: Send + Sync + 'static {
 
     /// Performs the server handshake. `members` are the addresses of the cluster's nodes.
     ///
-    /// It never fails because of the client's certificate. In TLS 1.3, the client would learn of that only after its first
-    /// request, and would treat a write as ambiguous. An error of the kind `PermissionDenied` describes a problem that the
-    /// operator can fix.
+    /// The handshake never fails because of the client's certificate. In TLS 1.3, the client would learn of such a failure only
+    /// after sending its first request, and could not tell whether a write had been applied. An error of the kind
+    /// `PermissionDenied` describes a problem that the operator can fix.
     fn accept(&self, io: Box<dyn Io>, members: Vec<String>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>>;
 
     /// Returns the credential that the guard presents.

@@ -15,11 +15,11 @@ use rcgen::{
 use crate::line::config;
 use crate::x509::sha256;
 
-/// The host name that identifies a node's certificate. Other tools can verify this name instead of the node's address.
+/// The host name that marks a certificate as belonging to a node. Other tools can verify this name instead of the node's address.
 pub const NODE_HOST: &str = "node.kontiki.internal";
-/// The prefix of the URI that names the data directory in a certificate that a node generates for itself.
+/// The prefix of a URI in the certificate that a node generates for itself. The URI holds the id of the node's data directory.
 pub(crate) const STORE_URI: &str = "kontiki:node:";
-/// The prefix of the common name of an authority that is derived from a secret.
+/// The prefix of the common name of a certificate authority that is derived from a cluster secret.
 pub(crate) const AUTHORITY_NAME: &str = "Kontiki authority";
 /// The common name in the certificate of a token.
 pub(crate) const TOKEN_NAME: &str = "Kontiki token";
@@ -52,11 +52,12 @@ pub(crate) fn derive_key(seed: &[u8; 32], purpose: &str) -> Result<KeyPair, Erro
             EcdsaKeyPair::from_private_key_and_public_key(&ECDSA_P256_SHA256_ASN1_SIGNING, &scalar, public.as_ref()).ok()?;
         KeyPair::from_pkcs8_der_and_sign_algo(&pair.to_pkcs8v1().ok()?.as_ref().into(), &PKCS_ECDSA_P256_SHA256).ok()
     };
-    // One number in 2^32 is too large for the curve.
+    // Retry with a counter, because about one derived value in 2^32 is too large to be a P-256 private key.
     (0..8).find_map(attempt).ok_or_else(|| config(format!("the key of the {purpose} cannot be derived")))
 }
 
-/// Returns an authority's name. It is derived from the public key, so that a token needs to contain only that key.
+/// Returns a certificate authority's name. It is derived from the public key, so that an access token needs to contain only that
+/// key.
 pub(crate) fn authority_name(public_key: &[u8]) -> String {
     format!("{AUTHORITY_NAME} {}", Fingerprint(sha256(public_key)))
 }
@@ -70,7 +71,7 @@ fn named(common_name: &str) -> DistinguishedName {
 fn authority(public_key: &[u8]) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = named(&authority_name(public_key));
-    // A machine without a clock of its own starts in 1970.
+    // A machine without a hardware clock boots with the date set to 1970.
     params.not_before = date_time_ymd(1970, 1, 1);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -124,8 +125,8 @@ fn end_entity(holder: &Holder<'_>) -> Result<CertificateParams, rcgen::Error> {
     Ok(params)
 }
 
-/// Issues a certificate for a new key. Each of the `older` authorities cross-signs the signing authority, so that peers
-/// accept the certificate whichever secret they know.
+/// Issues a certificate for a new key. Each of the `older` authorities cross-signs the signing authority, so that peers accept
+/// the certificate whichever cluster secret they know during a rotation.
 pub(crate) fn issue(holder: &Holder<'_>, by: &KeyPair, older: &[KeyPair], now_ms: u64, until_ms: u64) -> Result<Issued, Error> {
     let date = |ms: u64| date_time_ymd(1970, 1, 1) + Duration::from_millis(ms.min(LAST_MS));
     let mut params = end_entity(holder).map_err(failed)?;
@@ -138,7 +139,7 @@ pub(crate) fn issue(holder: &Holder<'_>, by: &KeyPair, older: &[KeyPair], now_ms
     Ok(Issued { certificate, key: key.serialize_pem() })
 }
 
-/// Issues the self-signed certificate that carries a token's key through a handshake. Only the key matters.
+/// Issues the self-signed certificate in which an access token's public key is presented in a handshake. Only the key matters.
 pub(crate) fn self_signed(key: &KeyPair) -> Result<Issued, Error> {
     let certificate = end_entity(&Holder::User(TOKEN_NAME)).and_then(|params| params.self_signed(key)).map_err(failed)?;
     Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kontiki_types::{Error, ErrorKind};
 
-/// A kind of credential line, either a secret or a token.
+/// A kind of one-line credential, either a cluster secret or an access token.
 pub(crate) struct Kind {
     name: &'static str,
     prefix: &'static str,

@@ -1,5 +1,6 @@
-//! The names in certificates, and the name constraints that limit which names an authority may certify (RFC 5280,
-//! 4.2.1.10). A name that cannot be compared with a constraint of its form never satisfies that constraint.
+//! The names in certificates, and the name constraints that limit which names an authority may certify (RFC 5280, 4.2.1.10). A
+//! name has a *form*, such as DNS name, IP address or URI. If a name cannot be compared with a constraint of the same form, it
+//! does not satisfy that constraint.
 
 use std::fmt;
 use std::mem::discriminant;
@@ -50,7 +51,7 @@ pub(crate) fn text(value: &Any) -> Option<String> {
     }
 }
 
-/// A name in a certificate, or the base of a constraint.
+/// A name in a certificate, or the base name of a name constraint's subtree.
 #[derive(Clone, Debug)]
 pub(crate) enum Name {
     Dns(String),
@@ -60,7 +61,7 @@ pub(crate) enum Name {
     Uri(String),
     /// A directory name, with its text for error messages.
     Directory(DistinguishedName, String),
-    /// A form for which no comparison is defined.
+    /// A type of name for which no comparison is defined.
     Other(&'static str),
 }
 
@@ -111,7 +112,8 @@ impl Name {
         }
     }
 
-    /// Whether it lies in the subtree of `base`, which has the same form. `None` if the two cannot be compared.
+    /// Returns whether the name lies in the subtree of `base`, which is a name of the same type. `None` if the two cannot be
+    /// compared.
     fn is_within(&self, base: &Self) -> Option<bool> {
         match (self, base) {
             (Self::Dns(name), Self::Dns(base)) if !name.ends_with('.') && !base.ends_with('.') => {
@@ -150,7 +152,8 @@ fn is_host_within(host: &str, base: &str) -> bool {
     end.is_some_and(|end| end.eq_ignore_ascii_case(base) && base.starts_with('.') == (host.len() > base.len()))
 }
 
-/// Returns the host of a URI, or `None` where parsers disagree on it, such as with a user name or a colon in the path.
+/// Returns the host of a URI. Returns `None` if URI parsers disagree on the host, for example if the URI has a user name, or a
+/// colon in its path.
 fn host_of(uri: &str) -> Option<&str> {
     let rest = uri.split_once(':')?.1.strip_prefix("//")?;
     let host = &rest[..rest.find(':').or_else(|| rest.find('/')).unwrap_or(rest.len())];
@@ -176,12 +179,12 @@ pub(crate) fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
 pub(crate) enum Verdict {
     /// It lies in a permitted subtree.
     Permitted,
-    /// No permitted subtree has its form, and it is not excluded.
+    /// The name is not excluded, and no permitted subtree applies to its type of name.
     Unconstrained,
-    /// It lies outside the permitted subtrees of its form.
+    /// The name lies outside the permitted subtrees for its type of name.
     NotPermitted,
     Excluded,
-    /// There is a constraint of its form with which it cannot be compared.
+    /// A constraint applies to this type of name, but the name cannot be compared with it.
     Incomparable,
 }
 

@@ -1,5 +1,5 @@
-//! Validates the certificates on one path: dates, purposes, path lengths, names and critical extensions. The rules are
-//! those of `openssl verify -purpose sslserver` or `sslclient`, and they apply to listed authorities too.
+//! Validates the certificates on one certification path: dates, purposes, path lengths, names and critical extensions. The rules
+//! are those of `openssl verify -purpose sslserver` or `sslclient`, and they also apply to the authorities in the trusted list.
 //! `tests/openssl.rs` compares this module with OpenSSL. Each error text completes the sentence "the certificate ...".
 
 use kontiki_types::access::relative_time;
@@ -16,7 +16,7 @@ use crate::x509::{self, Extensions, Parsed, oid, quoted};
 const EMAIL_ADDRESS: ObjectIdentifier = oid("1.2.840.113549.1.9.1");
 const CLIENT_AUTH: ObjectIdentifier = oid("1.3.6.1.5.5.7.3.2");
 const SERVER_AUTH: ObjectIdentifier = oid("1.3.6.1.5.5.7.3.1");
-/// Old authorities have these in place of `serverAuth`.
+/// The extended key usages that old authorities have in place of `serverAuth`.
 const SERVER_GATED_CRYPTOGRAPHY: [ObjectIdentifier; 2] = [oid("1.3.6.1.4.1.311.10.3.3"), oid("2.16.840.1.113730.4.1")];
 
 /// The bits of `keyUsage`.
@@ -29,7 +29,8 @@ const NETSCAPE_CLIENT: u8 = 0x80;
 const NETSCAPE_SERVER: u8 = 0x40;
 const NETSCAPE_AUTHORITY: u8 = 0x04;
 
-/// The extensions that any certificate may mark as critical. Every policy is accepted, so `certificatePolicies` limits nothing.
+/// The extensions that any certificate may mark as critical. `certificatePolicies` is among them because every policy is
+/// accepted, so it restricts nothing.
 const UNDERSTOOD: [ObjectIdentifier; 8] = [
     x509::ALT_NAMES.0,
     x509::BASIC_CONSTRAINTS.0,
@@ -40,15 +41,16 @@ const UNDERSTOOD: [ObjectIdentifier; 8] = [
     x509::REVOCATION_LISTS.0,
     oid("2.5.29.32"),
 ];
-/// Policy mappings, policy constraints, `inhibitAnyPolicy` and `noCheck`. As in OpenSSL by default, they are not evaluated,
-/// so only a listed certificate may mark them as critical.
+/// Policy mappings, policy constraints, `inhibitAnyPolicy` and `noCheck`. As in OpenSSL by default, they are not evaluated, so
+/// only a certificate in the trusted list may mark them as critical.
 const TOLERATED: [ObjectIdentifier; 4] = [oid("2.5.29.33"), oid("2.5.29.36"), oid("2.5.29.54"), oid("1.3.6.1.5.5.7.48.1.5")];
-/// Address blocks and AS numbers (RFC 3779). A leaf must not have them, since they are not compared with its issuer's.
+/// The extensions for IP address blocks and AS numbers (RFC 3779). A leaf must not have them, because this module does not check
+/// them against those of the issuer.
 const RESOURCES: [ObjectIdentifier; 2] = [oid("1.3.6.1.5.5.7.1.7"), oid("1.3.6.1.5.5.7.1.8")];
 /// Marks a proxy certificate (RFC 3820).
 const PROXY: ObjectIdentifier = oid("1.3.6.1.5.5.7.1.14");
 
-/// What a certificate is presented for.
+/// Whether a certificate is presented by a server or by a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Usage {
     Server,
@@ -160,8 +162,8 @@ impl<'a> Path<'a> {
     fn check_authority(&self, depth: usize, extensions: &Extensions, usage: Usage) -> Result<(), String> {
         let authority = self.certificates[depth];
         let is_version_1_root = authority.certificate.tbs_certificate.version == Version::V1 && authority.claims_self_signature();
-        // OpenSSL treats a certificate with these hints as a root. That is safe above a listed certificate, which is
-        // trusted on its own.
+        // OpenSSL accepts a root without `basicConstraints` as an authority if it has one of these hints. That is safe if a
+        // certificate below the root is in the trusted list, because that certificate is trusted on its own.
         let has_hint =
             extensions.key_usage.is_some() || extensions.netscape_type.is_some_and(|bits| bits & NETSCAPE_AUTHORITY != 0);
         let is_old_root = has_hint && depth > self.first_listed && depth + 1 == self.certificates.len();
@@ -175,7 +177,8 @@ impl<'a> Path<'a> {
             let (whom, needed) = if usage == Usage::Server { ("servers", "serverAuth") } else { ("clients", "clientAuth") };
             return Err(format!("may not certify {whom}, as its extendedKeyUsage lacks {needed}; use another authority"));
         }
-        // Self-issued certificates, with which an authority rolls over its key, do not count (RFC 5280, 6.1.4).
+        // Self-issued certificates, which an authority uses for key rollover, do not count towards the path length (RFC 5280,
+        // 6.1.4).
         let below = self.certificates[1..depth].iter().filter(|one| !one.is_issued_by(one)).count();
         match extensions.basic_constraints.as_ref().and_then(|basic| basic.path_len_constraint) {
             Some(most) if below > usize::from(most) => Err(format!(
@@ -226,7 +229,7 @@ pub(crate) fn check_verdict(verdict: Verdict, name: &Name, authority: &Parsed) -
     ))
 }
 
-/// Whether the extended key usage, if there is one, allows a usage.
+/// Returns whether the extended key usage extension, if present, allows `usage`.
 pub(crate) fn is_for(extensions: &Extensions, usage: Usage) -> bool {
     let allows = |id: &ObjectIdentifier| match usage {
         Usage::Server => *id == SERVER_AUTH || SERVER_GATED_CRYPTOGRAPHY.contains(id),
@@ -235,8 +238,8 @@ pub(crate) fn is_for(extensions: &Extensions, usage: Usage) -> bool {
     extensions.extended_key_usage.as_ref().is_none_or(|all| all.iter().any(allows))
 }
 
-/// Returns the names to which constraints apply: the subject, its email addresses and the alternative names. In a leaf
-/// without a DNS name, they also apply to each common name that is a host name.
+/// Returns the names to which name constraints apply: the subject, its email addresses and the alternative names. For a leaf
+/// without a DNS name, the result also includes each common name that is a host name.
 fn constrained_names(certificate: &Parsed, is_leaf: bool) -> Result<Vec<Name>, String> {
     let (subject, mut all) = (&certificate.certificate.tbs_certificate.subject, certificate.alt_names.clone());
     let has_host_in_subject = is_leaf && !all.iter().any(|name| matches!(name, Name::Dns(_)));

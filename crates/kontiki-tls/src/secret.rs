@@ -1,5 +1,5 @@
-//! The cluster secret, 32 random bytes from which the key of the cluster's certificate authority is derived. Arbitrary text
-//! is rejected, because guesses at a weak secret can be tested offline against the authority's public key.
+//! The cluster secret, 32 random bytes from which the key of the cluster's certificate authority is derived. Passphrases and
+//! other arbitrary text are rejected, because an attacker could test guesses offline against the authority's public key.
 
 use std::fmt;
 use std::str::FromStr;
@@ -34,7 +34,7 @@ impl Secret {
         &self.0
     }
 
-    /// Parses the seeds, newest first. There is at least one.
+    /// Parses the 32-byte key seed of each secret in the text, newest first. There is at least one.
     fn read(&self) -> Result<Vec<[u8; 32]>, Error> {
         let seeds = line::split(&self.0).map(|line| SECRET.read(line)?.try_into().map_err(|_| SECRET.damaged()));
         let mut seeds = seeds.collect::<Result<Vec<_>, _>>()?;
@@ -50,12 +50,12 @@ impl Secret {
         self.read()?.iter().map(|seed| issue::derive_key(seed, "authority")).collect()
     }
 
-    /// The public keys of its authorities, the newest first.
+    /// Returns the public keys of the certificate authorities derived from the secret, newest first.
     pub fn authorities(&self) -> Result<Vec<Vec<u8>>, Error> {
         Ok(self.keys()?.iter().map(|key| key.der_bytes().to_vec()).collect())
     }
 
-    /// The certificates of its authorities in PEM, for tools that take files. They are not secret.
+    /// Returns the certificates of the secret's authorities in PEM, for tools that read certificate files. They are not secret.
     pub fn authority_pem(&self) -> Result<String, Error> {
         self.keys()?.iter().map(|key| issue::certify_authority(key.der_bytes(), key)).collect()
     }

@@ -55,8 +55,8 @@ fn client(credentials: Credentials) -> Tls {
     Tls::new(credentials).unwrap()
 }
 
-/// Runs a handshake, and returns the server's proof of the client or the client's error. The server is at `a.example`, and
-/// a member is at `b.example`.
+/// Runs a handshake. Returns the client identity that the server has established, or the client's error. The server is at
+/// `a.example`, and another cluster member is at `b.example`.
 fn meet(client: &Tls, server: &Tls) -> Result<Proof, String> {
     let (near, far) = tokio::io::duplex(1 << 16);
     let both = async {

@@ -36,7 +36,8 @@ use crate::x509::Parsed;
 
 /// A certificate generated from the secret is renewed after this time.
 const RENEW_AFTER_MS: u64 = 30 * DAY_MS;
-/// A rejected replacement is retried after this time, because it may not have been valid yet.
+/// After a failed configuration rebuild, the next attempt follows after this time, because the new certificate may not have been
+/// valid yet.
 const AGAIN_AFTER_MS: u64 = 1000;
 
 type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
@@ -50,8 +51,8 @@ pub struct Tls {
 
 struct State {
     built: Arc<Built>,
-    /// The files used in the last attempt to build the configuration. `at_ms` is its time, and `failure` is its error, if
-    /// any.
+    /// The certificate files used in the last attempt to build the TLS configuration. `at_ms` is the time of that attempt, and
+    /// `failure` is its error, if any.
     files: Option<Arc<Loaded>>,
     at_ms: u64,
     failure: Option<Error>,
@@ -63,13 +64,13 @@ struct Built {
     /// The server configuration, which only a node has.
     server: Option<Arc<ServerConfig>>,
     own: Own,
-    /// Whether clients that connect to the node's own addresses find a node name in its certificate.
+    /// Whether the certificate's names identify a node to clients that connect to this node's own addresses.
     is_named: bool,
 }
 
 impl Built {
-    /// Checks that the new configuration does not replace a node certificate that clients accept with one that they would
-    /// reject.
+    /// Checks that this configuration may replace `former`. It must not replace a node certificate that clients accept with one
+    /// that they would reject.
     fn instead_of(self, former: &Self, now_ms: u64) -> Result<Self, Error> {
         if former.is_named && !self.is_named {
             return Err(config("the new certificate has no subjectAltName for the host of this node; issue it with one"));
@@ -346,12 +347,12 @@ impl ClientCertVerifier for Verifier {
         false
     }
 
-    /// Sends no authority hints, because Go clients would then withhold a token's certificate.
+    /// Sends no list of accepted authorities, because Go clients would then withhold an access token's self-signed certificate.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
 
-    /// Accepts every certificate. `accept` decides afterwards what it proves.
+    /// Accepts every certificate. `Guard::accept` decides after the handshake which identity it proves.
     fn verify_client_cert(
         &self,
         _: &CertificateDer<'_>,

@@ -1,5 +1,5 @@
-//! User tokens. A token holds the user's private key, and the authority's public key with which the client verifies nodes.
-//! The token never leaves the client. The cluster stores only a hash of the user's public key.
+//! Users' access tokens. A token holds the user's private key, and the public key of the certificate authority that the client
+//! uses to verify nodes. The token never leaves the client. The cluster stores only a hash of the user's public key.
 //!
 //! ```text
 //!   key seed (32) ++ expiry in ms, or 0 for none (8, little endian) ++ public key of the authority (65, or nothing)
@@ -30,9 +30,9 @@ struct Content {
 }
 
 impl UserToken {
-    /// Generates a token with a new key. `authority` is the public key of the cluster's authority. If it is empty, the
-    /// client also needs the authority's certificate. The cluster enforces the expiry, which the token contains only so
-    /// that the client can warn of it.
+    /// Generates a token with a new key. `authority` is the public key of the cluster's certificate authority. If it is empty,
+    /// the client also needs the authority's certificate. The expiry is enforced by the cluster. The token contains it only so
+    /// that the client can warn before the token expires.
     pub fn generate(authority: &[u8], expires_ms: Option<u64>) -> Result<Self, Error> {
         Ok(Self::from_bytes(line::random()?, authority, expires_ms))
     }
@@ -76,8 +76,8 @@ impl UserToken {
         issue::self_signed(&self.read()?.key)
     }
 
-    /// Returns the authority as a trust anchor, in PEM. Only an anchor's name and key matter, so the user's key can sign
-    /// it.
+    /// Returns the token's certificate authority as a trust anchor, in PEM. Only a trust anchor's name and key matter, so the
+    /// certificate is signed with the user's key.
     pub(crate) fn anchor(&self) -> Result<Option<String>, Error> {
         let Content { key, authority, .. } = self.read()?;
         (!authority.is_empty()).then(|| issue::certify_authority(&authority, &key)).transpose()

@@ -7,9 +7,9 @@
 //!   otherwise                                 ──> only its key, which may belong to a token
 //! ```
 //!
-//! A role can come from the common name, or from the text of any kind of alternative name, whereas a name constraint covers
-//! only one kind of field. A name therefore confers a role only if the constraints also allow the kind of name that its
-//! text looks like.
+//! A role can come from the common name, or from the text of any type of alternative name, whereas a name constraint covers only
+//! one type of name. A name therefore confers a role only if the constraints also allow it as the type (DNS name, IP address or
+//! URI) that its text looks like.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -32,14 +32,14 @@ const GRACE_MS: u64 = 7 * DAY_MS;
 /// The maximum number of a certificate's names that are tried as user names. They are sent with each forwarded call.
 const USER_NAMES_MAX: usize = 8;
 
-/// The authorities that one end trusts, and the names of nodes.
+/// The certificate authorities that one end of a connection trusts, and the name patterns that identify nodes.
 pub(crate) struct Trust {
     pub provider: Arc<CryptoProvider>,
     authorities: Vec<Parsed>,
     node_names: Vec<String>,
-    /// The key of this end, if it is a node.
+    /// The fingerprint of the local public key, if this end of the connection is a node.
     own_node: Option<Fingerprint>,
-    /// The hosts in the certificate of this end, if it is a node with certificate files.
+    /// The hosts in the local certificate, if this end of the connection is a node with certificate files.
     pub own_hosts: Vec<String>,
 }
 
@@ -65,7 +65,8 @@ impl Trust {
     ) -> Result<Self, Error> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let authorities: Vec<_> = trusted.iter().filter_map(|der| Parsed::from_der(der).ok()).collect();
-        // An unreadable certificate is harmless unless it has issued a listed authority, which would escape its limits.
+        // An unreadable certificate in the trusted list is harmless unless it issued another trusted authority, because its
+        // constraints on that authority would then go unchecked.
         let lacks_issuer = |one: &&Parsed| !authorities.iter().any(|issuer| one.is_issued_by(issuer));
         let unreadable = trusted.iter().find_map(|der| Parsed::from_der(der).err());
         if let (Some(error), Some(below)) = (unreadable, authorities.iter().find(lacks_issuer)) {
@@ -80,7 +81,7 @@ impl Trust {
         Ok(Self { provider, authorities, node_names: node_names.to_vec(), own_node, own_hosts: Vec::new() })
     }
 
-    /// Returns the public key of the first trusted authority that is derived from a secret.
+    /// Returns the public key of the first trusted authority that is derived from a cluster secret.
     pub(crate) fn secret_authority(&self) -> Option<&[u8]> {
         self.authorities.iter().find(|one| one.common_name == Some(authority_name(one.raw_key()))).map(Parsed::raw_key)
     }
@@ -101,7 +102,8 @@ impl Trust {
         first_valid(&self.paths(&presented)?, |path| self.check_node_path(path, hosts, now_ms))
     }
 
-    /// Returns what a client has proven by holding the key of this chain. `hosts` are the hosts of the cluster's members.
+    /// Returns the identity that a client has proven by holding the private key of this chain's leaf. `hosts` are the hosts of
+    /// the cluster's members.
     pub(crate) fn prove(&self, chain: &[CertificateDer<'_>], hosts: &[&str], now_ms: u64) -> Proof {
         let Ok(presented) = Presented::read(chain) else { return Proof::of(Caller::Anonymous) };
         let (leaf, key) = (&presented.leaf, presented.leaf.fingerprint());
@@ -183,8 +185,8 @@ impl Trust {
         by_pattern.chain(leaf.hosts.iter().filter(|_| self.node_names.is_empty()).filter(is_member))
     }
 
-    /// Returns the user names that a certificate may authenticate as. It counts as `root` only if that is exactly its
-    /// common name.
+    /// Returns the user names that a certificate may authenticate as. It authenticates as `root` only if its common name is
+    /// exactly `root`.
     fn user_names(&self, path: &Path<'_>) -> Result<Vec<String>, String> {
         let leaf = path.certificates[0];
         let is_root = leaf.common_name.as_deref() == Some(ROOT);
@@ -201,9 +203,9 @@ impl Trust {
 
     /// Checks that the name constraints on a path allow a name that confers a role.
     ///
-    /// Constraints say nothing about a name without a dot, or about a name of a form that they do not mention. Such a name
-    /// is accepted. However, it does not confer all rights if the authority could not have certified this node's hosts,
-    /// because that authority was created for something other than this cluster.
+    /// The constraints do not restrict a name without a dot, or a type of name that they do not mention, so such a name is
+    /// accepted. However, it does not confer all rights if the authority could not have certified this node's hosts, because that
+    /// authority was then created for something other than this cluster.
     fn check_role_name(&self, path: &Path<'_>, text: &str, gives_all_rights: bool) -> Result<(), String> {
         let name = Name::by_appearance(text);
         let is_single_label = matches!(&name, Name::Dns(name) if !name.contains('.'));

@@ -20,7 +20,7 @@ pub(crate) const fn oid(dotted: &str) -> ObjectIdentifier {
     ObjectIdentifier::new_unwrap(dotted)
 }
 
-/// The extensions that are read, with their names in OpenSSL's configuration.
+/// An extension that this module parses: its OID, and its name in OpenSSL's configuration.
 type Known = (ObjectIdentifier, &'static str);
 const SUBJECT_KEY_ID: Known = (oid("2.5.29.14"), "subjectKeyIdentifier");
 const AUTHORITY_KEY_ID: Known = (oid("2.5.29.35"), "authorityKeyIdentifier");
@@ -67,10 +67,10 @@ pub(crate) struct Parsed {
 /// The extensions that limit a certificate or link it to its issuer.
 pub(crate) struct Extensions {
     pub basic_constraints: Option<BasicConstraints>,
-    /// The first eight bits; `digitalSignature` is the highest.
+    /// The first eight bits of `keyUsage`. `digitalSignature` is the most significant bit.
     pub key_usage: Option<u8>,
     pub extended_key_usage: Option<Vec<ObjectIdentifier>>,
-    /// The first eight bits; `client` is the highest.
+    /// The first eight bits of `nsCertType`. `client` is the most significant bit.
     pub netscape_type: Option<u8>,
     pub name_constraints: Option<Constraints>,
     key_id: Option<der::asn1::OctetString>,
@@ -181,8 +181,8 @@ impl Parsed {
             && issuer.is_none_or(|named| named == other.issuer)
     }
 
-    /// Returns whether the certificate's issuer information matches the certificate itself, so that it ends a path. The
-    /// signature is not checked.
+    /// Returns whether the certificate's issuer information matches the certificate itself, so that it appears self-signed and
+    /// ends a certification path. The signature is not checked.
     pub(crate) fn claims_self_signature(&self) -> bool {
         self.is_issued_by(self) && self.identifies(self) && signature::fits_key_type(self, self)
     }

@@ -9,7 +9,7 @@ use super::{as_node, client, day, meet, node, of_files};
 use crate::issue::DAY_MS;
 use crate::{Credentials, Guard as _, Issued, Pem, Tls};
 
-/// A root, the authorities that are listed beside it, and the names of nodes.
+/// A company's PKI: a root authority, the other authorities in the trusted list, and the name patterns of nodes.
 struct Company {
     root: Draft,
     listed: Vec<Vec<u8>>,
@@ -40,7 +40,8 @@ impl Company {
         meet(&client(self.holder(chain)), &self.node(0)).unwrap()
     }
 
-    /// Returns why a caller with this chain has proven only its key.
+    /// Asserts that a caller with this chain is identified only by its public key, and returns why its certificate was not
+    /// accepted.
     fn flaw(&self, chain: &[&Draft]) -> String {
         let proof = self.proof(chain);
         assert!(matches!(proof.caller, Caller::Key(_)), "{proof:?}");

@@ -18,7 +18,7 @@ pub(super) const COMMON_NAME: &str = "2.5.4.3";
 pub(super) const ORGANIZATION: &str = "2.5.4.10";
 pub(super) const SERVER_AUTH: &str = "1.3.6.1.5.5.7.3.1";
 pub(super) const CLIENT_AUTH: &str = "1.3.6.1.5.5.7.3.2";
-/// The tags of strings.
+/// The ASN.1 tags of string types.
 pub(super) const UTF8: u8 = 0x0c;
 pub(super) const IA5: u8 = 0x16;
 
@@ -47,13 +47,13 @@ pub(super) fn oid(dotted: &str) -> Vec<u8> {
     ObjectIdentifier::new_unwrap(dotted).to_der().unwrap()
 }
 
-/// A distinguished name of attributes, each with the tag of its string.
+/// Encodes a distinguished name. Each attribute is given as its OID, the ASN.1 tag of its string type, and its text.
 pub(super) fn name(attributes: &[(&str, u8, &str)]) -> Vec<u8> {
     let part = |(id, tag, text): &(&str, u8, &str)| der(0x31, sequence(&[oid(id), der(*tag, text)]));
     sequence(&attributes.iter().map(part).collect::<Vec<_>>())
 }
 
-/// An alternative name or the base of a constraint, written as in OpenSSL's configuration.
+/// Encodes an alternative name or the base of a name constraint, from its syntax in OpenSSL's configuration.
 pub(super) fn general_name(text: &str) -> Vec<u8> {
     let address = |text: &str| match text.parse().unwrap() {
         std::net::IpAddr::V4(address) => address.octets().to_vec(),
@@ -71,7 +71,7 @@ pub(super) fn general_name(text: &str) -> Vec<u8> {
     }
 }
 
-/// A bit string of the highest bits of a byte.
+/// Encodes a byte as an ASN.1 bit string, without its trailing zero bits.
 pub(super) fn bits(byte: u8) -> Vec<u8> {
     der(0x03, [u8::try_from(byte.trailing_zeros()).unwrap(), byte])
 }
@@ -98,7 +98,7 @@ impl Key {
         Arc::new(Self { pem: pair.serialize_pem(), public: pair.subject_public_key_info(), is_rsa: false, pair: Some(pair) })
     }
 
-    /// A key of `openssl genpkey`, such as `RSA -pkeyopt rsa_keygen_bits:1024`.
+    /// Generates a key with `openssl genpkey`. An example of `algorithm` is `RSA -pkeyopt rsa_keygen_bits:1024`.
     pub(super) fn of_openssl(algorithm: &str) -> Arc<Self> {
         let folder = tempfile::tempdir().unwrap();
         assert!(openssl(folder.path(), &format!("genpkey -out key -algorithm {algorithm}")).status.success());
@@ -242,7 +242,7 @@ pub(super) fn signed(drafts: &[&Draft]) -> Vec<Vec<u8>> {
     drafts.iter().enumerate().map(|(at, draft)| draft.signed_by(drafts.get(at + 1).unwrap_or(draft))).collect()
 }
 
-/// The files of the first draft: its key, and its chain without the root.
+/// Returns the PEM files for the first of `drafts`: its key, and its certificate chain without the root.
 pub(super) fn issued(drafts: &[&Draft]) -> Issued {
     Issued { certificate: pem(&signed(drafts)[..drafts.len() - 1]), key: drafts[0].key.pem.clone() }
 }

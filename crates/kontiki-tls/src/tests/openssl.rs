@@ -1,7 +1,8 @@
-//! Generates chains from seeds, and compares this crate's verdict on each with two others, for both server and client use:
+//! Generates certificate chains from seeds. For both server and client use, it compares this crate's verdict on each chain with
+//! the verdicts of OpenSSL and of earlier Kontiki releases:
 //!
 //! - A chain that `openssl verify` rejects must be rejected, with the exceptions that `docs/security.md` lists.
-//! - A chain that both `openssl verify` and the released versions accept must be accepted.
+//! - A chain that both `openssl verify` and the earlier releases accept must be accepted.
 //!
 //! `KONTIKI_CHAINS=20000` compares more chains, and `KONTIKI_CHAINS_FROM=SEED` begins at another seed.
 #![allow(clippy::disallowed_methods, reason = "a test that reads its length from the environment, and gives files to openssl")]
@@ -86,13 +87,13 @@ const KEYS: [&str; 5] = [
     "EC -pkeyopt ec_paramgen_curve:P-256 -pkeyopt ec_param_enc:explicit",
 ];
 
-/// What a peer sends, and what is listed as trusted.
+/// The certificates that a peer sends, and the certificates in the trusted list.
 struct Case {
     sent: Vec<Vec<u8>>,
     listed: Vec<Vec<u8>>,
-    /// Whether no root is listed, which OpenSSL allows only with `-partial_chain`.
+    /// Whether the trusted list has no root, which OpenSSL allows only with `-partial_chain`.
     is_partial: bool,
-    /// Whether a certificate names an issuer of which there are two with different keys. OpenSSL tries only one.
+    /// Whether two authorities with different keys match some certificate's issuer name. OpenSSL tries only one of them.
     is_ambiguous: bool,
 }
 
@@ -145,7 +146,7 @@ fn vary(rng: &mut SmallRng, mut draft: Draft, issuer: &Draft, keys: &[Arc<Key>])
     }
 }
 
-/// Links a certificate to its issuer by identifiers, which are sometimes wrong.
+/// Links a certificate to its issuer by key identifier extensions, which are sometimes deliberately wrong.
 fn identified(rng: &mut SmallRng, draft: Draft, issuer: &Draft, issuers_issuer: &Draft) -> Draft {
     let key = der(0x80, if rng.random_ratio(1, 12) { vec![7; 20] } else { issuer.key.id() });
     let serial = der(0x82, [Draft::SERIAL + u8::from(rng.random_ratio(1, 6))]);
@@ -243,7 +244,8 @@ impl Case {
         if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
     }
 
-    /// The released versions leave the work to webpki, except for a listed leaf and one of version 1.
+    /// Models the verdict of earlier Kontiki releases. They delegate to webpki, unless the leaf is in the trusted list or is an
+    /// X.509 version 1 certificate.
     fn is_accepted_by_releases(&self, usage: Usage, now_ms: u64) -> bool {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let (algorithms, sent) = (provider.signature_verification_algorithms.all, as_der(&self.sent));
@@ -288,13 +290,14 @@ fn generated_chains_are_judged_as_openssl_judges_them() {
         let case = generate(seed, &keys);
         for usage in [Usage::Server, Usage::Client] {
             let (ours, theirs) = (case.by_kontiki(usage, day(0)), case.by_openssl(folder.path(), usage, case.is_partial));
-            // A handshake cannot succeed with a key that rustls cannot use, in any version.
+            // No Kontiki release can complete a handshake with a key that rustls cannot use.
             let is_key_unusable =
                 ours.as_ref().is_err_and(|why| why.starts_with("has a key") || why.starts_with("has an RSA key"));
             let was_accepted = case.is_accepted_by_releases(usage, day(0)) && !is_key_unusable;
             let mistake = match (&ours, &theirs) {
                 (Ok(()), Err(_)) if case.is_ambiguous => None,
-                // A listed certificate whose issuer cannot be found ends its path, even if it was meant as a root.
+                // A path ends at a trusted certificate whose issuer cannot be found, even if that certificate was meant to be a
+                // root.
                 (Ok(()), Err(why)) if why.contains("unable to get") && case.by_openssl(folder.path(), usage, true).is_ok() => {
                     None
                 }
