@@ -9,11 +9,11 @@
 use std::error::Error;
 use std::path::PathBuf;
 
-/// The files to compile, and whether to generate servers too. `floor.rs` serves etcd's protocol.
+/// The proto files to compile, and whether to generate server code too. The baseline in `floor.rs` serves etcd's protocol.
 const FILES: [(&str, bool); 3] = [("kontiki/v1/kv.proto", false), ("etcd.proto", true), ("etcd_lock.proto", false)];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    // Read the variable at run time, because a script compiled in one checkout may run for another that shares its cache.
+    // Read the variable at run time, because checkouts that share a build cache may also share this compiled build script.
     let own = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?);
     let folders = [own.join("../proto"), own.join("proto")];
     for folder in &folders {

@@ -46,27 +46,27 @@ pub struct Plan {
     pub etcd: Option<Etcd>,
     /// The parent directory for the data, which is removed at the end.
     pub directory: PathBuf,
-    /// The cells measured in every round.
+    /// The cells (benchmark configurations) that are measured in every round.
     pub cells: Vec<Cell>,
-    /// The cells measured in the first round only.
+    /// The benchmark configurations that are measured in the first round only.
     pub once: Vec<Cell>,
     /// The number of rounds.
     pub rounds: u32,
     /// The number of leaders killed per round and system.
     pub kills: u32,
-    /// The number of user partitions of each idle cluster. Each is measured once.
+    /// For each idle cluster to measure, its number of user partitions. Each cluster is measured once.
     pub idle: Vec<u32>,
     /// The number of keys. `None` means 20,000, or fewer if values are large.
     pub keys: Option<u64>,
-    /// The unmeasured time at the start of each cell.
+    /// The unmeasured warm-up time for each benchmark configuration.
     pub warm_up: Duration,
-    /// The measured time of each cell.
+    /// How long each benchmark configuration is measured.
     pub window: Duration,
     /// The seed for choosing keys.
     pub seed: u64,
 }
 
-/// Cells that share a cluster.
+/// Cells (benchmark configurations) that are measured on the same cluster.
 struct Block {
     home: Home,
     partitions: u32,
@@ -81,7 +81,8 @@ impl Block {
     }
 }
 
-/// Groups cells by cluster, in measurement order, which alternates between Kontiki and etcd.
+/// Groups benchmark configurations by the cluster that they need. The groups are in measurement order, which alternates between
+/// Kontiki and etcd.
 fn blocks(cells: impl Iterator<Item = Cell>) -> Vec<Block> {
     let mut blocks: Vec<Block> = Vec::new();
     for cell in cells {
@@ -134,7 +135,7 @@ async fn measure(
     if let Some(ms) = store.first_put_ms {
         report.waits.push(Wait { way: block.cells[0].way, after: After::Start, ms });
     }
-    // Sync now, or the kernel would write back the loaded keys while the first cells are measured.
+    // Sync now, or the kernel would write back the loaded keys during the first measurements.
     tokio::task::spawn_blocking(nix::unistd::sync).await.map_err(Failure::doing("waiting for the disk"))?;
     let measured = async {
         for cell in &block.cells {

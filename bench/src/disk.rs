@@ -1,4 +1,4 @@
-//! Describes the disk that holds the data: its file system, and the time of one `fdatasync`. Write figures are meaningless
+//! Describes the disk that holds the data: its file system, and the duration of one `fdatasync`. Write benchmarks are meaningless
 //! without these, because an fsync on an in-memory file system is free.
 
 use std::fs::File;
@@ -53,7 +53,7 @@ impl Disk {
         Ok(Self { file_system: file_system(directory), fdatasync_p50_us: at(50), fdatasync_p99_us: at(99) })
     }
 
-    /// Returns whether the file system is in memory, where an fsync is free and write figures are meaningless.
+    /// Returns whether the file system is in memory, where an fsync is free and write benchmarks are meaningless.
     pub fn is_memory(&self) -> bool {
         matches!(self.file_system.as_str(), "tmpfs" | "ramfs")
     }

@@ -14,7 +14,7 @@ use crate::{Failure, leaders};
 const EMBEDDED: u64 = 1;
 /// The only user partition.
 const USER_PARTITION: PartitionId = PartitionId(2);
-/// The time limit for the cluster to reach the level that all its nodes know.
+/// The time limit for the cluster level (its feature version) to reach the highest one that all nodes support.
 const LEVEL_WITHIN: Duration = Duration::from_secs(30);
 
 /// The node in this process, and the two others.
@@ -29,7 +29,8 @@ impl EmbeddedLeader {
         Self::start_led_by(cluster, EMBEDDED, None).await
     }
 
-    /// Starts all three nodes, and returns once `leader` is the leader. If `level` is given, the cluster has reached it and stays there.
+    /// Starts all three nodes, and returns once the node `leader` leads the user partition. If `level` is given, the cluster
+    /// level has reached it by then, and rises no further.
     pub(crate) async fn start_led_by(cluster: ClusterSettings, leader: u64, level: Option<Level>) -> Result<Self, Failure> {
         let (members, name, data_dir) = (cluster.members.clone(), cluster.name.clone(), cluster.data_dir(EMBEDDED));
         let others: Vec<u64> = members.all().iter().map(|(id, _)| *id).filter(|id| *id != EMBEDDED).collect();

@@ -1,4 +1,4 @@
-//! One figure and its limit.
+//! A benchmark result (a figure) and the limit that it is compared with.
 
 use comfy_table::{CellAlignment, Table, presets};
 use serde::Serialize;
@@ -15,11 +15,11 @@ pub enum Limit {
     AtMostMeasured(f64),
     /// A reference value from the same run, which is not a limit.
     Beside(f64),
-    /// No limit. The figure only explains another one.
+    /// No limit. The result is reported only to help explain another one.
     None,
 }
 
-/// One line of the table.
+/// One benchmark result, which is a line of the report's table.
 #[derive(Clone, Debug, Serialize)]
 pub struct Figure {
     /// The name of the experiment.
@@ -62,7 +62,7 @@ impl Figure {
         }
     }
 
-    /// One word for [`Figure::is_met`].
+    /// Returns the result of [`Figure::is_met`] as one word.
     pub fn verdict(&self) -> &'static str {
         match self.is_met() {
             Some(true) => "met",

@@ -30,14 +30,15 @@ use crate::connection::etcd_v3::{KeyValue, PutRequest, PutResponse, RangeRequest
 
 /// The size of the file. Writing wraps around when it is full.
 const FILE_BYTES: usize = 64 * 1024 * 1024;
-/// The maximum number of puts in a frame. With values of at most 256 KiB, a frame fits into the file.
+/// The maximum number of puts in a frame, which is a batch that is written and synced at once. With values of at most 256 KiB, a
+/// frame fits into the file.
 const FRAME_PUTS_MAX: usize = 200;
 /// The maximum number of queued puts.
 const WAITING_MAX: usize = 4096;
 /// The time limit for connecting to a follower.
 const FOLLOWERS_WITHIN: Duration = Duration::from_secs(10);
 
-/// A fixed-size file for frames, so that its size never needs to be synced.
+/// A log file that has a fixed size, so that its size never needs to be synced.
 struct Log {
     file: File,
     at: usize,
@@ -131,7 +132,7 @@ fn connect(follower: &str) -> std::io::Result<TcpStream> {
     }
 }
 
-/// Forwards the numbers of the frames that a follower has written.
+/// Reads a follower's acknowledgements, which are frame numbers, and forwards them to `written`.
 fn hear(mut follower: TcpStream, written: &acknowledged::Sender<u64>) {
     let mut number = [0; 8];
     while follower.read_exact(&mut number).is_ok() && written.send(u64::from_le_bytes(number)).is_ok() {}

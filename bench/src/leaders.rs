@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::Failure;
 
-/// The time limit for leaders to become balanced. After it, they are measured as they are.
+/// The time limit for leaders to become balanced. After it, the benchmark continues with the current leaders.
 const SPREAD_WITHIN: Duration = Duration::from_secs(10);
 
 /// Returns the leaders of the user partitions, in partition order.
@@ -21,7 +21,7 @@ pub async fn of_user_partitions(client: &Client) -> Result<Vec<u64>, Failure> {
     Ok(user.filter_map(|partition| partition.leader).map(|leader| leader.0).collect())
 }
 
-/// Waits until the nodes' numbers of led user partitions differ by at most one, and returns the leaders. Placement balances
+/// Waits until all nodes lead the same number of user partitions, give or take one, and returns the leaders. The cluster balances
 /// them soon after startup. If it does not do so in time, the current leaders are returned.
 pub async fn wait_until_spread(client: &Client, nodes: u64) -> Result<Vec<u64>, Failure> {
     let start = Instant::now();

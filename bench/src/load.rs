@@ -32,7 +32,7 @@ use schedule::Schedule;
 
 /// The settings of one load run.
 pub struct Load<'a> {
-    /// Caller `i` uses connection `i` modulo their number.
+    /// The connections. Caller `i` uses the one at index `i % connections.len()`.
     pub connections: &'a [Connection],
     /// The keys to use.
     pub keyspace: &'a Arc<Keyspace>,
@@ -48,9 +48,9 @@ pub struct Load<'a> {
     pub warm_up: Duration,
     /// The measured time.
     pub window: Duration,
-    /// The processes whose CPU time and memory count as the servers'.
+    /// The ids of the server processes, whose CPU time and memory are measured.
     pub servers: &'a [u32],
-    /// The device that holds their data, if disk writes are measured.
+    /// The block device that holds the servers' data, if disk writes are measured.
     pub device: Option<&'a Device>,
     /// The seed for choosing keys.
     pub seed: u64,
@@ -58,7 +58,7 @@ pub struct Load<'a> {
 
 /// The results of a load run.
 pub struct Tally {
-    /// Operations that succeeded inside the window.
+    /// The number of operations that succeeded within the measurement window.
     pub operations: u64,
     /// The bytes of keys and values that these operations wrote.
     pub payload_bytes: u64,
@@ -66,7 +66,8 @@ pub struct Tally {
     pub errors: u64,
     /// The first failure.
     pub first_error: Option<String>,
-    /// The open-loop requests that never found a free caller. Their waiting time counts as their latency.
+    /// The number of open-loop requests that were never sent because no caller was free. Their waiting time counts as their
+    /// latency.
     pub unsent: u64,
     /// Latency in ns.
     pub latency: Histogram<u64>,
@@ -74,9 +75,9 @@ pub struct Tally {
     pub longest_gap: Duration,
     /// How long the window was.
     pub window: Duration,
-    /// What the servers used in the window.
+    /// The CPU time and memory that the servers used in the measurement window.
     pub servers: Usage,
-    /// What this process used in the window.
+    /// The CPU time and memory that this process used in the measurement window.
     pub own: Usage,
     /// Bytes that were written to the device in the window.
     pub written_bytes: Option<u64>,
@@ -86,9 +87,9 @@ pub struct Tally {
 const LATENCY_NS_MAX: u64 = 60_000_000_000;
 /// The histograms' precision of 1%, which keeps them small enough to give every caller its own.
 const DIGITS: u8 = 2;
-/// The pause after an error. Without it, a caller that is rejected immediately would saturate the processor.
+/// The pause after an error. Without it, a caller that is rejected immediately would saturate the CPU.
 const PAUSE: Duration = Duration::from_millis(5);
-/// How long an overloaded open loop goes on sending after the window has closed.
+/// How long an overloaded open loop keeps sending its backlog after the measurement window has ended.
 const LEFT_WITHIN: Duration = Duration::from_secs(5);
 
 fn histogram() -> Histogram<u64> {
@@ -110,7 +111,7 @@ impl Load<'_> {
         self.run_with(caller).await
     }
 
-    /// Runs the load with other work in place of its operation. `work` gets the number of the caller.
+    /// Like `run`, but each caller runs custom work instead of `self.operation`. `work` creates it from the caller's index.
     pub(crate) async fn run_with<W: Work + 'static>(&self, work: impl Fn(usize) -> W) -> Result<Tally, Failure> {
         let begins = Instant::now();
         let times = Times { opens: begins + self.warm_up, closes: begins + self.warm_up + self.window };
@@ -163,7 +164,7 @@ impl Tally {
     }
 }
 
-/// When the window opens and closes.
+/// The start and end of the measurement window.
 #[derive(Clone, Copy)]
 struct Times {
     opens: Instant,
@@ -194,7 +195,7 @@ impl Part {
         self.latency.add(other.latency).expect("invariant: all histograms have the same bounds");
     }
 
-    /// Records the latency of a request that was due at `due` and has just ended.
+    /// Records the latency of a request that was scheduled for `due` and has just completed.
     fn note_latency(&mut self, due: Instant, times: Times) {
         if (times.opens..times.closes).contains(&due) {
             self.latency.saturating_record(u64::try_from(due.elapsed().as_nanos()).unwrap_or(u64::MAX));

@@ -1,4 +1,4 @@
-//! The conditions of every figure: build, processors, other load, disk. Each report begins with them.
+//! The conditions under which a benchmark ran: build, CPUs, other load and disk. Each report begins with them.
 
 use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
@@ -13,7 +13,7 @@ use crate::disk::Disk;
 use crate::figure::Spread;
 use crate::{Failure, usage};
 
-/// A machine below this load average is quiet.
+/// A machine counts as idle below this load average.
 const LOAD_AVERAGE_QUIET: f64 = 0.5;
 
 /// The text of `Machine::fsync`. Durability is not configurable, so it is always the same.
@@ -35,13 +35,13 @@ pub struct Machine {
     pub processor: String,
     /// The number of processors available to this process. The load generator and the servers share them.
     pub processors: usize,
-    /// The one-minute load average at the start. Other load makes the figures worse than they should be.
+    /// The one-minute load average at the start. Other load on the machine makes the results worse than they should be.
     pub load_average: Option<f64>,
     /// The disk that holds the data.
     pub disk: Disk,
     /// The median round-trip time of a byte over loopback.
     pub loopback_p50_us: f64,
-    /// When a write is acknowledged.
+    /// A description of the durability guarantee of an acknowledged write.
     pub fsync: &'static str,
 }
 
@@ -63,7 +63,7 @@ impl Machine {
         })
     }
 
-    /// Describes the machine, with a warning for each condition that distorts the figures.
+    /// Describes the machine, with a warning for each condition that distorts the results.
     pub fn text(&self) -> String {
         let (version, profile, processors, disk) = (self.version, self.profile, self.processors, &self.disk);
         let commit = self.commit.as_deref().unwrap_or("unknown");
@@ -84,7 +84,7 @@ impl Machine {
         out
     }
 
-    /// Returns the conditions that distort the figures.
+    /// Returns a warning for each condition that distorts the results.
     pub fn warnings(&self) -> Vec<String> {
         let busy = self.load_average.filter(|load| *load > LOAD_AVERAGE_QUIET).map(|load| {
             format!("the load average was {load:.1} at the start: other programs ran beside, and the figures are worse than they should be")
@@ -95,7 +95,7 @@ impl Machine {
         busy.into_iter().chain(memory).collect()
     }
 
-    /// Returns a machine for tests, which is busy and keeps its data in memory.
+    /// Returns a sample for tests, which describes a busy machine with an in-memory file system.
     #[cfg(test)]
     pub(crate) fn bad() -> Self {
         Self {

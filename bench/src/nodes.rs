@@ -80,9 +80,9 @@ pub struct Plan {
     pub directory: PathBuf,
     /// The experiments to run.
     pub experiments: Vec<Experiment>,
-    /// The size of the rows in the wiped replica. The large restart experiment uses twice as much.
+    /// The total size of the rows in the replica that `CatchUp` wipes. `Restart` uses twice as much for its large data set.
     pub bytes: u64,
-    /// The number of leaders stopped, and of restarts of each kind.
+    /// How many leaders `HandOver` stops, and how many restarts of each kind `Restart` measures.
     pub rounds: usize,
     /// The number of user partitions in the cluster that grows.
     pub partitions: u32,
@@ -123,7 +123,7 @@ pub async fn run(plan: &Plan, progress: &dyn Fn(&str)) -> Result<Report, Failure
     Ok(report)
 }
 
-/// Removes what an experiment has left, so that the next one has the disk for itself.
+/// Removes the files that an experiment has left, so that the next one has the whole disk.
 fn empty(directory: &Path) -> Result<(), Failure> {
     let doing = || Failure::doing(format!("emptying {}", directory.display()));
     for entry in std::fs::read_dir(directory).map_err(doing())? {
@@ -149,7 +149,7 @@ impl Bench<'_> {
         (self.progress)(&format!("{}: {}", self.experiment.name(), what.as_ref()));
     }
 
-    /// Records and prints a figure.
+    /// Records and prints a result.
     fn note(&mut self, name: impl Into<String>, (value, unit): (f64, &'static str), limit: Limit, note: impl Into<String>) {
         let figure = Figure { experiment: self.experiment.name(), name: name.into(), value, unit, limit, note: note.into() };
         self.say(figure.line());

@@ -53,7 +53,7 @@ impl Members {
         (numbered(low), numbered(high))
     }
 
-    /// The first `count` of them.
+    /// Returns the first `count` members.
     pub fn first(&self, count: usize) -> Self {
         Self(self.0.iter().take(count).cloned().collect())
     }
@@ -155,8 +155,8 @@ impl Servers {
         self.children.spawn(node, &mut command(settings, node, addr, &place), settings.log_path(node))
     }
 
-    /// Starts a node that is not an initial member and joins through the address `join`. `node` only identifies it within
-    /// this harness.
+    /// Starts a node that is not an initial member and joins through the address `join`. The number `node` identifies the process
+    /// within this harness, and need not be the node id that the cluster assigns.
     pub fn join_node(&mut self, node: u64, addr: &str, join: &str) -> Result<(), Failure> {
         let settings = &self.settings;
         let place = ["--join".to_owned(), join.to_owned()];

@@ -38,9 +38,9 @@ pub struct Plan {
     pub connections: usize,
     /// The number of user partitions in the gRPC cluster.
     pub partitions: u32,
-    /// The unmeasured time at the start of each cell.
+    /// The unmeasured warm-up time for each benchmark configuration.
     pub warm_up: Duration,
-    /// The measured time of each cell.
+    /// How long each benchmark configuration is measured.
     pub window: Duration,
     /// The number of leaders to kill.
     pub kills: usize,

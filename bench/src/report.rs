@@ -1,4 +1,4 @@
-//! The results of a run: a table for people, JSON for programs, and the settings of every figure.
+//! The results of `bench quick` and the settings that produced them: a table for people, JSON for programs.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -35,12 +35,12 @@ impl Place {
     }
 }
 
-/// One line of the table.
+/// The results of one benchmark configuration, which are one line of the table.
 #[derive(Clone, Debug, Serialize)]
 pub struct Cell {
     /// Where the callers ran.
     pub place: Place,
-    /// Their operation.
+    /// The operation that the callers ran.
     pub operation: Operation,
     /// The number of callers.
     pub clients: usize,
@@ -58,15 +58,15 @@ pub struct Cell {
     pub p99_us: f64,
     /// Longest latency, in us.
     pub max_us: f64,
-    /// CPU time for one operation, in us, of every process that `cpu_counted` names.
+    /// The CPU time per operation, in microseconds, summed over the processes that `cpu_counted` names.
     pub cpu_us: Option<f64>,
-    /// What `cpu_us` counts.
+    /// A description of the processes that `cpu_us` covers.
     pub cpu_counted: &'static str,
     /// CPU time of the load generator's own process for one operation, in us.
     pub load_process_cpu_us: Option<f64>,
     /// Failed operations, warm-up included.
     pub errors: u64,
-    /// The first of them.
+    /// The error of the first failed operation.
     pub first_error: Option<String>,
 }
 
@@ -108,9 +108,9 @@ pub struct Settings {
     pub key_bytes: usize,
     /// The size of a value.
     pub value_bytes: usize,
-    /// The measured time of each cell.
+    /// How long each benchmark configuration was measured.
     pub window_ms: u128,
-    /// The unmeasured time at the start of each cell.
+    /// The unmeasured warm-up time for each benchmark configuration.
     pub warm_up_ms: u128,
 }
 
@@ -121,9 +121,9 @@ pub struct Report {
     pub settings: Settings,
     /// From the start of three processes on empty disks until every node is ready and knows every leader, in ms.
     pub cold_start_ms: Option<f64>,
-    /// Nodes that led the user partitions of the gRPC cluster when it was measured, by partition.
+    /// The leader of each user partition of the gRPC cluster during the measurement, in partition order.
     pub grpc_leaders: Vec<u64>,
-    /// The table.
+    /// The results, one for each line of the table.
     pub cells: Vec<Cell>,
     /// The write outage after each killed leader.
     pub stalls: Vec<Stall>,
@@ -219,7 +219,7 @@ impl Report {
     }
 }
 
-/// Formats microseconds, with a decimal only below 20.
+/// Formats microseconds, with one decimal place for values below 20.
 fn microseconds(us: f64) -> String {
     if us < 20.0 { format!("{us:.1}") } else { format!("{us:.0}") }
 }

@@ -1,5 +1,5 @@
-//! The time without writes after the leader of a partition dies: writers write, the leader's process gets SIGKILL, and
-//! the figure is the longest gap between two acknowledged writes of that partition.
+//! Measures the write outage after the leader of a partition dies. The leader's process gets SIGKILL under load, and the result
+//! is the longest gap between two acknowledged writes to that partition.
 //!
 //! Each writer keeps to one partition. If writers chose freely, all of them would soon wait for the stalled one, and
 //! the gaps of all partitions would look alike.
@@ -32,9 +32,9 @@ pub struct Stall {
     pub first_write_ms: f64,
     /// The longest gap in the other user partitions, in ms; `None` if the node led them all.
     pub others_gap_ms: Option<f64>,
-    /// Writes that ended with an error between the kill and the end.
+    /// The number of writes that failed between the kill and the end of the measurement.
     pub errors: u64,
-    /// The first of them.
+    /// The error of the first failed write.
     pub first_error: Option<String>,
 }
 
@@ -92,7 +92,7 @@ fn lock(noted: &Mutex<Acknowledged>) -> std::sync::MutexGuard<'_, Acknowledged> 
     noted.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// The node that leads the most user partitions, and those partitions.
+/// Returns the node that leads the most user partitions, and the partitions that it leads.
 async fn busiest_leader(client: &Client) -> Result<(u64, Vec<u64>), Failure> {
     let statuses = client.status().await.map_err(Failure::doing("asking who leads"))?;
     let mut led: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
@@ -165,7 +165,7 @@ impl Acknowledged {
         partitions.iter().all(|partition| last(partition).is_some_and(|at| *at > since))
     }
 
-    /// The longest gap that overlaps `[from, to]` in any of the partitions.
+    /// Returns the longest gap between acknowledged writes that overlaps `[from, to]`, in any of the partitions.
     fn longest_gap_ms(&self, partitions: &[u64], from: Instant, to: Instant) -> f64 {
         let gaps = partitions.iter().filter_map(|partition| self.at.get(partition)).flat_map(|at| {
             let overlapping = at.windows(2).filter(move |pair| pair[1] >= from && pair[0] <= to);

@@ -25,7 +25,7 @@ use crate::processes::{self, ClusterSettings, Members, Servers};
 use crate::{Failure, leaders, workload};
 
 const CALLERS: usize = 64;
-/// Clients that connect at once, as after a restart.
+/// The number of clients that connect at once, as they would after a server restart.
 const CROWD: usize = 1000;
 /// The names of the access paths, in the order of [`Side::ways`].
 const WAYS: [&str; 2] = ["streamed", "unary"];
@@ -104,7 +104,7 @@ async fn add_user(root: &Client) -> Result<UserToken, kontiki::Error> {
     Ok(token)
 }
 
-/// Returns a plain gRPC client on one connection, which its first call opens.
+/// Returns a plain gRPC client with one connection, which is opened by the first call.
 fn unary(addr: &str, token: Option<UserToken>) -> Result<Connection, Failure> {
     let guard = token.is_some().then(|| TcpDial.guard(Credentials { token, ..Credentials::default() })).transpose();
     let (guard, addr) = (guard.map_err(Failure::doing("reading the token"))?, addr.to_owned());

@@ -40,7 +40,7 @@ pub struct Plan {
     pub directory: PathBuf,
     /// The etcd to compare with, if any.
     pub etcd: Option<Etcd>,
-    /// The number of rounds per cell.
+    /// The number of rounds for each benchmark configuration.
     pub rounds: u64,
     /// The number of Kontiki partitions, at least two.
     pub partitions: u32,
@@ -116,7 +116,8 @@ impl Bank {
         check_total(balances.iter().sum())
     }
 
-    /// With `scans`, the sum is checked during the transfers. The store must then hold no other keys.
+    /// Measures the transfers per second. With `scans`, the total balance is checked during the transfers, and the store must
+    /// hold no keys other than the accounts.
     async fn transfers_per_second(&self, round: u64, scans: bool) -> Outcome<f64> {
         let until = Instant::now() + WINDOW;
         let caller = |number: u64| {
@@ -146,7 +147,7 @@ fn check_total(sum: i64) -> Outcome<()> {
     if sum == expected { Ok(()) } else { Err(format!("the accounts add up to {sum}, not {expected}").into()) }
 }
 
-/// Starts etcd and opens the accounts there.
+/// Starts etcd and creates the bank accounts in it.
 async fn etcd_bank(etcd: &Etcd, directory: &Path) -> Outcome<(EtcdServers, Bank)> {
     let mut nodes = etcd.start(directory)?;
     let leader = nodes.leader().await?;
@@ -155,8 +156,8 @@ async fn etcd_bank(etcd: &Etcd, directory: &Path) -> Outcome<(EtcdServers, Bank)
     Ok((nodes, bank))
 }
 
-/// Measures transfers in a store that also holds other keys, in turns with an etcd that holds only the accounts. Returns
-/// the transfers per second, and their ratio to etcd's. The sum is checked at the end, and the accounts are deleted.
+/// Measures bank transfers in a store that also holds other keys, alternating with an etcd that holds only the accounts. Returns
+/// the transfers per second, and their ratio to etcd's. At the end, the total balance is checked and the accounts are deleted.
 pub(crate) async fn among_other_keys(
     client: &Client,
     etcd: Option<&Etcd>,
@@ -186,7 +187,7 @@ pub(crate) async fn among_other_keys(
     Ok((Spread::of(&rates).median, theirs.map(|_| Spread::of(&ratios).median)))
 }
 
-/// The median latency of writes with one key under each of these first bytes, in us.
+/// Returns the median latency, in microseconds, of writes that put one key for each byte in `firsts`. That byte begins the key.
 async fn latency_us(client: &Client, firsts: &[u8]) -> Outcome<f64> {
     let mut took = Vec::new();
     for number in 0..WRITES {
@@ -198,7 +199,7 @@ async fn latency_us(client: &Client, firsts: &[u8]) -> Outcome<f64> {
     Ok(Spread::of(&took).median)
 }
 
-/// The medians of pairs of figures, and their ratios as text.
+/// Returns the medians of the pairs' first and second values, and the median and range of their ratios as text.
 fn compared(pairs: &[(f64, f64)]) -> (f64, f64, String) {
     let of = |figure: fn(&(f64, f64)) -> f64| Spread::of(&pairs.iter().map(figure).collect::<Vec<_>>());
     let Spread { median, least, most } = of(|pair| pair.0 / pair.1);

@@ -1,5 +1,4 @@
-//! The processor time and memory of processes, from `/proc/PID`. Processor time is the steadiest figure on a shared
-//! machine.
+//! Reads the CPU time and memory of processes from `/proc/PID`. CPU time is the most stable metric on a shared machine.
 
 use std::iter::Sum;
 use std::ops::Add;
@@ -15,7 +14,7 @@ const TICK: Duration = Duration::from_millis(10);
 /// The combined resource usage of a set of processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Usage {
-    /// User and system time, from their start.
+    /// User and system CPU time since the processes started.
     pub cpu: Duration,
     /// Resident memory now.
     pub resident_bytes: u64,

@@ -1,4 +1,4 @@
-//! Keys and values under load: keys spread evenly over the key space, values that do not compress.
+//! Generates the benchmark's keys and values. Keys are spread evenly over the key space, and values are incompressible.
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
@@ -25,8 +25,8 @@ pub fn key(n: u64) -> Bytes {
     Bytes::from([high.to_be_bytes(), low.to_be_bytes()].concat())
 }
 
-/// SplitMix64's finaliser (Steele et al., "Fast Splittable Pseudorandom Number Generators", 2014): every bit of the input moves half
-/// of those of the output.
+/// SplitMix64's finaliser (Steele et al., "Fast Splittable Pseudorandom Number Generators", 2014). Flipping any input bit flips
+/// about half of the output bits.
 pub(crate) fn mix(n: u64) -> u64 {
     let z = n.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -41,12 +41,12 @@ pub struct Source {
 }
 
 impl Source {
-    /// A source that shares `pool`.
+    /// Creates a source that slices its values from `pool`.
     pub fn new(seed: u64, pool: &Bytes) -> Self {
         Self { rng: SmallRng::seed_from_u64(seed), pool: pool.clone() }
     }
 
-    /// The bytes that sources share.
+    /// Generates the pool of random bytes that sources slice their values from.
     pub fn pool(seed: u64) -> Bytes {
         let mut bytes = vec![0; POOL_BYTES];
         SmallRng::seed_from_u64(seed).fill(bytes.as_mut_slice());

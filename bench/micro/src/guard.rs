@@ -15,7 +15,8 @@ use kontiki_micro::{Cost, Figures};
 use crate::meter;
 use crate::paths::{ALL, Kind, Path};
 
-/// Runs a path `count` times, and returns the counting process's output: the number of allocations and their bytes.
+/// Runs a hot path `path.count` times. Returns the line for the counting process to print: the number of allocations and their
+/// total bytes.
 pub(crate) fn count(path: &Path) -> Result<String, Failure> {
     let allocated = match path.kind {
         Kind::Cluster(run) => run(path.count)?,
@@ -32,7 +33,8 @@ pub(crate) fn count(path: &Path) -> Result<String, Failure> {
     Ok(format!("{} {}", allocated.allocations, allocated.bytes))
 }
 
-/// Counts the paths whose names contain one of `only`, or all paths if it is empty. The profiles are kept in `profiles`.
+/// Measures the hot paths whose names contain one of `only`, or all of them if it is empty. The callgrind profiles are kept in
+/// `profiles`.
 pub(crate) fn figures(only: &[String], profiles: &File) -> Result<Figures, Failure> {
     let mut figures = Figures { counted_with: counted_with()?, paths: Vec::new() };
     std::fs::create_dir_all(profiles).map_err(Failure::doing(format!("creating {}", profiles.display())))?;
@@ -43,7 +45,7 @@ pub(crate) fn figures(only: &[String], profiles: &File) -> Result<Figures, Failu
     Ok(figures)
 }
 
-/// Returns the paths whose names contain one of `only`, or all paths if it is empty.
+/// Returns the hot paths whose names contain one of `only`, or all of them if it is empty.
 pub(crate) fn chosen(only: &[String]) -> Result<Vec<&'static Path>, Failure> {
     let wanted = |path: &&Path| only.is_empty() || only.iter().any(|part| path.name.contains(part.as_str()));
     let chosen: Vec<_> = ALL.iter().filter(wanted).collect();
@@ -53,9 +55,9 @@ pub(crate) fn chosen(only: &[String]) -> Result<Vec<&'static Path>, Failure> {
     Ok(chosen)
 }
 
-/// Returns the file to which callgrind writes a path's profile.
+/// Returns the file to which callgrind writes a hot path's profile.
 pub(crate) fn profile(profiles: &File, name: &str) -> PathBuf {
-    // The first dump covers the code between the two marker functions.
+    // callgrind's first dump (suffix `.1`) covers the code between `counting_begins` and `counting_ends`.
     profiles.join(format!("{}.callgrind.1", name.replace('/', "-")))
 }
 
@@ -85,8 +87,8 @@ fn cost(path: &Path, profile: &File) -> Result<Cost, Failure> {
     Ok(Cost { instructions: each(instructions), allocations: each(allocations), bytes: each(bytes) })
 }
 
-/// Returns what the counts depend on other than our code. Processor features select the implementations of both memory
-/// copying in the C library and the frame checksum.
+/// Returns the tool versions and CPU features that affect the counts. CPU features select the implementations of both the C
+/// library's `memcpy` and the frame checksum.
 fn counted_with() -> Result<Vec<(String, String)>, Failure> {
     let valgrind = first_line("valgrind", &["--version"]).map_err(|_| {
         Failure::new(

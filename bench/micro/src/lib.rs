@@ -11,7 +11,7 @@
 
 use std::fmt::{self, Write as _};
 
-/// A figure that exceeds the recorded one by more than this percentage is a regression.
+/// A cost that exceeds the recorded one by more than this percentage is a regression.
 pub const WORSE_PERCENT: f64 = 15.0;
 
 /// The noise floor per operation for instructions, allocations and bytes. Work that happens once in a few hundred
@@ -40,10 +40,9 @@ impl Cost {
 /// The cost of every hot path, and the environment in which it was counted.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Figures {
-    /// The name and version of everything that a count depends on other than our code, such as the compiler, C library and
-    /// processor.
+    /// The name and version of everything other than our code that affects the counts, such as the compiler, C library and CPU.
     pub counted_with: Vec<(String, String)>,
-    /// The paths, in the order in which they were counted.
+    /// The name and cost of each hot path, in the order in which they were measured.
     pub paths: Vec<(String, Cost)>,
 }
 
@@ -51,7 +50,7 @@ const HEAD: &str = "\
 # What one operation of each hot path costs, counted. `make bench-guard` compares with this file; `make bench-guard ARGS=--record` writes it anew.
 # `micro list` describes the paths, and the section bench-guard of docs/contributing.md the method.
 ";
-/// The first word of the header line above the paths.
+/// The first word of the header line of the table of hot paths.
 const PATH: &str = "path";
 
 impl fmt::Display for Figures {
@@ -100,21 +99,21 @@ impl Figures {
     }
 }
 
-/// A comparison of current figures with recorded ones.
+/// A comparison of current costs with recorded ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Comparison {
-    /// One line for each path, with its cost and the change.
+    /// One line for each hot path, with its cost and the change from the recorded cost.
     pub table: String,
-    /// One sentence for each regression or unrecorded path. Empty if the guard passes.
+    /// One sentence for each hot path that has regressed or has no recorded cost. Empty if the check passes.
     pub worse: Vec<String>,
-    /// The paths that improved by more than the regression threshold. They should be recorded, or the gain may be lost
-    /// unnoticed.
+    /// The hot paths that improved by more than the regression threshold. Their new costs should be recorded, or the gain may be
+    /// lost unnoticed.
     pub better: Vec<String>,
     /// The differences from the recorded environment, which may explain a change.
     pub counted_otherwise: Vec<String>,
 }
 
-/// Compares the paths in `now` with their recorded figures.
+/// Compares the cost of each hot path in `now` with its recorded cost.
 pub fn compare(recorded: &Figures, now: &Figures) -> Comparison {
     let mut comparison = Comparison::default();
     for (name, version) in &now.counted_with {

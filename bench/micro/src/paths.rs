@@ -15,7 +15,7 @@ use kontiki_types::{Bytes, Command, Epoch, NamespaceId, Op, PartitionId, Request
 
 use crate::meter::Allocated;
 
-/// The number of concurrent writers, and therefore of writes in one entry.
+/// The number of concurrent writers, and therefore of writes in one Raft log entry.
 pub(crate) const WRITERS: u64 = 64;
 /// The number of keys.
 const KEYS: u64 = 10_000;
@@ -26,7 +26,7 @@ pub(crate) struct Path {
     pub(crate) name: &'static str,
     /// A description of one operation.
     pub(crate) operation: &'static str,
-    /// The number of operations counted, which is enough to include occasional work.
+    /// The number of operations to measure. It is large enough to include work that happens only occasionally.
     pub(crate) count: u64,
     pub(crate) kind: Kind,
 }
@@ -154,14 +154,14 @@ pub(crate) const ALL: &[Path] = &[
     },
 ];
 
-/// The partition of the paths that use one.
+/// The partition id for the hot paths that need one.
 const PARTITION: PartitionId = PartitionId(2);
 
 fn source() -> Source {
     Source::new(SEED, &Source::pool(SEED))
 }
 
-/// Returns the `n`th key in its internal form.
+/// Returns the `n`th key in its internal form, with the namespace prefix.
 fn internal(n: u64) -> Bytes {
     key::internal(NamespaceId::DEFAULT, &workload::key(n))
 }

@@ -13,7 +13,7 @@ use crate::processes::{self, Servers};
 use crate::usage::Usage;
 use crate::{Failure, leaders};
 
-/// The time after startup in which leaders move, log files are created, and partitions quiesce.
+/// How long to wait after startup for leaders to move, log files to be created, and partitions to quiesce.
 const SETTLES: Duration = Duration::from_secs(12);
 /// The measured time.
 const WINDOW: Duration = Duration::from_secs(10);

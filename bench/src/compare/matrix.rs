@@ -1,5 +1,5 @@
-//! The cells that a run measures. By default these are the cells that the targets need, plus some that explain them. With
-//! options, they are every combination of the given values.
+//! The cells (benchmark configurations) that a run measures. By default these are the cells that the performance targets need,
+//! plus some that help to explain the results. With command-line options, they are every combination of the given values.
 
 use std::collections::BTreeSet;
 
@@ -13,14 +13,14 @@ pub const CONNECTIONS: usize = 12;
 /// The default number of library clients. An application creates one and shares it.
 const LIBRARY_CLIENTS: usize = 1;
 
-/// The parameter values of which every combination is measured.
+/// The values to try for each parameter. Every combination is measured.
 #[derive(Clone, Debug)]
 pub struct Choices {
-    /// How the store is reached.
+    /// The access paths, such as plain gRPC or the client library.
     pub ways: Vec<Way>,
     /// The operations.
     pub operations: Vec<Operation>,
-    /// The key distributions. A mix always uses the Zipfian one.
+    /// The key distributions. A mixed workload always uses the Zipfian one.
     pub distributions: Vec<Distribution>,
     /// The numbers of concurrent callers.
     pub clients: Vec<usize>,
@@ -84,7 +84,7 @@ impl Choices {
         let (connections, partitions) = match cell.way {
             Way::Grpc => (self.connections, cell.partitions),
             Way::Client => (self.library_clients, cell.partitions),
-            // An embedded leader leads one partition, and etcd and the floor have no partitions.
+            // The embedded cluster has one user partition, and etcd and the baseline (`Floor`) have no partitions.
             Way::Embedded => (1, 1),
             Way::Etcd | Way::Floor => (self.connections, 1),
         };
@@ -93,7 +93,7 @@ impl Choices {
     }
 }
 
-/// Combines each cell with each of the values.
+/// Returns one copy of each configuration for each of `values`, which `set` applies to it.
 fn vary<T: Copy>(cells: Vec<Cell>, values: &[T], set: impl Fn(&mut Cell, T)) -> Vec<Cell> {
     let mut varied = Vec::with_capacity(cells.len() * values.len());
     for (cell, value) in cells.iter().flat_map(|cell| values.iter().map(move |value| (cell, value))) {
@@ -104,7 +104,7 @@ fn vary<T: Copy>(cells: Vec<Cell>, values: &[T], set: impl Fn(&mut Cell, T)) -> 
     varied
 }
 
-/// Returns the cells that the targets need, which are measured in every round.
+/// Returns the configurations that the performance targets need. They are measured in every round.
 pub fn of_targets() -> Vec<Cell> {
     let of = |ways: &[Way], operation, clients: &[usize]| {
         let clients = clients.to_vec();
@@ -142,7 +142,7 @@ pub fn of_targets() -> Vec<Cell> {
     .concat()
 }
 
-/// Returns the explanatory cells, which are measured in the first round only.
+/// Returns the configurations that only help to explain the results. They are measured in the first round only.
 pub fn once() -> Vec<Cell> {
     let both = vec![Way::Client, Way::Etcd];
     let ycsb = [Operation::YcsbA, Operation::YcsbB, Operation::YcsbC, Operation::YcsbD, Operation::YcsbE, Operation::YcsbF];

@@ -1,5 +1,5 @@
-//! The page: one HTML file without dependencies. It shows the targets, the charts, a table of all figures, and the
-//! method.
+//! Renders the report as one self-contained HTML file. It shows the performance targets, the charts, a table of all results, and
+//! the measurement method.
 
 mod chart;
 
@@ -46,7 +46,7 @@ pub(super) fn page(report: &Report) -> String {
 
 const WAYS: [Way; 5] = [Way::Grpc, Way::Client, Way::Embedded, Way::Etcd, Way::Floor];
 
-/// Returns the CSS class that sets the colour of a `Way`.
+/// Returns the CSS class that sets the colour of an access path.
 fn class(way: Way) -> &'static str {
     match way {
         Way::Grpc => "grpc",
@@ -102,7 +102,8 @@ const DRAWN: [Drawn; 3] = [
     ("CPU of all servers for one operation, us", |round| round.server_cpu_us),
 ];
 
-/// Returns whether a row belongs in the curves by number of clients, because all its other parameters are the defaults.
+/// Returns whether a row belongs in the charts over the number of clients, which is the case if all its other parameters are the
+/// defaults.
 fn is_plain(row: &Row) -> bool {
     let cell = &row.cell;
     !cell.operation.is_mix() && cell.rate.is_none() && cell.partitions == 1 && cell.value_bytes == crate::workload::VALUE_BYTES
@@ -136,7 +137,7 @@ fn curve(rows: &[&Row], figure: fn(&Measurement) -> Option<f64>) -> Vec<Line> {
     WAYS.into_iter().map(|way| Line { class: class(way), points: points(way) }).filter(|line| !line.points.is_empty()).collect()
 }
 
-/// Draws the rows that are not in a curve: mixes, other value sizes, several partitions and fixed rates.
+/// Draws the rows that the line charts omit: mixed workloads, other value sizes, several partitions and fixed rates.
 fn others(report: &Report) -> Markup {
     let rows: Vec<&Row> = report.rows.iter().filter(|row| !is_plain(row)).collect();
     let bar = |row: &&Row| Bar {

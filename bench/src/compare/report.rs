@@ -18,7 +18,7 @@ use crate::machine::Machine;
 /// A write outage.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Wait {
-    /// Any access path of the measured system.
+    /// Identifies the measured system by any one of its access paths.
     pub way: Way,
     /// The event that began the outage.
     pub after: After,
@@ -44,21 +44,21 @@ pub struct Report {
     pub machine: Machine,
     /// The version of etcd, or `None` if it was not installed.
     pub etcd: Option<String>,
-    /// How often each cell was measured.
+    /// How many times each benchmark configuration was measured.
     pub rounds: u32,
-    /// The measured time of each cell.
+    /// How long each benchmark configuration was measured.
     pub window_ms: u64,
-    /// The unmeasured time at the start of each cell.
+    /// The unmeasured warm-up time for each benchmark configuration.
     pub warm_up_ms: u64,
     /// The number of keys.
     pub keys: u64,
-    /// All cells.
+    /// The results, one row for each benchmark configuration.
     pub rows: Vec<Row>,
     /// The write outages.
     pub waits: Vec<Wait>,
     /// Costs of idle clusters.
     pub idle: Vec<Idle>,
-    /// The figures that have a target.
+    /// The results that have a performance target.
     pub targets: Vec<Figure>,
     /// Clusters that could not be measured, and why.
     pub failures: Vec<String>,
@@ -135,7 +135,8 @@ impl Report {
         self.took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
     }
 
-    /// Returns the row of `way` with the same workload, preferring the fewest partitions.
+    /// Returns the row that has the same workload as `row` but the access path `way`. Of several, it picks the one with the
+    /// fewest partitions.
     pub(super) fn beside(&self, row: &Row, way: Way) -> Option<&Row> {
         let same = self.rows.iter().filter(|other| other.cell.way == way && row.cell.is_beside(&other.cell));
         same.min_by_key(|other| other.cell.partitions)
@@ -146,7 +147,7 @@ impl Report {
         row.ratio(self.beside(row, Way::Etcd)?, |round| Some(round.per_second))
     }
 
-    /// Returns the write outages of the system that `way` accesses.
+    /// Returns the median and range of the write outages of the system behind the access path `way`.
     pub(super) fn waited_ms(&self, way: Way, after: After) -> Option<Spread> {
         let same = self.waits.iter().filter(|wait| wait.way.home() == way.home() && wait.after == after);
         let all: Vec<f64> = same.map(|wait| wait.ms).collect();

@@ -1,5 +1,5 @@
-//! A running cluster of three nodes, Kontiki or etcd, with its keys written. Each block of cells starts one on empty
-//! disks and removes it afterwards.
+//! A running three-node cluster of Kontiki or etcd, loaded with keys. Each group of benchmark configurations (`Block`) starts one
+//! on empty disks and removes it afterwards.
 
 use std::path::Path;
 use std::process::Command;
@@ -47,8 +47,8 @@ pub(super) struct Store {
     pub(super) running: Running,
     seed: u64,
     pub(super) keyspace: Arc<Keyspace>,
-    /// The time from starting three processes on empty disks to the first acknowledged put. It is not measured for the
-    /// embedded node or the floor.
+    /// The time from starting three processes on empty disks to the first acknowledged put. It is not measured for the embedded
+    /// node or for the baseline in `floor.rs`.
     pub(super) first_put_ms: Option<f64>,
 }
 
@@ -86,7 +86,7 @@ impl Store {
         }
     }
 
-    /// Opens new connections for a cell, to the current leaders.
+    /// Opens new connections to the current leaders, for one benchmark configuration.
     pub(super) async fn connect(&mut self, cell: &Cell) -> Result<Vec<Connection>, Failure> {
         connect(&mut self.running, cell.way, cell.connections.min(cell.clients), self.seed).await
     }
@@ -167,7 +167,7 @@ async fn floor(value_bytes: usize, directory: &Path) -> Result<(Running, Option<
         children.spawn(*node, &mut command, file.with_extension("log"))?;
     }
     first_put(Instant::now(), || children.check(), || Connection::etcd(&leader)).await?;
-    // The floor has no elections, catalogue or store to open, so its startup time is meaningless.
+    // This baseline has no elections, and no catalogue or store to open, so its startup time is meaningless.
     Ok((Running::Floor { children, addr: leader }, None))
 }
 

@@ -10,7 +10,7 @@ use super::report::{After, Report};
 use crate::figure::{Figure, Limit, Spread};
 use crate::operation::Operation;
 
-/// The metric of a cell that a target applies to.
+/// The metric that a performance target applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Of {
     PerSecond,
@@ -55,25 +55,27 @@ const RATIOS: &[Ratio] = &[
 
 /// The minimum throughput with several partitions, relative to one partition.
 const PARTITIONS_MIN: f64 = 0.8;
-/// The minimum throughput of the service mix over several partitions, relative to etcd, for plain gRPC and for the client
-/// library.
+/// The minimum throughput of the mixed `Service` workload over several partitions, as a multiple of etcd's, for plain gRPC and
+/// for the client library.
 const SERVICE_GRPC_MIN: f64 = 2.0;
 const SERVICE_CLIENT_MIN: f64 = 4.0;
 /// The CPU limit for a get on the embedded leader, which equals 500,000 gets per second on one core.
 const EMBEDDED_GET_CPU_US_MAX: f64 = 2.0;
-/// The limits for puts at a fixed rate. They are meant for twenty minutes at 70% of peak throughput.
+/// The limits on the longest gap between responses and on the 99.9th percentile latency, for puts at a fixed rate. They are meant
+/// for a run of twenty minutes at 70% of peak throughput.
 const STEADY_GAP_MS_MAX: f64 = 250.0;
 const STEADY_P999_MS_MAX: f64 = 50.0;
-/// The limit from starting three nodes on empty disks to the first acknowledged put.
+/// The limit on the time from starting three nodes on empty disks to the first acknowledged put.
 const COLD_START_MS_MAX: f64 = 1000.0;
 /// The limits on the median and the worst time from killing a leader to the first put.
 const KILL_MS_MAX: f64 = 200.0;
 const KILL_WORST_MS_MAX: f64 = 500.0;
-/// The CPU and memory limits for each of three idle nodes, with the number of partitions up to which they apply.
+/// The CPU and memory limits for each of three idle nodes. The second number is the highest partition count to which the limit
+/// applies.
 const IDLE_CPU_PERCENT_MAX: (f64, u32) = (3.0, 1000);
 const IDLE_MB_MAX: (f64, u32) = (400.0, 200);
 
-/// Returns every target that the report has a figure for.
+/// Returns each result of the report that has a performance target, together with that target.
 pub(super) fn held_against(report: &Report) -> Vec<Figure> {
     let mut figures = Vec::new();
     for (way, operation, clients, of, other, limit) in RATIOS {
@@ -112,7 +114,8 @@ fn ratio(ours: &Row, theirs: &Row, of: Of, limit: Limit) -> Option<Figure> {
     })
 }
 
-/// Compares a row with several partitions against the same row with one, or the service mix against etcd.
+/// Compares a result on several partitions with the same workload on one partition. The mixed `Service` workload is compared with
+/// etcd instead.
 fn over_partitions(report: &Report, ours: &Row) -> Option<Figure> {
     let (theirs, least) = match ours.cell {
         Cell { partitions: 1, .. } | Cell { rate: Some(_), .. } => return None,

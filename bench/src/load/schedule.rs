@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::Failure;
 
-/// The thread's polling interval.
+/// How often the scheduling thread checks for requests that are due.
 const LOOK_EVERY: Duration = Duration::from_micros(100);
 
 /// Requests at a fixed rate.
@@ -31,7 +31,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// A schedule of `per_second` requests, from `begins` up to `closes`, shared by the callers.
+    /// Starts a schedule of `per_second` requests per second from `begins` until `closes`. All callers share it.
     pub(super) fn start(begins: Instant, closes: Instant, per_second: f64, callers: usize) -> Result<Arc<Self>, Failure> {
         let total = ((closes - begins).as_secs_f64() * per_second) as u64;
         let schedule = Self { begins, per_second, total, taken: AtomicU64::new(0), due: Semaphore::new(0) };
@@ -47,7 +47,7 @@ impl Schedule {
         self.begins + Duration::from_secs_f64(number as f64 / self.per_second)
     }
 
-    /// Waits for the next request, and returns when it was due. Returns `None` after the last one.
+    /// Waits for the next request, and returns the time at which it was due. Returns `None` after the last one.
     pub(super) async fn next(&self) -> Option<Instant> {
         self.due.acquire().await.ok()?.forget();
         let number = self.taken.fetch_add(1, Ordering::Relaxed);

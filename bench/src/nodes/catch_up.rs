@@ -27,25 +27,26 @@ const WRITERS: u64 = 8;
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// The time limit for restoring redundancy.
 const BACK_WITHIN: Duration = Duration::from_secs(1800);
-/// A snapshot rate so high that it has no effect.
+/// A snapshot rate limit so high that it has no effect.
 const NO_CAP: &str = "64GiB";
-/// The minimum fraction of their throughput that the sender's clients must keep.
+/// The minimum fraction of their throughput that clients must keep while the leader sends a snapshot.
 const KEPT_MIN: f64 = 0.8;
-/// The minimum speed relative to a plain copy. Received data is also checked, sorted, indexed and written twice.
+/// The minimum catch-up speed relative to a plain file copy. Unlike a copy, catch-up also verifies, sorts and indexes the data,
+/// and writes it twice.
 const COPY_FRACTION_MIN: f64 = 0.3;
 /// The maximum memory growth. The goal is tens of megabytes.
 const GROWTH_MB_MAX: f64 = 100.0;
-/// The stream counts as started once it has sent more than `1 / BEGUN_PART` of the data, because the system partition is
-/// sent too.
+/// The data partition's snapshot counts as started once more than `1 / BEGUN_PART` of the data has been sent. The first bytes may
+/// belong to the system partition's snapshot.
 const BEGUN_PART: u64 = 100;
 
 /// The measurements of one catch-up.
 #[derive(Default)]
 struct CatchUp {
     took: Duration,
-    /// The first and the last sample at which the stream had made progress.
+    /// The times of the first and the last poll at which the snapshot stream had made progress.
     stream: Option<(Instant, Instant)>,
-    /// The bytes of rows sent by the last of these samples.
+    /// The bytes of rows that had been sent by the last of those polls.
     streamed_bytes: u64,
     sender: Memory,
     receiver: Memory,
@@ -75,7 +76,7 @@ impl Memory {
     }
 }
 
-/// The process numbers of the sender and the receiver.
+/// The sender (`leader`) and the receiver (`victim`) of the snapshot, by the numbers that this harness gives their processes.
 #[derive(Clone, Copy)]
 struct Roles {
     leader: u64,
@@ -98,7 +99,7 @@ pub(super) async fn run(bench: &mut Bench<'_>) -> Result<(), Failure> {
         servers.start_node(node)?;
     }
     processes::wait_until_served(&mut servers, &client, NODES as usize).await?;
-    // Wait for compactions, which would otherwise take half of the processors during the measurement.
+    // Wait for compactions, which would otherwise use half of the CPU time during the measurement.
     let http = servers.settings().http.as_ref().map(|http| http.addrs()).unwrap_or_default();
     for addr in http {
         watch::compacted(bench, &mut servers, &addr).await?;
@@ -126,7 +127,7 @@ async fn roles(servers: &mut Servers, client: &Client) -> Result<Roles, Failure>
     }
 }
 
-/// Measures closed-loop writers at the default rate cap, both while the snapshot streams and while it is paused.
+/// Measures closed-loop writers under the default snapshot rate limit, both while the snapshot streams and while it is paused.
 async fn under_load(bench: &mut Bench<'_>, servers: &mut Servers, client: &Client) -> Result<(), Failure> {
     let roles = roles(servers, client).await?;
     wipe(servers, roles).await?;
@@ -159,7 +160,7 @@ async fn under_load(bench: &mut Bench<'_>, servers: &mut Servers, client: &Clien
     Ok(())
 }
 
-/// Measures catch-up without a rate cap or writers.
+/// Measures catch-up without a snapshot rate limit and without writers.
 async fn as_fast_as_it_goes(bench: &mut Bench<'_>, servers: &mut Servers, client: &Client) -> Result<(), Failure> {
     let roles = roles(servers, client).await?;
     servers.stop_node(roles.victim).await?;
@@ -192,7 +193,7 @@ async fn as_fast_as_it_goes(bench: &mut Bench<'_>, servers: &mut Servers, client
     Ok(())
 }
 
-/// Stops the victim and removes its data.
+/// Stops the follower `roles.victim` and removes its data.
 async fn wipe(servers: &mut Servers, roles: Roles) -> Result<(), Failure> {
     servers.stop_node(roles.victim).await?;
     remove(servers, roles.victim)

@@ -1,5 +1,5 @@
-//! The machine's limit for catching a replica up: its files copied over one loopback connection, with an fsync at the
-//! end.
+//! Measures the fastest catch-up that this machine allows, by copying a replica's files over one loopback connection with an
+//! fsync at the end.
 
 use std::fs::File;
 use std::io::{Read, Write};

@@ -17,7 +17,7 @@ use crate::workload::Source;
 const VALUE_BYTES: usize = 4096;
 /// The size of a key.
 const KEY_BYTES: usize = 16;
-/// The size of a row, as the figures count it.
+/// The size of a row as the results count it: key plus value.
 pub(super) const ROW_BYTES: u64 = (VALUE_BYTES + KEY_BYTES) as u64;
 /// The number of rows per write.
 const WRITE_ROWS: u64 = 128;

@@ -17,15 +17,17 @@ use crate::{Failure, load, workload};
 /// The number of clients, and the pause between the calls of each.
 const WRITERS: u64 = 32;
 const PAUSE: Duration = Duration::from_millis(20);
-/// The time limit for placement to finish its work.
+/// The time limit for the cluster to finish moving replicas.
 const WITHIN: Duration = Duration::from_secs(600);
 /// The node to decommission, which is one of the initial three.
 const LEAVING: NodeId = NodeId(2);
-/// The limit for a joining node to appear in the map. It takes a call, a log entry and one placement pass.
+/// The target time for a joining node to appear in the partition map. That takes a call, a log entry and one iteration of the
+/// placement loop.
 const LISTED_MS_MAX: f64 = 2000.0;
-/// The limit for it to serve its first replica. It takes a placement decision, a small snapshot and three log entries.
+/// The target time for a joining node to serve its first replica. That takes a placement decision, a small snapshot and three log
+/// entries.
 const SERVES_MS_MAX: f64 = 5000.0;
-/// The limit per replica moved. A decommission moves a few replicas at a time.
+/// The target time per replica moved. A decommission moves a few replicas at a time.
 const MOVE_MS_MAX: f64 = 500.0;
 
 /// The limit on any client's latency while a node joins or leaves.

@@ -17,11 +17,10 @@ use crate::processes::{self, Servers};
 
 /// The number of user partitions: one for each node to lead.
 const PARTITIONS: u32 = 3;
-/// The number of clients, and the pause between the calls of each. Some call is always in flight, but the processors are
-/// not saturated.
+/// The number of clients, and each client's pause between calls. Some call is always in flight, but the CPUs are not saturated.
 const WRITERS: u64 = 16;
 const PAUSE: Duration = Duration::from_millis(4);
-/// How long clients write before the signal, to measure baseline latency, and after the process has exited.
+/// How long clients write before the SIGTERM (to measure baseline latency), and how long after the process has exited.
 const BEFORE: Duration = Duration::from_secs(1);
 const AFTER: Duration = Duration::from_millis(500);
 /// The time limit for leaders to become balanced after a restart. After it, the round runs anyway.

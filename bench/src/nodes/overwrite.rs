@@ -26,10 +26,10 @@ const WRITERS: u64 = 32;
 const RETENTION: &str = "10s";
 /// The limit on a node's data at the end: the newest versions, plus garbage that is not worth a compaction.
 const SETTLED_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// The limit on a node's log: the default retained size in whole segments, plus the segments that await reuse. A default
-/// run writes more than this, so an untrimmed log exceeds it.
+/// The limit on the size of a node's Raft log: the default retained size in whole segments, plus the segments that await reuse. A
+/// default run writes more than this, so a log that is never truncated exceeds it.
 const LOG_BYTES_MAX: u64 = (1024 + 4 * 64) * 1024 * 1024;
-/// The time limit for the data to shrink. After it, the data is measured as it is.
+/// The time limit for the data to shrink. After it, the current size is reported.
 const SETTLES_WITHIN: Duration = Duration::from_secs(90);
 /// The sampling interval.
 const LOOK_EVERY: Duration = Duration::from_millis(500);

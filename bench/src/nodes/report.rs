@@ -18,11 +18,11 @@ pub struct Report {
     pub machine: Machine,
     /// Bytes of the replica that was wiped.
     pub bytes: u64,
-    /// The number of leaders stopped, and of restarts of each kind.
+    /// How many leaders were stopped, and how many restarts of each kind were measured.
     pub rounds: usize,
     /// User partitions of the cluster that grew.
     pub partitions: u32,
-    /// The table.
+    /// The results, one for each line of the table.
     pub figures: Vec<Figure>,
     /// How long the whole run took, in ms.
     pub took_ms: u128,

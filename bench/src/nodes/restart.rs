@@ -1,6 +1,6 @@
-//! Measures restarts of one node with little data and with a hundred times as much. The time until it is ready must not
-//! grow with the data. Restarts follow SIGTERM, or SIGKILL, which leaves more of the Raft log to replay. A third kind comes
-//! just after the data was written, when compaction uses the disk from the start.
+//! Measures restarts of one node with little data and with a hundred times as much. The time until it is ready must not grow with
+//! the data. A restart follows either SIGTERM or SIGKILL, which leaves more of the Raft log to replay. A third kind of restart
+//! comes just after the data was written, so that compactions compete for the disk during startup.
 
 use kontiki_client::Client;
 use tokio::time::Instant;
@@ -10,11 +10,11 @@ use crate::Failure;
 use crate::figure::Spread;
 use crate::processes::{self, Servers};
 
-/// The node.
+/// The id of the node that is restarted.
 const NODE: u64 = 1;
 /// The ratio of the large data set to the small one.
 const SMALL_PART: u64 = 100;
-/// How much longer the restart with much data may take. It equals the variation between runs.
+/// The factor by which a restart with much data may be slower than one with little. It equals the variation between runs.
 const TOLERANCE: f64 = 1.25;
 /// The design target for the time until a node serves, regardless of data size.
 const READY_MS_MAX: f64 = 2000.0;

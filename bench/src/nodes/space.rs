@@ -7,15 +7,15 @@ use nix::sys::statvfs::statvfs;
 use super::{Experiment, Plan};
 use crate::Failure;
 
-/// The space that a node needs in addition to its rows: the Raft log, memtables being flushed, and staged files.
+/// The bytes that a node needs in addition to its rows: the Raft log, memtables being flushed, and files of incoming snapshots.
 const BESIDE_ROWS: u64 = 1_200_000_000;
 
 /// Returns an experiment's peak disk usage in bytes.
 fn need(experiment: Experiment, plan: &Plan) -> u64 {
     match experiment {
-        // Three replicas, the copied or staged files, and compaction output.
+        // Three replicas, the files of the plain copy or of the incoming snapshot, and compaction output.
         Experiment::CatchUp => 9 * plan.bytes / 2 + 3 * BESIDE_ROWS.min(2 * plan.bytes + BESIDE_ROWS / 4),
-        // One replica of twice the size, and compaction output.
+        // One replica of twice `plan.bytes`, and compaction output.
         Experiment::Restart => 3 * plan.bytes + BESIDE_ROWS,
         // The data written within the retention period, which is at most all of it, and compaction output.
         Experiment::Overwrite => 3 * (BESIDE_ROWS + 2 * 1024 * plan.overwrites),

@@ -15,14 +15,15 @@ use super::writers::Writers;
 use crate::Failure;
 use crate::processes::Servers;
 
-/// The length of a period. It is far below the timeout after which the sender abandons the stream.
+/// How long the snapshot stream runs, or is paused, at a time. It is far below the timeout after which the sender abandons the
+/// stream.
 const TURN: Duration = Duration::from_secs(3);
-/// The unmeasured time after each switch.
+/// The unmeasured time after each pause or resumption of the stream.
 const SETTLES_WITHIN: Duration = Duration::from_millis(500);
-/// The total number of periods, after which the stream runs undisturbed.
+/// The total number of running and paused periods, after which the stream runs undisturbed.
 const TURNS: usize = 20;
 
-/// The periods of one stream.
+/// The alternating periods in which one snapshot stream runs and is paused.
 pub(super) struct Turns {
     receiver: u64,
     ended: Vec<Turn>,
@@ -38,7 +39,7 @@ struct Turn {
     bytes: u64,
 }
 
-/// The average rates in the periods of one kind.
+/// The average rates over either all running periods or all paused periods.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Rate {
     /// Acknowledged writes per second.
@@ -54,7 +55,8 @@ impl Turns {
         Self { receiver, ended: Vec::new(), now: None }
     }
 
-    /// Switches periods when one is over. Call this repeatedly during the stream, with the bytes sent so far.
+    /// Pauses or resumes the stream when the current period is over. Call this repeatedly during the stream, with the bytes sent
+    /// so far.
     pub(super) fn look(&mut self, servers: &Servers, now: Instant, sent: u64) -> Result<(), Failure> {
         if self.now.is_some_and(|turn| now - turn.from < TURN) || self.ended.len() == TURNS {
             return Ok(());

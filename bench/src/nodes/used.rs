@@ -22,8 +22,8 @@ impl Used {
     }
 }
 
-/// Returns the size of a directory tree, tolerating files that vanish meanwhile. An old table has two hard links until the
-/// engine frees it, so each link counts for its share.
+/// Returns the size of a directory tree, tolerating files that vanish meanwhile. An old table file has two hard links until the
+/// engine frees it, so a file's size is divided among its links.
 fn bytes_below(folder: &Path) -> u64 {
     let mut bytes = 0;
     for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {

@@ -1,4 +1,4 @@
-//! The state of a cluster and its processes during an experiment: map, leaders, memory, gauges, readiness.
+//! Observes a cluster and its processes during an experiment: partition map, leaders, memory, metrics and readiness.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::Bench;
 use crate::Failure;
 use crate::processes::Servers;
 
-/// The interval for polling the map.
+/// The interval for polling the partition map.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// The interval for polling readiness, and therefore the precision of the time to become ready.
 const READY_EVERY: Duration = Duration::from_millis(2);
@@ -105,7 +105,7 @@ pub(crate) fn holds(map: &PartitionMap, node: NodeId) -> usize {
     on_it.filter(|replica| replica.role != Role::Leaving).count()
 }
 
-/// Waits until the map satisfies `holds`, and returns the time since `since`.
+/// Waits until the partition map satisfies the predicate `holds`, and returns the time elapsed since `since`.
 pub(super) async fn map_until(
     (servers, client): (&mut Servers, &Client),
     (what, since, within): (&str, Instant, Duration),

@@ -1,4 +1,4 @@
-//! A small memory budget with many times as much data: an import, gets, puts, and many large puts at once.
+//! Measures nodes whose data is many times their memory budget: an import, gets, puts, and many concurrent large puts.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ const BUDGET_MIB: u64 = 256;
 const LARGE_PUTS: usize = 1600;
 const LARGE_PUT_BYTES: usize = 512 * 1024;
 
-/// Leaves its cluster in `kept`, for a later part.
+/// Runs the experiment, and leaves its filled cluster in `kept` for a later one to reuse.
 pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result<Vec<Figure>, Failure> {
     let cluster = run.start(&["--memory", &format!("{BUDGET_MIB}MiB"), "--retention", "1m"]).await?;
     let (keyspace, library) = (run.large_rows(), cluster.library());
@@ -43,7 +43,7 @@ pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result
     let tally = Load { callers: LARGE_PUTS, ..run.turn(&plain, &few_keys, Operation::Put, 2) }.run().await?;
     figures.push(run.figure("budget", "large puts", tally.per_second(), "per second", Limit::None));
     figures.push(peak_memory(run, &cluster, "large puts")?);
-    // The large puts have overwritten some of the rows that later parts read.
+    // Rewrite the rows that the large puts have overwritten, because later experiments read them.
     fill(run, &library[0], &Keyspace::new(few_keys.loaded(), LARGE_VALUE_BYTES), 0).await?;
     *kept = Some(cluster);
     Ok(figures)

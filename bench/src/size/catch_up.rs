@@ -1,4 +1,5 @@
-//! One large partition under 10 MB/s of writes. A follower is stopped for a while and returns; then it is wiped.
+//! Measures catch-up in one large partition under 10 MB/s of writes. A follower is first stopped for a while and restarted, and
+//! then wiped.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::{Failure, leaders};
 const FLAGS: [&str; 4] = ["--memory", "512MiB", "--retention", "1m"];
 const WRITTEN_BYTES_PER_SECOND: f64 = 10e6;
 
-/// What the writers saw.
+/// The failures and the longest stall that the writers observed.
 #[derive(Default)]
 struct Writes {
     failed: u64,
@@ -43,8 +44,8 @@ pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result
         let (took, writes) = tokio::try_join!(absence, write_until(run, &library, &keyspace, &is_done))?;
         let received = watch::gauge(&cluster.http(node), "snapshots_received_bytes").await? as f64 / 1e9;
         let of = |name: &str, value, unit, limit| run.figure("catch-up", format!("{what}: {name}"), value, unit, limit);
-        // A transfer also holds old versions: those of the retention, a minute, and those that the horizon has yet to pass.
-        // Older ones may fill a quarter of the tables before they are reclaimed.
+        // A snapshot also holds old versions: those within the one-minute retention, and those that the garbage collection
+        // horizon has not reached yet. Even older ones may fill a quarter of the table files before they are reclaimed.
         let one_transfer = run.plan.gigabytes * 1.05 / 0.75 + 90.0 * WRITTEN_BYTES_PER_SECOND / 1e9;
         figures.extend([
             of("from its start until it has caught up", took.as_secs_f64(), "s", Limit::None),

@@ -1,4 +1,4 @@
-//! The servers of a part, and the steps that bring them into the state that it measures.
+//! The servers of a `bench size` experiment, and the operations that prepare them for measurement.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -16,9 +16,9 @@ use crate::nodes::watch;
 use crate::processes::{self, ClusterSettings, Members, Servers};
 use crate::usage::Usage;
 
-/// Servers have finished their background work once each uses, on average, less than a thirtieth of a processor for this long.
+/// Servers count as having finished their background work once each averages less than 1/30 of a CPU core for this long.
 const QUIET_FOR: Duration = Duration::from_secs(3);
-/// The longest wait for that.
+/// The time limit for servers to finish their background work.
 const QUIET_WITHIN: Duration = Duration::from_secs(600);
 /// The time limit for a node to catch up, and for a merge.
 const BACK_WITHIN: Duration = Duration::from_secs(3600);
@@ -41,9 +41,9 @@ pub(super) async fn await_quiet(pids: &[u32]) -> Result<Duration, Failure> {
 pub(super) struct Cluster {
     pub(super) client: Client,
     pub(super) servers: Servers,
-    /// The addresses of the three, and of two more that may join.
+    /// The addresses of the three servers, and of two more that may join.
     pub(super) addresses: Members,
-    /// The number of rounds that were measured on the large rows.
+    /// The number of rounds measured so far on the data set with large values.
     pub(super) rounds: Cell<u64>,
     _directory: TempDir,
 }
@@ -68,8 +68,8 @@ impl Run<'_> {
         Ok(Cluster { client, servers, addresses, rounds: Cell::new(0), _directory: directory })
     }
 
-    /// Returns a cluster that holds the large rows and runs with these flags. It is the one that an earlier part has left
-    /// in `kept`, if any, because a fill takes long.
+    /// Returns a cluster that holds the data set with large values and runs with these flags. Filling a cluster is slow, so this
+    /// reuses the one that an earlier experiment has left in `kept`, if any.
     pub(super) async fn filled<'c>(&self, kept: &'c mut Option<Cluster>, flags: &[&str]) -> Result<&'c mut Cluster, Failure> {
         let cluster = match kept.take() {
             Some(cluster) => kept.insert(cluster),
@@ -97,7 +97,7 @@ impl Cluster {
         [Connection::Library(self.client.clone())]
     }
 
-    /// The directories of the nodes' tables.
+    /// Returns the directories of the nodes' RocksDB table files.
     pub(super) fn tables(&self) -> Vec<PathBuf> {
         (1..=NODES).map(|node| page_cache::tables_of(&self.servers.settings().data_dir(node))).collect()
     }
@@ -107,7 +107,7 @@ impl Cluster {
         self.servers.settings().http.as_ref().and_then(|http| http.addr(node)).unwrap_or_default().to_owned()
     }
 
-    /// Switches splits off, and merges all user partitions. Returns how many there were.
+    /// Disables splits, and merges all user partitions into one. Returns how many there were before.
     pub(super) async fn make_one_partition(&self, run: &Run<'_>) -> Result<usize, Failure> {
         let whole = SettingsChange::default().split_size(SplitLimit::Off).split_load(SplitLimit::Off);
         self.client.change_partition_settings(whole).await.map_err(Failure::doing("switching splits off"))?;
@@ -121,7 +121,8 @@ impl Cluster {
         Ok(user.len())
     }
 
-    /// Waits for the compactions that earlier writes have caused. They would take the processors from the next turns.
+    /// Waits for the compactions that earlier writes have caused, which would otherwise use CPU time during the next
+    /// measurements.
     pub(super) async fn await_compactions(&self, run: &Run<'_>) -> Result<(), Failure> {
         let waited = await_quiet(&self.servers.pids()).await?;
         (run.say)(&format!("waited {} s for compactions", waited.as_secs()));

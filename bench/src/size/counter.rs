@@ -1,4 +1,4 @@
-//! Compares adds to one counter with puts to many keys, in turns.
+//! Compares atomic adds to one counter with puts to many keys, measuring them alternately.
 
 use std::sync::Arc;
 

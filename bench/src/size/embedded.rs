@@ -1,7 +1,7 @@
 //! Compares gets from one embedded node with gets of the same keys directly from RocksDB.
 //!
-//! RocksDB has the node's cache size, block size and bloom filter, and one reader thread per core. Both use their default
-//! durability while they are filled, and RocksDB finishes its compactions before the first turn.
+//! RocksDB has the node's cache size, block size and bloom filter, and one reader thread per core. Both stores use their default
+//! durability while they are filled, and RocksDB finishes its compactions before the first measurement.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ fn filled_database(path: &Path, keys: u64, seed: u64) -> Result<DB, rocksdb::Err
     Ok(db)
 }
 
-/// Gets per second, of all threads together.
+/// Returns the gets per second from RocksDB, summed over all reader threads.
 fn direct_gets(db: &DB, keys: u64, seed: u64, window: Duration) -> Result<f64, Failure> {
     let pool = Source::pool(seed);
     let opens = Instant::now() + window / 5;

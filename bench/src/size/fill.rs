@@ -12,10 +12,10 @@ use crate::keys::Keyspace;
 use crate::workload::{self, Source};
 use crate::{Failure, etcd};
 
-/// The rows of a batch and the batches in flight, for small values and for large ones.
+/// The number of rows per batch and the number of batches in flight, for small values and for large ones.
 const SMALL_BATCHES: (u64, u64) = (etcd::TXN_OPS_MAX, 4);
 const LARGE_BATCHES: (u64, u64) = (128, 16);
-/// A batch that has failed this often ends the run.
+/// The benchmark is aborted when one batch has failed this many times.
 const ATTEMPTS_MAX: u32 = 10;
 const SAY_EVERY: Duration = Duration::from_secs(10);
 
@@ -26,7 +26,7 @@ pub(super) struct Filled {
     pub(super) failed_calls: u64,
 }
 
-/// Writes the keys from number `from` on.
+/// Writes the keys of `keyspace`, starting with the key at index `from`.
 pub(super) async fn fill(run: &Run<'_>, connection: &Connection, keyspace: &Keyspace, from: u64) -> Result<Filled, Failure> {
     let (count, value_bytes, pool) = (keyspace.loaded(), keyspace.value_bytes(), Source::pool(run.plan.seed));
     let (batch_rows, loaders) = if value_bytes <= SMALL_VALUE_BYTES { SMALL_BATCHES } else { LARGE_BATCHES };

@@ -1,5 +1,5 @@
-//! Measures the leader's processor time for the gets of an embedded node that is a follower. For comparison, the node is
-//! held at the last cluster level at which it forwards every get to the leader.
+//! Measures the CPU time that the leader spends on the gets of an embedded follower. The baseline is a cluster that is kept at
+//! the last cluster level (feature version) at which a follower forwards every get to the leader.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     Ok(figures)
 }
 
-/// Returns the medians of the gets per second, and of the leader's processor time for one get, in us.
+/// Returns the median gets per second, and the leader's median CPU time per get in microseconds.
 async fn gets(run: &Run<'_>, nodes: &EmbeddedLeader) -> Result<(f64, f64), Failure> {
     let (library, keyspace) = ([Connection::Library(nodes.client())], Arc::new(Keyspace::new(KEYS_LOADED, VALUE_BYTES)));
     load::fill(&library, &keyspace, run.plan.seed).await?;

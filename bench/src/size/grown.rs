@@ -1,5 +1,5 @@
-//! A store that has grown with the default partition settings: on three nodes, and after two more have joined. Its rates
-//! are compared with those of the same cluster after its partitions have been merged into one.
+//! Measures a store that has grown with the default partition settings, first on three nodes and then after two more have joined.
+//! Its throughput is compared with that of the same cluster after its partitions have been merged into one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::nodes::watch;
 use crate::operation::Operation;
 use crate::{Failure, txn};
 
-/// The disk cannot hold the default hour of old versions.
+/// Shortens the retention, because the disk cannot hold the default hour of old versions.
 const FLAGS: [&str; 2] = ["--retention", "1m"];
 const OPERATIONS: [Operation; 3] = [Operation::Get, Operation::Service, Operation::Put];
 /// The time limit for the replicas to be distributed over five nodes.
@@ -43,7 +43,7 @@ pub(super) async fn on_three_nodes(run: &Run<'_>, kept: &mut Option<Cluster>) ->
     let partitions = cluster.make_one_partition(run).await?;
     figures.push(of("grown by itself into", partitions as f64, "partitions", Limit::None));
     for (operation, grown) in OPERATIONS.into_iter().zip(rates) {
-        // Measuring a single partition a second time would only show the noise.
+        // If the store never split, measuring its single partition again would only show noise.
         let (name, one) = match partitions {
             1 => ("which it is", grown),
             _ => ("after merging", median_rate(run, cluster, &keyspace, operation).await?),
@@ -83,12 +83,13 @@ pub(super) async fn on_five_nodes(run: &Run<'_>, kept: &mut Option<Cluster>) -> 
     Ok(figures)
 }
 
-/// Returns the median rate of the client library over the rounds, which begin when the compactions have ended.
+/// Waits for compactions to finish, and then returns the client library's median throughput over several rounds.
 async fn median_rate(run: &Run<'_>, cluster: &Cluster, keyspace: &Arc<Keyspace>, operation: Operation) -> Result<f64, Failure> {
     cluster.await_compactions(run).await?;
     let (library, mut rates) = (cluster.library(), Vec::new());
     let distribution = if operation.is_mix() { Distribution::Zipfian } else { Distribution::Uniform };
-    // Each series gets its own seeds, because it would find the keys of an earlier one cached.
+    // Each call uses new round numbers, and so new seeds. Otherwise it would read the keys that an earlier call has left in the
+    // cache.
     let before = cluster.rounds.replace(cluster.rounds.get() + run.plan.rounds);
     for round in before + 1..=cluster.rounds.get() {
         rates.push(rate(&Load { distribution, ..run.turn(&library, keyspace, operation, round) }.run().await?)?);
@@ -97,8 +98,8 @@ async fn median_rate(run: &Run<'_>, cluster: &Cluster, keyspace: &Arc<Keyspace>,
     Ok(Spread::of(&rates).median)
 }
 
-/// Waits until the map has five nodes and has stopped changing. Returns the time of its last change, the number of user
-/// partitions, and the size of the replicas on each node that has any.
+/// Waits until the partition map has five nodes and has stopped changing. Returns the time until its last change, the number of
+/// user partitions, and the total replica size of each node that has replicas.
 async fn settled(run: &Run<'_>, cluster: &mut Cluster) -> Result<(Duration, usize, Vec<u64>), Failure> {
     let (start, mut changed, mut before) = (Instant::now(), Instant::now(), Vec::new());
     while start.elapsed() < SETTLES_WITHIN {

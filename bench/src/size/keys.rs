@@ -20,9 +20,9 @@ use crate::{Failure, leaders};
 const FLAGS: [&str; 2] = ["--memory", "512MiB"];
 /// Connections that the callers of plain gRPC and of etcd share.
 const CONNECTIONS: usize = 12;
-/// The steady load, as a share of the peak rate.
+/// The rate of the steady load, as a fraction of the peak rate.
 const STEADY_SHARE: f64 = 0.7;
-/// The callers of the steady load. They must be enough to keep its rate through a stall.
+/// The number of callers for the steady load. There must be enough of them to sustain its rate during a stall.
 const STEADY_CALLERS: usize = 1024;
 
 /// An access path to a store.
@@ -48,13 +48,13 @@ impl Rates {
         Spread::of(&self.0).median
     }
 
-    /// The median of the ratios within each round.
+    /// Returns the median, over all rounds, of this throughput divided by that of `other` in the same round.
     fn times(&self, other: &Self) -> f64 {
         Spread::of(&self.0.iter().zip(&other.0).map(|(ours, theirs)| ours / theirs).collect::<Vec<_>>()).median
     }
 }
 
-/// Measures each access path once per round. A turn begins when the background work of the previous one has ended.
+/// Measures each access path once per round. Each measurement waits until the background work of the previous one has ended.
 async fn in_turns(
     run: &Run<'_>,
     ways: &[Way<'_>],
@@ -83,8 +83,8 @@ async fn library_rate(run: &Run<'_>, cluster: &Cluster, keyspace: &Arc<Keyspace>
     Ok(rates[0].median())
 }
 
-/// Writes the keys from number `from` on, and waits for the compactions that they cause. Those would otherwise take the
-/// processors from the next turns, whichever store they measure.
+/// Writes the keys from number `from` on, and waits for the compactions that they cause. Those would otherwise use CPU time
+/// during the following measurements, of either store.
 async fn fill_and_settle(run: &Run<'_>, cluster: &Cluster, keyspace: &Keyspace, from: u64) -> Result<(), Failure> {
     fill(run, &cluster.library()[0], keyspace, from).await?;
     cluster.await_compactions(run).await

@@ -1,5 +1,5 @@
-//! Reads a store's data files before it is measured. An operating system may evict the files of a store that was idle while
-//! another one was filled or measured, and the turn would then measure the disk.
+//! Loads a store's data files into the page cache before it is measured. The operating system may evict the files of a store that
+//! was idle while another one was filled or measured, and the benchmark would then measure the disk.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::Failure;
 
-/// Returns the directory of a Kontiki node's tables.
+/// Returns the directory of a Kontiki node's RocksDB table files.
 pub(super) fn tables_of(node: &Path) -> PathBuf {
     node.join("data")
 }
@@ -29,7 +29,7 @@ fn read_files(directory: &Path) -> io::Result<u64> {
         if path.ends_with("db") || path.extension().is_some_and(|extension| extension == "sst") {
             match File::open(path) {
                 Ok(mut file) => bytes += io::copy(&mut file, &mut io::sink())?,
-                // A compaction has removed it.
+                // A compaction has removed the file meanwhile.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }

@@ -1,5 +1,5 @@
-//! Compares an import into an unsplit cluster, which splits by size meanwhile, with the same import into an evenly
-//! pre-split one. All nodes share one host, so nothing is split by load.
+//! Compares an import into a cluster that starts unsplit, and splits by size as it grows, with the same import into an evenly
+//! pre-split cluster. All nodes share one host, so nothing is split by load.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,14 +23,15 @@ const WRITE_BYTES: u64 = WRITE_ROWS * VALUE_BYTES as u64;
 /// The number of concurrent writes.
 const LOADERS: u64 = 8;
 const SAY_EVERY: Duration = Duration::from_secs(10);
-/// The time limit for sizes and leaders to settle after the import. After it, they are measured as they are.
+/// The time limit for partition sizes and leaders to settle after the import. After it, their current state is reported.
 const SETTLE_WITHIN: Duration = Duration::from_secs(120);
-/// Load measurements last ten seconds, and only after that are leaders balanced by count.
+/// The wait after the import. Nodes measure load over ten seconds, and balance leaders by count only once the import's load has
+/// left that window.
 const COOL_DOWN: Duration = Duration::from_secs(15);
 /// The number of failed calls after which an import is abandoned.
 const FAILURES_MAX: u64 = 100;
 
-/// The writes of an import, and where each goes.
+/// The number of writes in an import, and their order in the key space.
 #[derive(Clone, Copy)]
 struct Writes {
     count: u64,
@@ -90,7 +91,8 @@ pub(super) async fn measure(run: &Run<'_>) -> Outcome<Vec<Figure>> {
     ])
 }
 
-/// Placement counts the system partition too, so user partitions alone may differ by two.
+/// Returns the difference between the most and the fewest user partitions that any node leads. Leader balancing also counts the
+/// system partition, so this may be 2 in a balanced cluster.
 fn unevenness(led: &Led) -> u64 {
     let heads = per_node(led, |_| 1);
     heads.iter().max().unwrap_or(&0) - heads.iter().min().unwrap_or(&0)

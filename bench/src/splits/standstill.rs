@@ -1,5 +1,5 @@
-//! Measures how long writes stall during a split. One caller on each side of the split key puts continuously, and the
-//! figure is its longest put around the split. An equal window without a split gives the machine's baseline.
+//! Measures how long writes stall during a split. One caller on each side of the split key puts continuously, and the result is
+//! its slowest put around the split. An equally long window without a split gives the machine's baseline.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use crate::figure::{Figure, Limit};
 use crate::processes::Members;
 use crate::workload::VALUE_BYTES;
 
-/// The time for callers to get their sessions and routes.
+/// The time for callers to open their sessions and find the leaders.
 const WARM_UP: Duration = Duration::from_millis(100);
-/// How long puts still count after the split returns, and the length of the baseline window.
+/// How long the measurement continues after the split call returns. It is also the length of the baseline window.
 const WINDOW: Duration = Duration::from_millis(100);
 
-/// The longest puts of each round, in ms.
+/// The latency of the slowest put in each round, in ms.
 #[derive(Default)]
 struct Longest {
     child: Vec<f64>,

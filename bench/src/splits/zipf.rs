@@ -1,6 +1,6 @@
-//! Runs a Zipfian load of half gets and half puts on text keys against an unsplit cluster. It measures how evenly the load
-//! is spread over the leaders once splits and transfers have ended, and how the cost model compares with real CPU time.
-//! Each node has its own loopback address, so that the planner treats it as a separate machine.
+//! Runs a Zipfian load of half gets and half puts on text keys against an unsplit cluster. It measures how evenly the load is
+//! spread over the leaders once splits and leadership transfers have ended, and how the nodes' load estimates compare with real
+//! CPU time. Each node has its own loopback address, so that the placement planner treats it as a separate machine.
 
 use std::time::Duration;
 

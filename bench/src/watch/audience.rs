@@ -1,4 +1,5 @@
-//! Watchers of either system. The watchers on one `Link` share a stream, as those of one process do.
+//! Watchers of Kontiki or etcd. The watchers on one `Link` (a client or channel) share a stream, as the watchers in one
+//! application process would.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -58,11 +59,11 @@ pub(super) async fn feeds(link: &Link, prefixes: Vec<String>) -> Outcome<Vec<Fee
 /// Statistics on the events that watchers received. Times are in microseconds.
 pub(super) struct Heard {
     pub(super) events: u64,
-    /// The time from when each put was due until its event was received.
+    /// The delays from the scheduled time of each put until its event was received.
     pub(super) lags: Histogram<u64>,
-    /// The longest time between two events of one link.
+    /// The longest time between two events on the same client or channel (`Link`).
     pub(super) silence: u64,
-    /// The timestamp of the newest event. For several links, it is the minimum over them.
+    /// The timestamp of the newest event received. With several `Link`s, it is the minimum of their newest timestamps.
     pub(super) newest: u64,
     last_at: Option<u64>,
 }
@@ -72,7 +73,7 @@ impl Heard {
         Ok(Self { events: 0, lags: Histogram::new(2)?, silence: 0, newest: 0, last_at: None })
     }
 
-    /// Adds the events that the same watchers received later.
+    /// Merges in the statistics of a later period of the same watchers.
     pub(super) fn add(&mut self, later: &Self) -> Outcome<()> {
         (self.events, self.silence, self.newest) = (self.events + later.events, self.silence.max(later.silence), later.newest);
         Ok(self.lags.add(&later.lags)?)
@@ -95,12 +96,13 @@ fn lock(heard: &Mutex<Heard>) -> MutexGuard<'_, Heard> {
 /// Watchers that read until they are dropped.
 pub(super) struct Audience {
     readers: JoinSet<Outcome<()>>,
-    /// One for each link.
+    /// The statistics of each `Link` (client or channel).
     heard: Vec<Arc<Mutex<Heard>>>,
 }
 
 impl Audience {
-    /// Starts `each` watchers on every link. `prefix` maps a watcher's number to the prefix that it watches.
+    /// Starts `each` watchers on every client or channel in `links`. `prefix` maps a watcher's index to the prefix that it
+    /// watches.
     pub(super) async fn gather(links: &[Link], each: u64, prefix: impl Fn(u64) -> String, times_lag: bool) -> Outcome<Self> {
         let (mut readers, mut all) = (JoinSet::new(), Vec::new());
         let begin = |(at, link)| feeds(link, (at * each..(at + 1) * each).map(&prefix).collect());

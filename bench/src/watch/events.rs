@@ -1,4 +1,5 @@
-//! The parts that measure watchers. Each cell writes its own keys, so that it receives no events from the previous one.
+//! The experiments that measure watchers. Each benchmark configuration writes its own keys, so that it receives no events from
+//! the previous one.
 
 use std::time::Duration;
 
@@ -13,11 +14,11 @@ use crate::figure::Limit::{self, AtLeast, AtMost};
 use crate::usage::{Usage, anonymous_bytes};
 use crate::workload::VALUE_BYTES;
 
-/// The number of watchers on a shared link.
+/// The number of watchers that share one client or channel.
 const SHARING: u64 = 10;
 /// The puts per second when every watcher receives every put. Both systems keep up with this rate.
 const FANNED_RATE: u32 = 20;
-/// The interval for polling, and between puts while a leader is killed. It is the precision of the measured outage.
+/// The interval for polling, and between puts while a leader is killed. It determines the precision of the measured outage.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// The time limit for watchers to receive an event.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
@@ -26,7 +27,7 @@ const LARGE_BYTES: usize = 16 * 1024;
 /// Writing stops when the three nodes together use this much memory, before the kernel kills one.
 const MEMORY_BYTES_MAX: u64 = 4_000_000_000;
 
-/// The results of a cell's measured time.
+/// The results of one benchmark configuration.
 struct Cell {
     watchers: String,
     heard: Heard,
@@ -35,12 +36,12 @@ struct Cell {
     cpu: Duration,
 }
 
-/// The watchers and the write rate of a cell.
+/// The watchers and the write rate of one benchmark configuration.
 struct Load {
     letter: char,
     links: u32,
     each: u64,
-    /// Each put is delivered to one in `shares` watchers.
+    /// The number of key prefixes. Each watcher watches one of them, and so receives `1 / shares` of the puts.
     shares: u64,
     rate: Option<u32>,
     times_lag: bool,
@@ -60,7 +61,7 @@ async fn cell(plan: &Plan, store: &mut Store, Load { letter, links, each, shares
     audience.take()?;
     let (began, puts, used) = (Instant::now(), writers.done()?, Usage::of(&store.pids())?);
     sleep(plan.window()).await;
-    // On a busy machine, extend a short window until it contains something to count.
+    // On a busy machine, a short measurement window may see no put or event, so extend it until it does.
     let mut heard = audience.take()?;
     while writers.done()? == puts || (links > 0 && heard.events == 0) {
         if began.elapsed() > plan.window() + HEARD_WITHIN {
@@ -141,8 +142,8 @@ pub(super) async fn silence(store: &mut Store) -> Outcome<Vec<Sample>> {
     Ok(vec![Sample::new("longest, when the leader is killed", ms, "ms", Target::TimesEtcd(AtMost(0.3)))])
 }
 
-/// Waits until every link has received a put that was due after this call. Returns the longest gap in events until then, in
-/// microseconds.
+/// Waits until every `Link` (client or channel) has received the event of a put that was scheduled after this call. Returns the
+/// longest gap between events until then, in microseconds.
 async fn silence_until_news(audience: &mut Audience) -> Outcome<u64> {
     let (began, mut heard) = (Instant::now(), audience.take()?);
     while heard.newest <= stamp(began) {

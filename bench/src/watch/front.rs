@@ -1,4 +1,4 @@
-//! The part that measures the etcd front end. Callers are first spread over all nodes, as a client with all endpoints would
+//! Measures Kontiki's etcd-compatible API. Callers are first spread over all nodes, as a client that knows all endpoints would
 //! spread them, and then all connect to the leader.
 
 use bytes::Bytes;
@@ -12,10 +12,10 @@ use super::{Outcome, Plan, events};
 use crate::figure::Limit::AtLeast;
 use crate::workload::{Source, VALUE_BYTES, key, mix};
 
-/// Keys that are put and read.
+/// The number of keys that are put and read.
 const KEYS: u64 = 100_000;
 
-/// Measures the calls per second of either puts or linearizable single-key ranges.
+/// Measures the calls per second of either puts or linearizable single-key `Range` calls.
 async fn per_second(plan: &Plan, links: &[Link], pool: &Bytes, puts: bool) -> Outcome<f64> {
     let from = Instant::now() + plan.window() / 4;
     let until = from + plan.window();

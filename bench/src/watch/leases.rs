@@ -1,4 +1,4 @@
-//! The parts about leases and locks.
+//! The experiments that measure leases and locks.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(25);
 const GONE_WITHIN: Duration = Duration::from_secs(120);
 /// The number of groups in which etcd's leases are renewed, one group after another.
 const RENEWAL_GROUPS: u32 = 32;
-/// The TTL of the lease that all etcd locks share. It is longer than any window.
+/// The TTL of the lease that all etcd locks share. It is longer than any measurement.
 const SESSION_SECONDS: i64 = 3600;
 
 enum Granted {
@@ -104,8 +104,8 @@ pub(super) async fn many(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>>
     ])
 }
 
-/// Measures one caller's lock throughput. Each Kontiki lock has its own lease, whereas etcd's locks share one, as in a
-/// session.
+/// Measures one caller's lock throughput. Each Kontiki lock has its own lease, whereas etcd's locks share one, as in an etcd
+/// client session.
 pub(super) async fn lock(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
     let rate = match store.links(1, At::Leader).await?.remove(0) {
         Link::Kontiki(client) => {

@@ -1,5 +1,5 @@
-//! Combines the rounds of both systems into figures. A ratio is taken within a round, and a figure is the median over the
-//! rounds.
+//! Combines the samples of Kontiki and etcd into results. Ratios compare samples of the same round, and each result is the median
+//! over the rounds.
 
 use std::fmt;
 
@@ -39,7 +39,7 @@ impl fmt::Display for Sample {
     }
 }
 
-/// Computes a part's figures from the samples of each round. Without etcd's samples, targets relative to etcd are omitted.
+/// Computes an experiment's results from the samples of each round. Without etcd's samples, targets relative to etcd are omitted.
 pub(super) fn figures(experiment: &'static str, ours: &[Vec<Sample>], theirs: &[Vec<Sample>]) -> Vec<Figure> {
     let figure = |(at, sample): (usize, &Sample)| {
         let values = |turns: &[Vec<Sample>]| turns.iter().filter_map(|turn| Some(turn.get(at)?.value)).collect::<Vec<_>>();

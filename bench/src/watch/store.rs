@@ -1,5 +1,5 @@
-//! A new cluster of either system, and links to it. Kontiki has one partition, and is called through its client library
-//! or through its front end for etcd.
+//! Starts a Kontiki or etcd cluster, and opens clients to it. Kontiki has one partition, and is called through its client library
+//! or through its etcd-compatible API.
 
 use std::path::Path;
 
@@ -33,7 +33,7 @@ impl Link {
     }
 }
 
-/// The etcd API nodes that links connect to, round-robin. A Kontiki client chooses its nodes itself.
+/// The nodes to which etcd clients connect, round-robin. A Kontiki client chooses its nodes itself.
 #[derive(Clone, Copy)]
 pub(super) enum At {
     All,
@@ -55,7 +55,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Starts etcd if it is given, and otherwise Kontiki. With `speaks_etcd`, links connect to Kontiki's etcd front end.
+    /// Starts etcd if it is given, and otherwise Kontiki. With `speaks_etcd`, clients connect to Kontiki's etcd-compatible API.
     pub(super) async fn start(server: &Path, etcd: Option<&Etcd>, directory: &Path, speaks_etcd: bool) -> Outcome<Self> {
         let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(directory)?;
         if let Some(etcd) = etcd {
@@ -86,7 +86,7 @@ impl Store {
         Ok(Self { nodes, _directory: directory })
     }
 
-    /// Opens new links, each with its own connections.
+    /// Opens `count` new clients or channels, each with its own connections.
     pub(super) async fn links(&mut self, count: usize, at: At) -> Outcome<Vec<Link>> {
         let mut links = Vec::new();
         let (leader, members) = match &mut self.nodes {
@@ -110,7 +110,7 @@ impl Store {
         Ok(links)
     }
 
-    /// The links that many callers share.
+    /// Opens the clients or channels that many callers share.
     pub(super) async fn for_callers(&mut self) -> Outcome<Vec<Link>> {
         self.links(if matches!(self.nodes, Nodes::Kontiki(_)) { 1 } else { ETCD_CONNECTIONS }, At::Leader).await
     }

@@ -1,4 +1,4 @@
-//! Runs every part with a tiny plan on real servers, and on etcd if it is installed.
+//! Runs every experiment with tiny settings on real servers, and on etcd if it is installed.
 
 use super::*;
 

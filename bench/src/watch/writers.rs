@@ -1,4 +1,4 @@
-//! Callers that write the keys that watchers watch. Each value begins with the time at which its put was due.
+//! Callers that write the watched keys. Each value begins with the time for which its put was scheduled.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -39,7 +39,7 @@ pub(super) struct Rows {
 }
 
 impl Rows {
-    /// The prefix of one share.
+    /// Returns the key prefix with index `number`, modulo the number of prefixes.
     pub(super) fn share(self, number: u64) -> String {
         format!("{}{:04}/", self.letter, number % self.shares)
     }
@@ -79,7 +79,7 @@ impl Writers {
         Self { callers, done }
     }
 
-    /// Puts over each link at a fixed interval, without waiting for responses and ignoring errors.
+    /// Sends a put over each of `links` at a fixed interval, without waiting for responses, and ignores errors.
     pub(super) fn regardless(links: Vec<Link>, rows: Rows, every: Duration) -> Self {
         let mut callers = JoinSet::new();
         callers.spawn(async move {

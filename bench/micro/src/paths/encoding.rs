@@ -1,4 +1,5 @@
-//! The encoding of stored and sent data: once per entry when it is proposed, and once on every replica that applies it.
+//! Measures command encoding and decoding. A log entry is encoded once when it is proposed, and decoded on every replica that
+//! applies it.
 
 use std::hint::black_box;
 

@@ -179,7 +179,7 @@ impl Filled {
         Ok(())
     }
 
-    /// Returns the second newest version, which bypasses the row cache.
+    /// Returns the version just below the newest. Reads at that version bypass the row cache.
     fn older(&self) -> Option<Version> {
         self.reader.clock().0.checked_sub(1).map(Version)
     }
@@ -210,7 +210,7 @@ pub(super) fn get() -> Result<Box<dyn Operation>, Failure> {
 pub(super) fn get_kept() -> Result<Box<dyn Operation>, Failure> {
     let filled = Filled::new()?;
     let reads = Filled::gets();
-    // The row cache admits only a fraction of the reads, but holds all keys after this many rounds.
+    // The row cache admits a key on only a fraction of its reads, but holds all keys after this many passes.
     for read in reads.iter().cycle().take(64 * reads.len()) {
         filled.read(read, None)?;
     }

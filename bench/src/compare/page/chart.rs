@@ -1,5 +1,5 @@
-//! SVG charts: curves by number of clients, bars, and a gauge for a target. Curves use a logarithmic scale, because the
-//! systems are far apart.
+//! SVG charts: line charts over the number of clients, bar charts, and a gauge that compares a result with its target. Line
+//! charts use a logarithmic scale, because the systems' results are far apart.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ pub(super) struct Line {
     pub(super) points: Vec<(usize, Spread)>,
 }
 
-/// A logarithmic scale of whole powers of ten that holds all values.
+/// A logarithmic scale that covers all values, and begins and ends at a power of ten.
 #[derive(Debug, PartialEq)]
 struct Scale {
     low: f64,
@@ -67,7 +67,7 @@ fn px(number: f64) -> String {
     format!("{number:.1}")
 }
 
-/// Draws curves by number of clients. A bar through each point shows the range over the rounds.
+/// Draws a line chart over the number of clients. An error bar at each point shows the range of the results over all rounds.
 pub(super) fn lines(name: &str, lines: &[Line]) -> Markup {
     let points = || lines.iter().flat_map(|line| &line.points);
     let counts: Vec<usize> = points().map(|(clients, _)| *clients).collect::<BTreeSet<_>>().into_iter().collect();
@@ -134,10 +134,10 @@ pub(super) fn bars(bars: &[Bar]) -> Markup {
     }
 }
 
-/// The width of a gauge. The target is in the middle, and the ends are a tenth of it and ten times it.
+/// The width of a gauge. The target is in the middle, and the scale runs from a tenth of the target to ten times the target.
 const GAUGE: f64 = 110.0;
 
-/// Draws a figure's position relative to its target.
+/// Draws a gauge that shows a result relative to its target.
 pub(super) fn gauge(value: f64, target: f64) -> Markup {
     let part = (value.max(1e-9) / target.max(1e-9)).log10().clamp(-1.0, 1.0);
     let at = GAUGE / 2.0 * (1.0 + part);
