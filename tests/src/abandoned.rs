@@ -1,4 +1,5 @@
-//! Imitates a coordinator that crashes between the steps of a transaction. The transaction writes one value to two keys.
+//! Imitates a transaction coordinator that crashes between the phases of two-phase commit. The transaction writes one value to
+//! two keys: `anchor`, whose partition decides the outcome, and `other`.
 
 use kontiki_client::Client;
 use kontiki_types::txn::{Commit, Part, StepReply, TxnId, TxnStep};
@@ -10,7 +11,7 @@ fn part(client: &Client, user: &str, value: &str) -> (Descriptor, Bytes, Part) {
     (client.map().lookup(&key).expect("the map covers everything").clone(), key, Part { ops, ..Part::default() })
 }
 
-/// Locks `other`, and returns the commit that would follow.
+/// Runs the prepare phase, which locks the key `other`. Returns the commit request without sending it.
 pub async fn prepare(client: &Client, anchor: &str, other: &str, value: &str) -> Result<Commit, Error> {
     let txn = TxnId { session: client.open_session(anchor.to_owned()).await?.value, sequence: 1, fingerprint: 0, attempt: 0 };
     let ((_, anchor, own), (participant, _, part)) = (part(client, anchor, value), part(client, other, value));
@@ -22,7 +23,7 @@ pub async fn prepare(client: &Client, anchor: &str, other: &str, value: &str) ->
     }
 }
 
-/// Commits without notifying the partition of `other`.
+/// Commits the transaction without notifying the partition of the key `other`, which therefore keeps its lock.
 pub async fn commit(client: &Client, anchor: &str, other: &str, value: &str) -> Result<(), Error> {
     loop {
         let commit = TxnStep::Commit(prepare(client, anchor, other, value).await?);

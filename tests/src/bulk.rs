@@ -1,4 +1,4 @@
-//! Bulk data, written in addition to the regular load, that is large enough for its snapshot to take a while.
+//! Bulk data that a test writes in addition to its regular load, so that sending a snapshot takes a while.
 
 use kontiki_client::Client;
 use kontiki_types::PartitionId;
@@ -8,7 +8,7 @@ use crate::load::groups;
 /// The size of each value, in bytes.
 pub const VALUE_BYTES: u64 = 1024 * 1024;
 
-/// Some values under keys of their own, all in the first partition.
+/// Large values in the first user partition, under keys that the regular load does not use.
 #[derive(Clone, Copy, Debug)]
 pub struct Bulk {
     values: u64,
@@ -32,7 +32,7 @@ impl Bulk {
         self.values * VALUE_BYTES
     }
 
-    /// The partition that holds them.
+    /// Returns the partition that holds the values.
     pub fn partition(self) -> PartitionId {
         PartitionId(groups()[0].partition)
     }

@@ -1,5 +1,4 @@
-//! Realistic documents that are available in every build: the `cargo metadata` descriptions of the packages that it was
-//! built from.
+//! Realistic test documents that are available in every build: the `cargo metadata` descriptions of the build's own packages.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -108,7 +108,7 @@ fn check_sources(key: &str, operations: &[&Operation], seen: &BTreeMap<u64, &str
 
 fn check_real_time(key: &str, operations: &[&Operation], last: Option<&(String, u64)>, violations: &mut Vec<String>) {
     // Walk the operations in completion order and in invocation order together. `floor` is the newest version that had been
-    // returned to any client before the call began.
+    // returned to any client before the current operation began.
     let mut completed: Vec<(u64, u64)> = Vec::new();
     for operation in operations {
         if let Outcome::Ok { version, .. } = operation.outcome {

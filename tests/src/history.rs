@@ -101,7 +101,7 @@ pub struct History {
 #[derive(Clone, Debug, Default)]
 struct Acknowledged {
     writes: u64,
-    /// The invocation time of the newest acknowledged write, by group of keys.
+    /// For each group of keys (a partition), the invocation time of its newest acknowledged write.
     newest_us: BTreeMap<u64, u64>,
 }
 
@@ -116,7 +116,7 @@ impl History {
         self.operations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Now, in us since the start.
+    /// Returns the microseconds since the start of the history.
     pub fn now_us(&self) -> u64 {
         self.began.elapsed().as_micros() as u64
     }
@@ -172,7 +172,7 @@ impl History {
         matches!(tokio::time::timeout(within, acknowledged.wait_for(enough)).await, Ok(Ok(_)))
     }
 
-    /// Writes it as JSON lines, one operation each, for other checkers and for people.
+    /// Writes the history as JSON lines, one for each operation, for other checkers and for people.
     ///
     /// # Errors
     /// If the file cannot be written.

@@ -10,14 +10,14 @@ use crate::program;
 
 /// The `--log` filter with which a node logs each step.
 pub const LOG: &str = "info,openraft=error,kontiki_raft::node::snapshot_receiver=debug";
-/// The log messages for each snapshot, in order.
+/// The messages that a node logs at the stages of installing a snapshot, in order.
 const COMPLETE: &str = "all of a snapshot is here";
 const DURABLE: &str = "a snapshot is durable";
 const INSTALLED: &str = "a snapshot was installed";
 /// The polling interval, which is very short because the final steps are brief.
 const ASK_EVERY: Duration = Duration::from_millis(1);
 
-/// A moment of a snapshot's installation.
+/// A stage of a snapshot's installation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
     /// This many bytes of snapshots have been received since the node started.
@@ -26,7 +26,7 @@ pub enum Moment {
     Complete,
     /// The snapshot is durable, and is replacing the replica's state.
     Durable,
-    /// It was installed.
+    /// The snapshot has been installed.
     Installed,
 }
 
@@ -54,8 +54,8 @@ impl Receiver {
         since.lines().filter(|line| line.contains(what) && line.contains(&self.partition)).count()
     }
 
-    /// Returns whether the node's log shows it at `moment`. Check again after killing the node, because it may have
-    /// advanced in between.
+    /// Returns whether the node's log output shows that it is at the stage `moment`. Check again after killing the node, because
+    /// it may have advanced in between.
     pub fn is_at(&self, moment: Moment) -> bool {
         match moment {
             Moment::Received(_) => self.said(INSTALLED) == 0,
@@ -80,7 +80,7 @@ impl Receiver {
         loop {
             let is_there = match moment {
                 Moment::Received(bytes) => self.figure("kontiki_snapshots_received_bytes").await >= bytes,
-                // Only the log can be polled fast enough for the other steps.
+                // The other stages are so brief that only the log output can be polled fast enough.
                 _ => self.is_at(moment),
             };
             if is_there || self.said(INSTALLED) > 0 {

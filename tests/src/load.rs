@@ -33,7 +33,7 @@ pub fn cuts() -> Cuts {
     Cuts::At(["b", "c"].map(str::to_owned).to_vec())
 }
 
-/// The groups of keys, one for each partition of users.
+/// Returns the groups of keys, one for each user partition.
 pub fn groups() -> Vec<Group> {
     groups_in("")
 }
@@ -132,7 +132,7 @@ impl Load {
         self.history().written(done + more, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
     }
 
-    /// Prints the longest time without an acknowledgement since `from_us`, by partition. Returns the longest of all, in ms.
+    /// Prints each partition's longest time without an acknowledged write since `from_us`. Returns the maximum, in ms.
     pub fn tell(&self, what: &str, from_us: u64) -> u128 {
         let (operations, now) = (self.history().operations(), self.history().now_us());
         let stall = |group: &Group| {
@@ -224,7 +224,7 @@ async fn patient(cluster: &Cluster) -> Client {
     cluster.client_with(ClientOptions { timeout: Duration::from_secs(90), ..ClientOptions::default() }).await
 }
 
-/// Everything in a store, without its versions.
+/// Returns all keys and values in a store, without their versions.
 ///
 /// # Panics
 /// If it cannot be read.
@@ -244,7 +244,7 @@ pub fn none(violations: &[String]) {
     assert!(violations.is_empty(), "{} violations:\n  {shown}", violations.len());
 }
 
-/// The calls and the rows of each partition of users, by the group's prefix.
+/// Groups the operations and the rows by user partition, according to their key prefixes.
 pub fn by_partition(operations: &[Operation], rows: &Rows) -> BTreeMap<u64, (Vec<Operation>, Rows)> {
     let part = |Group { partition, prefix }| {
         let of_group = operations.iter().filter(|operation| operation.key.starts_with(&prefix)).cloned().collect();

@@ -14,7 +14,7 @@ const FIRST: u16 = 10_000;
 const BLOCKS: u16 = 400;
 const BLOCK_PORTS: u16 = 50;
 
-/// The reservations of this process, and the ports of the last one that it has not used yet.
+/// The UDP sockets that reserve this process's blocks of ports, and the unused ports of the newest block.
 static RESERVED: Mutex<(Vec<UdpSocket>, Range<u16>)> = Mutex::new((Vec::new(), 0..0));
 
 /// Reserves a block of ports until the socket is closed.

@@ -26,7 +26,7 @@ use crate::program;
 pub const DEADLINE: Duration = Duration::from_secs(60);
 /// The interval at which a process is polled.
 const ASK_EVERY: Duration = Duration::from_millis(20);
-/// Lines of each process's log in the report of a failed test.
+/// The number of log lines per process in the report of a failed test.
 const LOG_LINES: usize = 40;
 
 /// The initial partitioning of a new cluster.
@@ -316,7 +316,7 @@ impl Server {
         Receiver::new(self.http.clone(), self.log.clone(), of)
     }
 
-    /// GET on its HTTP port: status code and body.
+    /// Sends a GET request to the server's HTTP port, and returns the status code and body.
     ///
     /// # Errors
     /// If it cannot be reached or does not speak HTTP.
@@ -396,7 +396,8 @@ impl Cluster {
         let mut cluster = Self::prepare(nodes, cuts);
         cluster.start_all();
         cluster.all_ready().await;
-        // Nodes may be ready before the level has risen, and it does not rise once a test has killed one of them.
+        // Wait for the cluster level (feature version) to rise. Nodes may be ready before it does, and it cannot rise once a test
+        // has killed one of them.
         crate::progress::level_risen(&cluster.client().await, DEADLINE).await.expect("the cluster level rises");
         cluster
     }
@@ -409,7 +410,7 @@ impl Cluster {
         Self::prepare_in(&std::env::temp_dir(), nodes, cuts)
     }
 
-    /// As [`Cluster::prepare`], with the temporary folder inside of another one.
+    /// Like [`Cluster::prepare`], but creates the temporary folder inside `parent`.
     ///
     /// # Panics
     /// If no temporary folder can be made.
@@ -489,7 +490,7 @@ impl Cluster {
     /// Sends SIGKILL to the given nodes at once, and waits until they are gone.
     pub async fn kill_together(&mut self, ids: &[u64]) {
         let mut chosen: Vec<&mut Server> = self.servers.iter_mut().filter(|server| ids.contains(&server.id)).collect();
-        // All signals first, so that no node sees another one gone for long.
+        // Send all signals before waiting, so that no node outlives another for long.
         chosen.iter().for_each(|server| server.signal(Signal::SIGKILL));
         for server in &mut chosen {
             server.ended().await;
@@ -506,7 +507,7 @@ impl Cluster {
         &self.servers
     }
 
-    /// The gRPC addresses, by id. Any of them will do.
+    /// Returns the gRPC addresses in order of node id. A client can connect through any of them.
     pub fn addrs(&self) -> Vec<String> {
         self.servers.iter().map(|server| server.addr.clone()).collect()
     }

@@ -48,7 +48,7 @@ pub async fn all_led(client: &Client, partitions: &[u64], within: Duration) -> R
     }
 }
 
-/// Waits until the cluster has reached the highest level that all its nodes support, and returns that level.
+/// Waits until the cluster level (feature version) is the highest that all nodes support, and returns it.
 ///
 /// # Errors
 ///

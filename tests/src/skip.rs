@@ -1,4 +1,4 @@
-//! Conspicuously skips a test that needs a privilege that the machine does not grant.
+//! Skips a test, with a visible notice, if it needs a privilege that the machine does not grant.
 
 use std::fmt::Display;
 use std::io::Write as _;

@@ -29,7 +29,7 @@ const AFTER_ERROR: Duration = Duration::from_millis(20);
 pub struct Group {
     /// The partition.
     pub partition: u64,
-    /// What its keys start with.
+    /// The prefix of its keys.
     pub prefix: String,
 }
 
@@ -62,7 +62,7 @@ impl Recorder {
         self.history.add(self.group, operation);
     }
 
-    /// A write of one key, recorded.
+    /// Writes one key, and records the call in the history.
     async fn write(&self, key: &str, value: String, batch: WriteBatch) -> Result<Version, Error> {
         let invoked = self.history.now_us();
         let result = self.client.write(batch.put(key.to_owned(), value.clone())).await;
@@ -82,7 +82,7 @@ impl Recorder {
         }
     }
 
-    /// A linearizable read of one key, recorded.
+    /// Reads one key linearizably, and records the call in the history.
     async fn read(&self, key: &str) -> Option<(String, Version)> {
         let invoked = self.history.now_us();
         match self.client.get(key.to_owned()).await {
@@ -151,8 +151,8 @@ impl Recorder {
 }
 
 impl Workload {
-    /// Starts the clients of all groups. Calls of `client` may time out, but `patient` must retry for longer than any
-    /// outage in the test.
+    /// Starts the clients of all groups of keys. Calls through `client` may time out, but the client `patient` must retry for
+    /// longer than any outage in the test.
     pub fn start(client: &Client, patient: &Client, groups: &[Group]) -> Self {
         let history = Arc::new(History::default());
         let stopping = Arc::new(AtomicBool::new(false));
@@ -243,8 +243,8 @@ pub fn judge(operations: &[Operation], finals: &Finals) -> Vec<String> {
     violations
 }
 
-/// Checks the counters in a copy of the store. Each acknowledged write that `is_in` selects must be counted exactly once,
-/// and every other write at most once.
+/// Checks the counters in a restored or recovered copy of the store. Each acknowledged write that `is_in` selects must be counted
+/// exactly once, and every other write at most once.
 pub fn judge_counts(operations: &[Operation], rows: &Rows, is_in: impl Fn(&Operation) -> bool) -> Vec<String> {
     let counts = |key: &str| key.contains("/counter") || key.contains("/exact");
     let may_be_in = |operation: &Operation| match operation.is_acknowledged_write() && !is_in(operation) {

@@ -1,5 +1,5 @@
-//! Lets the conformance suite drive the Rust client, which is the reference for all others. It answers each line of JSON on
-//! standard input with one line on standard output. `docs/contributing/clients.md` describes the commands.
+//! Lets the conformance suite drive the Rust client, which is the reference for all other clients. It answers each line of JSON
+//! on standard input with one line on standard output. `docs/contributing/clients.md` describes the commands.
 #![allow(clippy::disallowed_methods, reason = "a program: it reads certificate files")]
 
 use std::collections::BTreeMap;
@@ -58,7 +58,7 @@ struct Write {
     delete: Vec<String>,
 }
 
-/// Dials each node through its proxy, which the addresses in the partition map would bypass.
+/// Dials each node through its proxy. The addresses in the partition map would bypass the proxies.
 struct Proxied(BTreeMap<String, String>);
 
 impl Dial for Proxied {
@@ -167,7 +167,7 @@ async fn main() -> Result<(), Failure> {
     while let Some(line) = lines.next_line().await? {
         let answer = match driver.run(serde_json::from_str(&line)?).await {
             Ok(value) => json!({ "ok": value }),
-            // Any error other than the client's is a mistake of the runner, and ends the driver.
+            // An error that does not come from the client is a bug in the test runner, and terminates the driver.
             Err(error) => {
                 error.downcast::<Error>().map(|error| json!({ "error": error.kind().name(), "message": error.to_string() }))?
             }

@@ -24,7 +24,8 @@ use kontiki_types::{Bytes, NamespaceId, PartitionId, ReadLevel, Row, key};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-/// The longest that writes may stall when a leader is killed: detection 0.95 to 1.2 s, an election, and a loaded machine.
+/// The longest that writes may stall when a leader is killed. It allows for failure detection (0.95 to 1.2 s), an election, and a
+/// busy machine.
 const STALL_MAX: Duration = Duration::from_secs(2);
 const PARTITIONS: usize = 6;
 const WRITERS_PER_PARTITION: usize = 2;
@@ -33,7 +34,7 @@ const FLOW: Duration = Duration::from_secs(2);
 /// The keys written during the kill have this suffix, followed by a number.
 const NOTE: &str = "/note-";
 
-/// A claim that did not hold, or an error while checking one.
+/// An assertion of the demo that did not hold, or an error while checking one.
 type Failed = String;
 
 #[tokio::main]
@@ -55,7 +56,7 @@ async fn main() -> ExitCode {
     }
 }
 
-/// Counts and prints the claims that held.
+/// Counts and prints the demo's assertions that held.
 #[derive(Default)]
 struct Claims(u32);
 

@@ -34,7 +34,7 @@ pub struct Look {
     pub before_us: u64,
     /// A time after they responded.
     pub after_us: u64,
-    /// The last entry that any of them knew to be committed.
+    /// The highest log index that any node knew to be committed.
     pub committed: u64,
 }
 
@@ -43,7 +43,7 @@ pub struct Look {
 struct Known<'a> {
     /// The version of each value that was acknowledged or read.
     versions: BTreeMap<&'a str, u64>,
-    /// The values of ambiguous writes, each with the time of its first invocation.
+    /// The values of the writes whose outcome is unknown, each with the time of its first invocation.
     open: BTreeMap<&'a str, u64>,
 }
 
@@ -91,8 +91,8 @@ fn known(operations: &[Operation]) -> BTreeMap<&str, Known<'_>> {
     by_key(operations).into_iter().map(|(key, of_key)| (key, Known::new(&of_key))).collect()
 }
 
-/// Checks that `rows` is the state at version `at`. Every write up to `at` must be present or overwritten by a later one up
-/// to `at`, and no row may be newer than `at` or come from no write.
+/// Checks that `rows` is the state at version `at`. Every write up to `at` must be present, or overwritten by a later write up to
+/// `at`. Every row must come from a known write, and none may be newer than `at`.
 fn up_to(known: &BTreeMap<&str, Known<'_>>, rows: &Rows, at: u64) -> Vec<String> {
     let mut violations = Vec::new();
     for (key, of_key) in known {

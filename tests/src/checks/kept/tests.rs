@@ -39,7 +39,7 @@ fn nothing(violations: &[String]) {
     assert!(violations.is_empty(), "{violations:#?}");
 }
 
-/// A backup of version 20, made between 100 and 200.
+/// A backup at version 20, made between the times 100 and 200.
 const MADE: Cut = Cut { version: 20, began_us: 100, ended_us: 200 };
 
 /// Two keys, each with one version in the backup and one after it.
