@@ -13,7 +13,7 @@ use kontiki_types::Row;
 
 use futures::TryStreamExt as _;
 
-/// The exit code for files, settings and addresses.
+/// The exit code for errors in files, settings and addresses.
 const STORAGE: Option<i32> = Some(5);
 
 /// A single server with some acknowledged writes, killed so that the newest of them exist only in the Raft log.
@@ -145,7 +145,7 @@ async fn a_damaged_log_is_named_and_nothing_else_is_lost() {
         node.refused_with(&log, |bytes| bytes[at] ^= 0x40, &["is corrupt", "at byte", "this is damage"]).await;
     }
     node.refused_with(&log, |bytes| bytes[starts[3]..end - 4096 / 8].fill(0), &["is corrupt", "at byte"]).await;
-    // The header: a newer format, another kind of file, a flipped byte.
+    // Damage the header: a newer format version, another kind of file, and a flipped bit.
     node.refused_with(&log, |bytes| bytes[0] = 9, &["has format 9, this program knows 2", "newer"]).await;
     node.refused_with(&log, |bytes| bytes[1..8].copy_from_slice(b"ELF\0\0\0\0"), &["not a segment of a Kontiki raft log"]).await;
     node.refused_with(&log, |bytes| bytes[40] ^= 1, &["is corrupt", "CRC-32"]).await;
@@ -153,7 +153,7 @@ async fn a_damaged_log_is_named_and_nothing_else_is_lost() {
     for length in [end, starts[5] + 7, 20, 0] {
         node.refused_with(&log, |bytes| bytes.truncate(length), &["is corrupt", "truncated"]).await;
     }
-    // A file that does not belong there, one that was renamed, and one that is gone.
+    // Test an unexpected file in the log directory, a renamed segment, and a missing segment.
     let foreign = node.path("log/notes.txt");
     fs::write(&foreign, "mine").expect("writable");
     node.refused(&["notes.txt", "move the file away"]).await;
@@ -162,7 +162,7 @@ async fn a_damaged_log_is_named_and_nothing_else_is_lost() {
     fs::rename(&log, &renamed).expect("it can be moved");
     node.refused(&["0000000099.segment", "renamed or copied"]).await;
     fs::rename(&renamed, &log).expect("it can be moved back");
-    // Twice: the first refusal must not leave a new log behind that the second start would take for the real one.
+    // Try twice, because the first failed start must not leave a new log behind that the second would mistake for the real one.
     for _ in 0..2 {
         node.refused_without(&log, &["node-1/log", "its segments are missing"]).await;
         node.refused_without(&node.path("log"), &["node-1/log", "its segments are missing"]).await;
@@ -252,7 +252,7 @@ async fn a_foreign_or_newer_data_directory_is_refused() {
     assert!(left.iter().all(|name| name == "thesis.tex" || name == "LOCK"), "{left:?}");
     node.server.set("--data", &data);
 
-    // The state machine's own files.
+    // Damage the state machine's RocksDB files.
     let current = node.path("data/CURRENT");
     let good = fs::read(&current).expect("readable");
     fs::write(&current, "MANIFEST-999999\n").expect("writable");

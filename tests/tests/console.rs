@@ -1,5 +1,5 @@
-//! Tests the console in its three places: in a program that embeds a node, on a node's HTTP port, and behind the one-time
-//! link of `kontiki console`.
+//! Tests the web console in the three places where it is served: in a program that embeds a node, on a node's HTTP port, and
+//! behind the one-time link of `kontiki console`.
 #![allow(clippy::disallowed_types, reason = "a test that connects to the processes that it has started")]
 
 use std::process::Stdio;

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 const LINES: u64 = 20_000;
 
 fn key(at: u64) -> String {
-    // Spread over the partitions.
+    // Spread the keys over the partitions.
     format!("{:02x}/line/{at:06}", at % 251)
 }
 
@@ -85,14 +85,14 @@ async fn an_interrupted_import_goes_on() {
     let checkpoint = PathBuf::from(format!("{}.kontiki-import", file.display()));
     write_lines(&file, LINES);
 
-    // SIGKILL in the middle.
+    // Kill the import with SIGKILL partway through.
     let mut import = start(&addrs, &file);
     let first = noted_above(&mut import, &checkpoint, 0).await;
     import.start_kill().expect("it can be killed");
     assert_eq!(ended(import).await.0, Some(128 + 9), "SIGKILL ended it");
     assert!(noted(&checkpoint).is_some_and(|rows| rows >= first && rows < LINES), "the checkpoint outlives the process");
 
-    // On SIGINT it finishes the writes in flight, checkpoints them, and says how to resume.
+    // On SIGINT the import finishes the writes in flight, checkpoints them, and prints how to resume.
     let mut import = start(&addrs, &file);
     noted_above(&mut import, &checkpoint, first).await;
     kill(Pid::from_raw(import.id().expect("it runs") as i32), Signal::SIGINT).expect("it can be interrupted");

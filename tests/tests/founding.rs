@@ -7,7 +7,7 @@ use kontiki::testing::{Cluster, Outcome};
 use kontiki::{Client, ClusterId, ErrorKind, Level, NodeId, WatchOptions};
 use tokio::time::sleep;
 
-/// Longer than a new member waits for others that are silent.
+/// Longer than a new member waits for other members that do not respond.
 const PATIENCE: Duration = Duration::from_secs(25);
 
 /// Wipes every disk, so that the next start creates a new cluster.
@@ -18,7 +18,8 @@ async fn wipe_all(cluster: &Cluster) -> Outcome {
     Ok(())
 }
 
-/// Retries a write until the cluster exists. A client may time out on two silent machines in turn.
+/// Retries a write until the cluster exists. One attempt may fail, because a client may time out on two unresponsive machines in
+/// a row.
 async fn until_written(cluster: &Cluster) {
     loop {
         if let Ok(client) = cluster.client().await
@@ -132,7 +133,7 @@ fn two_first_members_with_empty_disks_do_not_begin_anew_beside_the_third() {
     });
 }
 
-/// The id on which all nodes agree.
+/// Returns the cluster id, on which all nodes must agree.
 fn cluster_id(cluster: &Cluster) -> Outcome<ClusterId> {
     let mut ids = Vec::new();
     for node in cluster.nodes() {
@@ -193,7 +194,8 @@ fn a_cluster_that_is_wiped_and_created_again_refuses_what_its_predecessor_gave_o
 #[test]
 fn a_cluster_with_an_older_first_member_keeps_the_id_that_older_programs_derive() {
     for (nodes, older) in [(3, 1), (3, 3), (5, 5)] {
-        // The builder creates the nodes' options in order but sets their ids afterwards, so count the calls.
+        // The builder creates the nodes' options in order but sets their ids afterwards, so identify the node by counting the
+        // calls of this closure.
         let made = std::cell::Cell::new(0);
         let limit = move |options: &mut kontiki::NodeOptions| {
             made.set(made.get() + 1);

@@ -17,8 +17,8 @@ async fn value(client: &kontiki::Client, key: &str) -> Outcome<String> {
     Ok(String::from_utf8_lossy(&row.value).into_owned())
 }
 
-/// Returns the calling thread's CPU time, in steps of 10 ms. A run has its own thread, so this is its cost regardless of
-/// other load on the machine.
+/// Returns the calling thread's CPU time, with a resolution of 10 ms. A simulation has its own thread, so this measures its cost
+/// regardless of other load on the machine.
 fn thread_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/thread-self/stat").expect("Linux says");
     let (_, fields) = stat.rsplit_once(')').expect("the name comes in parentheses");
@@ -55,7 +55,7 @@ fn fail_over() {
 
 #[test]
 fn calls_resume_within_three_seconds_when_the_disk_of_a_leader_hangs() {
-    // After 8 s without a write the groups are quiescent.
+    // After 8 s without a write, the Raft groups are quiescent.
     for (hang, idle_s) in [Hang::Sync, Hang::Write, Hang::Read].into_iter().flat_map(|hang| [(hang, 0), (hang, 8)]) {
         Cluster::builder().seed(3).partitions(4).run(move |cluster| async move {
             let client = cluster.client().await?;
@@ -70,7 +70,7 @@ fn calls_resume_within_three_seconds_when_the_disk_of_a_leader_hangs() {
             let took = cluster.now() - since;
             assert!(took < Duration::from_secs(3), "{hang:?} after {idle_s} idle seconds: {took:?}");
 
-            // The idle partitions' leaderships move away too, and placement returns none of them.
+            // The node also loses the leadership of its idle partitions, and leader balancing gives none of them back.
             sleep(Duration::from_secs(4)).await;
             for _ in 0..100 {
                 let status = cluster.status(leader)?.ok_or("it runs")?;
@@ -424,12 +424,13 @@ fn a_minority_in_trouble_costs_time_but_no_answer() {
 
         let leader = cluster.leader_of("k").await?;
         cluster.full_disk(leader, 0).await?;
-        // Write more than its log segments can hold, including the preallocated ones.
+        // Write more than the leader's log segments can hold, including the preallocated ones.
         for number in 0..4 {
             client.put(format!("large/{number}"), vec![7; 900_000]).await?;
         }
         cluster.next_leader_of("k", leader).await?;
-        // Because of the earlier packet loss, it may be deposed first and receive the large entries later as a follower.
+        // Because of the earlier packet loss, the old leader may be deposed first and receive the large entries later as a
+        // follower.
         let until = cluster.now() + Duration::from_secs(10);
         while !cluster.situation().await.contains(&format!("{leader} does not work")) {
             assert!(cluster.now() < until, "its log is not full:\n{}", cluster.situation().await);
@@ -518,7 +519,7 @@ fn what_hangs_panics_elsewhere_or_makes_no_sense_fails_too() {
     assert!(unfit.expect_err("options that make no sense").why().contains("cannot start"));
 }
 
-/// A helper rather than a test: the run that the next test starts in separate processes and compares.
+/// Not a test itself, but the simulation that the next test runs in separate processes to compare the traces.
 #[test]
 #[ignore = "the next test starts it"]
 fn traced() {

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep};
 /// Much longer than it takes for the first garbage collection of old versions to run.
 const FORGETS_WITHIN: Duration = Duration::from_secs(30);
 
-/// A client and its keys. The cluster has boundaries at `<prefix>h` and `<prefix>p`, so keys starting with `a`, `h` and `p`
-/// are in three different partitions.
+/// A test case's client and key prefix. The cluster is split at `<prefix>h` and `<prefix>p`, so key names starting with `a`, `h`
+/// and `p` are in three different partitions.
 #[derive(Clone, Debug)]
 pub struct Case {
     /// The client under test.
@@ -22,13 +22,13 @@ pub struct Case {
     pub prefix: &'static str,
 }
 
-/// Returns the boundaries that give a case with this prefix three partitions of its own.
+/// Returns the split keys that give a test case with this prefix three partitions of its own.
 pub fn cuts(prefix: &str) -> [String; 3] {
     [prefix.to_owned(), format!("{prefix}h"), format!("{prefix}p")]
 }
 
 impl Case {
-    /// A key of this case.
+    /// Returns `name` with this test case's key prefix.
     pub fn key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
@@ -44,14 +44,14 @@ impl Case {
         self.client.put(self.key(name), value).await.expect("put")
     }
 
-    /// The value of a key, linearizable, as text.
+    /// Reads a key linearizably, and returns its value as text.
     pub async fn get(&self, name: &str) -> Option<String> {
         let row = self.client.get(self.key(name)).await.expect("get");
         row.map(|row| String::from_utf8(row.value.to_vec()).expect("text"))
     }
 
-    /// Writes to each of the three partitions, and leaves no key. Each then has a leader and a recent clock, so a version
-    /// that the case reads is not overtaken by the first garbage collection.
+    /// Writes to each of the three partitions, without leaving a key. Each then has a leader and a recent clock, so the first
+    /// garbage collection does not discard a version that the test reads at.
     pub async fn warm_up(&self) {
         self.client.refresh_map().await.expect("the map");
         for name in ["a/warm", "k/warm", "q/warm"] {
@@ -102,8 +102,8 @@ pub fn refused<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind, se
     error
 }
 
-/// Repeats a call until it is refused, or returns the last response after a timeout. Old versions are
-/// garbage-collected in rounds, and each replica applies that separately.
+/// Repeats a call until it fails, or returns the last response after a timeout. This is needed because old versions are
+/// garbage-collected periodically, and by each replica separately.
 pub async fn until_refused<T, E>(mut call: impl AsyncFnMut() -> Result<T, E>) -> Result<T, E> {
     let until = Instant::now() + FORGETS_WITHIN;
     loop {

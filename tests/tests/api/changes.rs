@@ -1,5 +1,5 @@
-//! Tests reading the changes since a version. They cover all partitions, include deletes, and turn the state at that
-//! version into the current state.
+//! Tests reading the changes since a version. The changes cover all partitions and include deletes, and applying them to the
+//! state at that version gives the current state.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ async fn told(case: &Case, options: ChangesOptions) -> Vec<(String, Option<Bytes
     pages.iter().flat_map(|page| &page.changes).map(|change| (name(&change.key), change.value.clone())).collect()
 }
 
-/// Each key's newest write is returned once, in pages of any size, and only if it is newer than the version.
+/// Each key's newest write is returned once, with any page size, and only if it is newer than the requested version.
 async fn since_a_version(case: &Case) {
     let value = |text: &'static str| Some(Bytes::from_static(text.as_bytes()));
     for name in ["a/chg/1", "k/chg/1", "k/chg/2", "q/chg/1"] {

@@ -32,7 +32,7 @@ async fn each_kind(case: &Case) {
     refused(write(WriteBatch::new().if_value(there.clone(), "w")).await, ErrorKind::ConditionFailed, &is(&there, &has));
     refused(write(WriteBatch::new().if_value(absent.clone(), "")).await, ErrorKind::ConditionFailed, &is(&absent, "is absent"));
 
-    // A deleted key is absent, and the error carries what a program needs.
+    // A deleted key counts as absent, and the error has structured details for programs.
     case.client.delete(there.clone()).await.expect("delete");
     write(WriteBatch::new().if_absent(there.clone())).await.expect("deleted is absent");
     let error =

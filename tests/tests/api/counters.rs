@@ -26,7 +26,8 @@ fn numbers(reply: &WriteReply) -> Vec<i64> {
     reply.results.iter().filter_map(OpResult::number).collect()
 }
 
-/// Runs callers that add 1 to one or both of two counters, during lost replies, leader kills and a split between the two.
+/// Runs callers that add 1 to one or both of two counters, while replies are lost, leaders are killed, and a split separates the
+/// counters.
 async fn count_under_faults(cluster: Cluster) -> Outcome {
     let client = cluster.client().await?.with_timeout(120 * SECOND);
     client.add("ready", 1).await?;
@@ -95,7 +96,8 @@ fn a_refused_add_refuses_its_whole_write_and_names_the_key() {
             ("1", Increment::by(-2).at_least(0), AddRefusal::OutOfBounds),
         ];
         for (value, increment, reason) in cases {
-            // The counter is in the only partition, in the anchor's, and in a participant.
+            // The counter is in a single-partition write, in the coordinator's partition of a transaction, and in a participant's
+            // partition.
             for (key, other) in [("a", "b"), ("a", "y"), ("z", "b")] {
                 client.put(key, value).await?;
                 let error = client.write(WriteBatch::new().put(other, "").add(key, increment)).await.expect_err("refused");
@@ -216,7 +218,7 @@ async fn plain_grpc_has_results_reasons_ttls_and_clocks() -> Outcome {
     let ttl = LeasesClient::new(connect(node.addr()).await).ttl(v1::TtlRequest { key: "z".into(), ..Default::default() }).await?;
     assert!(matches!(ttl.get_ref().end, Some(v1::ttl_response::End::LeftMs(3_000_000..=3_600_000))), "{ttl:?}");
 
-    // Each clock validates the read of its key until that key is written, whether or not it had a value.
+    // A read validates against its lookup's `clock` until the key is written, whether or not the key had a value.
     let keys = ["b", "i", "z"].map(Bytes::from).to_vec();
     node.client().write(WriteBatch::new().put("i", "").delete("i")).await?;
     let lookups = kv.batch_get(v1::BatchGetRequest { keys: keys.clone(), ..Default::default() }).await?.into_inner().lookups;

@@ -72,7 +72,7 @@ async fn batch_get(case: &Case) {
     let seen = case.client.batch_get_with(keys.clone(), ReadLevel::Linearizable).await.expect("batch get");
     assert_eq!(seen.token.seen.len(), 3, "three partitions answered: {:?}", seen.token);
     let before = rows.iter().flatten().map(|row| row.version).max().expect("rows");
-    // The first read at this version advances the partitions' clocks to it, which makes the snapshot final.
+    // The first read at this version advances the partitions' clocks to it, so that no later write can change the snapshot.
     let fixed = case.client.batch_get(keys.clone(), ReadLevel::Snapshot(before)).await.expect("snapshot");
     assert_eq!(fixed, rows);
     case.put("c/1", "newer").await;

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const TTL: Duration = Duration::from_secs(6);
-/// How late a key with a remote lease may expire in a healthy cluster.
+/// How late a key may expire in a healthy cluster if its lease is stored in another partition.
 const LATE: Duration = Duration::from_secs(2);
 
 async fn keys(client: &Client) -> Outcome<String> {
@@ -19,7 +19,7 @@ async fn keys(client: &Client) -> Outcome<String> {
     Ok(rows.iter().map(|row| String::from_utf8_lossy(&row.key)).collect::<Vec<_>>().join(" "))
 }
 
-/// Creates a lease with the home key `b` and the keys `a` and `z`.
+/// Creates a lease that is stored in the partition of `b` (its home key), and attaches the keys `a` and `z` to it.
 async fn held(client: &Client) -> Outcome<Lease> {
     let lease = client.new_lease("b", TTL);
     client.write(WriteBatch::new().put_with(&lease, "a", "v").put_with(&lease, "z", "v")).await?;
@@ -66,7 +66,7 @@ fn leases_and_timed_keys_outlive_splits_and_merges() {
         cluster.run(move |cluster| async move {
             let (client, operator) =
                 (cluster.client().await?.with_timeout(PATIENCE), cluster.client().await?.with_timeout(PATIENCE));
-            // Make the partitions' lease clocks differ.
+            // Make the partitions' lease clocks, which measure TTLs, differ from each other.
             client.write(WriteBatch::new().put_for(TTL * 3, "c", "v")).await?;
             sleep(TTL * 4).await;
             let (lease, right, sent) = (held(&client).await?, client.new_lease("x", TTL * 2), Instant::now());
@@ -153,7 +153,8 @@ fn leases_and_timed_keys_outlive_the_replacement_of_all_nodes() {
         }
         sleep_until(sent + ttl - Duration::from_millis(100)).await;
         assert_eq!(keys(&client).await?, "a timed z");
-        // The log records the lease clock once a minute, and a new node continues from the last recorded value.
+        // The Raft log records the lease clock, which measures TTLs, once a minute. A new node continues from the last recorded
+        // value.
         sleep(Duration::from_secs(60) + LATE).await;
         stays_and_ends(&client, lease).await?;
         Ok(cluster.converged().await?)

@@ -72,7 +72,7 @@ impl Plain {
 
 async fn plain(cluster: &Cluster) -> Outcome<Plain> {
     let client = cluster.client().await?.with_timeout(PATIENCE);
-    // The first write of a lease waits until the cluster has raised its level.
+    // The first write that creates a lease waits until the cluster level is high enough for leases.
     client.lease("first", PATIENCE).await?.end().await?;
     Ok(Plain(client))
 }
@@ -165,7 +165,7 @@ fn writers_neither_keep_a_lease_alive_nor_write_after_its_end() {
 
 #[test]
 fn overlapping_transactions_do_not_keep_the_key_of_an_expired_lease() {
-    // The transactions lock `z`, because they are anchored in the other partition. Each holds its locks for several round trips.
+    // The transactions must lock `z`, because the other partition coordinates them. Each holds its locks for several round trips.
     let adds: fn(String) -> WriteBatch = |own| WriteBatch::new().put(own, "").add("z", 1);
     let reads: fn(String) -> WriteBatch = |own| WriteBatch::new().put(own, "").if_exists("z");
     for (home, batch, latency_ms) in [("a", adds, 1), ("a", adds, 30), ("a", reads, 60), ("z", reads, 60)] {
@@ -227,7 +227,7 @@ fn a_routed_write_without_a_request_id_checks_a_remote_lease_atomically() {
             assert!(Version::ZERO < newest && newest < ended_at, "written at {newest}, and ended at {ended_at}");
             assert!(matches!(&error, CallError::Reject(reject) if *reject == ended), "{error}");
         }
-        // As in one partition, conditions come first.
+        // As in a single-partition write, a failed condition is reported before an ended lease.
         let unmet = write(vec![Condition::Exists { key: it.key("b") }], "a").await;
         assert!(matches!(unmet, Err(CallError::Reject(Reject::ConditionFailed { index: 0, .. }))), "{unmet:?}");
         Ok(())
@@ -266,7 +266,7 @@ fn a_number_that_is_used_again_inherits_no_keys() {
 fn a_large_range_delete_in_a_batch_says_where_to_resume_wherever_the_cuts_are() {
     const PAGE: usize = limits::DELETE_RANGE_KEYS_MAX;
     let name = |at: usize| format!("k/{at:04}");
-    // For each boundary: how many keys the first write deletes, and the first key that it leaves.
+    // For each split key: how many keys the first write deletes, and the index of the first key that remains.
     let cases = [
         (None, PAGE, PAGE),
         (Some("b"), PAGE, PAGE),
@@ -294,7 +294,7 @@ fn a_large_range_delete_in_a_batch_says_where_to_resume_wherever_the_cuts_are() 
     }
 }
 
-/// How many leases and recorded deadlines the replicas of a node hold.
+/// Counts the leases and the recorded expiry times in a node's replicas.
 async fn stored(cluster: &Cluster, node: NodeId) -> Outcome<(usize, usize)> {
     let partitions: Vec<_> = cluster.client().await?.refresh_map().await?.partitions.iter().map(|it| it.id).collect();
     let count = cluster.on(node, move |node| async move {
@@ -378,14 +378,14 @@ fn a_merge_is_refused_at_once_if_it_would_leave_too_little_room_for_leases() {
     });
 }
 
-/// How a replica that has lost its lease clock becomes leader.
+/// The ways in which a replica becomes leader after it has lost track of the lease clock, which measures TTLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Succession {
     /// Leadership is transferred to it immediately, in a cluster that is not fully upgraded.
     Transfer,
     /// Both followers restart, one after the other, and then the leader crashes.
     Election,
-    /// As `Election`, but the followers were cut off.
+    /// Like `Election`, but the followers are isolated from the network instead of restarted.
     AfterIsolation,
     /// The leader restarts, and only it has the newest entry of the log.
     OldLeader,

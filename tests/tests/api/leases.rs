@@ -23,7 +23,7 @@ with_streaming_clients!(
 );
 
 impl Case {
-    /// Scans at a version, and returns the lifetimes of those rows.
+    /// Scans at a version, and returns the TTL or lease of the expiring rows at that version.
     async fn lifetimes(&self, version: kontiki::Version) -> Vec<(Bytes, Lifetime)> {
         self.rows(self.starting("").level(ReadLevel::Snapshot(version))).await;
         self.client.lifetimes(self.prefix, self.key("~"), version).await.expect("lifetimes")
@@ -114,7 +114,7 @@ async fn ended_by_silence(case: &Case) {
     assert_eq!(told(case.prefix, events), ["k/1 expired", "k/2 expired", "q/1 expired"]);
 }
 
-/// A failed write grants no lease, and an else branch grants one just as the then branch does.
+/// A failed write grants no lease. The else branch of a conditional write grants one, just as its then branch does.
 async fn granted_by_the_first_write(case: &Case) {
     let lease = case.client.new_lease(case.key("a"), SHORT * 6);
     let leased = |name| WriteBatch::new().put_with(&lease, case.key(name), "v");
@@ -140,7 +140,7 @@ async fn appends(case: &Case) {
         async |prefix| case.rows(case.starting(prefix)).await.into_iter().map(|row| (row.key, row.value)).collect::<Vec<_>>();
     assert_eq!(rows("a/log/").await, expected);
 
-    // Across partitions, an append keeps its index in the whole batch, and a retry creates no second key.
+    // In a write across partitions, an append keeps its index within the whole batch, and a retry creates no second key.
     let lease = case.client.new_lease(case.key("k"), LONG);
     let session = case.client.open_session(case.key("a")).await.expect("a session").value;
     let request = Some(RequestId { session, sequence: 1, acknowledged_below: 0 });

@@ -22,7 +22,7 @@ async fn linearizable(case: &Case) {
     }
 }
 
-/// With the token of a write, any replica that responds has that write.
+/// A read with the read token of a write sees that write, whichever replica responds.
 async fn at_least(case: &Case) {
     for number in 0..30 {
         let version = case.put("i/token", number.to_string()).await;
@@ -43,7 +43,7 @@ async fn at_least(case: &Case) {
     refused(waited, ErrorKind::Unavailable, "unavailable: no answer within 600ms, after * attempts; the last: *");
 }
 
-/// A bounded-staleness read reports an age within the bound, and sees every write that was acknowledged longer ago than
+/// A bounded-staleness read reports a staleness within the bound, and sees every write that was acknowledged longer ago than
 /// that.
 async fn bounded_stale(case: &Case) {
     let first = case.put("q/stale", "1").await;
@@ -91,7 +91,7 @@ async fn snapshot(case: &Case) {
     refused(future, ErrorKind::Version, sentence);
 }
 
-/// A partition's clock advances on request, after which reads at that version can no longer change.
+/// A client can advance a partition's clock to a version, after which reads at that version can no longer change.
 async fn clocks(case: &Case) {
     let key = case.key("a/clock");
     let now = case.client.clock(key.clone(), ReadLevel::Linearizable).await.expect("clock").value;

@@ -1,6 +1,6 @@
-//! One API suite, run through every kind of client: an embedded client (of a single node, and of one of three), a client
-//! over gRPC, a client in a simulated cluster, and gRPC without routes to the leader and to a follower, which must forward.
-//! Further tests cover what is visible only at the gRPC level.
+//! One API suite, run through every kind of client: an embedded client (of a single node, and of one of three), a client over
+//! gRPC, a client in a simulated cluster, and gRPC calls that name no partition (no route). Those go both to the leader and to a
+//! follower, which must forward them. Further tests cover what is visible only at the gRPC level.
 //!
 //! ```text
 //!   case ── keys, together, conditions, scans, levels, ...        the suite: functions of a client and its key prefix

@@ -1,4 +1,5 @@
-//! Quotas of namespaces, their shares of a busy node, and their partitions, in simulated clusters.
+//! Tests namespace quotas, fair sharing of a busy node between namespaces, and the partitions of namespaces, in simulated
+//! clusters.
 
 use std::time::Duration;
 
@@ -52,7 +53,7 @@ fn a_full_namespace_refuses_puts_and_a_delete_makes_room_at_once() {
         client.put("b", "of another namespace").await?;
         assert!((120_000..121_000).contains(&client.namespaces().await?.usages[&orders.namespace_id()].bytes));
 
-        // The delete and the put have different leaders.
+        // Give the partitions of the delete and of the put different leaders.
         let (leader, map) = (cluster.nodes()[0], client.refresh_map().await?);
         for (key, node) in [(b"b", leader), (b"z", cluster.others(leader)[0])] {
             let partition = map.lookup(&kontiki::key::internal(orders.namespace_id(), key)).ok_or("no partition")?.id;
@@ -80,7 +81,7 @@ fn a_rate_holds_for_the_whole_cluster_and_slows_callers_down() {
         let large = puts_per_second(&orders, 8, 4000, 10 * SECOND).await;
         assert!((32.0..46.0).contains(&small) && (8.0..13.0).contains(&large), "{small} and {large} a second");
 
-        // 40 KiB count as ten reads.
+        // Reading 40 KiB counts as ten reads against the quota.
         orders.put("a", vec![0; 40_000]).await?;
         let began = Instant::now();
         for _ in 0..10 {

@@ -163,7 +163,8 @@ async fn a_cluster_with_an_older_node_has_only_default() -> Outcome {
     Ok(())
 }
 
-/// Requests without routes specify the namespace by name, as clients in other languages do. `client` belongs to `default`.
+/// Requests that name no partition (no route) specify the namespace by name, as clients in other languages do. `client` uses the
+/// namespace `default`.
 #[tokio::test(flavor = "multi_thread")]
 async fn over_plain_grpc() {
     let cluster = kontiki_tests::processes::Cluster::start(3, kontiki_tests::processes::Cuts::Even(1)).await;
@@ -208,7 +209,8 @@ async fn over_plain_grpc() {
             (put("plain", listed.id, ""), Code::InvalidArgument, "give one of them"),
             (put("", u32::MAX, ""), Code::Unavailable, "knows no namespace ns4294967295"),
         ] {
-            // A node that has just started calls an unknown name unavailable, until it has confirmed its rules.
+            // A node that has just started answers `Unavailable` for an unknown namespace, until it has confirmed that its access
+            // rules are current.
             let until = tokio::time::Instant::now() + kontiki_tests::processes::DEADLINE;
             let status = loop {
                 let status = kv.put(request.clone()).await.expect_err(words);

@@ -1,4 +1,5 @@
-//! The recipes of docs/grpc.md, as a program in another language follows them: plain gRPC calls without routes.
+//! Tests the recipes of docs/grpc.md as a program in another language would follow them: with plain gRPC calls that leave routing
+//! to the nodes.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use tonic::{Code, Status};
 
 use super::unrouted::{connect, kv};
 
-/// Starts a lone node with three partitions, and waits until its cluster has reached a level.
+/// Starts a single node with three partitions, and waits until the cluster level has reached `level`.
 pub async fn start(folder: &std::path::Path, level: Level) -> Outcome<(Node, KvClient<Channel>)> {
     let mut builder = Node::builder(folder).boundaries(["h", "p"]);
     builder.options().level_max = level;
@@ -52,10 +53,11 @@ async fn one_session_writes_to_every_partition_exactly_once() -> Outcome {
     let (node, mut kv) = start(folder.path(), Level::NEWEST).await?;
     let client = node.client().with_timeout(DEADLINE);
     let session = open(&mut kv, "").await?;
-    // The last partition moves its clock past the session's version, and splits before the session has reached it.
+    // Move the last partition's clock past the version at which the session was opened, and split that partition before the
+    // session is used there.
     client.put("z", "newer").await?;
     client.split_at("t").await?;
-    // The second write is a transaction whose anchor lies in a partition that does not know the session yet.
+    // The second write is a transaction whose coordinating partition does not know the session yet.
     let keys: [&[&'static str]; 4] = [&["a"], &["i", "z"], &["q"], &["z"]];
     let mut answered = Vec::new();
     for request in (1..).zip(keys).map(|(sequence, keys)| write(session, sequence, keys)) {
@@ -68,7 +70,7 @@ async fn one_session_writes_to_every_partition_exactly_once() -> Outcome {
         }
     }
 
-    // The last partition evicts the session: its clock moves on by more than an hour, and another session is used.
+    // Make the last partition evict the session, by advancing its clock by more than an hour and then using another session.
     let later = Version::from_ms(client.put("z", "now").await?.ms() + SESSION_AGE_MS_MAX + 1);
     client.advance_clock("z", later).await?;
     let next = open(&mut kv, "z").await?;
@@ -163,7 +165,7 @@ async fn a_prefix_is_deleted_and_an_empty_one_is_refused() -> Outcome {
     assert_eq!(present(&client, &keys).await?, [true; 6]);
 
     assert_eq!(kv.delete_prefix(call("user/".into(), "")).await?.into_inner().deleted, 2);
-    // This prefix has no end, and must stop at the end of its namespace.
+    // This prefix has no upper bound in key order, so the delete must stop at the end of its namespace.
     kv.write(in_write(Bytes::from_static(b"\xff"))).await?;
     assert_eq!(present(&client, &keys).await?, [true, false, false, true, false, false]);
     assert_eq!(kv.delete_prefix(call("user".into(), "team")).await?.into_inner().deleted, 4);

@@ -1,5 +1,5 @@
-//! Automatic splits and merges with the default settings, in simulated clusters. The machines are so small, and measure over
-//! such short periods, that a few thousand calls make a node busy.
+//! Tests automatic splits and merges with the default settings, in simulated clusters. The nodes have so little CPU, and measure
+//! load over such short periods, that a few thousand calls make one busy.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,9 +20,9 @@ const PERIODS: Periods =
     Periods { tick: Duration::from_millis(200), window: Duration::from_secs(2), peak: Duration::from_secs(4) };
 /// Long enough for the planner to act on a steady load, or on its absence.
 const PLANNED_WITHIN: Duration = Duration::from_secs(10);
-/// The processor of a node. It serves about 400 small puts a second.
+/// The CPU capacity of a node, which is enough for about 400 small puts a second.
 const MILLICORES: u32 = 8;
-/// Slow disks make for few, large log entries, which are quicker to simulate.
+/// Slow disks lead to fewer and larger log entries, which are quicker to simulate.
 const FSYNC: Duration = Duration::from_millis(16);
 
 fn small_machines(millicores: u32) -> Builder {
@@ -38,12 +38,12 @@ async fn client_of(cluster: &Cluster) -> Outcome<Client> {
     Ok(client)
 }
 
-/// Returns the user key of each boundary, and the reason for it.
+/// Returns each split key, without its namespace prefix, and the reason for the split.
 async fn boundaries(client: &Client) -> Outcome<Vec<(String, BoundaryReason)>> {
     loop {
         let (reports, map) = (client.replica_reports().await?, client.refresh_map().await?);
         let all: Vec<_> = reports.into_iter().flat_map(|report| report.boundaries).collect();
-        // Otherwise the system partition is changing its leader, or the map has just changed.
+        // The counts differ while the system partition is changing its leader, or just after the partition map has changed.
         if all.len() + 2 == map.partitions.len() {
             let user = |at: &[u8]| String::from_utf8_lossy(&at[key::NAMESPACE_PREFIX_BYTES..]).into_owned();
             return Ok(all.into_iter().map(|(at, reason)| (user(&at), reason)).collect());
@@ -52,7 +52,7 @@ async fn boundaries(client: &Client) -> Outcome<Vec<(String, BoundaryReason)>> {
     }
 }
 
-/// Waits until there are this many boundaries.
+/// Waits until there are `count` split keys.
 async fn until_boundaries(client: &Client, count: usize) -> Outcome<Vec<(String, BoundaryReason)>> {
     loop {
         let found = boundaries(client).await?;
@@ -63,7 +63,8 @@ async fn until_boundaries(client: &Client, count: usize) -> Outcome<Vec<(String,
     }
 }
 
-/// Removes the records of these initial split keys, which a cluster lacks if an older program has created it.
+/// Deletes the records that mark these initial split keys as requested. A cluster that an older version created has no such
+/// records.
 async fn forget_cuts(cluster: &Cluster, client: &Client, keys: &[&str]) -> Outcome {
     let reports = client.replica_reports().await?;
     let leads = reports.iter().find(|report| report.descriptor.id == PartitionId::SYSTEM && !report.boundaries.is_empty());
@@ -77,7 +78,7 @@ async fn forget_cuts(cluster: &Cluster, client: &Client, keys: &[&str]) -> Outco
     Ok(written.await??)
 }
 
-/// Returns the `number`th of an endless sequence that fills the range from 0 to 1 evenly.
+/// Returns the element at index `number` of a low-discrepancy sequence, which fills the range from 0 to 1 evenly.
 fn scattered(number: u64) -> f64 {
     (number as f64 * 0.618_033_988_75).fract()
 }
@@ -97,7 +98,8 @@ fn zipfian_load_that_saturates_a_leader_is_spread_and_merged_again_when_it_ends(
             Outcome::Ok(())
         };
         let observer = async {
-            // An unfinished spread can look even in one window by chance, so it must last for three with the same partitions.
+            // The load may look even in one window by chance before rebalancing has finished, so require three even windows in a
+            // row with the same partitions.
             let (mut partitions, mut even_windows) = (Vec::new(), 0);
             loop {
                 counts.take();
@@ -174,7 +176,7 @@ fn inherited_partitions_merge_down_beside_transactions_once_merging_is_on() {
         let reasons: Vec<_> = boundaries(&client).await?.into_iter().map(|(_, reason)| reason).collect();
         assert_eq!(reasons, [BoundaryReason::Unknown, BoundaryReason::Unknown, BoundaryReason::Manual, BoundaryReason::Unknown]);
 
-        // The callers have keys of their own, so that some transaction always holds locks in each partition.
+        // Each caller uses different keys, so that some transaction always holds locks in each partition.
         let is_over = Cell::new(false);
         let caller = async |number: usize| {
             let mut done = 0;
@@ -213,7 +215,7 @@ fn a_cluster_that_merged_before_keeps_unknown_boundaries_under_load_until_it_is_
         let operator = async {
             sleep(2 * SECOND).await;
             forget_cuts(&cluster, &client, &["m"]).await?;
-            // Repeating the settings together is no permission.
+            // Enabling merges together with another setting does not permit merging at split keys of unknown origin.
             client.change_partition_settings(SettingsChange::default().split_size(SplitLimit::Auto).merge(true)).await?;
             sleep(PERIODS.peak + 3 * SECOND).await;
             assert_eq!(boundaries(&client).await?, [("m".to_owned(), BoundaryReason::Unknown)]);

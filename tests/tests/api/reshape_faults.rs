@@ -1,4 +1,4 @@
-//! Splits and merges with nodes that are cut off, down, restarted or older; mostly simulated.
+//! Tests splits and merges with nodes that are unreachable, down, restarted or on an older version. Most tests are simulated.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -85,7 +85,7 @@ fn a_split_needs_a_majority_and_a_merge_all_replicas() {
         refused(client.merge_at("m").await, ErrorKind::Unavailable, "*n3*");
         client.write(WriteBatch::new().put("a", "1").put("z", "1")).await?;
         cluster.restart(NodeId(3)).await?;
-        // The last attempt of the refused call may still be under way, and may be the one that merges.
+        // The last attempt of the failed call may still be running, and may perform the merge before this call does.
         let merged = client.with_timeout(PATIENCE).merge_at("m").await?.partitions;
         assert_eq!(Vec::from_iter(merged.iter().map(|joint| &joint.range)), [&whole]);
         assert_eq!(values(&client).await?, ["1"; 2]);
@@ -190,7 +190,7 @@ fn a_namespace_is_pinned_although_another_split_has_cut_off_its_reserved_keys() 
         let client = cluster.client().await?.with_timeout(PATIENCE);
         progress::level_risen(&client, PATIENCE).await?;
 
-        // The second of the two splits waits until all replicas have applied the first.
+        // Pinning a namespace to its own partition takes two splits. The second waits until all replicas have applied the first.
         cluster.hang_disk(3, Hang::Sync).await?;
         assert!(client.with_timeout(Duration::from_secs(10)).pin_namespace("first").await.is_err());
         cluster.repair_disk(3).await?;
@@ -235,14 +235,14 @@ async fn outage(cluster: &Cluster, operation: Pausing, (node, hang): (u64, Hang)
         }
     };
     let write = async {
-        // The next entry in the log is the seal or the split.
+        // Wait for the next log entry, which either freezes the partition for the merge (`Seal`) or splits it.
         while !matches!(operation, Pausing::LeadershipTransfer) && last_index() == before {
             sleep(Duration::from_millis(1)).await;
         }
         sleep(after).await;
         cluster.hang_disk(node, hang).await?;
         let since = cluster.now();
-        // Later writes meet the pause even if the first one precedes it.
+        // Write several times, so that some write hits the pause even if the first one precedes it.
         for _ in 0..5 {
             try_join_all(["n", "z"].map(|key| client.put(key, "during"))).await?;
         }
@@ -272,14 +272,15 @@ fn a_node_reports_the_cluster_level_right_after_a_blackout() {
     Cluster::builder().partitions(2).run(|cluster| async move {
         let level = progress::level_risen(&cluster.client().await?, PATIENCE).await?;
         cluster.blackout().await;
-        // Without a quorum, the node cannot apply the entries that its engine has lost.
+        // Without a quorum, the node cannot reapply the log entries whose effects its storage engine has lost.
         cluster.restart(1).await?;
         assert_eq!(cluster.client().await?.refresh_map().await?.level, level);
         Ok(())
     });
 }
 
-/// Splits 15 times beside callers that put on these sides of the split key. Returns the longest put to each child, sorted.
+/// Splits 15 times while callers put keys on the given sides of the split key. Returns the latency of the slowest put to each new
+/// partition, sorted.
 async fn stalls_at_splits(cluster: Cluster, sides: &[&str]) -> Outcome<Vec<Duration>> {
     let (client, mut stalls) = (cluster.client().await?, Vec::new());
     for round in 0..15 {
@@ -297,7 +298,7 @@ async fn stalls_at_splits(cluster: Cluster, sides: &[&str]) -> Outcome<Vec<Durat
         let split = async {
             let halves = client.split_at(format!("{round:02}/m")).await?.partitions;
             assert!(halves[1].id > halves[0].id, "the child is on the right");
-            // The callers continue until the child serves.
+            // The callers continue until the new partition serves.
             client.put(format!("{round:02}/right"), "").await?;
             is_over.set(true);
             Outcome::Ok(())
@@ -309,8 +310,8 @@ async fn stalls_at_splits(cluster: Cluster, sides: &[&str]) -> Outcome<Vec<Durat
     Ok(stalls)
 }
 
-/// An ordinary put takes about 9 ms on these disks. Without writes to the parent, no later entry tells its followers that
-/// the split is committed.
+/// An ordinary put takes about 9 ms on these disks. The first case writes only to the new partition, so no later log entry tells
+/// the old partition's followers that the split is committed.
 #[test]
 fn a_split_holds_up_a_put_to_its_child_for_a_few_commits() {
     for sides in [&["right"][..], &["left", "right", "left", "right"]] {

@@ -21,7 +21,7 @@ use super::unrouted;
 
 const NAMES: [&str; 8] = ["a", "b", "k", "l", "m", "n", "y", "z"];
 
-/// The keys of one check. Their partition begins at the prefix, and the split or merge is at `m`.
+/// The clients and keys of one test. Their partition begins at the key prefix, and the split or merge is at `m`.
 struct Scene {
     fresh: Case,
     stale: Case,
@@ -58,7 +58,7 @@ impl Scene {
     }
 }
 
-/// Declares a test for each kind of cluster. The body gets a client, and a function that connects further ones.
+/// Declares a test for each kind of cluster. The body gets a client, and a function that connects more clients.
 macro_rules! in_every_cluster {
     ($name:ident, |$operator:ident, $connect:pat_param| $body:expr) => {
         mod $name {
@@ -86,7 +86,7 @@ macro_rules! in_every_cluster {
     };
 }
 
-/// Like `in_every_cluster`, with the body run across a merge and then across a split.
+/// Like `in_every_cluster`, but runs the body twice: once while a merge happens, and once while a split does.
 macro_rules! across_both {
     ($name:ident, |$scene:ident, $connect:ident| $body:expr) => {
         in_every_cluster!($name, |operator, $connect| async move {
@@ -169,7 +169,7 @@ async fn over_plain_grpc() {
     }
 }
 
-/// Invalid split and merge steps are refused before they reach the log, where they would stop every replica.
+/// Invalid split and merge commands are rejected before they reach the Raft log, where they would stop every replica.
 async fn steps_out_of_order(client: &Client) {
     let halves = client.split_at("o").await.expect("split").partitions;
     let gone = client.split_at("o/gone").await.expect("split").partitions[1].id;
@@ -310,7 +310,7 @@ async fn transactions(scene: Scene) {
     assert_eq!([fresh.get("a").await, fresh.get("y").await], [Some("new".to_owned()), None]);
 }
 
-/// Coordinators have died, and left locks and decisions on both sides.
+/// Transaction coordinators have died, and left locks and commit decisions on both sides of the split key.
 async fn locks(scene: Scene) {
     let Scene { fresh, stale, .. } = &scene;
     let outside = |name: &str| format!("0/{}", fresh.key(name));
@@ -326,7 +326,7 @@ async fn locks(scene: Scene) {
     assert_eq!(outer.into_iter().map(|row| row.key).collect::<Vec<_>>(), ["a", "b", "y", "z"].map(outside));
 }
 
-/// `reader` also has a stale map.
+/// Tests read tokens across the split or merge. The client `reader` has a stale partition map too.
 async fn tokens(scene: Scene, reader: Client) {
     let Scene { fresh, stale, .. } = &scene;
     let read = async |client: &Client, of: &Case, name: &str| {

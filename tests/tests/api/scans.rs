@@ -110,7 +110,7 @@ async fn resume(case: &Case) {
         let name = |row: &Row| String::from_utf8_lossy(&row.key)[case.prefix.len()..].to_owned();
         found.extend(page.rows.iter().map(name).filter(|name| name.contains("/resume/")));
         version = Some(page.version);
-        // This key is ahead of the scan, and newer than the snapshot.
+        // This key is in the part that the scan has not read yet, but is newer than the scan's snapshot.
         case.put("q/resume/0000a", "between the pages").await;
         match page.resume {
             Some(next) => start = next.to_vec(),

@@ -33,7 +33,7 @@ async fn retries(case: &Case) {
     let row = case.client.get(key.clone()).await.expect("get").expect("it was put");
     assert_eq!((row.value.as_ref(), row.version), (&b"other"[..], other), "the retry changed nothing");
 
-    // A refusal is a stored response too, so it does not turn into a success when the condition holds later.
+    // A rejection is stored like any other response, so a retry does not succeed even if the condition holds by then.
     let absent = || WriteBatch::new().if_absent(key.clone()).put(key.clone(), "second");
     let sentence = format!("condition 0 on key `{key}` failed: the key has version {other}; read it again and decide again");
     refused(case.client.write_with(absent(), request(session, 2, 0)).await, ErrorKind::ConditionFailed, &sentence);
@@ -71,7 +71,7 @@ async fn too_old(case: &Case) {
     };
     case.client.write_with(put("1"), request(own, 1, 0)).await.expect("write");
     let second = case.client.write_with(put("2"), request(own, 2, 2)).await.expect("write").value;
-    // The client has acknowledged the responses below 2.
+    // The client has acknowledged the responses to all sequence numbers below 2.
     let error = refused(case.client.write_with(put("1"), request(own, 1, 0)).await, ErrorKind::Session, &expired(own, 1));
     assert!(matches!(error.reject(), Some(Reject::SessionExpired { sequence: 1, .. })), "{error:?}");
     let again = case.client.write_with(put("2"), request(own, 2, 2)).await.expect("the first answer").value;
@@ -90,7 +90,7 @@ async fn too_old(case: &Case) {
     }
 }
 
-/// With more open requests than a session remembers, the oldest responses are dropped, and retries of them are refused
+/// With more unacknowledged responses than a session stores, the oldest are dropped, and retries of their requests are rejected
 /// rather than applied.
 async fn window(case: &Case) {
     let (key, session) = (case.key("q/window"), session(case, "q/window").await);
@@ -98,7 +98,7 @@ async fn window(case: &Case) {
         let batch = WriteBatch::new().put(key.clone(), sequence.to_string());
         case.client.write_with(batch, request(session, sequence, 0))
     };
-    // Many at once, but fewer than are remembered: none falls out of the window before it is applied.
+    // Send many writes at once, but fewer than a session stores responses for, so that none becomes too old before it is applied.
     let mut writes = futures::stream::iter((1..=1100).map(write)).buffered(64);
     while let Some(result) = writes.next().await {
         result.expect("write");

@@ -18,11 +18,11 @@ use super::case::{Case, cuts};
 use super::unrouted::{Role, Unrouted};
 use super::wire::Door;
 
-/// A case that needs one client.
+/// A test case that needs one client.
 pub type Check = for<'a> fn(&'a Case) -> LocalBoxFuture<'a, ()>;
 /// A case that also gets a second client of the same namespace.
 pub type PairCheck = for<'a> fn(&'a Case, &'a Client) -> LocalBoxFuture<'a, ()>;
-/// A case that calls one node with generated gRPC code.
+/// A test case that calls one node directly, with generated gRPC code.
 pub type DoorCheck = for<'a> fn(&'a Door, &'a Case) -> LocalBoxFuture<'a, ()>;
 
 /// Declares the tests of functions that take a [`Case`].
@@ -110,7 +110,7 @@ fn boundaries(prefixes: &[&str]) -> Vec<String> {
     keys
 }
 
-/// Prepares a case. The output of a failed test shows which of its clients it had reached.
+/// Prepares a test case. It prints the prefix, so that the output of a failed test shows which client was in use.
 async fn case(client: Client, prefix: &'static str) -> Case {
     println!("with the client of `{prefix}`");
     let case = Case { client, prefix };
@@ -118,8 +118,8 @@ async fn case(client: Client, prefix: &'static str) -> Case {
     case
 }
 
-/// Waits until the three nodes lead equally many partitions, give or take one, so that placement moves no more leaderships.
-/// Returns the leaders.
+/// Waits until the three nodes lead the same number of partitions, give or take one, so that the cluster makes no more leadership
+/// transfers. Returns the leaders.
 pub async fn settle(client: &Client) -> BTreeMap<u64, u64> {
     let partitions: Vec<u64> = client.refresh_map().await.expect("the map").partitions.iter().map(|each| each.id.0).collect();
     let (fair, until) = (partitions.len() / 3..=partitions.len().div_ceil(3), Instant::now() + DEADLINE);
@@ -162,8 +162,8 @@ pub async fn embedded_in_one_of_three(check: Check) {
     }
 }
 
-/// Runs a case against three processes: with a client that routes, without routes at the leader and at a follower, and in a
-/// second namespace.
+/// Runs a test case against three processes: with a client that routes its own calls, with unrouted calls to the leader and to a
+/// follower, and in a second namespace.
 pub async fn over_grpc(check: Check) {
     let cluster = Cluster::start(3, Cuts::At(boundaries(&["follower/", "leader/", "smart/"]))).await;
     let addrs = cluster.addrs();
@@ -186,7 +186,7 @@ pub fn in_simulation(check: Check) {
     });
 }
 
-/// Runs a case with the client of a single node, and a second one over gRPC.
+/// Runs a test case with the embedded client of a single node, and a second client over gRPC.
 pub async fn pair_embedded(check: PairCheck) {
     let folder = tempfile::tempdir().expect("a folder");
     let node = Node::builder(folder.path()).boundaries(cuts("alone/")).start().await.expect("the node starts");
@@ -224,8 +224,8 @@ pub async fn at_both_doors(check: DoorCheck) {
     }
 }
 
-/// Returns a client of a new namespace that is split for a case with this prefix, and shares partitions with two
-/// namespaces that have similar keys.
+/// Creates a namespace with the split keys for a test case with this prefix, and returns its client. It shares partitions with
+/// two other namespaces that have similar keys.
 async fn second_namespace(client: &Client, prefix: &str) -> Client {
     let second = client.create_namespace("second", QuotaChange::default()).await.expect("created");
     let third = client.create_namespace("third", QuotaChange::default()).await.expect("created");

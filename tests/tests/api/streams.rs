@@ -1,5 +1,5 @@
-//! Tests `Kv.Stream` as any gRPC caller sees it, with and without routes. Every call gets the same response as if it had
-//! been made alone.
+//! Tests `Kv.Stream` as any gRPC caller sees it, both with calls that name their partition (a route) and with calls that do not.
+//! Every call gets the same response as a unary call would.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use super::setups::at_leader_and_follower;
 use super::unrouted::{connect, kv};
 use super::wire::Door;
 
-/// Longer than anything here takes.
+/// A timeout that is longer than any call here takes.
 const WITHIN: Duration = Duration::from_secs(20);
 
 /// One stream, from its caller's side.
@@ -133,7 +133,7 @@ async fn every_call(door: &Door, case: &Case) {
     talk.end().await;
 }
 
-/// A call fails with the same status in a stream as it does alone.
+/// A call fails with the same status in a stream as it does as a unary call.
 async fn same_errors(door: &Door, case: &Case) {
     let (mut talk, mut kv) = (Talk::begin(door).await, kv(connect(&door.addr).await));
     let key = Bytes::from(case.key("a/stream"));
@@ -196,7 +196,7 @@ async fn times(door: &Door, case: &Case) {
     let mut talk = Talk::begin(door).await;
     let key = Bytes::from(case.key("a/stream"));
     let clock = case.client.clock(key.clone(), kontiki_types::ReadLevel::Linearizable).await.expect("clock").value;
-    // A minute ahead, which no clock reaches here.
+    // A version one minute in the future, which no partition's clock reaches during this test.
     let ahead = clock.0 + (60_000 << 16);
     let seen = [(case.partition("a/stream").0, ahead)].into();
     let level = v1::read_level::Level::AtLeast(v1::Token { seen, ..Default::default() });
@@ -221,7 +221,7 @@ async fn unread(door: &Door, case: &Case) {
     // The first responses fill the flow control window.
     talk.send((1..=6).map(|n| (n, Question::Get(get(&large)))));
     talk.send((7..=1000).map(|n| (n, Question::Put(put(&small, "unread")))));
-    // These are more requests than a session may have open.
+    // This is more requests than a session may have outstanding.
     let others = (0..1100).map(|_| {
         let (mut kv, request) = (kv.clone(), put(&small, "read"));
         async move { kv.put(request).await }
@@ -231,7 +231,7 @@ async fn unread(door: &Door, case: &Case) {
     }
 }
 
-/// Sends more calls than are processed concurrently, and more bytes than one message holds.
+/// Sends more calls than the node processes concurrently, and more bytes than fit into one message.
 async fn many_and_large(door: &Door, case: &Case) {
     let mut talk = Talk::begin(door).await;
     let key = |n: u64| Bytes::from(case.key(&format!("a/stream/{n}")));

@@ -1,5 +1,5 @@
-//! When a name is reassigned to another namespace, callers that use the name cannot continue there what they began in the
-//! former one.
+//! When a name is reassigned from one namespace to another (its successor), callers that use the name cannot carry sessions,
+//! versions or resume tokens over to the new namespace.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki::testing::{Cluster, Outcome};
@@ -40,7 +40,7 @@ fn kind<T>(result: Result<T, Error>) -> Option<ErrorKind> {
     result.err().map(|error| error.kind())
 }
 
-/// The errors of all calls that take a version.
+/// Makes every call that takes a version, and returns the error kind of each.
 async fn errors_at(client: &Client, version: Version) -> Outcome<[Option<ErrorKind>; 6]> {
     let level = || ReadLevel::Snapshot(version);
     let older_mark = Mark::new(client.cluster().ok_or("it is connected")?, Frontier::even(version), None);
@@ -73,7 +73,8 @@ fn a_successor_refuses_the_versions_and_sessions_of_the_former_owner_of_its_name
             let copy = root.create_namespace("copy", QuotaChange::default()).await?;
             copy.put("k", "copied").await?;
             if seed % 2 == 0 {
-                // The successor's keys have a partition of their own, and the former owner's clock is far ahead.
+                // Give the namespace that will take over the name its own partition, and move the old namespace's clock far
+                // ahead.
                 copy.split_at("a").await?;
                 old.advance_clock("", Version::from_ms(old.snapshot_version().await?.ms() + 600_000)).await?;
             }
@@ -96,7 +97,8 @@ fn a_successor_refuses_the_versions_and_sessions_of_the_former_owner_of_its_name
                 assert_eq!(put(&new, session).await, Some(Session));
                 assert_eq!(new.get("once").await?.is_some(), is_restarted);
                 assert_eq!(put(&new, new.open_session("once").await?.value).await, None);
-                // An incremental backup of the whole cluster asks by id, and from the version of its base.
+                // An incremental backup of the whole cluster selects the namespace by id, and reads the changes since its base
+                // backup's version.
                 root.in_namespace(new.namespace_id()).changes(ChangesOptions::after(version)).try_next().await?;
                 if !is_restarted {
                     cluster.blackout().await;
@@ -143,7 +145,7 @@ async fn plain_grpc_calls_by_name_do_not_continue_in_a_replacement() -> Outcome 
     };
     let session = kv.open_session(open.clone()).await?.into_inner().session;
     let version = kv.put(put(session)).await?.into_inner().version;
-    // The copy's keys have a partition of their own, which has never seen the next session.
+    // Give the namespace `copy` its own partition, which never sees the session that is opened next.
     let copy = root.create_namespace("copy", QuotaChange::default()).await?;
     copy.split_at("a").await?;
     copy.put("k", "second").await?;

@@ -1,4 +1,5 @@
-//! Writes over several partitions, and `transact`. Keys from `a`, `h` and `p` lie in three partitions.
+//! Tests writes across several partitions, and `transact`. Keys that start with `a`, `h` and `p` are in three different
+//! partitions.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
@@ -83,7 +84,7 @@ async fn own_writes(case: &Case) {
 }
 
 async fn conflicts(case: &Case) {
-    // A key appears in a range that was scanned.
+    // A key is inserted into a range that the transaction has scanned.
     let runs = AtomicU32::new(0);
     let counted = case.client.transact(async |tx| {
         let count = tx.scan(ScanOptions::range(case.key("i"), case.key("z"))).await?.len();
@@ -95,7 +96,7 @@ async fn conflicts(case: &Case) {
     });
     assert_eq!((counted.await.expect("the second run"), runs.swap(0, Relaxed)), (1, 2));
 
-    // A closure never sees half of a write, here a delete, and runs again even if it swallows the error.
+    // The closure never sees half of an atomic write, here a delete. It is retried even if it swallows the conflict error.
     let seen = case.client.transact(async |tx| {
         let first = tx.get(case.key("b")).await?.is_some();
         if runs.fetch_add(1, Relaxed) == 0 {

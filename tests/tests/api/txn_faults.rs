@@ -104,7 +104,7 @@ fn reading_alone_makes_no_log_entry_and_agrees_with_real_time() {
         assert_eq!(client.transact(async |tx| tx.scan(ScanOptions::all()).await).await?.len(), 3);
         assert_eq!(clocks(), before);
 
-        // The later write has the lower version: only the last validation notices.
+        // The later write gets the lower version, so only the final validation of the reads detects the conflict.
         let seen = client.transact(async |tx| {
             let a = tx.get("a").await?.map(|row| row.value);
             if a == Some("0".into()) {
@@ -142,7 +142,8 @@ fn a_key_that_many_transactions_read_can_be_written() {
                 sleep(Duration::from_millis(1)).await;
             }
         });
-        // Write the key alone, as a participant, and as the anchor.
+        // Write `z` on its own, then with its partition as a transaction's participant, and then with its partition as the
+        // coordinator.
         for batch in [WriteBatch::new(), WriteBatch::new().put("a", ""), WriteBatch::new().if_exists("a")] {
             sleep(Duration::from_millis(300)).await;
             let since = cluster.now();
@@ -185,7 +186,7 @@ fn an_attempt_that_one_coordinator_has_given_up_is_not_committed_by_another() {
         let route = client.map().lookup(&late.anchor).ok_or("a partition")?.route();
         let reply = client.step(route, &TxnStep::Commit(late), false).await?;
         assert!(matches!(reply, StepReply::Decided { decision: None, .. }), "{reply:?}");
-        // The request itself can still commit.
+        // A new attempt of the same request can still commit.
         client.write_with(write.into(), request).await?;
         assert_eq!(client.get("z").await?.map(|row| row.value), Some("1".into()));
         Ok(())

@@ -1,5 +1,5 @@
-//! A client for the suite that uses gRPC without routes, either to the partition's leader or to a follower that must
-//! forward.
+//! A client for the suite whose gRPC calls name no partition (no route). They go either to the partition's leader or to a
+//! follower, which must forward them.
 //!
 //! The suite uses a [`Client`], which would normally route to the leader itself. This endpoint therefore gives the client a
 //! map in which one node holds everything, and acts as that node. It strips the route from each call, and sends the call to
@@ -47,7 +47,7 @@ struct Shared {
     map: PartitionMap,
 }
 
-/// The node that the client believes to be talking to.
+/// The id of the imaginary node that holds all partitions in the client's map.
 const EVERYTHING: NodeId = NodeId(1);
 
 impl Unrouted {
@@ -98,7 +98,7 @@ impl Shared {
         kv(self.channel(partition))
     }
 
-    /// Returns the first user key of a partition. Without a route, the key identifies the partition.
+    /// Returns the first user key of a partition. A call that names no partition is routed by its key.
     fn first_key(&self, partition: PartitionId) -> Bytes {
         let start = self.map.get(partition).map(|descriptor| descriptor.range.start.clone()).unwrap_or_default();
         key::split_internal(&start).map_or_else(Bytes::new, |(_, user)| Bytes::copy_from_slice(user))
@@ -142,8 +142,8 @@ impl Shared {
         Ok(ReadReply { clock, age_ms: 0, data: ReadData::Changes { changes, resume: None } })
     }
 
-    /// Reads one page as a complete scan with the page's row limit. Unrouted scans have no paging, and stream until their
-    /// limit.
+    /// Emulates one page with a whole scan that has the page's row limit. Scans that name no partition have no paging, and stream
+    /// rows until their limit.
     async fn page(&self, route: Route, level: &ReadLevel, scan: Scan, timeout: Duration) -> Result<ReadReply, CallError> {
         let failed = |status: tonic::Status| from_status(&status, false);
         let request = v1::ScanRequest { route: None, ..convert::scan_request(route, level, &scan)? };

@@ -150,7 +150,7 @@ fn a_client_hears_of_new_bounds_without_a_call() {
     Cluster::builder().run(|cluster| async move {
         let (idle, operator) = (cluster.client().await?, cluster.client().await?.with_timeout(PATIENCE));
         sleep(Duration::from_secs(6)).await;
-        // Polling every five seconds would be in time for at most one of these splits.
+        // A client that only polled the partition map every five seconds would see at most one of these splits in time.
         for (at, partitions) in [("g", 3), ("m", 4), ("t", 5)] {
             operator.split_at(at).await?;
             sleep(Duration::from_secs(1)).await;

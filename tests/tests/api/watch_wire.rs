@@ -1,4 +1,4 @@
-//! `Watch` and `Leases` as generated gRPC code calls them, with and without a route.
+//! Tests `Watch` and `Leases` through generated gRPC code, with calls that name their partition (a route) and calls that do not.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use super::case::{Case, cuts, is_like};
 use super::setups::settle;
 use super::unrouted::{connect, kv};
 
-/// One stream, from its caller's side.
+/// The client side of one watch stream.
 struct Line {
     requests: UnboundedSender<v1::WatchRequest>,
     responses: Streaming<v1::WatchResponse>,
@@ -118,7 +118,7 @@ async fn shared_cancelled_and_half_closed(case: &Case, channel: &Channel, create
     for id in 1..=3 {
         line.create(id, create.clone()).await;
     }
-    // Equal routed watches that started separately end up sharing messages.
+    // Identical watches of one partition eventually share their response messages, even if they started separately.
     let until = Instant::now() + DEADLINE;
     loop {
         let responses = line.told(&[1, 2, 3], case.put("k/1", "v").await).await;
@@ -144,7 +144,7 @@ async fn shared_cancelled_and_half_closed(case: &Case, channel: &Channel, create
     assert_eq!([2, 4].map(|id| events_of(&responses, id)), [0; 2]);
 }
 
-/// A watch without credit receives nothing, and receives everything that it missed once it has credit again.
+/// A watch without flow-control credit receives nothing. Once it has credit again, it receives everything that it missed.
 async fn credit(case: &Case, channel: &Channel, create: v1::CreateWatch) {
     const CREDIT: u64 = 50_000;
     let mut line = Line::open(channel).await;
@@ -238,7 +238,7 @@ async fn leases() {
     }
     assert_eq!(ends, [lifetime::End::LeaseId(7), lifetime::End::TtlMs(500_000)]);
 
-    // With a route the leader answers, and the others refuse.
+    // If the request names its partition, the leader answers it and the other nodes reject it.
     let mut answers = Vec::new();
     for node in &case.client.map().nodes {
         let routed = v1::RenewRequest { route: Some(route(case, "k")), ..renew(&[&lease]) };

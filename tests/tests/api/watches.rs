@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::case::{Case, refused};
 use super::setups::with_streaming_clients;
 
-/// A watch that checks every update against those before, and keeps a copy of the rows.
+/// A watch that checks every update against the earlier ones, and keeps a copy of the rows.
 pub struct Reader {
     watch: Watch,
     /// The events that were delivered but not yet taken.
@@ -55,7 +55,7 @@ impl Reader {
         Ok(update)
     }
 
-    /// Returns all events until the reported age shows that every write acknowledged before this call was delivered.
+    /// Collects events until the watch's reported staleness shows that every write acknowledged before this call was delivered.
     pub async fn caught_up(&mut self) -> Vec<Event> {
         let called = Instant::now();
         loop {
@@ -88,7 +88,7 @@ impl Reader {
         }
     }
 
-    /// Checks that the copy is what a scan shows.
+    /// Checks that the watch's copy of the rows equals the result of a scan.
     pub async fn equals(&mut self, client: &Client, scan: ScanOptions) {
         self.caught_up().await;
         let rows: Vec<_> = client.scan(scan).try_collect().await.expect("a scan");
@@ -99,7 +99,7 @@ impl Reader {
     }
 }
 
-/// The allowance for the time between creating an update and checking it.
+/// The tolerance for the delay between the creation of an update and its check.
 const SLACK: std::time::Duration = std::time::Duration::from_millis(50);
 
 /// Formats events as `key=value`, `key deleted` or `key expired`, sorted by key and then in delivery order.
@@ -158,7 +158,7 @@ async fn from_now(case: &Case) {
     assert_eq!((told(case.prefix, all.caught_up().await), all.restarts), (expected.map(String::from).to_vec(), 0));
 }
 
-/// The initial snapshot is of one version, even if another client reads the rest of it after more writes.
+/// The initial snapshot is consistent at one version, even if another client resumes reading it after more writes.
 async fn rows_first(case: &Case, other: &Client) {
     for (name, value) in [("a", "0"), ("a", "1"), ("k", "1"), ("q", "1"), ("r", "1")] {
         case.put(name, value).await;
@@ -251,7 +251,7 @@ async fn in_order(case: &Case) {
     assert_eq!(told(case.prefix, live.take(1).await), ["a=beside idle partitions"]);
 }
 
-/// No resume token passes a committed transaction whose rows are not written yet.
+/// A resume token never advances past a committed transaction whose rows are not written yet.
 async fn prepared(case: &Case) {
     let mut reader = Reader::begin(&case.client, WatchOptions::prefix(case.key("q"))).await;
     reader.caught_up().await;
@@ -260,7 +260,7 @@ async fn prepared(case: &Case) {
     assert_eq!(told(case.prefix, reader.caught_up().await), ["q1=late", "q2=soon"]);
 }
 
-/// One range delete whose previous rows fill more than a message.
+/// Tests a single range delete whose events, with the previous rows, do not fit into one message.
 async fn large_version(case: &Case) {
     let count = limits::MESSAGE_BYTES_MAX / limits::VALUE_BYTES_MAX + 2;
     for at in 0..count {

@@ -1,5 +1,5 @@
-//! Tests what is visible only at the gRPC level: status codes and reasons, calls with routes, forwarding by any node, and
-//! requests that our client would never send.
+//! Tests what is visible only at the gRPC level: status codes and reasons, calls that name their partition (a route), forwarding
+//! by any node, and requests that our client would never send.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -68,7 +68,7 @@ impl Door {
             .expect("it serves");
     }
 
-    /// Any node serves each call without a route, and reports the versions that it saw.
+    /// Any node serves every kind of call that names no partition, and reports the versions that the call saw.
     async fn every_call(&self, case: &Case, key: &Bytes) {
         let mut kv = self.kv().await;
         let put =
@@ -120,7 +120,7 @@ impl Door {
         assert_eq!((deleted.deleted, deleted.resume), (1, None));
     }
 
-    /// A call with a route is either served by this node or refused, and is never forwarded.
+    /// A call that names its partition (a route) is either served by this node or rejected, and is never forwarded.
     async fn routes(&self, case: &Case, key: &Bytes) {
         let mut kv = self.kv().await;
         let home = case.client.map().get(case.partition("a/wire")).cloned().expect("on the map");
@@ -153,7 +153,7 @@ impl Door {
             other => panic!("the typed cause is {other:?}"),
         }
         if self.leads {
-            // The right epoch, but a key that lies elsewhere.
+            // The route has the right epoch, but the key belongs to another partition.
             let foreign = v1::PutRequest { key: Bytes::from(case.key("q/wire")), ..put(route(id, bounds)) };
             refused(kv.put(foreign).await, Code::Aborted, "STALE_EPOCH", "the map used for partition *");
         }
@@ -164,7 +164,7 @@ impl Door {
         refused(cluster.transfer_leader(transfer(id, 99)).await, Code::InvalidArgument, "INVALID", "invalid request: *n99*");
     }
 
-    /// Checks the status codes and reasons of the errors that the suite checks as error kinds.
+    /// Checks the gRPC status codes and reasons of errors. The rest of the suite checks only their `ErrorKind`.
     async fn codes(&self, case: &Case, key: &Bytes) {
         let mut kv = self.kv().await;
         kv.put(v1::PutRequest { key: key.clone(), value: "c".into(), ..Default::default() }).await.expect("put");

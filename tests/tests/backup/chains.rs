@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{ASK_EVERY, STORAGE, fill, json, version};
 
-/// A lone node with one key.
+/// Starts a single node that holds one key.
 pub(crate) async fn start(retention: &'static str) -> (Cluster, Client) {
     let mut cluster = Cluster::prepare(1, Cuts::Even(1));
     cluster.each_with("--retention", retention);
@@ -47,7 +47,7 @@ async fn until_too_old(client: &Client, version: Version) {
 async fn an_increment_follows_an_idle_base_over_a_restart_and_a_split() {
     let (mut cluster, client) = start("30s").await;
     let last_write = client.put("a", "2").await.expect("put");
-    // There is no shortcut for making a cluster idle for longer than its retention.
+    // The cluster must be idle for longer than its retention period, and only a real wait achieves that.
     sleep_until(Instant::now() + Duration::from_secs(31)).await;
     let full = version(&json(run(&cluster, "backup --to full").await));
     assert!(full.ms() > last_write.ms() + 30_000, "the version of a backup is of the time at which it is made");
@@ -110,9 +110,9 @@ async fn the_root_of_a_volume_takes_a_backup() {
     assert_eq!(json(run(&cluster, "restore --from volume --data restored").await)["rows"], 1);
 }
 
-/// Leaves an interrupted backup in `to`, with at least one part. Returns its version.
+/// Leaves an interrupted backup in `to`, with at least one finished part file. Returns the backup's version.
 async fn interrupt(cluster: &Cluster, to: &str, base: &str) -> Version {
-    // A folder in place of the second part makes the command fail after the first.
+    // A folder at the path of the second part file makes the command fail after the first.
     let obstacle = cluster.folder().join(to).join("parts/000002.new");
     fs::create_dir_all(&obstacle).expect("made");
     run(cluster, format!("backup --part-bytes 1 --to {to} {base}").trim()).await.expect_failure(STORAGE, &["000002.new"]);
@@ -154,7 +154,7 @@ async fn a_backup_starts_over_for_a_replaced_namespace_and_leaves_out_a_deleted_
     for line in ["namespace create orders", "-n orders put o 1", "-n orders backup --to orders", "backup --to base"] {
         run(&cluster, line).await.expect_ok();
     }
-    // The backups are interrupted in `default`, before they reach `orders`.
+    // The backups are interrupted in the namespace `default`, before they reach the namespace `orders`.
     fill(&client, 1200).await;
     interrupt(&cluster, "full", "").await;
     interrupt(&cluster, "next", "--base base").await;

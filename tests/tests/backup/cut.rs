@@ -1,5 +1,5 @@
-//! Full and incremental backups of a cluster under load are consistent cuts of what its clients observed. Clients then keep
-//! working with the restored cluster while it grows to three nodes.
+//! Full and incremental backups of a cluster under load are consistent snapshots of the history that its clients observed.
+//! Clients then keep working with the restored cluster while it grows to three nodes.
 
 use kontiki_tests::checks::kept::{Cut, Rows, cut};
 use kontiki_tests::history::{History, Operation, Outcome};
@@ -13,7 +13,7 @@ use super::{fill, goes_on, interrupted, json, text, version};
 /// The number of extra rows, which make a backup take long enough to be interrupted.
 const FILL: u64 = 3000;
 
-/// The version of a backup, and the time in which its commands ran.
+/// Returns a backup's version, and the time interval in which its commands ran.
 fn made(said: &serde_json::Value, began_us: u64, history: &History) -> Cut {
     Cut { version: version(said).0, began_us, ended_us: history.now_us() }
 }
@@ -24,7 +24,7 @@ fn check(operations: &[Operation], rows: &Rows, made: &Cut) {
     let is_in = |write: &Operation| matches!(write.outcome, Outcome::Ok { version, .. } if version <= made.version);
     violations.extend(judge_counts(operations, rows, is_in));
     none(&violations);
-    // The check proves little unless there are many writes on both sides of the cut.
+    // The check proves little unless there are many writes both before and after the backup's version.
     let (before, after): (Vec<_>, Vec<_>) =
         operations.iter().filter(|operation| operation.is_acknowledged_write()).partition(|write| is_in(write));
     println!("version {}: {} acknowledged writes are in it, {} are not", made.version, before.len(), after.len());
@@ -42,7 +42,7 @@ async fn restored(from: &str) -> (Cluster, Rows) {
     (cluster, rows)
 }
 
-/// Checks that `rows` contains the rows of `fill`, and removes them.
+/// Checks that `rows` contains the filler rows `fill`, and returns it without them.
 fn without(fill: &Rows, mut rows: Rows) -> Rows {
     for (key, value) in fill {
         assert_eq!(rows.remove(key).as_ref(), Some(value), "{key}");

@@ -1,4 +1,4 @@
-//! No copy of a store makes an expiring key permanent. Keys with a TTL keep it, and leased keys are left out.
+//! A copy of a store never makes an expiring key permanent. Keys with a TTL keep it, and leased keys are left out.
 
 use std::path::Path;
 use std::time::Duration;
@@ -49,7 +49,7 @@ async fn backups_exports_and_recoveries_keep_ttls_and_leave_leased_keys_out() {
     let first = WriteBatch::new().put("a", "1").put("b", "1").put_for(HOUR, "c", "1").put_with(&lease, "d", "1");
     client.write(first.put_for(HOUR, "x", "1").put_with(&lease, "y", "1")).await.expect("written");
     json(program::run_at(&addrs, &["-o", "json", "backup", "--to", &at("full")]).await);
-    // Each key changes to a different kind of lifetime.
+    // Each key switches between being permanent, having a TTL and having a lease.
     let second = WriteBatch::new().put_with(&lease, "a", "2").put_for(HOUR * 2, "b", "2").put("c", "2").put("d", "2");
     client.write(second.put_with(&lease, "z", "2")).await.expect("written");
     json(program::run_at(&addrs, &["-o", "json", "backup", "--to", &at("next"), "--base", &at("full")]).await);
@@ -84,8 +84,8 @@ async fn a_stale_export_knows_the_ends_without_a_majority() {
     client.write(WriteBatch::new().put_for(HOUR, "k", "v")).await.expect("written");
     kontiki_tests::progress::caught_up(&client, 3, DEADLINE).await.expect("it has the write");
     let (left, export) = (cluster.addrs().split_off(2), ["export", "--level", "stale:600000"]);
-    // A replica refuses stale reads until it has learned its age from a leader. A routed read makes this replica request
-    // it.
+    // A replica rejects stale reads until a leader has told it how stale it is. A read that names its partition makes this
+    // replica ask for that.
     let route =
         client.map().lookup(&key::internal(NamespaceId::DEFAULT, b"k")).map(|partition| convert::route_to(partition.route()));
     let level = Some(v1::ReadLevel { level: Some(v1::read_level::Level::BoundedStaleMs(600_000)) });

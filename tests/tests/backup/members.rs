@@ -1,4 +1,5 @@
-//! All disks are lost. A backup is restored on one member, and all start with the options that they always had.
+//! Tests recovery from the loss of all disks. A backup is restored on one member, and all members start with their original
+//! options.
 
 use std::fs;
 
@@ -24,8 +25,8 @@ async fn lost(restored: &[u64]) -> Cluster {
     cluster
 }
 
-/// Waits until each partition has three voters on active nodes, and checks that every address serves the key. Returns the
-/// numbers of the nodes at these addresses.
+/// Waits until each partition has three voters on active nodes, and checks that every address serves the key. Returns the ids of
+/// the nodes at these addresses.
 async fn serves_redundantly(cluster: &mut Cluster) -> Vec<u64> {
     cluster.all_ready().await;
     for addr in cluster.addrs() {
@@ -58,8 +59,8 @@ async fn members_that_wait_to_create_a_cluster_join_the_restored_one() {
     cluster.node(3).start();
     assert_eq!(serves_redundantly(&mut cluster).await, [2, 1, 3]);
 
-    // The options keep working, both for a restart and for a node that has lost its disk and whose id now belongs to
-    // another node.
+    // The original options still work for a restart. They also work for a node that has lost its disk and whose configured id now
+    // belongs to another node.
     cluster.kill_all().await;
     cluster.start_all();
     assert_eq!(serves_redundantly(&mut cluster).await, [2, 1, 3]);
@@ -97,7 +98,7 @@ async fn no_cluster_is_created_beside_a_restored_node_that_was_started_without_i
     assert!(code == Some(2) && said.contains("start it with the same members"), "{code:?}: {said}");
     assert_eq!(cluster.node(3).ended().await.code(), Some(2));
 
-    // A supervisor starts both again while the restored node is down. They remember that it has a cluster.
+    // A supervisor restarts nodes 1 and 3 while the restored node is down. They remember that it already has a cluster.
     alone.stop().await;
     cluster.node(1).start();
     cluster.node(3).start();

@@ -91,7 +91,7 @@ async fn until_written(written: &AtomicU64, at_least: u64) {
     }
 }
 
-/// Starts a lone server on a data directory that was built by the program, where an old node was.
+/// Starts a single server at an old node's address `listen`, on a data directory that `kontiki` has rebuilt.
 async fn serve(folder: &Path, listen: &str) -> Server {
     let mut server = Server::alone(folder);
     server.set("--listen", listen);
@@ -118,7 +118,7 @@ async fn damage_is_found(file: &Path, dir: &Path, samples: usize) {
     fs::write(file, &good).expect("writable");
 }
 
-/// Kills a backup once a part is done, and runs it again. It must resume at the same version.
+/// Kills a backup once it has finished a part file, and runs it again. It must resume at the same version.
 async fn interrupted(cluster: &Cluster, to: &Path) -> serde_json::Value {
     let addrs = cluster.addrs();
     let args =
@@ -137,7 +137,8 @@ async fn interrupted(cluster: &Cluster, to: &Path) -> serde_json::Value {
     json(again)
 }
 
-/// Runs checked clients against a restored or recovered cluster, while two more nodes join and the first one is killed.
+/// Runs a workload against a restored or recovered cluster while two more nodes join and the first one is killed, and checks its
+/// history.
 async fn goes_on(cluster: &mut Cluster, held: &Rows) {
     let load = Load::start_beside(cluster).await;
     for id in [2, 3] {

@@ -1,6 +1,5 @@
-//! Tests `recover`, which builds a new cluster from the surviving nodes. The result is checked against the clients'
-//! history: each partition must hold a prefix of its log, of the length that `recover` reports. Clients then keep working
-//! with it.
+//! Tests `recover`, which builds a new cluster from the surviving nodes. The result is checked against the clients' history: each
+//! partition must hold a prefix of its log, of the length that `recover` reports. Clients then keep working with the new cluster.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -168,7 +167,7 @@ async fn look_on(client: Client, history: Arc<History>, running: Arc<AtomicUsize
     }
 }
 
-/// How many acknowledged writes are there or overwritten, and how many are lost.
+/// The number of acknowledged writes that survived (present or overwritten), and the number that were lost.
 #[derive(Debug, Default)]
 struct Share {
     kept: usize,
@@ -201,11 +200,11 @@ fn check(operations: &[Operation], rows: &Rows, looks: &BTreeMap<u64, Vec<Look>>
     share
 }
 
-/// Kills all nodes under load, in the order of `deaths`. The disks of the minority in `left` survive, and the last of them
-/// to die comes last in that list. A new cluster is recovered from them, checked and used.
+/// Kills all nodes under load, in the order of `deaths`. Only the disks of the minority in `left` survive, and `left` ends with
+/// the one of those nodes that died last. A new cluster is recovered from these disks, checked and used.
 async fn a_majority_is_lost(nodes: u64, deaths: &[&[u64]], left: &[u64]) -> Share {
     let mut cluster = Cluster::prepare(nodes, cuts());
-    // A smaller cluster gets one replica per node.
+    // A cluster of fewer than five nodes gets one replica of each partition on every node.
     cluster.each_with("--replicas", "5");
     cluster.start_all();
     cluster.all_ready().await;

@@ -55,7 +55,8 @@ impl Stopped {
         reply
     }
 
-    /// The seal that the `Absorb` in a log names. A stored entry ends with its command.
+    /// Finds the merge command (`Absorb`) in the left partition's log, and returns its `Seal`, which identifies the entry that
+    /// froze the right partition. A stored log entry ends with its command.
     fn seal_in_log(&self, left: PartitionId) -> Seal {
         let unapplied = self.machine(left).applied_index() + 1..self.recovered.groups[&left].last_index.expect("entries") + 1;
         let entries = self.log.reader().read(left, unapplied, 1 << 20).expect("readable");
@@ -73,7 +74,7 @@ impl Stopped {
         self.log.write(&[record]).and_then(|()| self.log.sync()).expect("written");
     }
 
-    /// Makes the node forget all commits beyond what its engine has applied.
+    /// Resets the node's commit indexes to what its engine has applied.
     fn forget_commits(&mut self) {
         for group in Machine::list(self.engine.as_ref()).expect("listed") {
             let committed = self.machine(group).position().map(Bytes::copy_from_slice).expect("a state");
@@ -112,7 +113,7 @@ struct New {
 }
 
 impl New {
-    /// Runs a command that ends with the option for the new directory.
+    /// Runs `kontiki` with `args`, followed by the path of a new data directory.
     async fn by(args: &[&str]) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let said = json(program::run([&["-o", "json"], args, &[&text(folder.path())]].concat()).await);
@@ -132,7 +133,7 @@ impl New {
         Self::by(&["recover", "--force"].into_iter().chain(from).chain(["--to"]).collect::<Vec<_>>()).await
     }
 
-    /// Returns some fields of the report of `recover` on a partition.
+    /// Returns the given fields of the report that `recover` printed for a partition.
     fn of(&self, partition: PartitionId, fields: &[&str]) -> Value {
         let all = self.said["partitions"].as_array().expect("partitions");
         let said = all.iter().find(|said| said["partition"] == partition.0).unwrap_or_else(|| panic!("no {partition}: {all:?}"));
@@ -140,7 +141,7 @@ impl New {
     }
 }
 
-/// Splits, and returns the child.
+/// Splits at `at`, and returns the new partition.
 async fn split(client: &Client, at: &'static str) -> Descriptor {
     client.split_at(at).await.expect("split").partitions.into_iter().max_by_key(|half| half.id).expect("two halves")
 }
@@ -173,9 +174,10 @@ async fn incremental_backups_chain_across_splits_and_merges() {
     let new = New::by(&["restore", "--from", &dirs[2], "--data"]).await;
     assert_eq!((new.rows, new.cuts), (state(&client, ReadLevel::Linearizable).await, vec!["m".to_owned()]));
 
-    // A backup does not say which split keys a user has asked for, so merging stays off unless the restore names them all.
+    // A backup does not record which split keys a user requested, so merging stays off unless the restore command lists all split
+    // keys.
     let chosen = New::by(&["restore", "--from", &dirs[2], "--boundaries", "k", "--data"]).await;
-    // `New::by` has asked for the split at zz.
+    // `New::by` has requested the split at `zz`.
     let [k, zz] = ["k", "zz"].map(|cut| key::internal(NamespaceId::DEFAULT, cut.as_bytes()));
     for (folder, expected) in [(&new.folder, (None, vec![zz.clone()])), (&chosen.folder, (Some(true), vec![k, zz]))] {
         let kept =
@@ -239,7 +241,7 @@ async fn a_merge_is_replayed_unless_the_right_partition_has_gone_on() {
     cluster.kill_all().await;
     assert_eq!(New::recovered(&cluster, &[1]).await.rows, after);
 
-    // Recreate the engine as if it had been flushed between the seal and the merge.
+    // Recreate the engine as if it had been flushed after the right partition was frozen (sealed), but before the merge.
     std::fs::remove_dir_all(data.join("data")).and_then(|()| std::fs::rename(&flushed, data.join("data"))).expect("put back");
     let mut stopped = Stopped::open(&data);
     let (seal, epoch) = (stopped.seal_in_log(left), stopped.machine(right).descriptor().epoch);
@@ -253,7 +255,7 @@ async fn a_merge_is_replayed_unless_the_right_partition_has_gone_on() {
         Stopped::open(&data).forget_commits();
     }
 
-    // Simulate that another leader of the left partition has overwritten the merge, without this node's knowledge.
+    // Simulate that another leader of the left partition has overwritten the merge's log entry, without this node's knowledge.
     let stopped = Stopped::open(&data);
     stopped.apply(right, &Command::Reshape(Box::new(Reshape::Unseal { seal })));
     let ops = vec![Op::Put { key: key::internal(NamespaceId::DEFAULT, b"z"), value: "unsealed".into() }];
@@ -289,7 +291,7 @@ async fn a_parent_that_lags_gives_only_the_keys_that_nothing_newer_holds() {
     let new = New::recovered(&cluster, &[3, 1]).await;
     assert_eq!((&new.rows, new.of(child.id, &source)), (&after, json!([1, child.id.0, true])));
 
-    // Simulate that n1 skipped the split by installing a snapshot, and is waiting for a snapshot of the child.
+    // Simulate that n1 skipped the split by installing a snapshot, and is waiting for a snapshot of the new partition.
     let mut stopped = Stopped::open(cluster.node(1).data());
     Machine::destroy(stopped.engine.as_ref(), child.id).expect("removed");
     stopped.write(Record::Forget { group: child.id });

@@ -1,4 +1,4 @@
-//! A restore removes only its own files, and leaves nothing behind without saying so.
+//! A restore removes only its own files, and reports anything that it leaves behind.
 
 use std::fs;
 

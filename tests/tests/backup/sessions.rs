@@ -1,4 +1,4 @@
-//! A restored cluster holds the writes of the old cluster's sessions, but not their replies.
+//! A restored cluster holds the data that the old cluster's sessions wrote, but not the responses that they stored for retries.
 
 use kontiki::{ErrorKind, RequestId, WriteBatch};
 use kontiki_client::Client;

@@ -8,7 +8,7 @@ use super::read;
 
 const PAGE: &str = "docs/limits.md";
 
-/// The constants that the page may name.
+/// Returns the constants that docs/limits.md may name, with their values.
 fn constants() -> BTreeMap<&'static str, u64> {
     BTreeMap::from([
         ("ANSWER_BYTES_MAX", limits::ANSWER_BYTES_MAX as u64),
@@ -99,7 +99,7 @@ fn constants() -> BTreeMap<&'static str, u64> {
     ])
 }
 
-/// The rows `| words | value | `CONSTANT` |` of a document.
+/// Parses a document's table rows that have three cells: a description, a value, and the name of a constant.
 fn stated_limits(text: &str) -> Vec<(String, u64)> {
     let rows = text.lines().filter_map(|line| {
         let cells: Vec<&str> = line.strip_prefix('|')?.strip_suffix('|')?.split('|').map(str::trim).collect();

@@ -21,7 +21,7 @@ const TOPS: [&str; 12] = [
     "tests",
 ];
 
-/// This page names files in the reader's own project.
+/// The paths on this page refer to the reader's own project, not to this repository.
 const OF_READERS: &str = "docs/testing.md";
 
 /// The lines of a document outside of its code blocks.
@@ -40,7 +40,7 @@ fn links(text: &str) -> Vec<&str> {
     linked.filter(|target| !target.contains("://")).collect()
 }
 
-/// Words in backquotes that are paths from the root.
+/// Returns the backquoted words that are paths relative to the repository root.
 fn paths(text: &str) -> Vec<&str> {
     let quoted = prose(text).flat_map(|line| line.split('`').skip(1).step_by(2));
     let names_top = |word: &&str| TOPS.contains(&word.split('/').next().unwrap_or_default());

@@ -1,4 +1,4 @@
-//! Checks the documents wherever a program can.
+//! Checks those statements in the documentation that can be verified automatically.
 //!
 //! ```text
 //!   docs/limits.md ──────────── limits       states the limits of the code

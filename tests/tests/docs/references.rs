@@ -3,9 +3,9 @@
 
 use super::texts;
 
-/// This directory is exempt, because it contains the words that it searches for.
+/// This directory is exempt, because this test's source contains the words that it searches for.
 const HERE: &str = "tests/tests/docs/";
-/// Documents that are not in the repository, and the records that were replaced by docs/design.
+/// The names of documents that are not in the repository, and of the decision records that docs/design has replaced.
 const ELSEWHERE: [&str; 5] = ["ADR", "DESIGN", "HOUSE", "OPENRAFT", "adr"];
 
 /// Whether a line cites something that is not in the repository.

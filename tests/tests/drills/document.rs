@@ -1,8 +1,8 @@
 //! Extracts the commands under a heading of a document.
 //!
-//! A drill runs unmodified, with two exceptions: absolute paths are moved below the test's directory, and a foreground
-//! server is started in the background. The whole drill is pasted at once, and the test waits for the output of its last
-//! command.
+//! These commands, called a drill, run unmodified with two exceptions: absolute paths are moved below the test's directory, and a
+//! foreground server is started in the background. The whole drill is pasted at once, and the test waits for the output of its
+//! last command.
 
 use std::path::Path;
 
@@ -30,7 +30,7 @@ impl Document {
         commands
     }
 
-    /// The first settings file after a heading.
+    /// Returns the first TOML code block after a heading.
     pub(crate) fn settings(&self, heading: &str) -> &str {
         let below = self.text.split_once(&format!("# {heading}\n")).and_then(|(_, below)| below.split_once("```toml\n"));
         let block = below.and_then(|(_, block)| block.split_once("```"));

@@ -22,17 +22,17 @@ impl Shell {
         commands
     }
 
-    /// Runs an operations drill, and repeats its last command until the output matches `lines`.
+    /// Runs the commands under a heading of docs/operations.md, and repeats the last one until its output matches `lines`.
     async fn drill_says(&mut self, heading: &str, lines: &[&[&str]]) {
         let commands = self.drill(OPERATIONS, heading).await;
         self.until(commands.last().expect("not empty"), lines).await;
     }
 
-    /// Returns a shell in which the first drill has created a three-node cluster, with a key that must survive.
+    /// Returns a shell in which the documented commands have grown a cluster to three nodes. It holds a key that must survive.
     async fn grown() -> Option<Self> {
         let mut shell = Self::open().await?;
         shell.drill_says(GROW, &[&["n1", "active"], &["n2", "7602", "active"], &["n3", "7603", "active"]]).await;
-        // Wait until every partition has three replicas and all stores are registered.
+        // Wait until every partition has three replicas, and the ids of all data directories are registered.
         for (what, times) in [("\"replicas\":2", "3"), ("\"store\":\"", "3")] {
             shell.until(&format!("kontiki -o json node list | grep -o '{what}' | wc -l"), &[&[times]]).await;
         }
@@ -165,7 +165,7 @@ async fn three_disks_are_lost() {
     let (page, folder) = (Document::read(BACKUP), shell.folder().to_owned());
     let commands = page.commands(HEADING, &folder);
     let [restore, first, others, wait] = &commands[..] else { panic!("other commands: {commands:?}") };
-    // Each machine has a settings file and a disk of its own; the first has the paths of the page.
+    // Each machine has its own settings file and disk. The first machine uses the paths from the document.
     let disk = |id| format!("{}/var/lib/kontiki{}", folder.display(), if id == 1 { String::new() } else { format!("-{id}") });
     let on = |id, line: &str| line.replace("/etc/kontiki/server.toml", &format!("./{id}.toml"));
     for id in 1..=3 {
@@ -190,7 +190,7 @@ async fn three_disks_are_lost() {
     shell.line(wait).await;
     let nodes: [&[&str]; 3] = [&["n1", "10.0.0.1", "active"], &["n2", "10.0.0.2", "active"], &["n3", "10.0.0.3", "active"]];
     shell.until("kontiki node list", &nodes).await;
-    // The two others hold everything.
+    // The other two nodes must have all the data, so kill the first.
     shell.line("kill -KILL $(pgrep -f 'kontiki server --config ./1.toml'); export KONTIKI_ENDPOINTS=10.0.0.2:7601").await;
     shell.nothing_is_lost().await;
 }
@@ -208,7 +208,7 @@ async fn a_majority_is_lost_for_good() {
     shell.nothing_is_lost().await;
 }
 
-/// Versions differ from run to run.
+/// Removes the digits from a line, because write versions differ from run to run.
 fn without_numbers(line: &str) -> String {
     line.chars().filter(|c| !c.is_ascii_digit()).collect()
 }

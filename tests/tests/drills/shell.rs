@@ -1,5 +1,5 @@
-//! A shell in its own process and network namespaces, so that a drill can use the ports that it names and kill processes by
-//! name. Everything started in the shell ends with it.
+//! A shell in its own Linux PID and network namespaces, so that commands from the documentation can use fixed ports and kill
+//! processes by name. Everything started in the shell ends with it.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -17,7 +17,7 @@ const DONE: &str = "=== done";
 /// The interval for repeating a command until its output matches.
 const AGAIN_EVERY: Duration = Duration::from_millis(200);
 
-/// The shell. The drills create their directories in its temporary directory.
+/// The shell. Commands create their directories in its temporary directory.
 pub(crate) struct Shell {
     typed: ChildStdin,
     said: Lines<BufReader<ChildStdout>>,
@@ -29,7 +29,7 @@ pub(crate) struct Shell {
 }
 
 impl Shell {
-    /// Skips the test and returns `None` where this process may not create namespaces.
+    /// Starts the shell. If this process may not create Linux namespaces, skips the test and returns `None`.
     pub(crate) async fn open() -> Option<Self> {
         let folder = tempfile::Builder::new().prefix("kontiki-drill-").tempdir().expect("a temporary folder");
         let program = program::kontiki();
@@ -56,7 +56,7 @@ impl Shell {
         Some(shell)
     }
 
-    /// Its folder.
+    /// Returns the shell's temporary directory.
     pub(crate) fn folder(&self) -> &Path {
         self.folder.path()
     }
@@ -64,7 +64,7 @@ impl Shell {
     /// Types one line, and returns its exit code and output, or `None` if the shell has exited.
     async fn try_type(&mut self, line: &str) -> Option<(i32, String)> {
         self.all.push(format!("$ {line}"));
-        // The marker follows the line in the shell's input, so the command must not read standard input.
+        // The command that prints the `DONE` marker follows the line on standard input, so the line must not read standard input.
         let typed = format!("{line}\nprintf '\\n{DONE} %s\\n' \"$?\"\n");
         self.typed.write_all(typed.as_bytes()).await.ok()?;
         let mut said = String::new();

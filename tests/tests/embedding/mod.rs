@@ -1,5 +1,5 @@
-//! Tests what a service that embeds Kontiki uses every day: keys, tokens as text, batches in transactions, and a node
-//! without a port.
+//! Tests the everyday API of a service that embeds Kontiki: tuple keys, read and resume tokens as text, batches in transactions,
+//! and a node without a port.
 
 mod keys;
 mod node;

@@ -1,4 +1,4 @@
-//! Tokens as text, and the classes of errors. Everything is named through `kontiki-client` alone.
+//! Tests the text form of tokens, and the classification of errors. It imports only from `kontiki-client`.
 
 use kontiki_client::{ClusterId, Error, ErrorKind, Mark, PartitionId, Token, Version};
 use proptest::prelude::*;
@@ -23,7 +23,7 @@ fn a_malformed_token_gets_a_short_error() {
     }
 }
 
-/// The table in the manual is the oracle.
+/// The expected values come from the table in the manual.
 #[test]
 fn errors_are_classified_as_documented() {
     use ErrorKind::*;

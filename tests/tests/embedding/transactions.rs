@@ -56,7 +56,7 @@ fn reads_and_commits_agree_with_a_map() {
                     let [key, other] = [(); 2].map(|()| Bytes::from(vec![random.random_range(b'a'..b'j')]));
                     let (number, batch) = (random.random_range(-99..99_i64), WriteBatch::new());
                     let (text, old) = (number.to_string(), model.insert(key.clone(), number));
-                    // Every other transaction has only plain operations, which are committed differently.
+                    // With even seeds, transactions have only plain operations, which take a different commit path.
                     match random.random_range(0..if seed % 2 == 0 { 5 } else { 10 }) {
                         0 if step % 2 == 0 => {
                             let end = if other > key { other.clone() } else { Bytes::new() };

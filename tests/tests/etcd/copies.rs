@@ -1,4 +1,5 @@
-//! Tests importing, backing up and restoring a pinned namespace. The etcd that is imported is another Kontiki front end.
+//! Tests importing, backing up and restoring an etcd-compatible (pinned) namespace. The import's source is another Kontiki etcd
+//! front end instead of a real etcd.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -169,7 +170,7 @@ async fn a_namespace_that_is_not_pinned_is_left_alone() {
     healthy(&etcd).await;
 }
 
-/// Follows a watch until its copy has a key, and returns the keys of the copy.
+/// Applies a watch's updates to the key set `copy` until it contains `last`, and returns its keys.
 async fn keys_until(watch: &mut Watch, copy: &mut BTreeSet<Bytes>, last: &str) -> Vec<Bytes> {
     until(last, async || {
         let update = watch.next().await.unwrap().unwrap();
@@ -191,7 +192,7 @@ async fn a_watch_delivers_all_imported_keys_or_ends_with_an_error() {
     for watch in [&mut with_rows, &mut without] {
         until("the watch has caught up", async || watch.next().await.unwrap().unwrap().age.is_some()).await;
     }
-    // Two of these do not fit into one step, so the copy of `a` is written when `b` is pushed.
+    // Two of these pairs do not fit into one write of the import, so `a` is written when `b` is pushed.
     let large = |key: &'static str| Pair {
         key: key.into(),
         value: vec![0; 600_000].into(),
@@ -207,7 +208,7 @@ async fn a_watch_delivers_all_imported_keys_or_ends_with_an_error() {
         without.next().await.unwrap().inspect_err(|error| assert_eq!(error.kind(), ErrorKind::Version)).is_err()
     })
     .await;
-    // Half of the copy is written. Updates arrive every second, even while the watch waits for the rest.
+    // Half of the import is written. Updates arrive every second, even while the watch waits for the rest.
     for _ in 0..3 {
         let update = with_rows.next().await.unwrap().unwrap();
         assert!(!update.restarts && update.events.is_empty(), "rows from an unfinished copy");

@@ -33,7 +33,7 @@ async fn request(addr: &str, method: &str, path: &str, body: String) -> http::Re
     sender.send_request(request.unwrap()).await.unwrap()
 }
 
-/// The first lines of a body, which need not end.
+/// Reads the first `count` lines of a response body, which may be an endless stream.
 async fn lines(mut body: Incoming, count: usize) -> Vec<String> {
     let mut text = Vec::new();
     while text.iter().filter(|byte| **byte == b'\n').count() < count
@@ -60,8 +60,8 @@ async fn by_gateway(etcd: &Etcd, name: &str, asked: Value) -> Result<Value, Valu
     }
 }
 
-/// Replays a recording, and returns how many responses were compared. An extra response on a stream is detected at its next
-/// step.
+/// Replays a recording, and returns how many responses were compared. An unexpected extra response on a stream is detected when
+/// the recording next reads from that stream.
 async fn replay(etcd: &Etcd, file: &str, is_gateway: bool, skipped: &[&str]) -> usize {
     let (mut streams, mut count) = (BTreeMap::new(), 0);
     for line in file.lines().filter(|line| line.starts_with('{')) {
@@ -78,7 +78,7 @@ async fn replay(etcd: &Etcd, file: &str, is_gateway: bool, skipped: &[&str]) -> 
                 }
                 ("replies", replies.into())
             }
-            // No sleep is needed, because the next step waits for its event.
+            // No sleep is needed, because the recording's next step waits for the expected event.
             "sleep" => continue,
             _ if skipped.contains(&name) => continue,
             _ => {

@@ -55,7 +55,7 @@ async fn many_large_lists_at_once_are_all_answered_within_the_budget() {
 async fn a_write_whose_ranges_exceed_half_of_the_budget_is_rejected_and_succeeds_in_parts() {
     let fronts = Fronts::start(1, &[("--memory", "128MiB")]).await;
     let etcd = &fronts.at[0];
-    // Long keys reach the limit of 64 MiB with few requests.
+    // Use long keys, so that few requests reach the limit of 64 MiB (half of the memory budget).
     for first in (0..2000).step_by(100) {
         let put = |at| json!({ "request_put": { "key": format!("k{at:04}{}", "-".repeat(10_000)), "value": "v" } });
         etcd.ok("KV.Txn", json!({ "success": (first..first + 100).map(put).collect::<Vec<_>>() })).await;
@@ -88,7 +88,8 @@ async fn grpc_and_the_gateway_share_the_room_for_requests() {
     let (etcd, put) = (&fronts.at[0], json!({ "key": "k", "value": "v".repeat(300 << 10) }));
     let text = to_wire("KV.Put", put.clone()).to_string();
     let by_gateway = async || response(post(&etcd.addr, "kv/put", text.len(), &text).await).await;
-    // Two incomplete requests reserve all but 192 KiB of the 8 MiB, and keep the reservation for two seconds.
+    // Two incomplete requests reserve all but 192 KiB of the 8 MiB that requests may use, and keep the reservation for two
+    // seconds.
     let stall = async || join_all([0; 2].map(|_| post(&etcd.addr, "kv/put", 4000 << 10, "{"))).await;
 
     let mut stalled = Vec::new();
@@ -119,11 +120,11 @@ async fn huge_lists_are_rejected_and_wide_nested_transactions_are_served() {
     let fronts = Fronts::start(1, &[("--memory", "128MiB")]).await;
     let etcd = &fronts.at[0];
     let nested = |count: usize, op: Value| json!({ "request_txn": { "failure": vec![op; count] } });
-    // 27,000 operations, on paths of 90.
+    // There are 27,000 operations in total, but the three nested lists along any one path hold only 90.
     let wide = json!({ "failure": vec![nested(30, nested(30, json!({ "request_range": { "key": "k" } }))); 30] });
     etcd.ok("KV.Txn", wide).await;
 
-    // Decoded, the first of these operations would be rejected as empty.
+    // If the request were decoded, its first operation would be rejected as empty, with a different error.
     let huge = json!({ "failure": vec![nested(40, nested(40, json!({}))); 40] });
     assert_eq!(etcd.call("KV.Txn", huge).await.unwrap_err()["message"], "etcdserver: too many operations in txn request");
 }
@@ -135,8 +136,8 @@ async fn large_requests_of_grpc_streams_and_gateway_streams_are_counted() {
     let mut first = etcd.open("Watch.Watch", Some(json!({ "create_request": { "key": key } }))).await.unwrap();
     first.next().await.unwrap();
 
-    // The first stream holds more than half of the 2 MiB. It ends once it has been idle for two seconds and a stream on
-    // another connection needs the room.
+    // The first stream holds more than half of the 2 MiB that streams may use. It is closed once it has been idle for two seconds
+    // and a stream on another connection needs the memory.
     let text = format!(r#"{{"unknown":"{key}"#);
     let pressing = async {
         loop {

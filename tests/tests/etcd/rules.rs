@@ -1,4 +1,4 @@
-//! Tests what the recordings do not cover: concurrent callers, limits, lost leaders and membership.
+//! Tests what the recorded etcd responses do not cover: concurrent callers, limits, lost leaders and membership.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -163,7 +163,7 @@ async fn a_lock_goes_to_callers_in_their_order_and_an_observer_sees_each_leader(
     assert_eq!(last.await.unwrap().unwrap()["leader"]["key"], "e/4");
     assert_eq!(observer.next().await.unwrap()["kv"]["value"], "4");
 
-    // A leader that campaigns again and cancels that call at any moment stays the leader.
+    // The winner of an etcd election stays the leader if it campaigns again and cancels that call at any moment.
     let held = async || etcd.all().await["kvs"][0]["create_revision"].clone();
     let created = held().await;
     for round in 0..200 {
@@ -266,8 +266,8 @@ async fn a_full_namespace_judges_a_transaction_by_the_branches_that_it_takes() {
     );
     assert_eq!(etcd.call("KV.Txn", json!({ "success": [nested(taken)] })).await, full);
 
-    // Space that one nested transaction frees counts for the puts of another, but only if its branch is taken, and only
-    // once.
+    // Quota that one nested transaction frees is available to the puts of another, but only if the branch that frees it is taken,
+    // and only once.
     let frees_if_absent = |key: &str| nested(if_absent(key, delete("large", ""), delete("none", "")));
     assert_eq!(etcd.call("KV.Txn", json!({ "success": [put("new", 2000), frees_if_absent("large")] })).await, full);
     assert_eq!(
@@ -280,8 +280,8 @@ async fn a_full_namespace_judges_a_transaction_by_the_branches_that_it_takes() {
     etcd.ok("KV.Txn", json!({ "success": [delete("small/", "small0"), put("summary", 3000)] })).await;
 }
 
-/// `etcdctl endpoint status --cluster` sends an authority like the first, the Go client 3.5.0 the second, and gRPC's C core
-/// the third.
+/// Tests three unusual HTTP/2 `:authority` values. `etcdctl endpoint status --cluster` sends one like the first, the Go client
+/// 3.5.0 like the second, and gRPC's C core like the third.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_is_answered_whatever_its_authority_is() {
     let fronts = Fronts::start(1, &[]).await;
@@ -312,7 +312,7 @@ async fn the_port_is_not_ready_while_an_empty_node_receives_its_replicas() {
     let mut fronts = Fronts::start(3, &[("--snapshot-rate", "1MiB")]).await;
     let readiness = async |etcd: &Etcd| get(&etcd.addr, "/readyz").await.unwrap().0;
     until("it is ready", async || readiness(&fronts.at[2]).await == 200).await;
-    // Their transfer takes 20 s.
+    // At the snapshot rate of 1 MiB/s, these values take 20 s to transfer.
     let client = fronts.cluster.client().await.with_timeout(DEADLINE);
     for key in 0..20 {
         client.put(key.to_string(), vec![0; 1 << 20]).await.unwrap();

@@ -16,7 +16,7 @@ use tonic::{Request, Status, Streaming};
 
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| DescriptorPool::decode(kontiki_etcd::pb::FILE_DESCRIPTOR_SET).unwrap());
 
-/// A method by a name such as `KV.Put`.
+/// Looks up a method by a name such as `KV.Put`.
 fn method(name: &str) -> MethodDescriptor {
     let (service, method) = name.split_once('.').unwrap();
     let service = POOL.services().find(|found| found.name() == service).unwrap();
@@ -122,7 +122,7 @@ impl Stream {
         Ok(from_wire(&self.name, response.unwrap()))
     }
 
-    /// The next events, however they are batched.
+    /// Returns the next `count` watch events, regardless of how they are batched.
     pub(crate) async fn events(&mut self, count: usize) -> Vec<Value> {
         let mut events = Vec::new();
         while events.len() < count {
@@ -179,7 +179,7 @@ impl Etcd {
         revision(&self.ok("KV.Put", json!({ "key": key, "value": value })).await)
     }
 
-    /// All pairs.
+    /// Returns the `Range` response for all keys.
     pub(crate) async fn all(&self) -> Value {
         self.ok("KV.Range", json!({ "key": "\0", "range_end": "\0" })).await
     }

@@ -23,20 +23,21 @@ pub use tree::Tree;
 const HEADER: &str =
     "# The released API, one fact a line. `make api` adds lines; none is ever changed or removed (docs/contributing.md).";
 
-/// The facts of a recorded listing.
+/// Parses a recorded API listing into its facts. A fact is one line, such as an item's signature.
 pub fn parse(recorded: &str) -> BTreeSet<String> {
     recorded.lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
 }
 
-/// The recorded listing, with the new facts added.
+/// Returns the recorded API listing, extended by the lines (facts) that are new in `now`.
 pub fn extend(recorded: &BTreeSet<String>, now: &Listing) -> String {
     recorded.union(&now.to_record).fold(format!("{HEADER}\n"), |text, fact| text + fact + "\n")
 }
 
-/// Returns the released facts that no longer hold, and the new types that could never be extended.
+/// Returns the lines of the released API listing that no longer hold, and the new types that could not be extended without
+/// breaking users.
 pub fn check_compatible(recorded: &BTreeSet<String>, now: &Listing) -> Vec<String> {
     let broken = recorded.difference(&now.all).map(|fact| {
-        // A fact starts with its item's path, and with a word for what it says about the item.
+        // A line of the listing starts with the item's path, followed by a word for the kind of fact.
         let subject: String = fact.split_inclusive([' ', '(', '<']).take(2).collect();
         match now.all.range(subject.clone()..).next().filter(|other| other.starts_with(&subject) && !recorded.contains(*other)) {
             Some(other) => format!("changed: {fact}\n      now: {other}"),
@@ -52,7 +53,7 @@ pub fn check_compatible(recorded: &BTreeSet<String>, now: &Listing) -> Vec<Strin
     broken.chain(closed).collect()
 }
 
-/// Facts that the next release will promise, and that are not recorded yet.
+/// Returns the facts about the current API that the next release will promise, but that are not recorded yet.
 pub fn check_recorded(recorded: &BTreeSet<String>, now: &Listing) -> Vec<String> {
     now.to_record.difference(recorded).map(|fact| format!("not recorded, run `make api`: {fact}")).collect()
 }

@@ -84,8 +84,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kontiki-micro", &["kontiki-bench", "kontiki-client", "kontiki-storage", "kontiki-testing", "kontiki-types"]),
 ];
 
-/// Packages that exactly the named crates may use, with the reason. A name ending in `*` covers every package that
-/// starts so.
+/// Packages that only the named crates may use, with the reason. A name ending in `*` covers every package with that prefix.
 const ONLY: &[(&str, &[&str], &str)] = &[
     ("openraft*", &["kontiki-raft"], "an upgrade of openraft touches one crate"),
     ("rocksdb", &["kontiki-storage", "kontiki-bench"], "one engine trait hides RocksDB; a benchmark compares with it"),
@@ -122,8 +121,8 @@ const NEVER: &[(&[&str], &[&str], &str)] = &[
     ),
 ];
 
-/// The features that enable the etcd front end, each with its crate and contents. They let an embedding application avoid
-/// compiling it.
+/// The features that enable the etcd front end, as (crate, feature, what it enables). They let an embedding application avoid
+/// compiling the front end.
 const ETCD: [(&str, &str, &str); 2] =
     [("kontiki", "etcd", "kontiki-server/etcd"), ("kontiki-server", "etcd", "dep:kontiki-etcd")];
 
@@ -141,7 +140,7 @@ const CONSOLE: (&str, &str, &str) = ("kontiki", "console", "dep:kontiki-console"
 /// The feature that re-exports the recipes.
 const RECIPES: (&str, &str, &str) = ("kontiki", "recipes", "dep:kontiki-recipes");
 
-/// The feature that re-exports the test kit to applications. Its only content is that dependency.
+/// The feature that re-exports the test kit to applications. It enables nothing but that dependency.
 const TESTING: (&str, &str, &str, &str) = ("kontiki", "testing", "kontiki-testing", "dep:kontiki-testing");
 
 /// The crates with their own lint settings. Each needs `unsafe` in one file (`tests/chaos/src/kernel.rs`), and `forbid`
@@ -162,7 +161,7 @@ pub struct Manifest {
     pub features: Vec<(String, Vec<String>)>,
     /// The names of its non-optional dependencies, excluding development ones.
     pub always: BTreeSet<String>,
-    /// The dependency and feature name of each feature that it enables, excluding development dependencies.
+    /// The features that it enables in its dependencies, as (dependency, feature), excluding development dependencies.
     pub switched_on: Vec<(String, String)>,
     /// Whether it inherits the workspace's lints.
     pub lints_inherited: bool,
@@ -218,7 +217,7 @@ fn covers(pattern: &str, name: &str) -> bool {
     pattern.strip_suffix('*').map_or(pattern == name, |start| name.starts_with(start))
 }
 
-/// Every workspace dependency is in the row of its crate, and every crate has a row.
+/// Checks that every crate has a row in `LAYERS`, and depends only on the workspace crates listed there.
 pub fn check_layers(manifests: &[Manifest]) -> Vec<String> {
     let mut violations = Vec::new();
     for manifest in manifests {
@@ -276,7 +275,7 @@ pub fn check_shape(manifests: &[Manifest]) -> Vec<String> {
     violations
 }
 
-/// Checks that each feature of a crate adds a whole crate, and that the test kit is always opt-in.
+/// Checks that each feature of a crate only enables a dependency on a whole crate, and that the test kit is always opt-in.
 fn check_features(manifest: &Manifest) -> Vec<String> {
     let (home, testing, kit, content) = TESTING;
     let mut violations = Vec::new();

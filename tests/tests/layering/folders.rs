@@ -12,7 +12,7 @@ use std::collections::HashMap;
 
 use crate::sources::{Source, code, only_in_tests};
 
-/// For each crate, its folders from top to bottom.
+/// For each crate, its folders from the highest layer to the lowest.
 const FOLDERS: &[(&str, &[&str])] = &[
     ("kontiki-client", &["client", "remote", "router", "endpoint", "dial", "options"]),
     ("kontiki-console", &["console", "pages", "problems", "health", "listing", "layout", "query", "text"]),
@@ -50,7 +50,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
 /// An identifier, `::`, or one other character, with its line.
 type Token = (usize, String);
 
-/// Checks that every module of a crate appears in the crate's row, and uses no module above it.
+/// Checks that every module of a crate is listed in `FOLDERS`, and uses no module of a higher layer.
 pub fn check_folders(sources: &[Source]) -> Vec<String> {
     FOLDERS.iter().flat_map(|(name, row)| check_crate(&format!("crates/{name}/src/"), row, sources)).collect()
 }
@@ -74,8 +74,8 @@ fn check_crate(root: &str, row: &[&str], sources: &[Source]) -> Vec<String> {
         };
         for (line, name) in from_root(&without_tests(tokens(&code(&source.text))), module.len()) {
             let folder = exported.get(&name).unwrap_or(&name);
-            // The root's re-exports from other crates count as below all folders. Its own definitions and glob imports of
-            // it count as above them.
+            // What the crate root re-exports from other crates counts as the lowest layer. The root's own definitions, and glob
+            // imports from the root, count as the highest.
             let is_foreign = folder != &name && place(folder).is_none();
             if !is_foreign && place(folder).is_none_or(|used| used < own) {
                 violations.push(format!(
@@ -88,7 +88,7 @@ fn check_crate(root: &str, row: &[&str], sources: &[Source]) -> Vec<String> {
     violations
 }
 
-/// The path of the module that a file is, from the root of its crate.
+/// Returns a file's module path, relative to the root of its crate.
 fn module(file: &str) -> Vec<&str> {
     file.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect()
 }
@@ -212,7 +212,7 @@ mod tests {
 
     const ROW: [&str; 3] = ["node", "log", "base"];
 
-    /// Returns the violations in a file of a crate whose row is `ROW`.
+    /// Returns the violations in one file of a sample crate whose layers are `ROW`.
     fn found(file: &str, text: &str) -> Vec<String> {
         let root = "pub mod base;\npub use log::{Queue, queue::Writer as LogWriter};\npub use node::Groups;\npub use types::Id;\nfn own() {}";
         let files = [("lib.rs", root), ("node.rs", ""), ("log/mod.rs", ""), ("base/mod.rs", ""), (file, text)];

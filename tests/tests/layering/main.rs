@@ -47,7 +47,8 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|error| panic!("reading {}: {error}", path.display()))
 }
 
-/// Folders that hold crates: every direct child of `crates/`, `bench`, `tests`, and the crates in these two.
+/// Returns the folders that hold crates: every direct child of `crates/`, plus `bench`, `tests` and the crates nested in those
+/// two.
 fn crate_folders() -> Vec<String> {
     let mut folders =
         ["bench", "bench/micro", "tests", "tests/chaos", "tests/checker", "tests/sim", "tests/tests/layering", "tests/workload"]
@@ -139,7 +140,7 @@ fn outside_forces_enter_through_their_seams() {
     none(sources::check_seams(&all_sources()));
 }
 
-/// `make api` runs this test with `KONTIKI_WRITE=1`, which records additions. It never accepts a break.
+/// `make api` runs this test with `KONTIKI_WRITE=1`, which records additions to the API. A breaking change fails even then.
 #[test]
 fn the_released_api_is_unchanged() {
     let file = root().join("tests/released/api.txt");

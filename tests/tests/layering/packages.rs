@@ -63,7 +63,7 @@ pub struct Package {
     dependencies: Vec<Wanted>,
 }
 
-/// A dependency as the package itself states it.
+/// A dependency as declared in the package's manifest.
 #[derive(Clone, Debug, Deserialize)]
 struct Wanted {
     name: String,
@@ -188,7 +188,7 @@ fn one(tokens: &[&str], at: &mut usize, allowed: &[String]) -> bool {
     allowed.contains(&name)
 }
 
-/// Every package's licence can be met with those that `deny.toml` allows.
+/// Checks that every package's licence expression can be satisfied with the licences that `deny.toml` allows.
 pub fn check_licences(graph: &Graph, rules: &Rules) -> Vec<String> {
     let mut violations = Vec::new();
     for package in &graph.packages {
@@ -202,7 +202,7 @@ pub fn check_licences(graph: &Graph, rules: &Rules) -> Vec<String> {
     violations
 }
 
-/// No package that `deny.toml` bans.
+/// Checks that the graph contains no package that `deny.toml` bans.
 pub fn check_bans(graph: &Graph, rules: &Rules) -> Vec<String> {
     let mut violations = Vec::new();
     for Ban { package: banned, reason } in &rules.bans.deny {

@@ -1,11 +1,12 @@
-//! The planted bugs in `tests/planted` go stale when the code that they patch changes, and they are rarely run because that
-//! is slow. These checks ensure that each patch still applies, and that `tests/planted-bugs.md` describes each.
+//! `tests/planted` holds patches that introduce bugs on purpose, to test the tests. They go stale when the code that they patch
+//! changes, and are rarely run because that is slow. These checks ensure that each patch still applies, and that
+//! `tests/planted-bugs.md` describes each.
 
 use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// A planted bug: its name and its patch.
+/// A deliberately introduced (planted) bug: its name and its patch.
 pub struct Planted {
     pub name: String,
     pub patch: String,
@@ -35,7 +36,7 @@ pub fn check_patches(root: &Path, all: &[Planted]) -> Vec<String> {
     all.iter().filter_map(stale).collect()
 }
 
-/// Returns the planted bugs that the table omits.
+/// Returns the planted bugs that the table in `tests/planted-bugs.md` omits.
 pub fn check_table(table: &str, all: &[Planted]) -> Vec<String> {
     let told = |planted: &&Planted| !table.contains(&format!("`{}`", planted.name));
     all.iter().filter(told).map(|planted| format!("tests/planted-bugs.md does not tell of {}", planted.name)).collect()

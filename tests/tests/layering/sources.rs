@@ -10,7 +10,7 @@ pub struct Source {
     pub text: String,
 }
 
-/// Each confined crate's name, the path where code may use it, and the maximum number of files that may.
+/// Dependencies that may be used in only one place, as (crate name, allowed path, maximum number of files that use it).
 const HOMES: &[(&str, &str, usize)] = &[
     ("bincode", "crates/kontiki-types/src/", 1),
     ("rocksdb", "crates/kontiki-storage/src/engine/rocks/", usize::MAX),
@@ -24,8 +24,8 @@ const HOMES: &[(&str, &str, usize)] = &[
 /// The benchmark that compares an embedded node with RocksDB, and so calls it directly.
 const COMPARES_WITH_ROCKSDB: &str = "bench/src/size/embedded.rs";
 
-/// The paths where the lints on raw clocks, randomness, threads, files and sockets may be lifted: the implementations of
-/// these interfaces, and programs outside the library.
+/// The paths that may suppress the lints against direct use of clocks, randomness, threads, files and sockets. They are the
+/// implementations of Kontiki's interfaces to those, and programs outside the library.
 const SEAMS: &[&str] = &[
     "bench/",
     "tests/",
@@ -47,13 +47,13 @@ const SEAMS: &[&str] = &[
 /// The files that contain `unsafe`. One has it in a macro, which `forbid(unsafe_code)` does not detect where the macro is
 /// used. The other makes two system calls.
 const UNSAFE: &[&str] = &["crates/kontiki-testing/src/interpose.rs", "tests/chaos/src/kernel.rs"];
-/// The only file that may test for the feature `testing`.
+/// The only file that may use `cfg` on the feature `testing`.
 const FACADE: &str = "crates/kontiki/src/lib.rs";
 
 /// The maximum number of lines in a file, which should cover one concept.
 const LINES_MAX: usize = 600;
 
-/// The code of a file: comments and the contents of string literals replaced by spaces, line breaks kept.
+/// Returns a file's code, with comments and the contents of string literals replaced by spaces. Line breaks are kept.
 pub fn code(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
     let mut out = String::with_capacity(text.len());
@@ -119,8 +119,8 @@ fn raw_string(rest: &[char]) -> Option<usize> {
     Some(body + end + closing.len())
 }
 
-/// Whether code names a crate: `name::`, `::name::`, `use name;`, `use name as`, `extern crate name`. A module or a
-/// longer word of that name is not the crate.
+/// Returns whether code refers to a crate, as in `name::`, `::name::`, `use name;`, `use name as` or `extern crate name`. A
+/// module of the same name, or a longer identifier that contains it, does not count.
 fn names_crate(code: &str, name: &str) -> bool {
     let of_word = |c: char| c.is_alphanumeric() || c == '_';
     code.match_indices(name).any(|(at, _)| {
@@ -208,7 +208,8 @@ pub fn only_in_tests(path: &str, sources: &[Source]) -> bool {
     sources.iter().any(|source| source.path.starts_with(&format!("{package}/src/")) && declared(&source.text))
 }
 
-/// The seam lints are lifted only at the seams and in tests, and with a reason.
+/// Checks that the lints against direct I/O, clocks and the like are suppressed only in `SEAMS` and in tests, and always with a
+/// reason.
 pub fn check_seams(sources: &[Source]) -> Vec<String> {
     let mut violations = Vec::new();
     for source in sources {

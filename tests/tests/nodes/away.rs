@@ -1,4 +1,4 @@
-//! A node is down for so long that the others trim the entries that it lacks, so it must catch up by a snapshot while
+//! A node is down for so long that the others truncate the log entries that it lacks, so it must catch up by a snapshot while
 //! clients write. It is killed while receiving the snapshot, with its old data still on disk.
 
 use kontiki_tests::bulk::{Bulk, VALUE_BYTES};
@@ -12,7 +12,7 @@ use super::{ASK_EVERY, Load, cuts, metric};
 /// The number of values written to one partition, which is more than its log retains.
 const VALUES: u64 = 160;
 
-/// Log trimming does not wait for a node that has been silent this long: ten seconds, plus the time to notice.
+/// Log truncation no longer waits for a node that has been unreachable this long: ten seconds, plus the time to detect it.
 const SILENT: Duration = Duration::from_secs(12);
 
 #[tokio::test(flavor = "multi_thread")]

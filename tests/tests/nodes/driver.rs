@@ -1,5 +1,5 @@
-//! Kills the node that drives replica moves, and the leader of a moving partition, while the moves are in progress. The
-//! next leader finishes them and repeats nothing.
+//! Kills the node that coordinates replica moves, and the leader of a moving partition, while the moves are in progress. The next
+//! leader finishes the moves and repeats nothing.
 
 use kontiki_client::Client;
 use kontiki_tests::bulk::Bulk;
@@ -48,7 +48,7 @@ async fn killing_who_leads_the_changes_loses_none_and_repeats_none() {
 
     let before = load.client.refresh_map().await.expect("a map");
     let large = before.get(bulk.partition()).expect("it is there");
-    // Decommission a node that does not drive the moves, and that holds a replica of the large partition.
+    // Decommission a node that does not coordinate the moves, and that holds a replica of the large partition.
     assert_eq!(bulk.partition(), KILLED[1]);
     let driver = leader(&load.client, PartitionId::SYSTEM).await;
     let leaves = large.replicas.iter().map(|replica| replica.node.0).find(|node| *node != driver).expect("three replicas");
@@ -59,8 +59,8 @@ async fn killing_who_leads_the_changes_loses_none_and_repeats_none() {
         let leader = leader(&load.client, of).await;
         cluster.node(leader).kill().await;
         let map = load.client.refresh_map().await.expect("a map");
-        // A move need not be in progress at this instant, because one partition may be done while the map does not show the
-        // next move yet.
+        // Check only that a replica remains to be moved. No move need be in progress at this instant, because one may have
+        // finished before the partition map shows the next.
         let is_left = match of {
             PartitionId::SYSTEM => holders(&map).contains(&leaves),
             of => map.get(of).is_some_and(|moves| moves.replica_on(NodeId(leaves)).is_some()),

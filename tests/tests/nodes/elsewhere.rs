@@ -6,7 +6,8 @@ use kontiki_tests::processes::Cluster;
 
 use super::{cuts, until};
 
-/// Stops all nodes, and restarts them at new addresses. `option` gives each the new addresses of the others.
+/// Stops all nodes, and restarts them at new addresses. Each learns the others' new addresses from the command-line option
+/// `option`.
 async fn move_all(cluster: &mut Cluster, option: &str) -> Vec<String> {
     for id in 1..=3 {
         assert!(cluster.node(id).stop().await.success());

@@ -8,12 +8,12 @@ use kontiki_tests::small_disk::SmallDisk;
 
 use super::{Load, cuts, is_redundant, until};
 
-/// The size of a partition, which exceeds the room left for its snapshot.
+/// The size of a partition, and the smaller amount of disk space that is left for its snapshot.
 const DATA_MIB: u64 = 48;
 const ROOM_MIB: u64 = 16;
 /// The space reserved for the Raft log.
 const RESERVE_MIB: u64 = 256;
-/// The allowance for data that arrives between two free-space checks, and for the log's growth meanwhile.
+/// The tolerance for data that arrives between two free-space checks, and for the Raft log's growth meanwhile.
 const SLACK_MIB: u64 = 96;
 
 #[tokio::test(flavor = "multi_thread")]

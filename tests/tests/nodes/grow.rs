@@ -20,7 +20,7 @@ async fn one_node_grows_to_three_and_to_five_while_clients_write() {
             map.nodes.len() == id as usize && is_redundant(map, replicas)
         })
         .await;
-        // Where every node votes on everything, leaderships can go to any of them.
+        // If every node is a voter in every partition, any node can lead any partition, so the leaders must become balanced.
         if replicas == id as usize {
             until_spread(&cluster, &load.client).await;
         }
@@ -41,7 +41,7 @@ async fn one_node_grows_to_three_and_to_five_while_clients_write() {
     cluster.node(1).ready().await.unwrap_or_else(|why| panic!("{why}"));
     kontiki_tests::progress::caught_up(&load.client, 1, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
     until_tidy(&cluster, &load.client).await;
-    // That keeps it from creating a second cluster when its disk is lost.
+    // The `--join` option keeps the first node from creating a second cluster when its disk is lost.
     cluster.node(1).kill().await;
     std::fs::remove_dir_all(cluster.node(1).data()).expect("wiped");
     cluster.node(1).start();

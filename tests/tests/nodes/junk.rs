@@ -18,7 +18,7 @@ use super::ASK_EVERY;
 const SNAPSHOT: u32 = 8;
 const FORMAT: u32 = 1;
 
-/// Sends these to a node as a snapshot. Returns why they are refused.
+/// Sends `messages` to a node as a snapshot, and returns the reason for their rejection.
 async fn refusal(addr: &str, messages: Vec<v1::Envelope>) -> String {
     let node = Channel::from_shared(format!("http://{addr}")).expect("an address");
     let mut peer = PeerClient::new(node.connect().await.expect("it answers"));
@@ -29,7 +29,7 @@ async fn refusal(addr: &str, messages: Vec<v1::Envelope>) -> String {
     answer.expect_err("nothing of it is right").message().to_owned()
 }
 
-/// Sends invalid messages to the second node in the name of the first.
+/// Sends invalid messages to the second node, posing as the first.
 pub(crate) async fn is_refused(cluster: &Cluster, client: &Client) {
     let (from, to) = (&cluster.nodes()[0], &cluster.nodes()[1]);
     let id = statuses(client).await.expect("asked")[&to.id()].cluster;

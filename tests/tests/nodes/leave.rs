@@ -1,4 +1,4 @@
-//! A node is decommissioned, and zones are respected on the way.
+//! Tests decommissioning a node, and that replica placement respects zones meanwhile.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,8 @@ fn is_spread(map: &PartitionMap) -> bool {
     map.partitions.iter().all(|descriptor| zones(&descriptor.replicas).len() == 3)
 }
 
-/// Waits until `kontiki status` succeeds, with or without a warning about zone `a`. Zones reach the map after the start.
+/// Waits until `kontiki status` succeeds, and warns about zone `a` exactly if `is_expected`. The nodes' zones appear in the
+/// partition map only some time after startup.
 async fn until_status_warns(addrs: &[String], is_expected: bool) {
     let deadline = Instant::now() + DEADLINE;
     loop {
@@ -52,7 +53,7 @@ async fn a_node_is_emptied_while_clients_write_and_zones_are_respected() {
     let said = program::run_at(&addrs, &["node", "decommission", "2", "--wait"]).await.expect_ok();
     assert!(said.contains("n2 holds nothing any more"), "{said}");
     load.went_on("a node emptied", from_us);
-    // The node that is asked for the map next may have a slightly stale copy.
+    // Poll, because the next node to be asked for the partition map may have a slightly stale copy.
     let is_left = |map: &PartitionMap| is_redundant(map, 3) && holders(map) == [1, 3, 4].into();
     until("three nodes hold everything", &cluster, &load.client, is_left).await;
     assert!(cluster.node(2).stop().await.success());

@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep};
 /// The polling interval.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// Reads one of a node's `/metrics`, or returns 0 if the node does not respond.
+/// Reads one metric from a node's `/metrics`, or returns 0 if the node does not respond.
 async fn metric(node: &Server, name: &str) -> u64 {
     node.http_get("/metrics").await.map_or(0, |(_, metrics)| figure(&metrics, name))
 }
@@ -68,7 +68,7 @@ fn holders(map: &PartitionMap) -> BTreeSet<u64> {
     map.partitions.iter().flat_map(|descriptor| &descriptor.replicas).map(|replica| replica.node.0).collect()
 }
 
-/// Waits until leaders are balanced, so that the nodes' counts differ by at most one.
+/// Waits until all nodes lead the same number of partitions, give or take one.
 async fn until_spread(cluster: &Cluster, client: &Client) {
     let deadline = Instant::now() + DEADLINE;
     let partitions: Vec<u64> = groups().iter().map(|group| group.partition).chain([PartitionId::SYSTEM.0]).collect();

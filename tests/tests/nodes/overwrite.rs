@@ -7,10 +7,10 @@ use tokio::time::{Instant, sleep};
 
 use super::{ASK_EVERY, Load, cuts, metric};
 
-/// Values, and how often each is written.
+/// The number of keys with large values, and how many times each is written.
 const VALUES: u64 = 3;
 const ROUNDS: u64 = 16;
-/// The limit allows for garbage that is not worth a compaction, and for the background load's writes.
+/// The limit on a node's data size. It allows for garbage that is not worth a compaction, and for the background load's writes.
 const DATA_BYTES_MAX: u64 = VALUES * ROUNDS * VALUE_BYTES / 3;
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,5 +1,5 @@
-//! Tests nodes that must not join, and data directories that must not start. Clients of the other nodes notice only the
-//! loss of a node.
+//! Tests nodes that must not join, and data directories on which a node must not start. Clients of the other nodes notice only
+//! the loss of a node.
 
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{Cluster, DEADLINE, Server};
@@ -58,7 +58,8 @@ async fn who_does_not_fit_is_told_why() {
     until("and another one", &cluster, &client, |map| starts(map) == Some(3)).await;
     cluster.node(3).kill().await;
     cluster.node(3).set("--data", &copy.to_string_lossy());
-    // The copy is two starts behind, and must not catch up by being started repeatedly.
+    // The copy's start count is two behind the one that the cluster has recorded. Starting the copy repeatedly must not let it
+    // catch up.
     for attempt in 1..=4 {
         cluster.node(3).start();
         cluster.node(3).says_often("the start count is reset", attempt).await;
@@ -88,8 +89,8 @@ async fn an_older_copy_that_is_put_in_the_place_of_a_running_nodes_directory_is_
     load.end_beside(&[last].into()).await;
 }
 
-/// The copy has the same start count as the original. They differ only because the original's count keeps rising while it
-/// runs.
+/// The cluster detects an old copy of a data directory by its start count. This copy begins with the same count as the original,
+/// and falls behind only because the original's count also rises while it runs.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_that_was_taken_while_the_node_ran_is_refused_too() {
     let mut cluster = Cluster::start(3, cuts()).await;
@@ -135,7 +136,7 @@ async fn a_node_may_move_to_another_address_but_not_to_that_of_another_node() {
     assert!(cluster.node(3).stop().await.success());
     cluster.node(3).remove("--advertise");
 
-    // After a move, the other nodes learn the new address and reach the node there. Then it moves back.
+    // When the node moves to a new address, the other nodes learn it and reach the node there. Then it moves back.
     let new = free_addr();
     cluster.node(3).set("--listen", &new);
     cluster.node(3).add("--advertise", &new);

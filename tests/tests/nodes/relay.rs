@@ -26,7 +26,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{Load, cuts, holders, is_redundant, metric, until};
 
-/// More than any message between nodes.
+/// A size limit that exceeds any message between nodes.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// A way to tamper with one chunk.
@@ -38,7 +38,7 @@ enum Harm {
     Repeated,
 }
 
-/// The remaining harms to apply.
+/// The kinds of tampering that have yet to be applied.
 type Harms = Arc<Mutex<VecDeque<Harm>>>;
 
 #[derive(Clone)]
@@ -48,7 +48,7 @@ struct Relay {
 }
 
 impl Relay {
-    /// Serves at `addr` for the node at `node`, which need not run yet.
+    /// Starts a relay that listens at `addr` and forwards to the node at the address `node`. That node need not be running yet.
     fn start(addr: &str, node: &str, harms: Harms) {
         let node = Channel::from_shared(format!("http://{node}")).expect("an address").connect_lazy();
         let peer = PeerServer::new(Self { node: node.clone(), harms });
@@ -109,7 +109,7 @@ impl Peer for Relay {
     }
 }
 
-/// Applies the next harm to the first large chunk of a transfer.
+/// Applies the next kind of tampering to the first large chunk of a snapshot transfer.
 fn harmed(
     messages: impl Stream<Item = Envelope> + Send + 'static,
     harms: Harms,

@@ -35,7 +35,7 @@ async fn a_wiped_node_comes_back_as_a_new_one_without_a_command() {
     until("the old number is gone", &cluster, &load.client, |map| state(map, 3) == Some(NodeState::Gone)).await;
     let map = load.client.refresh_map().await.expect("a map");
     assert_eq!(holders(&map), [1, 2, 4].into());
-    // Its settings still name its old id, but its directory holds the new one.
+    // The node's settings still name its old id, but its data directory holds the new one.
     assert!(cluster.node(3).stop().await.success());
     cluster.node(3).start();
     cluster.node(3).ready().await.unwrap_or_else(|why| panic!("{why}"));

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{ASK_EVERY, metric, until};
 
-/// Three registered nodes that need some seconds to copy their data.
+/// Starts three nodes with enough data that copying a replica takes some seconds, and waits until all are registered.
 async fn cluster_with_data() -> (Cluster, Client) {
     let mut cluster = Cluster::prepare(3, Cuts::Even(1));
     cluster.each_with("--snapshot-rate", "1MiB");
@@ -24,7 +24,7 @@ async fn cluster_with_data() -> (Cluster, Client) {
     (cluster, client)
 }
 
-/// The map as one node knows it.
+/// Returns one node's copy of the partition map.
 async fn map_of(server: &Server) -> PartitionMap {
     PartitionMap::clone(&Client::connect([server.addr()]).await.expect("connects").map())
 }
@@ -117,7 +117,7 @@ async fn can_stop_follows_the_majority_and_readiness_does_not() {
     can_stop(&["2"]).await.expect_failure(1, &["n2 cannot be stopped", "n3 does not answer"]);
     cluster.node(2).kill().await;
     can_stop(&["3"]).await.expect_failure(1, &["n3 cannot be stopped"]);
-    // Several election timeouts, in which the last node loses every leader.
+    // Keep checking for several election timeouts, during which the last node loses the leader of every partition.
     let end = Instant::now() + Duration::from_secs(4);
     while Instant::now() < end {
         assert_eq!(cluster.node(1).http_get("/readyz").await.expect("it answers"), (200, "ok\n".to_owned()));

@@ -1,4 +1,4 @@
-//! A network that is slow but works, and a client that pauses: everything arrives, and nothing is sent twice.
+//! Tests a slow but working network, and a client that pauses. Everything must arrive, and nothing may be sent twice.
 #![allow(clippy::disallowed_types, reason = "the test provides the network")]
 
 use std::sync::Arc;
@@ -70,7 +70,7 @@ impl Tunnels {
         }
     }
 
-    /// Checks that about this many values have been carried since the last check.
+    /// Checks that the tunnels have carried about the bytes of `count` values since the last check.
     fn expect_values(&self, count: u64, what: &str) {
         let carried = self.carried_bytes.swap(0, Relaxed);
         assert_eq!((carried + VALUE_BYTES as u64 / 2) / VALUE_BYTES as u64, count, "{what}: {carried} bytes were carried");
@@ -113,7 +113,7 @@ async fn import_export_and_backup_finish_over_a_slow_link() {
     let path = |name: &str| cluster.folder().join(name).to_string_lossy().into_owned();
     let row = |number| format!("{{\"key\":\"k{number}\",\"value\":\"{}\"}}\n", "v".repeat(VALUE_BYTES / 4));
     std::fs::write(path("rows"), (0..8).map(row).collect::<String>()).expect("written");
-    // All rows together take longer than this timeout.
+    // Importing all rows takes longer than this timeout.
     program::run_at(&cluster.addrs(), &["--timeout", "5s", "import", &path("rows")]).await.expect_ok();
     tunnels.expect_values(2, "import");
     assert_eq!(program::run_at(&cluster.addrs(), &["--timeout", "30s", "export"]).await.expect_ok().lines().count(), 8);
@@ -127,7 +127,7 @@ async fn large_writes_and_transactions_are_replicated_over_slow_links() {
     let (tunnels, _cluster, client) = Tunnels::start(3, Cuts::At(vec!["g".into(), "p".into()])).await;
     tunnels.bytes_per_second.store(SLOW_BYTES_PER_SECOND, Relaxed);
     client.put("large", value()).await.expect("written");
-    // The locks of the small parts age while the large part is in transit.
+    // The transaction holds its locks on the two small values for as long as the large value is in transit.
     let version = client.write(WriteBatch::new().put("a", "1").put("h", "2").put("z", value())).await.expect("committed").version;
     tunnels.bytes_per_second.store(FAST_BYTES_PER_SECOND, Relaxed);
     for key in ["a", "h", "z"] {
@@ -148,7 +148,7 @@ async fn a_snapshot_arrives_although_one_chunk_takes_longer_than_the_progress_ti
     assert_eq!(super::metric(cluster.node(3), "kontiki_snapshots_installed").await, 2);
 }
 
-/// Puts a value, in base64, through the gateway for etcd with a timeout of a minute. Returns the HTTP answer.
+/// Puts a base64-encoded value through the etcd HTTP gateway, with a timeout of a minute. Returns the HTTP response.
 async fn put_through_etcd(addr: &str, value: &str) -> String {
     let (body, mut answer) = (format!(r#"{{"key":"YQ==","value":"{value}"}}"#), String::new());
     let head = format!("POST /v3/kv/put HTTP/1.1\r\nHost: {addr}\r\nGrpc-Timeout: 60S\r\nConnection: close");

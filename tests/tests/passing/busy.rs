@@ -1,4 +1,4 @@
-//! Probes are still answered promptly during an import that saturates the disk. The import's size can be set for
+//! Health probes are still answered promptly during an import that saturates the disk. The import's size can be set for
 //! measurements: `KONTIKI_TEST_IMPORT_MIB=1024 make test ARGS="--show passing::busy"`.
 
 use std::fs::File;

@@ -14,7 +14,7 @@ use super::Alone;
 const ROOM_MIB: u64 = 8;
 const ROOMY_MIB: u32 = 2048;
 
-/// Leaves next to no room on a disk.
+/// Shrinks a disk until almost no free space is left.
 fn fill(disk: &SmallDisk) {
     let (total, free) = disk.mib();
     disk.resize(u32::try_from(total - free + ROOM_MIB).expect("small"));
@@ -28,7 +28,7 @@ fn move_to(disk: &SmallDisk, folder: &Path) {
     symlink(disk.path(), folder).expect("a link");
 }
 
-/// The tables have a disk of their own, and the raft log has room.
+/// The RocksDB table files are on their own disk, which fills up, while the Raft log has room.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_data_disk() {
     let Some(disk) = SmallDisk::mount(ROOMY_MIB) else { return };
@@ -46,7 +46,7 @@ async fn a_data_disk() {
     alone.goes_on().await;
 }
 
-/// Tables and raft log share a disk, and neither has room.
+/// The RocksDB table files and the Raft log share a disk, which fills up.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_for_everything() {
     let Some(disk) = SmallDisk::mount(ROOMY_MIB) else { return };

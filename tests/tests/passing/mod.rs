@@ -49,7 +49,7 @@ impl Alone {
         Self { server, client, written: 0, _folder: folder }
     }
 
-    /// Writes until the server refuses.
+    /// Writes until the server rejects a write.
     async fn write_until_refused(&mut self) {
         while self.client.put(key(self.written), value(self.written)).await.is_ok() {
             self.written += 1;

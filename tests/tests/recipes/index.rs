@@ -151,7 +151,8 @@ fn indexes_can_be_read_before_the_first_write_and_after_their_namespace_replaces
         client.change_namespace(NamespaceChange::Replace { name: "shop".to_owned(), with: "copy".to_owned() }).await?;
         assert_eq!(mirror.changed().await.unwrap_err().kind(), ErrorKind::NoNamespace);
 
-        // The last write to the successor is older than its name, and a snapshot of that age would be rejected.
+        // The last write to this namespace happened before it took over the name `shop`, so a snapshot read at that write's
+        // version would be rejected.
         let Schema { users, by_age, .. } = schema(&client.namespace("shop").await?)?;
         assert_eq!((keys(by_age.range(..)).await?, by_age.check().await?), (vec![1], vec![]));
         assert_eq!(users.mirror().await?.range(..)?, [(1, user("a", 1))]);
@@ -232,7 +233,8 @@ fn check_finds_and_rebuild_corrects_what_other_writers_left() {
         let stale = [(Stale, Some(1)), (Stale, Some(2)), (Stale, None)];
         assert_eq!(check().await?, [stale, [(Invalid, Some(5)), (Missing, Some(2)), (Duplicate, Some(4))]].concat());
 
-        // A stale entry returns no row, does not count towards a limit, and does not block its value.
+        // A stale index entry returns no row, does not count towards a limit, and does not keep another row from using its unique
+        // value.
         assert_eq!((by_mail.get("a").await?, by_mail.get("b").await?), (None, None));
         assert_eq!(keys(by_mail.range(..).limit(1)).await?, [3]);
         users.put(&6, &user("a", 1)).await?;

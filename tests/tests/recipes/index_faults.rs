@@ -1,5 +1,5 @@
-//! Concurrent writers and a rebuild, during splits and kills. Afterwards the stored indexes must equal those that this
-//! test computes from the stored rows, without the code of tables.
+//! Runs concurrent writers and an index rebuild during splits and node kills. Afterwards the stored indexes must equal those that
+//! this test computes from the stored rows, independently of the `Table` implementation.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use super::index::{Schema, User, schema, swap, user};
 use super::{SECOND, rows};
 
-/// The number of rows at the start. Writers change only the first half, so the others depend on the rebuild.
+/// The number of rows at the start. Writers change only the first half, so only the rebuild can index the others.
 const ROWS: u64 = 24;
 const SPLIT_KEYS: [&[u8]; 4] =
     [b"users/.rows/", b"users/.index/mail/\x02m2", b"users/.rows/\x15\x06", b"users/.index/age/\x15\x03"];

@@ -89,8 +89,8 @@ fn a_waiter_whose_lease_has_ended_never_gets_the_lock() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
         let node = cluster.others(cluster.leader_of(LINE).await?)[0];
-        // A paused waiter knows that its lease may have expired, whereas one whose lease an operator revoked does not know
-        // yet.
+        // A waiter that was paused knows that its lease may have expired. A waiter whose lease an operator has revoked does not
+        // know that yet.
         for stands_still in [true, false] {
             let holder = Lock::new(&client, "job").acquire().await?;
             let own = client.leases().await?[0].id;

@@ -1,4 +1,5 @@
-//! Tests queues: each job completes once and in the order of its order key, while workers come and go and jobs fail.
+//! Tests queues while workers come and go and jobs fail. Each job completes once, and jobs with the same order key complete in
+//! order.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -99,7 +100,7 @@ fn the_result_of_a_worker_whose_claim_has_ended_is_refused() {
             }
             Ok(WriteBatch::new().append("sent/", attempt.to_string()))
         });
-        // The result is held in the network until the lease has been revoked.
+        // The network delays the job's result until the worker's lease has been revoked.
         let overtake = async {
             ended.notified().await;
             let end = cluster.on(1, |node| async move {
@@ -124,7 +125,7 @@ fn a_failing_job_pauses_holds_up_only_its_key_and_becomes_a_dead_letter() {
         let bad = mail.push("key", "bad").await?;
         mail.push("key", "behind").await?;
         mail.push("other", "refused").await?;
-        // Use enough order keys that some share a lane with the failing one.
+        // Use so many order keys that some map to the same lane (a shard of the queue) as the failing job's.
         let beside = (0..300).map(|key| mail.pushing(key.to_string(), "beside"));
         client.write(beside.collect::<Result<Vec<_>, _>>()?.into_iter().fold(WriteBatch::new(), WriteBatch::and)).await?;
         let began = Instant::now();
@@ -197,7 +198,7 @@ fn a_queue_in_a_full_namespace_is_drained_under_a_lock() {
         assert_eq!(mail.push("4", "4").await.map_err(|error| error.kind()), Err(ErrorKind::QuotaExceeded));
 
         let held = Lock::new(&client, "drain").acquire().await?;
-        // Both a result and an error are larger than their job.
+        // Both the result and the error are larger than the job that they replace, so the namespace grows either way.
         let work = mail.work(2, async |job| match &job.body[..] {
             b"poison" => Err("e".repeat(2000).into()),
             _ => Ok(WriteBatch::new().append("sent/", vec![0; 1000])),

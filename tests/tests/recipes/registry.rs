@@ -1,4 +1,5 @@
-//! The registry, and the channel over its instances. Each node's process is an instance of a real gRPC service.
+//! Tests the service registry, and the gRPC channel that balances calls over the registered instances. Each node's process is an
+//! instance of a real gRPC service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +54,7 @@ async fn ask(channel: Channel) -> Result<u64, Status> {
     Ok(answer.metadata().get("node").and_then(|node| node.to_str().ok()?.parse().ok()).expect("answers are signed"))
 }
 
-/// How many of 30 calls each node answers.
+/// Makes 30 calls, and returns how many of them each node answered.
 async fn shares(channel: &Channel) -> Outcome<Vec<(u64, usize)>> {
     let mut shares = BTreeMap::new();
     for _ in 0..30 {

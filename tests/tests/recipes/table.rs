@@ -104,7 +104,7 @@ fn a_row_that_does_not_decode_is_an_error_that_names_its_key() {
     });
 }
 
-/// Stores bytes as they are.
+/// A codec that stores bytes unchanged.
 pub(crate) struct Plain;
 
 impl Codec<Vec<u8>> for Plain {

@@ -1,6 +1,6 @@
 //! An unauthenticated cluster moves to TLS node by node, enables authentication, and then reverses both steps. Clients work
-//! throughout: without a key while authentication is off, and with a token while all nodes use TLS. No call fails, and no
-//! write is lost.
+//! throughout: without credentials while authentication is off, and with an access token while all nodes use TLS. No call fails,
+//! and no write is lost.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
-//! Writes a folder of tests/released with the program that `KONTIKI_RELEASED` names. `KONTIKI_KEEP` gives the folder's
-//! name, which is the program's commit.
+//! Creates a folder of compatibility test data in tests/released, using the program that `KONTIKI_RELEASED` names. `KONTIKI_KEEP`
+//! gives the folder's name, which is the program's commit.
 //!
 //! ```text
 //!   one.tar.gz     the directory of a single node with four partitions: half of it is flushed, the rest is only in its log
@@ -32,7 +32,8 @@ async fn restart(cluster: &mut Cluster) {
     }
 }
 
-/// Revokes a key in the directory of a lone node, as a restore does. A removal would need certificates and a second node.
+/// Revokes a node's TLS key directly in the data directory of a single node, as a restore does. Revoking it by removing a node
+/// would need certificates and a second node.
 async fn revoke(server: &mut Server, level_max: Level) {
     server.stop().await;
     let (data_dir, listen) = (server.data().to_owned(), server.addr().to_owned());
@@ -51,8 +52,8 @@ async fn backup(cluster: &Cluster, to: &Path, base: Option<&Path>) {
     program::end(program::command_of(&released(), args)).await.expect_ok();
 }
 
-/// Fills a cluster of the released program, restarts it halfway, and kills it at the end. If `backups` is given, two
-/// backups are written there.
+/// Fills a cluster that runs the released program, restarts it halfway, and kills it at the end. If the folder `backups` is
+/// given, two backups are written there.
 async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     for id in 1..=cluster.nodes().len() as u64 {
         cluster.node(id).run_by(&released());
@@ -125,7 +126,7 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
         left.is_reshaped = true;
     }
     if client.map().level >= Level::TRANSACTIONS {
-        // A lock, a decision and the outcome of an else branch, none of which changes a row.
+        // Leave a transaction lock, a commit decision and the outcome of an else branch in the store. None of them changes a row.
         kontiki_tests::abandoned::prepare(&client, "a/last", "c/last", "never").await.expect("prepared");
         let failing = kontiki::WriteBatch::new().if_absent("b/last");
         client.write_or_else(failing, kontiki::WriteBatch::new().delete("a/absent")).await.expect("written");

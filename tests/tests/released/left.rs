@@ -1,5 +1,6 @@
-//! The test data that one program version writes and a later version checks. An existing step must never change once data
-//! has been made with it, so each addition gets its own step.
+//! The test data that one Kontiki version writes and a later version checks. It is written in two halves: the first is flushed,
+//! and the second is only in the Raft log. A function that writes data must never change once a release's data has been made with
+//! it, so each addition gets its own function.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,8 @@ pub(crate) const CUTS: [&str; 3] = ["b", "c", "d"];
 /// A key in each partition.
 const PLACES: [&str; 4] = ["a", "b", "c", "d"];
 
-/// The names passed to [`ends`]. The first half is flushed, and the second is only in the log.
+/// The names of the two halves of the test data, as passed to [`ends`]. The first is flushed, and the second is only in the Raft
+/// log.
 pub(crate) const HALVES: [&str; 2] = ["flushed", "logged"];
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -34,32 +36,32 @@ pub(crate) struct Left {
     pub(crate) cluster: String,
     /// The addresses of its nodes, in id order.
     pub(crate) addrs: Vec<String>,
-    /// When it was made, in milliseconds since the Unix epoch. This matters because sessions expire some time after their
-    /// last write.
+    /// When the store was written, in milliseconds since the Unix epoch. This matters because sessions expire some time after
+    /// their last write.
     pub(crate) made_ms: u64,
-    /// Everything in it: key and value in hex, and the version.
+    /// All rows of the store: key and value in hex, and the version.
     pub(crate) rows: Vec<(String, String, u64)>,
     /// The requests whose responses are known.
     pub(crate) requests: Vec<Answered>,
-    /// Whether [`reshape`] ran afterwards.
+    /// Whether [`reshape`] ran after the rows were written.
     #[serde(default)]
     pub(crate) is_reshaped: bool,
-    /// Whether [`ends`] was a part of both halves.
+    /// Whether [`ends`] ran in both halves of the test data.
     #[serde(default)]
     pub(crate) has_ends: bool,
-    /// Whether [`namespaces`] was a part of the first half.
+    /// Whether [`namespaces`] ran in the first half of the test data.
     #[serde(default)]
     pub(crate) has_namespaces: bool,
-    /// Whether `pinned` was a part of both halves.
+    /// Whether both halves of the test data include the etcd-compatible namespace of the module `pinned`.
     #[serde(default)]
     pub(crate) has_pinned: bool,
-    /// Whether the key of [`revoked`] was revoked before the backups.
+    /// Whether the node key from [`revoked`] was revoked before the backups.
     #[serde(default)]
     pub(crate) has_revoked: bool,
-    /// Whether [`successor`] was a part of the first half.
+    /// Whether [`successor`] ran in the first half of the test data.
     #[serde(default)]
     pub(crate) has_successor: bool,
-    /// The session of [`counters`] in each half.
+    /// The sessions that [`counters`] used, one for each half of the test data.
     #[serde(default)]
     pub(crate) counted: Vec<SessionId>,
     /// Whether [`reasons`] ran before [`reshape`].
@@ -80,7 +82,7 @@ pub(crate) struct Answered {
 }
 
 impl Answered {
-    /// Sends it, for the first time or again.
+    /// Sends the request, either for the first time or as a retry.
     async fn send(&self, client: &Client) -> Option<u64> {
         let session = SessionId { partition: PartitionId(self.partition), opened: Version(self.opened) };
         let id = RequestId { session, sequence: self.sequence, acknowledged_below: 0 };
@@ -97,8 +99,8 @@ impl Answered {
     }
 }
 
-/// Writes the first half: short, long and empty values, and keys with arbitrary bytes. The second half overwrites and
-/// deletes some of them.
+/// Writes the first half of the test data: short, long and empty values, and keys with arbitrary bytes. The second half
+/// overwrites and deletes some of them.
 pub(crate) async fn begin(client: &Client) {
     for place in PLACES {
         for at in 0..40_u32 {
@@ -111,19 +113,19 @@ pub(crate) async fn begin(client: &Client) {
     }
 }
 
-/// From level 10 on: writes to one partition with the session of another. [`end`] overwrites the row.
+/// Writes to one partition with a session that another partition opened. [`end`] overwrites the row. Needs cluster level 10.
 pub(crate) async fn adopted(client: &Client) -> Answered {
     let SessionId { partition, opened } = client.open_session("a").await.expect("a session").value;
     let request = Answered { place: "c".to_owned(), partition: partition.0, opened: opened.0, sequence: 1, version: None };
     Answered { version: Some(request.send(client).await.expect("applied")), ..request }
 }
 
-/// From level 10 on: the key of a node that was removed.
+/// Returns the TLS key fingerprint and the id of a removed node. It is used from cluster level 10 on.
 pub(crate) fn revoked() -> BTreeMap<Fingerprint, NodeId> {
     [(Fingerprint([7; 32]), NodeId(9))].into()
 }
 
-/// Writes the second half on top of the first, and returns a description of the store.
+/// Writes the second half of the test data on top of the first, and returns a description of the store.
 pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Left {
     let mut requests = Vec::new();
     for place in PLACES {
@@ -163,8 +165,8 @@ pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Le
     }
 }
 
-/// From level 6 on: a merge, then a split that only the log holds, and settings. No row changes. Requests that were
-/// answered before are repeated on the other side of both.
+/// Changes the partition settings, merges, and then makes a split that only the Raft log holds. No row changes. Earlier requests
+/// are later retried after both the merge and the split. Needs cluster level 6.
 pub(crate) async fn reshape(client: &Client) {
     let change = SettingsChange::default().split_size(SplitLimit::At(1 << 30)).split_load(SplitLimit::Off);
     client.change_partition_settings(change).await.expect("changed");
@@ -185,8 +187,8 @@ async fn is_reshaped(client: &Client) {
     assert_eq!(cuts, ["a/d", "b", "c"]);
 }
 
-/// From level 7 on, in each half: writes a key with a TTL, an append, a lease with keys in two partitions, and a lease that
-/// is revoked.
+/// Writes a key with a TTL, an append, a lease with keys in two partitions, and a lease that is revoked. Runs in each half of the
+/// test data, and needs cluster level 7.
 pub(crate) async fn ends(client: &Client, half: &str) {
     let [lease, ended] = [(); 2].map(|()| client.new_lease("a/lease", YEAR));
     let leased = ["a", "c"]
@@ -215,7 +217,7 @@ pub(crate) async fn has_ends(client: &Client, is_copy: bool) {
     assert_eq!(client.lifetimes("", "", version).await.expect("lifetimes"), expected);
 }
 
-/// From level 8 on: a namespace that is gone, and one with an alias, quotas, a key and a user.
+/// Creates a namespace that is then deleted, and one with an alias, quotas, a key and a user. Needs cluster level 8.
 pub(crate) async fn namespaces(client: &Client) {
     client.create_namespace("gone", QuotaChange::default()).await.expect("created").put("k", "gone").await.expect("put");
     let kept = client.create_namespace("first", QuotaChange::default().bytes(1 << 30).weight(2)).await.expect("created");
@@ -237,7 +239,8 @@ pub(crate) async fn has_namespaces(client: &Client) {
     assert_eq!(client.users().await.expect("listed").users["tenant"].grants, [Right::Write.on_namespace(kept.id)]);
 }
 
-/// From level 11 on, after [`namespaces`]: the remaining namespace takes the name of the deleted one, and returns to its own.
+/// Renames the remaining namespace to the name of the deleted one, and then back. Runs after [`namespaces`], and needs cluster
+/// level 11.
 pub(crate) async fn successor(client: &Client) {
     for (name, to, keep) in [("kept", "gone", false), ("gone", "first", false), ("first", "kept", true)] {
         let rename = NamespaceChange::Rename { name: name.into(), to: to.into(), keep };
@@ -245,27 +248,29 @@ pub(crate) async fn successor(client: &Client) {
     }
 }
 
-/// The namespaces that have taken over a name.
+/// Returns the namespaces that have taken over the name of another.
 async fn successors(client: &Client) -> Vec<String> {
     let all = client.namespaces().await.expect("listed").namespaces;
     all.into_iter().filter(|one| one.named_at > Version::ZERO).map(|one| one.name).collect()
 }
 
-/// Takes the name that [`successor`] has freed, which the store must remember. This changes the store.
+/// Creates a namespace with the name that [`successor`] has freed, to check that the store remembers the name's earlier use. This
+/// changes the store.
 pub(crate) async fn takes_the_freed_name(client: &Client) {
     client.create_namespace("gone", QuotaChange::default()).await.expect("created");
     assert_eq!(successors(client).await, ["kept", "gone"]);
 }
 
-/// From level 12 on, in each half, after [`ends`]: updates two of its keys, which keep their TTL and lease. The returned
-/// session remembers the results of adds, and a refusal.
+/// Updates two keys that [`ends`] has written, which keep their TTL and lease. Returns the session, which stores the results of
+/// the adds and one rejection. Runs in each half of the test data, and needs cluster level 12.
 pub(crate) async fn counters(client: &Client, half: &str) -> SessionId {
     let session = client.open_session("b").await.expect("a session").value;
     count(client, half, session).await;
     session
 }
 
-/// Sends or repeats the requests of [`counters`]. After the second one, the first would no longer be refused.
+/// Sends or retries the requests of [`counters`]. After the second request, the first would no longer be rejected if it were
+/// executed again.
 async fn count(client: &Client, half: &str, session: SessionId) {
     let (timed, request) = (format!("b/timed/{half}"), |sequence| Some(RequestId { session, sequence, acknowledged_below: 0 }));
     let error = client.write_with(WriteBatch::new().add(timed.clone(), 1), request(1)).await.expect_err("it held text");
@@ -276,8 +281,8 @@ async fn count(client: &Client, half: &str, session: SessionId) {
     assert_eq!([results[2].number(), results[3].number()], [Some(-2), Some(3)]);
 }
 
-/// From level 13 on, after [`namespaces`]: an automatic split in the remaining namespace, which records its reason. Merging,
-/// which is on in a new cluster, is switched off. No row remains.
+/// Causes an automatic split in the remaining namespace, so that the split's reason is recorded. Also disables merging, which is
+/// on in a new cluster. Leaves no rows. Runs after [`namespaces`], and needs cluster level 13.
 pub(crate) async fn reasons(client: &Client) {
     assert!(client.partition_settings().await.expect("read").merge);
     let change = SettingsChange::default().split_size(SplitLimit::At(1 << 20)).merge(false);
@@ -290,7 +295,7 @@ pub(crate) async fn reasons(client: &Client) {
     kept.delete_range("large/", "large0").await.expect("deleted");
 }
 
-/// Waits until the effect of [`reasons`] is reported. The initial split keys must count as requested.
+/// Waits until the split from [`reasons`] is reported with its reason. The initial split keys must be reported as manual.
 async fn has_reasons(client: &Client) {
     let reported = async {
         loop {
@@ -368,7 +373,7 @@ pub(crate) fn folder() -> PathBuf {
 
 /// Packs the entries `names` of a directory into an archive.
 pub(crate) fn pack(archive: &Path, folder: &Path, names: &[&str]) {
-    // Later programs never read the engine's text log. Raft log segments are mostly holes.
+    // Omit RocksDB's info log, which later versions never read. Raft log segments are sparse files.
     let mut tar = Command::new("tar");
     tar.args([
         "--exclude=LOG",

@@ -1,5 +1,5 @@
-//! Upgrades a cluster of 32 partitions under load, and merges it down with the command that `kontiki partitions` advises.
-//! No call fails. The released program must be at a cluster level from 6 to 12.
+//! Upgrades a cluster of 32 partitions under load, and merges its partitions with the command that `kontiki partitions`
+//! recommends. No call fails. The released program must be at a cluster level from 6 to 12.
 //!
 //! The planner observes each partition for ten minutes before it merges any, so this test is not a part of `make upgrade`:
 //!
@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::released;
 use super::upgrade::{change, nothing_failed};
 
-/// The planner's ten minutes, and some time for the leaders to settle before.
+/// The ten minutes for which the planner observes a partition before merging it, plus time for the leaders to settle first.
 const OBSERVED_WITHIN: Duration = Duration::from_secs(15 * 60);
 const MERGED_WITHIN: Duration = Duration::from_secs(5 * 60);
 const ADVICE: &str = "kontiki partition settings --merge on";
@@ -62,7 +62,7 @@ async fn thirty_two_partitions_are_upgraded_and_merge_down_without_a_failed_call
     until("the command is advised", DEADLINE, async || program::run_at(&addrs, &["partitions"]).await.err.contains(ADVICE)).await;
     nothing_failed(&load.end().await);
 
-    // The load pauses meanwhile, because the history of ten minutes would take long to check.
+    // No load runs during this wait, because ten minutes of history would take long to check.
     let is_observed = async || {
         let reports = client.replica_reports().await.expect("reported");
         reports.iter().filter_map(|report| report.figures.as_ref()?.peak_load_us).count() == 33

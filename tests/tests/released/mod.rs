@@ -29,7 +29,7 @@ mod upgrade;
 
 use std::path::PathBuf;
 
-/// The program that was released.
+/// Returns the path of the released `kontiki` program under test.
 fn released() -> PathBuf {
     let named =
         std::env::var_os("KONTIKI_RELEASED").expect("KONTIKI_RELEASED names the released program: `make upgrade` builds it");

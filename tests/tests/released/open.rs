@@ -27,7 +27,7 @@ const ASK_EVERY: Duration = Duration::from_millis(20);
 /// The data that one release has written.
 struct Release {
     left: BTreeMap<String, Left>,
-    /// Where it is unpacked.
+    /// The directory into which the data is unpacked.
     scratch: TempDir,
 }
 
@@ -65,7 +65,7 @@ impl Dial for Moved {
 /// Starts a node with its wall clock set to the time at which its data was made.
 async fn start(data: PathBuf, node: u64, listen: String, moved: &Moved, made_ms: u64) -> Node {
     let env = Env { dial: Arc::new(moved.clone()), wall_ms: Arc::new(move || made_ms), ..Env::production() };
-    // Startup reads the newest segment to its end, so small segments make the next start faster.
+    // Startup reads the newest Raft log segment to its end, so small segments make the next start faster.
     let log = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let options = NodeOptions { data_dir: data, node_id: NodeId(node), listen, log, ..NodeOptions::default() };
     Node::start_in(env, options).await.expect("it opens")
@@ -79,7 +79,7 @@ async fn reaches_the_newest_level(nodes: &[Node]) {
     }
 }
 
-/// Checks all data, waits until the nodes reach the newest level, and checks again.
+/// Checks all data, waits until the nodes reach the newest cluster level, and checks again.
 async fn hold(nodes: &[Node], left: &Left) {
     for node in nodes {
         node.ready(DEADLINE).await.expect("ready");
@@ -91,7 +91,7 @@ async fn hold(nodes: &[Node], left: &Left) {
     }
 }
 
-/// Checks the user and the audit rows that `keep` creates from level 3 on.
+/// Checks the user and the audit rows that the module `keep` creates from cluster level 3 on.
 async fn has_its_user(node: &Node, left: &Left) {
     let client = node.client().with_timeout(DEADLINE);
     let kept = client.users().await.expect("listed").users.remove("kept").expect("the user");
@@ -169,7 +169,7 @@ async fn a_backup_is_restored() {
     }
 }
 
-/// A new cluster has the rows of the one that it was made from.
+/// Checks that a restored or recovered cluster has the rows of the original.
 async fn holds_the_rows(data: &Path, left: &Left) {
     let node = start(data.to_owned(), 1, "127.0.0.1:0".to_owned(), &Moved::default(), left.made_ms).await;
     node.ready(DEADLINE).await.expect("ready");

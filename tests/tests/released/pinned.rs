@@ -1,4 +1,5 @@
-//! From level 9 on: a pinned namespace with a member, a lease, history and a compaction. As in `left`, nothing here may change.
+//! Test data for cluster level 9 and above: an etcd-compatible (pinned) namespace with a member, a lease, history and a
+//! compaction. As in the module `left`, the data that is written here must never change.
 
 use kontiki::pinned::{
     Answer, Body, Call, Change, Delete, Freshness, History, Member, Op, PinnedStep, Put, Query, Range, Refusal,
@@ -23,19 +24,19 @@ fn member() -> Member {
     Member { id: 7, peer_urls: vec!["http://later:1".to_owned()], ..Member::default() }
 }
 
-/// Writes the half that is flushed: revisions 2 to 4.
+/// Writes the first half of the test data, which is flushed: revisions 2 to 4.
 pub(crate) async fn begin(client: &Client) {
     let grant = Change::Grant { lease: LEASE, ttl_ms: 365 * 24 * 3_600_000 };
     change(client, [Change::SetMember(member()), grant, put("a", "1", 0), put("b", "1", 0), put("c", "1", LEASE)]).await;
 }
 
-/// Writes the half that is only in the log: revisions 5 and 6.
+/// Writes the second half of the test data, which is only in the Raft log: revisions 5 and 6.
 pub(crate) async fn end(client: &Client) {
     let delete = Change::Txn(Op::Delete(Delete { range: KeyRange::of_key(b"b"), with_previous: false }).into());
     change(client, [put("a", "2", 0), delete, Change::Compact(3)]).await;
 }
 
-/// Checks both halves. A restored or recovered copy has only the pairs without a lease.
+/// Checks both halves of the test data. A restored or recovered copy has only the keys without a lease.
 pub(crate) async fn is_in(client: &Client, is_copy: bool) {
     let client = client.namespace(NAME).await.expect("it is there");
     let ask = async |query| -> Answer { client.pinned(Call::Query(query, Freshness::Linearizable)).await.expect("answered") };

@@ -1,5 +1,5 @@
-//! One program for each release, written against its API in the ways that break most easily. They must compile, and
-//! run, unchanged. `make check` compiles them.
+//! One program for each release, which uses that release's API in the ways that break most easily. They must keep compiling and
+//! running unchanged. `make check` compiles them.
 
 /// Builds each struct from all of its fields, without `..`.
 macro_rules! full_literals {

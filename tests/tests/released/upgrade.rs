@@ -33,7 +33,7 @@ use super::released;
 const PARTITIONS: [u64; 4] = [1, 2, 3, 4];
 /// The polling interval.
 const ASK_EVERY: Duration = Duration::from_millis(50);
-/// Writes that are acknowledged in each state of the cluster.
+/// The number of acknowledged writes to wait for at each stage of the upgrade.
 const WRITES: u64 = 300;
 /// The exit code for errors in a data directory.
 const STORAGE: i32 = 5;
@@ -142,7 +142,7 @@ pub(crate) fn nothing_failed(operations: &[Operation]) {
     load::none(&failed.map(|operation| format!("{operation:?}")).collect::<Vec<_>>());
 }
 
-/// Checks that the released program refuses a data directory of a higher level, and says why.
+/// Checks that the released program rejects a data directory of a higher cluster level, and says why.
 async fn rollback_is_refused(cluster: &mut Cluster, (old, old_level): (&Path, Level), new: &Path) {
     let node = cluster.node(3);
     node.stop().await;

@@ -17,7 +17,7 @@ use tonic_prost::ProstCodec;
 
 use super::{Closed, channel_to, with_token};
 
-/// `.` served, `P` permission denied, `U` no user or no connection.
+/// Makes a call, and returns `.` if it was served, `P` for permission denied, or `U` for no user or no connection.
 async fn call(channel: &Channel, method: &str, request: impl Message + 'static) -> char {
     let mut grpc = Grpc::new(channel.clone());
     grpc.ready().await.unwrap();

@@ -1,4 +1,4 @@
-//! The program as operators run it: certificates from openssl, metrics by curl, secrets in files.
+//! Tests the program as operators run it, with certificates from openssl, metrics fetched by curl, and secrets in files.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use tokio::net::TcpStream;
 
 use super::until;
 
-/// `authority NAME`, `issue NAME AUTHORITY DAYS [EXTENSION]`, and `as NAME COMMAND...`. OpenSSL before 3.2 makes a
-/// certificate of version 1 if it is given no extension.
+/// Defines the shell functions `authority NAME`, `issue NAME AUTHORITY DAYS [EXTENSION]` and `as NAME COMMAND...`. OpenSSL before
+/// 3.2 creates an X.509 version 1 certificate if it is given no extension.
 const TOOLS: &str = r#"set -e
 authority() { openssl req -x509 -newkey rsa:2048 -nodes -days 999 -subj /O=Example/CN=ca -keyout $1.key -out $1.crt 2>/dev/null; }
 issue() {
@@ -129,7 +129,7 @@ async fn certificates_of_openssl_are_judged_replaced_and_revoked() {
     shell(&cluster, "as root node remove 2").await.expect_ok();
     until("its certificate is revoked", async || shell(&cluster, "as n2 get k").await.code == Some(6)).await;
 
-    // Both keys stay revoked in a cluster that is restored or recovered from this one.
+    // The TLS keys of both removed nodes stay revoked in a cluster that is restored or recovered from this one.
     shell(&cluster, "as root backup --to backup; kontiki restore --from backup --data restored/node-1").await.expect_ok();
     for id in [1, 4, 5] {
         cluster.node(id).kill().await;
@@ -167,7 +167,7 @@ async fn the_secret_is_changed_under_load_and_recovery_keeps_the_users() {
     }
     load.end().await;
     shell(&cluster, &format!("KONTIKI_SECRET={old} kontiki get k")).await.expect_failure(6, &["which is not trusted"]);
-    // A token stays valid after the secret changes. Its client only needs to trust the new authority.
+    // An access token stays valid after the cluster secret changes. Its client only needs to trust the new certificate authority.
     let early = format!(
         "KONTIKI_SECRET={new} kontiki cert ca > new.crt; KONTIKI_TOKEN={} kontiki --tls-ca new.crt get k",
         token.expose()

@@ -27,8 +27,8 @@ use tonic::{Code, Request, Status};
 
 use super::{Closed, channel, with_token};
 
-/// The columns. `reader`, `writer` and `both` have rights on `b/`. `neighbour` has rights on the adjacent prefixes `b.` and
-/// `b0`.
+/// The callers, one for each column of `MATRIX`. `reader`, `writer` and `both` have rights on the prefix `b/`. `neighbour` has
+/// rights on the adjacent prefixes `b.` and `b0`.
 const CALLERS: [&str; 9] = ["anonymous", "removed", "expired", "revoked", "neighbour", "reader", "writer", "both", "admin"];
 
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +40,7 @@ enum Call {
     Put(&'static str),
     Delete(&'static str),
     DeleteRange(&'static str, &'static str),
-    /// A put of `b/1`, with one more part on this key.
+    /// A batch with a put of `b/1`, plus one operation or condition on the given key.
     Write(Part, &'static str),
     Clock,
     Session,
@@ -63,11 +63,11 @@ enum Part {
     Append,
     Grant,
     End,
-    /// A put of `b/2` under a lease that has this home key.
+    /// A put of `b/2` under a lease whose home key, which determines its permissions, is the given key.
     Leased,
 }
 
-/// `.` served, `U` unauthenticated, `P` permission denied.
+/// The expected result of each call, with one character per caller: `.` served, `U` unauthenticated, `P` permission denied.
 const MATRIX: &[(Call, &str)] = &[
     (Call::Get("b/1"), "UUUPP.P.."),
     (Call::Get("b"), "UUUPPPPP."),
@@ -176,13 +176,13 @@ async fn by_client(client: &Client, call: Call, at: Version) -> char {
 /// How generated gRPC code reaches the replica. Each partition has one replica: the first on node 1, and the second on node 2.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Way {
-    /// With a route, at its node.
+    /// The call names its partition (a route), and goes to the replica's node.
     Routed,
-    /// Without a route, at its node.
+    /// The call names no partition, and goes to the replica's node.
     Unrouted,
-    /// Without a route, at the other node.
+    /// The call names no partition, and goes to the other node, which forwards it.
     Forwarded,
-    /// With a route, through the other node.
+    /// The call names its partition, and is relayed through the other node.
     Relayed,
 }
 
@@ -316,7 +316,7 @@ impl Wire {
     }
 }
 
-/// Makes one column's caller. Its client has connected, and has opened a session, while it still had rights.
+/// Creates the caller with this name from `CALLERS`. Its client connects and opens a session while the user still has its rights.
 async fn caller(cluster: &Closed, name: &str) -> (Credentials, Option<Client>) {
     let on = |prefix: &'static str| vec![Right::Read.on_prefix(prefix), Right::Write.on_prefix(prefix)];
     let grants = match name {
@@ -348,7 +348,7 @@ async fn each_caller_gets_the_same_answer_on_every_way() {
     for (column, name) in CALLERS.into_iter().enumerate() {
         let (credentials, client) = caller(&cluster, name).await;
         let channels: Vec<_> = cluster.nodes.iter().map(|node| channel(node, &credentials)).collect();
-        // Acting as a user needs no key, so none expires.
+        // `acting_as` needs no credential, so it cannot represent the caller whose credential has expired.
         let embedded = cluster.nodes.iter().map(|node| node.client()).chain([cluster.root.clone()]).filter(|_| name != "expired");
         let clients: Vec<_> = embedded.map(|client| client.acting_as(name)).chain(client).collect();
         for (call, row) in MATRIX {

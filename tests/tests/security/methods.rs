@@ -17,8 +17,8 @@ use tonic_prost::ProstCodec;
 
 use super::{Closed, channel, until, with_token};
 
-/// For plaintext, TLS without a key, a user of all keys, an observer of all keys, an administrator, root, and a node:
-/// `.` let through, `U` unauthenticated, `P` permission denied.
+/// Returns a method's expected results: `.` allowed, `U` unauthenticated, `P` permission denied. There is one character for each
+/// caller: plaintext, TLS without credentials, a user of all keys, an observer of all keys, an administrator, root, and a node.
 fn expected(service: &str, method: &str) -> &'static str {
     match (service, method) {
         ("Peer", _) | ("Cluster", "Join") | ("Kv" | "Partitioning", "Step") | ("Namespaces", "Usage") => "UUPPPP.",

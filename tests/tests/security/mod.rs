@@ -38,7 +38,7 @@ use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 
-/// A new in-process cluster with a secret. It has a partition boundary at `b/m`.
+/// A new cluster in this process, authenticated by a cluster secret and split at `b/m`.
 struct Closed {
     nodes: Vec<Node>,
     builders: Vec<NodeBuilder>,
@@ -85,7 +85,7 @@ fn with_token(token: &UserToken) -> Credentials {
     Credentials { token: Some(token.clone()), ..Credentials::default() }
 }
 
-/// Returns a direct connection to one node, without a router.
+/// Returns a direct connection to one node, which bypasses client-side routing.
 fn remote(node: &Node, token: Option<&UserToken>) -> Remote {
     Remote::new(node.addr(), Arc::new(TcpDial), &ClientOptions { token: token.cloned(), ..ClientOptions::default() }).unwrap()
 }

@@ -1,4 +1,4 @@
-//! A team with rights in one namespace neither uses nor learns anything of another.
+//! A team with rights in one namespace can neither use another namespace nor learn anything about it.
 
 use std::time::Duration;
 
@@ -76,7 +76,7 @@ async fn a_team_has_its_namespace_and_nothing_of_the_others() {
     assert!(shown.contains("own-cut") && !shown.contains("salary") && !shown.contains("b/m"), "{shown}");
     assert!(matches!(direct.open_session(inner.route(), DEADLINE).await, Err(CallError::Denied(_))));
 
-    // The client's map still has placeholder numbers instead of those boundaries.
+    // The client's cached partition map still has placeholder numbers instead of the other namespace's split keys.
     root.grant("billing", [Right::Read.on_namespace(foreign)]).await.unwrap();
     assert_eq!(billing.namespace("payroll").await.unwrap().get("salary/ann").await.unwrap().unwrap().value, "1");
     root.change_namespace(NamespaceChange::Delete { name: "payroll".into(), now: true }).await.unwrap();

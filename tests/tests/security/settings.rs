@@ -1,4 +1,4 @@
-//! A setting that asks for protection either gets it, or is refused or reported.
+//! A security setting is never ignored silently: it takes effect, is rejected, or is reported.
 
 use kontiki::{ErrorKind, Node};
 use kontiki_tests::ports::free_addr;

@@ -1,4 +1,5 @@
-//! Nodes send the steps of a transaction with their own rights, so the coordinator must authorize the whole transaction.
+//! Nodes send a transaction's two-phase commit messages with their own rights, so the coordinator must authorize the whole
+//! transaction.
 
 use futures::stream;
 use kontiki::access::Right;

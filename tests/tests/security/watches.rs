@@ -1,4 +1,4 @@
-//! Watches and leases show only what their caller may read, and only for as long as it may.
+//! Watches and leases show only what their caller may read, and only while it has that right.
 
 use std::time::Duration;
 
@@ -74,7 +74,8 @@ async fn the_number_of_a_lease_gives_no_right_on_it() {
     let ann = cluster.client(&cluster.user("ann", &[Right::Write.on_prefix("b/")]).await).await;
     let lease = cluster.root.new_lease("a", Duration::from_secs(600));
     cluster.root.write(WriteBatch::new().put_with(&lease, "a", "").put_with(&lease, "z", "")).await.unwrap();
-    // One claimed home key is in the lease's own partition, and the other is in the partition of its remote key.
+    // Try to revoke the lease under a false home key that `ann` may write. The first is in the lease's own partition, and the
+    // second in the partition of its key `z`.
     for at in ["b/a", "b/z"] {
         assert!(!ann.end_lease(lease.id(), at).await.unwrap_or(false));
     }

@@ -1,4 +1,4 @@
-//! Turns the public items into facts that a program can depend on, one a line.
+//! Lists the public API as facts that a program can depend on, such as an item's signature, with one fact per line.
 //!
 //! An item is *exposed* if a program can get at it through one of the public crates: by its name, or as the type of an
 //! argument, a result or a field. For exposed items the facts are signatures, implemented traits, the complete fields or
@@ -12,11 +12,12 @@ use syn::{Attribute, Fields, FnArg, Generics, ImplItem, Item, Signature, TraitIt
 use super::tokens::text;
 use super::tree::{Target, Tree, has_attribute, is_public};
 
-/// The crates that programs are written against. Remote callers take the types in the client's signatures from `kontiki_types`.
+/// The crates that applications use directly. `kontiki_types` is one, because remote callers import from it the types in the
+/// client's signatures.
 const PUBLIC_CRATES: [&str; 6] =
     ["kontiki", "kontiki_client", "kontiki_console", "kontiki_recipes", "kontiki_testing", "kontiki_types"];
 
-/// The enums used in the log and in messages. They may gain variants as long as only `kontiki_types` exports them.
+/// The enums used in the Raft log and in network messages. They may gain variants as long as only `kontiki_types` exports them.
 const LOG_AND_WIRE: &[&str] = &[
     "Bound",
     "Command",
@@ -37,30 +38,31 @@ const LOG_AND_WIRE: &[&str] = &[
     "TxnStep",
 ];
 
-/// The facts about a workspace.
+/// The public API of a workspace, as a set of one-line facts such as signatures.
 #[derive(Default)]
 pub struct Listing {
-    /// Every fact, under every public path of its item.
+    /// Every fact, repeated for each public path of its item.
     pub all: BTreeSet<String>,
-    /// Every public path, and the other facts under the shortest path of their item.
+    /// The facts to record: that each public path exists, and all other facts only under the shortest path of their item.
     pub to_record: BTreeSet<String>,
-    /// For each exposed type that cannot grow, the facts that declare it.
+    /// For each exhaustive type that programs can reach, the lines of the listing that declare it.
     pub exhaustive: Vec<Vec<String>>,
 }
 
-/// What is known about one item. Each text continues the item's path.
+/// The API facts about one item. Each string is appended to the item's path to form a line of the listing.
 #[derive(Default)]
 struct Facts {
     kind: &'static str,
     members: Vec<String>,
     signatures: Vec<String>,
-    /// What a full literal, an exhaustive match or an implementation of the trait depends on.
+    /// The complete fields, variants or required methods, on which a struct literal, an exhaustive match or a trait
+    /// implementation depends.
     shape: Vec<String>,
     exhaustive: bool,
     mentions: Vec<usize>,
 }
 
-/// Collects the facts about an item from its definition or from an `impl` block.
+/// Collects the API facts about an item, such as its signatures, from its definition or from an `impl` block.
 struct Collector<'a> {
     tree: &'a Tree,
     module: &'a str,
@@ -76,7 +78,7 @@ impl Collector<'_> {
     }
 
     fn function(&mut self, member: &str, signature: &Signature) {
-        // The names of the parameters, and whether the function changes its own copy of one, are not part of the API.
+        // Parameter names, and `mut` on a by-value parameter, are not part of the API.
         let inputs = signature.inputs.iter().map(|input| match input {
             FnArg::Receiver(receiver) if receiver.reference.is_none() && receiver.colon_token.is_none() => quote!(self),
             FnArg::Receiver(receiver) => receiver.to_token_stream(),
@@ -100,7 +102,7 @@ impl Collector<'_> {
         }
     }
 
-    /// Notes the public fields of a struct or a variant. Returns whether a program can list them all.
+    /// Records the public fields of a struct or a variant. Returns whether a program can list all its fields exhaustively.
     fn fields(&mut self, owner: &str, attributes: &[Attribute], fields: &Fields) -> bool {
         let mut names = Vec::new();
         for (at, field) in fields.iter().enumerate().filter(|(_, field)| !owner.is_empty() || is_public(&field.vis)) {
@@ -235,8 +237,8 @@ fn collect_facts(tree: &Tree, paths: &BTreeMap<Target, Vec<String>>) -> Vec<Fact
             None => collector.inherent_members(&block.items),
             Some(_) if named.iter().any(is_private) => {}
             Some(implemented) => {
-                // Record an implementation for the plain type like a derived one. It exposes nothing, because a caller must
-                // already have its types.
+                // Record a trait implementation for the bare type in the same form as a derived one. It exposes no further types,
+                // because a caller must already have the types that it mentions.
                 let plain = tree.named_by(module, of_type) == [owner] && text(of_type).chars().all(char::is_alphanumeric);
                 let of_type = if plain { String::new() } else { format!(" for {}", text(of_type)) };
                 collector.facts.signatures.push(format!(" impl {}{of_type}", text(implemented)));
@@ -276,7 +278,8 @@ impl Listing {
                     let of_the_log = hidden && LOG_AND_WIRE.iter().any(|name| paths[0].ends_with(&format!("::{name}")));
                     let mut details: Vec<_> = facts.members.iter().map(|member| format!("{member} exists")).collect();
                     if exposed.contains(item) || generated {
-                        // A signature implies that its member exists. The weaker fact stays true for listings that recorded it.
+                        // A signature implies that its member exists. Keep the weaker `exists` line anyway, because older
+                        // listings may have recorded it.
                         listing.all.extend(paths.iter().flat_map(|path| details.iter().map(move |fact| format!("{path}{fact}"))));
                         let is_bare = |fact: &String| {
                             let member = fact.trim_end_matches("exists");

@@ -3,7 +3,7 @@
 use proc_macro2::{Delimiter, Group, Spacing, TokenStream, TokenTree};
 use quote::ToTokens;
 
-/// Words, literals and punctuation, with brackets as words of their own. `::`, `->` and lifetimes stay in one piece.
+/// Splits tokens into identifiers, literals, punctuation and single brackets. `::`, `->` and lifetimes stay in one piece.
 fn words(tokens: TokenStream, found: &mut Vec<String>) {
     let mut joint = false;
     for token in tokens {
@@ -38,7 +38,8 @@ fn is_name(word: &str) -> bool {
     word.starts_with(|first: char| first.is_alphanumeric() || "_'\"".contains(first))
 }
 
-/// The text of a type or a bound, without what a change of imports or of formatting alters: module paths and trailing commas.
+/// Returns the text of a type or a bound without module paths and trailing commas, so that imports and formatting do not affect
+/// it.
 pub fn text(tokens: &dyn ToTokens) -> String {
     let words = words_of(tokens);
     let (mut text, mut previous) = (String::new(), "");
@@ -76,7 +77,8 @@ pub fn paths(tokens: &dyn ToTokens) -> Vec<Vec<String>> {
     paths
 }
 
-/// Expands a macro of one rule whose arguments are single tokens. Repetitions, which carry the documentation, are left out.
+/// Expands a macro that has one rule, and whose arguments are single tokens. Repetitions, which carry the documentation, are left
+/// out.
 pub fn expand(definition: TokenStream, call: TokenStream) -> Option<TokenStream> {
     let mut groups =
         definition.into_iter().filter_map(|token| if let TokenTree::Group(group) = token { Some(group) } else { None });

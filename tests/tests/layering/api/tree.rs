@@ -16,7 +16,7 @@ pub enum Target {
     Module(String),
     /// One of [`Tree::items`].
     Item(usize),
-    /// An item of a crate outside the workspace, or a variant, by its name.
+    /// An enum variant, or an item of a crate outside the workspace, identified by its name.
     Foreign(String),
 }
 
@@ -122,7 +122,7 @@ impl Tree {
         }
     }
 
-    /// Modules, imports and macros.
+    /// Adds a module, an import or a macro to the tree.
     fn add_unnamed(&mut self, at: &Location, item: Item) {
         match item {
             Item::Mod(child) if !["cfg(test)", "cfg(doctest)"].iter().any(|only| has_attribute(&child.attrs, only)) => {
@@ -199,7 +199,7 @@ impl Tree {
     fn meaning(&self, module: &str, binding: &Binding) -> Vec<Target> {
         match &binding.meaning {
             Meaning::Defined(target) => vec![target.clone()],
-            // `use name::name` starts at a module or a crate, not at the name that it binds.
+            // In `use name::name`, the first segment is a module or a crate, not the name that this import binds.
             Meaning::Imported(path) => match self.resolve_without(module, path, Some(binding)) {
                 targets if targets.is_empty() => vec![Target::Foreign(path[path.len() - 1].clone())],
                 targets => targets,
@@ -207,7 +207,7 @@ impl Tree {
         }
     }
 
-    /// What a path stands for in a module. A module and a function may share a name.
+    /// Resolves a path in a module. There may be several targets, because a module and a function may share a name.
     pub fn resolve(&self, module: &str, path: &[String]) -> Vec<Target> {
         self.resolve_without(module, path, None)
     }
@@ -237,7 +237,7 @@ impl Tree {
         targets
     }
 
-    /// The items of the workspace that the tokens name, seen from a module.
+    /// Returns the workspace items that the tokens refer to, resolved in `module`.
     pub fn named_by(&self, module: &str, tokens: &dyn ToTokens) -> Vec<usize> {
         let targets = tokens::paths(tokens).into_iter().flat_map(|path| self.resolve(module, &path));
         targets.filter_map(|target| if let Target::Item(item) = target { Some(item) } else { None }).collect()

@@ -1,5 +1,5 @@
-//! A program as it could be written at commit 9499897. The traits that this release left as they were are implemented by the
-//! program of the release before.
+//! A program as it could be written at commit 9499897. It omits the traits that this release did not change, because the previous
+//! release's program implements them.
 
 use std::io;
 

@@ -1,4 +1,5 @@
-//! A program as it could be written at commit d5c9ecd. It leaves out only what the changelog lists as broken since.
+//! A program as it could be written at commit d5c9ecd. It omits only the API that the changelog lists as a breaking change since
+//! then.
 
 use std::io;
 use std::path::Path;
