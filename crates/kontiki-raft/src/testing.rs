@@ -70,7 +70,7 @@ struct Inner {
     cut: HashSet<NodeId>,
     /// Pairs of nodes that cannot reach each other, with the lower id first.
     parted: HashSet<(NodeId, NodeId)>,
-    /// The partition whose unary calls, including its vote requests, reach no node.
+    /// The Raft group whose unary calls, including its vote requests, are all dropped.
     silenced: Option<PartitionId>,
     /// How many times a stream to each node was requested.
     dialled: HashMap<NodeId, u64>,

@@ -42,8 +42,8 @@ struct Follower {
     matched: Option<u64>,
     /// The send time of the newest message that the follower has replied to.
     heard: Option<Instant>,
-    /// Like `heard`, but only for replies from the follower's Raft core. Leadership checks are answered from its log, even
-    /// after the core has stopped.
+    /// Like `heard`, but only for replies from the follower's Raft core. A follower answers ReadIndex leadership checks from its
+    /// stored vote, even after the core has stopped.
     lived: Option<Instant>,
     reverted: Option<String>,
 }
@@ -57,8 +57,8 @@ impl Acknowledged {
         }
     }
 
-    /// Returns the first index that a follower lacks, if it has reported that to the leader of `term`. openraft learns the
-    /// index a moment later.
+    /// Returns the first log index that a follower lacks, if the follower has reported its progress to the leader of `term`.
+    /// openraft learns this index a moment later.
     pub(crate) fn next_of(&self, replica: ReplicaId, term: u64) -> Option<u64> {
         let followers = self.followers.lock();
         followers.get(&replica.0).filter(|follower| follower.vote.leader_id.term == term)?.matched.map(|matched| matched + 1)
@@ -138,8 +138,8 @@ impl Acknowledged {
         alive.map(|(replica, _)| ReplicaId(*replica)).collect()
     }
 
-    /// Checks a reply which says that the follower has a different entry at `conflict`, or none. Returns an explanation as
-    /// the error if the follower had already acknowledged that entry.
+    /// Checks a follower's reply that it has a different entry at `conflict`, or none. Fails with an explanation if the follower
+    /// had already acknowledged that entry.
     pub(crate) fn conflicted(&self, to: (ReplicaId, NodeId), vote: &Vote, conflict: &LogId) -> Result<(), String> {
         let mut followers = self.followers.lock();
         let Some(follower) = entry(&mut followers, to, vote) else { return Ok(()) };

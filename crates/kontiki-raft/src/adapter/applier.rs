@@ -21,14 +21,14 @@ use crate::log::exec::Exec as _;
 /// A `Machine` that its replica has lent to another thread.
 pub(super) struct Lent {
     pub(super) machine: Box<Machine>,
-    /// A stopping replica waits until this watch closes, and therefore until the machine is dropped.
+    /// A stopping replica waits for this watch channel to close, which happens when the machine is dropped.
     pub(super) _applied: watch::Sender<u64>,
 }
 
-/// What became of a job's entries.
+/// The outcome of trying to apply one group's entries.
 pub(super) enum Outcome {
     Applied(Result<Result<Applied, Held>, Fault>),
-    /// Their survey needs another step. See [`Applier::resume`].
+    /// The entries were not applied, because the pre-scan of their ranges for tombstones is unfinished. See [`Applier::resume`].
     Postponed(Vec<Prepared>),
 }
 
@@ -38,7 +38,7 @@ struct Job {
     done: oneshot::Sender<(Lent, Outcome)>,
 }
 
-/// The applier of one node.
+/// Applies the committed entries of all groups of one node.
 pub(crate) struct Applier {
     disk: Arc<DiskWatch>,
     places: Arc<Semaphore>,
@@ -69,18 +69,20 @@ impl Applier {
         })
     }
 
-    /// Returns the memory after which an apply leaves further entries to the next batch: 16 MiB, and little in a simulation.
+    /// Returns the memory limit of one apply, in bytes. Once it is reached, the remaining entries go into the next batch. The
+    /// limit is 16 MiB, and much lower in a simulation.
     pub(super) fn batch_bytes_max(&self) -> usize {
         2048 * self.disk.keys_per_survey_step()
     }
 
-    /// Applies entries and sends the machine back. A held-back batch is finished here, unless it [is
+    /// Applies entries and sends the machine back. A batch that hits an engine write stall is finished here, unless it [is
     /// exclusive](Held::is_exclusive), in which case the caller must finish it.
     pub(super) fn apply(self: &Arc<Self>, lent: Lent, entries: Vec<Prepared>) -> oneshot::Receiver<(Lent, Outcome)> {
         let bytes: usize = entries.iter().filter_map(|entry| entry.command.as_ref()).map(Bytes::len).sum();
         let (done, outcome) = oneshot::channel();
         let job = Job { lent, entries, done };
-        // A single change in a pinned namespace may delete all its keys, and other groups must not wait for that.
+        // Large jobs run alone, so that other groups do not wait for them. So do jobs of an etcd-compatible (pinned) namespace,
+        // where a single change may delete all keys.
         if bytes > limits::SHARED_BYTES_MAX || job.lent.machine.descriptor().is_pinned() {
             self.start(vec![job]);
             return outcome;
@@ -99,14 +101,15 @@ impl Applier {
         outcome
     }
 
-    /// Continues with postponed entries. They run alone, so that other groups do not wait for their survey.
+    /// Resumes applying postponed entries. They get their own batch, so that other groups do not wait while their ranges are
+    /// pre-scanned for tombstones.
     pub(super) fn resume(&self, lent: Lent, entries: Vec<Prepared>) -> oneshot::Receiver<(Lent, Outcome)> {
         let (done, outcome) = oneshot::channel();
         self.start(vec![Job { lent, entries, done }]);
         outcome
     }
 
-    /// Runs one step of a survey, and sends the machine and the survey back.
+    /// Advances a tombstone pre-scan (`Survey`) by a bounded number of keys, and sends the machine and the pre-scan back.
     pub(super) fn survey(&self, mut lent: Lent, mut survey: Survey) -> oneshot::Receiver<(Lent, Survey)> {
         let (done, outcome) = oneshot::channel();
         self.spawn(move |disk| {
@@ -204,7 +207,7 @@ mod tests {
     use crate::log::exec::Exec;
     use crate::testing::cluster::descriptor;
 
-    /// Stores the work that it is given and never runs it, like threads that are blocked on a hung disk.
+    /// An executor that stores its work and never runs it, like threads that are blocked on a hung disk.
     #[derive(Default)]
     struct Hanging(Mutex<Vec<Box<dyn FnOnce() + Send>>>);
 

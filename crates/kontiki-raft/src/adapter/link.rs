@@ -39,9 +39,9 @@ pub(super) type Answer = Result<AppendReply, TransportError>;
 pub(super) enum Lane {
     /// The link shared by all groups that have little data in flight.
     Shared,
-    /// A link for one group, with one append per message and replies in order. It is used for large values and for
-    /// followers that are catching up, because the connection interleaves its streams. Below `Level::BATCHED`, all groups
-    /// use it.
+    /// A link for one group, with one append per message and replies in order. Large values and followers that are catching up
+    /// use it, because the connection interleaves separate streams and so they do not block other groups. Below cluster level
+    /// `Level::BATCHED`, every group uses such a link.
     Single,
 }
 
@@ -160,7 +160,7 @@ impl Ends {
             };
             for (number, answer) in answers {
                 let unasked = || TransportError::Unreachable(format!("{} has answered an append that was not sent", self.to));
-                // The pipeline may have been dropped.
+                // The send fails if the pipeline that waited for this reply has been dropped.
                 let _ = unanswered.remove(&number).ok_or_else(unasked)?.send(answer);
             }
         }

@@ -4,8 +4,9 @@
 //! openraft's requirements are met as follows:
 //!
 //! - Entries must be readable when `append` returns, before they are durable. They enter the cache first.
-//! - When `save_vote` returns, the vote and all earlier writes must be durable. All writes go through one FIFO queue.
-//!   Only the mark that a durable vote has won its election is written in the background.
+//! - When `save_vote` returns, the vote and all earlier writes must be durable. All writes go through one FIFO queue. The only
+//!   exception is setting `committed` (the election was won) on a vote that is already durable, which is written in the
+//!   background.
 //! - An entry leaves the cache only once it is durable, so a reader never needs bytes that are still in the queue.
 
 use std::collections::VecDeque;
@@ -100,15 +101,15 @@ impl GroupLog {
         self.backlog.lock().bytes()
     }
 
-    /// Gives a replica that a split created, and that has not voted yet, the vote of its initial log position. openraft
-    /// requires a vote that is not older than the replica's state.
+    /// Initializes the vote of a replica that a split created, unless it has voted already. The vote names the leader id of the
+    /// replica's initial log position, because openraft requires a vote that is not older than the replica's state.
     pub(crate) fn assume_vote(&self, born_at: LogId) {
         self.state.lock().vote.get_or_insert(Vote { leader_id: born_at.leader_id, committed: false });
     }
 
-    /// Empties a log that ends before `applied`, as after a crash between the installation of a snapshot and the purge.
-    /// openraft does this only if the log's last entry is also the older one, but an entry that was never committed can have
-    /// a newer term than the snapshot.
+    /// Empties a log that ends before `applied`, as after a crash between installing a snapshot and purging the log. openraft
+    /// does this itself only if the log's last id also compares lower than `applied`. That is not enough, because an entry that
+    /// was never committed can have a newer term than the snapshot.
     pub(crate) async fn resume_after(&self, applied: LogId) -> Result<(), Fault> {
         if self.last_index() < Some(applied.index) { self.purge_through(applied).await } else { Ok(()) }
     }
@@ -119,8 +120,8 @@ impl GroupLog {
         self.queue.push(vec![record], Completion::Ignore).await.map(drop)
     }
 
-    /// Queues a write of the commit index, which is at least `applied`. The record precedes all later records of any group.
-    /// Does not wait for the disk.
+    /// Queues a write of the commit index, raised to at least `applied`. It reaches the log before any record that any group
+    /// queues afterwards. Does not wait for the disk.
     pub(crate) async fn push_committed(&self, applied: LogId) -> Result<(), Fault> {
         let committed = self.state.lock().committed.map_or(applied, |known| known.max(applied));
         let record = Record::Committed { group: self.group, committed: codec::encode_log_id(&committed) };
@@ -132,7 +133,7 @@ impl GroupLog {
         self.state.lock().last.map(|id| id.index)
     }
 
-    /// Returns the last vote whose leader id is durable. A vote is never sent to another replica before that.
+    /// Returns the last vote whose leader id is durable. No vote is sent to another replica until its leader id is durable.
     pub(crate) fn vote(&self) -> Option<Vote> {
         self.state.lock().vote
     }
@@ -147,7 +148,7 @@ impl GroupLog {
         self.state.lock().purged.map(|id| id.index)
     }
 
-    /// Returns the index of the first entry or, if the log is empty, the index that it will have.
+    /// Returns the index of the first entry or, if the log is empty, of the next entry to be appended.
     pub(crate) fn first_index(&self) -> u64 {
         self.state.lock().purged.map_or(0, |id| id.index + 1)
     }
@@ -332,9 +333,9 @@ impl RaftLogReader<TypeConfig> for GroupLog {
         Ok(self.state.lock().vote)
     }
 
-    /// Returns no entries if `start` is purged. openraft may purge entries under a replication stream that it has
-    /// abandoned, before the stream notices. Entries after the gap would reach the follower as if there were no gap. An
-    /// empty result acts as a heartbeat until the stream notices.
+    /// Returns no entries if `start` is purged. openraft may purge entries that an abandoned replication stream still reads,
+    /// before the stream notices that it was abandoned. Returning the entries after the purged ones would send them to the
+    /// follower as if there were no gap. An empty result acts as a heartbeat until the stream stops.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let entries = self.read(start, end, limits::APPEND_BYTES_MAX).await.map_err(|fault| self.noted(fault))?;
         let gap = entries.first().is_some_and(|first| first.log_id.index != start);
@@ -380,8 +381,8 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         let committed = self.state.lock().take_committed(self.group);
         let mut records = vec![Record::Vote { group: self.group, vote: codec::encode_vote(vote) }];
         records.extend(committed);
-        // Marking a durable vote as committed promises nothing new. A replica that loses the mark in a crash only forgets
-        // its leader's lease. So the mark shares the fsync of the leader's first entry.
+        // Setting `committed` on a vote that is already durable promises nothing new. A replica that loses the flag in a crash
+        // only forgets its leader's lease. So this write does not wait, and shares the fsync of the leader's first entry.
         if vote.committed && self.vote() == Some(Vote { committed: false, ..*vote }) {
             self.queue.push(records, Completion::Ignore).await?;
         } else {
@@ -414,8 +415,8 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
             records.push(Record::Entry { group: self.group, index: entry.log_id.index, head, body });
         }
         records.extend(self.state.lock().take_committed(self.group));
-        // Only this group's Raft core appends, and it waits for this call. No other append can occur between taking the
-        // ticket and updating the cache.
+        // Only this group's Raft core appends, and it waits for this call. So no other append can occur between getting the
+        // queue's sequence number (the ticket) and updating the cache.
         let ticket = self.queue.push(records, Completion::Append(callback)).await?;
         let mut backlog = self.backlog.lock();
         entries.iter().for_each(|entry| backlog.push(entry.log_id.index, entry_bytes(entry) as u64));

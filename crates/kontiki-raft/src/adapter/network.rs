@@ -132,8 +132,8 @@ impl Peer {
         Ok(self.checked(answer)?.payload)
     }
 
-    /// Accepts a reply only if it comes from the addressed replica and matches what this node knows about the peer. Also
-    /// records a refusal.
+    /// Accepts a reply only if it comes from the addressed replica and matches what this node knows about the peer. If the peer
+    /// refused the request, records that too.
     pub(crate) fn checked(&self, answer: Result<Envelope, TransportError>) -> Result<Envelope, TransportError> {
         let checked = self.from.identity.checked(self.to_node, self.address(), answer);
         checked.inspect_err(|error| tracing::debug!(to = %self.to_node, partition = %self.from.partition, %error, "no answer"))

@@ -20,27 +20,28 @@ use crate::adapter::network::Peer;
 use crate::base::transport::TransportError;
 use crate::base::type_config::{AppendRequest, Vote, append_bytes};
 
-/// An append that carries only the commit index waits this many round trips for an append with entries, which carries the
-/// index too. Otherwise every second append would be empty during continuous writes. Writers are not affected, because they
-/// wait for the commit on the leader. A read on a follower waits this much longer.
+/// An append that carries only the commit index is delayed by this many round-trip times, in case an append with entries follows
+/// and carries the index instead. Otherwise every second append would be empty during continuous writes. Writers are not
+/// affected, because they wait for the commit on the leader. A read on a follower waits this much longer.
 const COMMIT_WAITS_ROUND_TRIPS: u32 = 8;
-/// The lower and upper limits of that wait.
+/// The lower and upper limits on how long an append with only the commit index is delayed.
 const COMMIT_WAITS_MIN: Duration = Duration::from_millis(2);
 const COMMIT_WAITS_MAX: Duration = Duration::from_millis(20);
 /// How often a pipeline that is waiting for a reply checks whether it blocks log trimming.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// The stream of replies to the appends of `requests`. openraft polls it to its end even after it has closed the
-/// replication, so it ends after its first error, and when the replica stops.
+/// The stream of replies to the appends in `requests`. It ends after its first error and when the replica stops, because openraft
+/// keeps polling it until it ends, even after closing the replication.
 pub(super) struct Pipeline<'p, S> {
     peer: &'p Peer,
     requests: Fuse<S>,
     /// The append that was taken from `requests` but not sent yet.
     next: Option<AppendRequest>,
-    /// Fires when `next` must be sent, if it has no entries. Resetting a timer is cheaper than creating one.
+    /// Fires when the append in `next` must be sent even though it has no entries. The timer is reused, because resetting one is
+    /// cheaper than creating one.
     commit_due: Pin<Box<Sleep>>,
     round_trip: Duration,
-    /// The lane of the last append.
+    /// Whether the last append used the shared link or this group's own.
     lane: Option<Lane>,
     shared: Option<Arc<Link>>,
     single: Option<Arc<Link>>,
@@ -79,7 +80,7 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
         }
     }
 
-    /// Takes requests until `next` should be sent now, and returns whether it should.
+    /// Polls `requests` until the append in `next` is due to be sent, and returns whether it is due.
     fn poll_due(&mut self, context: &mut Context<'_>) -> Result<bool, TransportError> {
         // The first append of a pipeline probes for the end of the follower's log and is never delayed.
         while self.next.as_ref().is_none_or(|next| next.entries.is_empty() && self.lane.is_some()) {
@@ -90,7 +91,8 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
             };
             if request.entries.is_empty() {
                 self.check_not_purged(&request)?;
-                // The child of a split has no leader until the followers know that the split is committed.
+                // Send the commit index at once during a split, because the new partition has no leader until the followers know
+                // that the split is committed.
                 if self.peer.acknowledged.is_splitting() {
                     self.next = Some(request);
                     break;
@@ -115,8 +117,8 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
         Ok(())
     }
 
-    /// Chooses the lane for an append of this size. Switching lanes requires waiting for all replies, so a group that has
-    /// left the shared lane returns only when it has far less data in flight.
+    /// Chooses between the shared link and this group's own for an append of this size. Switching requires waiting for all
+    /// replies, so a group that has left the shared link returns only when it has far less data in flight.
     fn lane_for(&self, bytes: usize) -> Lane {
         let has_left = self.lane == Some(Lane::Single) && !self.unanswered.is_empty();
         let fits = self.unanswered_bytes + bytes <= limits::SHARED_BYTES_MAX / if has_left { 4 } else { 1 };
@@ -137,7 +139,7 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
         }
         let has_room =
             self.unanswered.len() < limits::APPENDS_UNANSWERED_MAX && self.unanswered_bytes < limits::APPEND_BYTES_UNANSWERED_MAX;
-        // Leave a backlog in the log until the connection can take it.
+        // Unsent entries stay in the log, rather than in a queue, until the connection can take them.
         link.as_deref().filter(|link| has_room && self.lane == Some(lane) && (lane == Lane::Shared || link.is_drained(context)))
     }
 
@@ -173,9 +175,9 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
         Poll::Ready(Some(answer))
     }
 
-    /// Fails if the follower is unresponsive and its entries are scheduled for purging. The connection stays healthy if
-    /// only the follower's disk hangs, and openraft never purges entries that are in flight. A missing reply alone is not
-    /// an error, because the link may be slow.
+    /// Fails if the follower is unresponsive and the entries in flight to it are scheduled for purging. Otherwise it would block
+    /// the purge: the connection stays healthy if only the follower's disk hangs, and openraft never purges entries that are in
+    /// flight. A missing reply alone is not an error, because the link may be slow.
     fn poll_given_up(&mut self, context: &mut Context<'_>) -> Poll<TransportError> {
         loop {
             ready!(self.next_check.poll_unpin(context));
@@ -209,8 +211,8 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Stream for Pipeline<'_, S> {
     type Item = Answer;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Answer>> {
-        // A replica that stops closes its replications, which wakes this task. If this one was closed before, `next_check`
-        // wakes it.
+        // A replica that stops closes its replication streams, which wakes this task. If this stream was already closed, the
+        // `next_check` timer wakes the task instead.
         if self.has_failed || self.peer.has_stopped() {
             return Poll::Ready(None);
         }

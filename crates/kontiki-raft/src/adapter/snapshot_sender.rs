@@ -33,8 +33,8 @@ pub(crate) struct SnapshotSending {
     pub(crate) exec: Arc<dyn Exec>,
 }
 
-/// Sends an engine view to a target as a snapshot. Returns the target's vote once the target has installed the snapshot, or
-/// has refused it because it knows of a newer leader.
+/// Sends a point-in-time view of the storage engine to a replica as a snapshot. Returns that replica's vote once it has installed
+/// the snapshot, or has refused it because it knows of a newer leader.
 pub(crate) async fn send(
     peer: &Peer,
     vote: Vote,
@@ -50,8 +50,8 @@ pub(crate) async fn send(
     };
     match result {
         Ok(theirs) => {
-            // Record the follower's progress before finishing the transfer. One of the two must always protect the entries
-            // after the snapshot from trimming.
+            // Record the follower's progress before finishing the transfer. At all times, either the recorded progress or the
+            // unfinished transfer must keep the entries after the snapshot from being trimmed.
             if theirs.leader_id <= vote.leader_id {
                 peer.acknowledged.matched((peer.to_replica, peer.to_node), &vote, Some(attempt.pin.last));
             }
@@ -65,8 +65,8 @@ pub(crate) async fn send(
     }
 }
 
-/// Finishes a transfer when it is dropped, unless a later attempt may resume it. openraft drops an attempt without notice
-/// when this replica is no longer the leader, or the target was removed.
+/// A guard that marks a transfer as finished on drop, unless a later attempt may resume it. openraft drops an attempt without
+/// notice when this replica is no longer the leader, or the target was removed.
 struct Transfer<'a> {
     attempt: &'a Attempt<'a>,
     may_resume: bool,
@@ -128,7 +128,8 @@ impl Attempt<'_> {
         self.send(&mut line, &Up::Finish { totals: end.before }, Vec::new()).await?;
         loop {
             match self.answer(&mut line).await? {
-                // Keep the view, because the receiver needs the log after it as soon as the installation completes.
+                // Keep the snapshot's view from expiring. It protects the log entries after the snapshot, which the receiver
+                // needs as soon as the installation completes.
                 Down::Installing => outgoing.touch(&self.pin),
                 Down::Ack { .. } => {}
                 Down::Installed { vote } | Down::Have { vote } => {

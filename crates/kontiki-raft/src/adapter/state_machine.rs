@@ -37,8 +37,8 @@ pub(crate) enum SnapshotData {
     Staged(Received),
 }
 
-/// A received snapshot that is passing through openraft. If openraft drops it, its files are deleted on a blocking thread
-/// instead of the worker.
+/// A received snapshot that has been handed to openraft. If openraft drops it, its files are deleted on a blocking thread, so
+/// that the Raft worker does not block.
 pub(crate) struct Received {
     pub(crate) import: Option<Box<Import>>,
     pub(crate) exec: Arc<dyn Exec>,
@@ -50,7 +50,7 @@ impl Drop for Received {
     }
 }
 
-/// Stages a view from the same process, without a network transfer.
+/// Copies a snapshot taken in this process into an import that is ready to install, without a network transfer.
 fn stage(pin: &Pin, engine: &dyn Engine) -> Result<Import, Fault> {
     let mut import = Import::begin(engine, pin.export.header().clone())?;
     while let Some(from) = import.next() {
@@ -60,13 +60,13 @@ fn stage(pin: &Pin, engine: &dyn Engine) -> Result<Import, Fault> {
     Ok(import)
 }
 
-/// Receives the effects of applied commands. It is called from apply and must not block.
+/// A callback for the side effects of applied commands, such as a changed descriptor. It runs during apply and must not block.
 pub(crate) type EffectSink = Arc<dyn Fn(PartitionId, Effect) + Send + Sync>;
 
 /// The effect of a split or merge on another replica of this node.
 pub(crate) enum Reshaped {
-    /// A split created `child` in the engine at the time `at`. `is_logged` says whether the log has the commit index that
-    /// makes recovery replay the split after a crash. The parent keeps its log while `unopened` exists.
+    /// A split created `child` in the engine at the time `at`. `is_logged` says whether the split's commit index is in the log,
+    /// so that recovery replays the split after a crash. The parent's log is not trimmed until `unopened` is dropped.
     Born { child: PartitionId, at: Instant, is_logged: bool, unopened: Arc<()> },
     /// A merge removed the replica from the engine.
     Absorbed(PartitionId, ReplicaId),
@@ -87,7 +87,7 @@ pub(crate) struct StateMachine {
     outgoing: Arc<Outgoing>,
     /// Held while replicas of this node are created, replaced or removed.
     replicas: Arc<tokio::sync::Mutex<()>>,
-    /// Identifies this incarnation of the node in snapshot transfer ids.
+    /// Identifies the current start of this node. It is part of each snapshot transfer id.
     start: u64,
     effects: EffectSink,
     reshaped: mpsc::UnboundedSender<Reshaped>,
@@ -96,7 +96,7 @@ pub(crate) struct StateMachine {
     snapshot_at: Option<Option<LogId>>,
 }
 
-/// The components of a state machine.
+/// The arguments of `StateMachine::new`.
 pub(crate) struct Parts {
     pub(crate) machine: Machine,
     pub(crate) partition: PartitionId,
@@ -200,7 +200,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Publishes the next index to apply. The backlog is reduced first, because flow control reads it when it is woken.
+    /// Publishes the next index to apply. The apply backlog is reduced first, because publishing wakes flow control, which then
+    /// reads the backlog.
     fn publish_applied(&self, next: u64) {
         self.log.note_applied(next);
         self.applied.send_replace(next);
@@ -253,7 +254,8 @@ impl StateMachine {
         Fault::Invariant(format!("the task that applied entries of {} has ended; see the node's log", self.partition))
     }
 
-    /// Runs one step of a survey between two applies. Returns `None` if the machine is lost.
+    /// Advances a tombstone pre-scan (`Survey`) by a bounded number of keys, between two applies. Returns `None` if the machine
+    /// was lent to another thread and never came back.
     pub(crate) async fn survey(&mut self, survey: Survey) -> Option<Survey> {
         let lent = self.take().ok()?;
         let (lent, survey) = self.applier.survey(lent, survey).await.ok()?;
@@ -284,7 +286,7 @@ impl StateMachine {
         .await
     }
 
-    /// Applies one chunk, in one engine batch unless it changes very many keys.
+    /// Applies one chunk of log entries. It uses a single engine batch unless the entries change very many keys.
     async fn apply_chunk(&mut self, mut chunk: Chunk) -> Result<(), Fault> {
         let Some((last, _)) = chunk.last() else { return Ok(()) };
         self.log.wait_durable(last.log_id.index).await?;
@@ -300,7 +302,7 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Publishes the index of applied entries, and sends their replies.
+    /// Publishes the new applied index, and sends the replies for the chunk's entries.
     async fn complete(&mut self, chunk: Chunk, outcome: machine::Applied) -> Result<(), Fault> {
         let Some((last, _)) = chunk.last() else { return Ok(()) };
         let (last_id, last_index) = (last.log_id, last.log_id.index);
@@ -374,7 +376,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if self.snapshot_at.is_none() {
             return Ok(None);
         }
-        // An interrupted transfer resumes with its original view.
+        // An interrupted snapshot transfer resumes with the point-in-time view that it started with.
         let epoch = self.machine()?.descriptor().epoch;
         if let Some(pin) = self.outgoing.held(self.log.purged_index(), epoch) {
             let meta = SnapshotMeta { last_log_id: Some(pin.last), last_membership: pin.membership.clone() };

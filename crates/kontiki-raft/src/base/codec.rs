@@ -307,7 +307,8 @@ impl From<&AppendReply> for WireAppendReply {
     fn from(reply: &AppendReply) -> Self {
         match reply {
             Ok(matched) => Self::Success(matched.as_ref().map(WireLogId::from)),
-            // The wire format has no room for the hint. Without it, the leader finds the common entry by bisection.
+            // The wire format has no field for openraft's conflict hint. Without it, the leader finds the last matching entry by
+            // binary search.
             Err(AppendError::Conflict { log_id, hint: _ }) => Self::Conflict(log_id.into()),
             Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }

@@ -24,22 +24,22 @@ use kontiki_types::{ClusterId, ClusterLevel, Lineage, NodeId, NodeState, Partiti
 
 use crate::base::transport::{Address, Envelope, MESSAGE_FORMAT, Refusal, TransportError};
 
-/// What this node's copy of the map records about another node.
+/// What this node's copy of the partition map records about another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     /// The id of the node's data directory, or `None` until it has registered one.
     pub store: Option<StoreId>,
-    /// The node's newest incarnation known to the cluster.
+    /// The node's most recent start (incarnation) that the cluster knows of.
     pub incarnation: Incarnation,
     /// The node's state in the cluster.
     pub state: NodeState,
 }
 
-/// A reason for a node to check its map against the other members.
+/// A reason for a node to compare its partition map with those of the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Suspicion {
-    /// A peer claims that this node is an older copy of itself, has a different store, was removed, or runs a version that
-    /// is too old.
+    /// A peer claims that this node runs on an older copy of its data directory or on a different directory, was removed, or runs
+    /// a version that is too old.
     Misfit {
         /// The node that makes the claim.
         by: NodeId,
@@ -74,7 +74,7 @@ pub(crate) struct Identity {
     pub(crate) node: NodeId,
     pub(crate) store: StoreId,
     pub(crate) incarnation: Incarnation,
-    /// This incarnation and the incarnations that it descends from.
+    /// The current start (incarnation) of this node, and the earlier starts that it descends from.
     pub(crate) lineage: Arc<Lineage>,
     pub(crate) members: Arc<dyn Members>,
     pub(crate) level: ClusterLevel,
@@ -112,8 +112,8 @@ impl Identity {
         self.check_from(message)
     }
 
-    /// Checks the receiver's identity. The message must be addressed to this store, in this incarnation or an earlier one
-    /// (if the sender's map is stale).
+    /// Checks the receiver's identity. The message must be addressed to this data directory, and to the node's current start
+    /// (incarnation) or, if the sender's map is stale, an earlier one.
     fn check_to(&self, message: &Envelope) -> Result<(), TransportError> {
         let (node, own) = (self.node, self.store);
         let why = if message.to_store != StoreId::default() && message.to_store != own {
@@ -167,7 +167,7 @@ impl Identity {
         Ok(())
     }
 
-    /// Builds an envelope addressed to a node's store and incarnation, as known to this node.
+    /// Builds an envelope for another node, addressed to the store id and incarnation that this node knows for it.
     pub(crate) fn envelope(
         &self,
         to_node: NodeId,
@@ -196,8 +196,8 @@ impl Identity {
         }
     }
 
-    /// Accepts a reply only if it comes from the addressed node and replica, and matches what this node knows about them.
-    /// Also records a refusal.
+    /// Accepts a reply only if it comes from the addressed node and replica, and matches what this node knows about them. If the
+    /// peer refused the request, records that too.
     pub(crate) fn checked(
         &self,
         asked: NodeId,

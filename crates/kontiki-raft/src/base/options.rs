@@ -16,8 +16,8 @@ pub struct RaftOptions {
     pub heartbeat_ms: u64,
     /// The minimum of the random part of an election timeout.
     pub election_min_ms: u64,
-    /// The maximum of the random part, and also the leader lease. A follower starts an election after this time plus a
-    /// random time between the minimum and the maximum.
+    /// The maximum of the random part of an election timeout, and also the length of the leader lease. A follower starts an
+    /// election after this time plus a random time between `election_min_ms` and `election_max_ms`.
     pub election_max_ms: u64,
     /// A group quiesces after this long without writes. A quiescent group uses almost no resources, but its next write
     /// takes one extra round trip.
@@ -49,7 +49,8 @@ impl RaftOptions {
             heartbeat_min_interval: Some(self.heartbeat_ms / 2),
             enable_pre_vote: Some(true),
             enable_leader_restore: Some(false),
-            // `upkeep/heartbeat.rs` handles quorum loss instead, without suppressing the heartbeat that wakes a group.
+            // `upkeep/heartbeat.rs` handles quorum loss instead. openraft's own handling would suppress the heartbeat that wakes
+            // a quiescent group.
             quorum_loss_probe_interval: None,
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
@@ -101,8 +102,8 @@ impl RaftOptions {
 /// How much of the Raft log is kept. A group's log is trimmed when it exceeds any of these limits, except for entries that
 /// a replica still needs.
 ///
-/// A node that uses all the defaults may exceed them to spare a lagging replica the snapshot of a large partition. Changing
-/// any value disables this.
+/// With the default values, a node may exceed these limits so that a lagging replica of a large partition can catch up from the
+/// log instead of a snapshot. Changing any value disables this.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogRetention {
     /// The maximum size of one group's entries in bytes. Default 128 MiB.
@@ -126,13 +127,13 @@ impl Default for LogRetention {
 }
 
 impl LogRetention {
-    /// Returns the size of a node's apply backlog above which its followers apply backpressure to their leaders. Entries
-    /// cannot be trimmed before they are applied, so a small log also requires a small backlog.
+    /// Returns how many bytes of unapplied entries a node may have before its followers apply backpressure to their leaders.
+    /// Entries cannot be trimmed before they are applied, so a small log also requires a small backlog.
     pub(crate) fn backlog_bytes_max(&self) -> u64 {
         (self.bytes_per_group / 4).min(limits::APPLY_BACKLOG_BYTES_MAX as u64)
     }
 
-    /// Checks that each value reaches its minimum. If not, returns an `ErrorKind::Config` error that names the setting.
+    /// Checks that no value is below its minimum. Otherwise returns an `ErrorKind::Config` error that names the setting.
     pub fn check(&self) -> Result<(), Error> {
         let least = [
             ("bytes_per_group", self.bytes_per_group, 1024),
@@ -158,7 +159,7 @@ pub struct HistoryOptions {
     /// began earlier rely on this. Use the same value on every node. For each partition, the leader's value applies.
     /// Default one hour.
     pub retention_ms: u64,
-    /// The minimum number of bytes that compacting a part of a partition must reclaim. Default 4 MiB.
+    /// A slice of a partition is compacted to remove old versions only if that frees at least this many bytes. Default 4 MiB.
     pub reclaim_bytes_min: u64,
 }
 
@@ -169,7 +170,7 @@ impl Default for HistoryOptions {
 }
 
 impl HistoryOptions {
-    /// Checks that the retention reaches its minimum. If not, returns an `ErrorKind::Config` error.
+    /// Checks that the retention is not below its minimum. Otherwise returns an `ErrorKind::Config` error.
     pub fn check(&self) -> Result<(), Error> {
         let (given, least) = (self.retention_ms, limits::RETENTION_MS_MIN);
         if given >= least {

@@ -1,12 +1,12 @@
-//! The async runtime for openraft. It consists of the node's worker, channels optimized for the worker, and tokio's timer,
-//! which is skipped for very short sleeps.
+//! The async runtime for openraft. It consists of the node's Raft worker task, channels optimized for that worker, and tokio's
+//! timer, which is skipped for very short sleeps.
 //!
 //! openraft coalesces the log's write completions that arrive within one microsecond. Tokio's timer rounds up to
 //! milliseconds, so that sleep would take one or two milliseconds in the path of every write of a busy group.
 //!
-//! However, a removed leader that waits to step down sleeps again until its deadline has really passed. If the clock is
-//! paused between steps, as in a simulation, that would never happen. After many such sleeps at the same instant, the timer
-//! is therefore used after all.
+//! However, a leader that was removed from its group and waits to step down sleeps repeatedly until its deadline has really
+//! passed. On a paused clock, as in a simulation, the deadline would never pass. So after many skipped sleeps at the same
+//! instant, tokio's timer is used after all.
 
 mod mpsc;
 mod watch;
@@ -32,7 +32,8 @@ const TOO_SHORT: Duration = Duration::from_micros(10);
 const AT_ONCE_MAX: u32 = 256;
 
 thread_local! {
-    /// The last instant at which a sleep returned immediately, and how many did. Each simulation runs on its own thread.
+    /// The last instant at which a sleep was skipped, and the number of sleeps skipped at that instant. It is thread-local
+    /// because each simulation runs on its own thread.
     static PASSED: Cell<(Option<<TokioRuntime as AsyncRuntime>::Instant>, u32)> = const { Cell::new((None, 0)) };
 }
 

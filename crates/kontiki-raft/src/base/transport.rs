@@ -33,7 +33,7 @@ pub struct Envelope {
     pub to_node: NodeId,
     /// The id of the destination's data directory. All zero if the sender does not know it yet.
     pub to_store: StoreId,
-    /// The receiver's newest incarnation known to the sender.
+    /// The most recent start (incarnation) of the destination node that the sender knows of.
     pub to_incarnation: Incarnation,
     /// The group.
     pub partition: PartitionId,
@@ -87,9 +87,9 @@ pub enum Refusal {
     ReceiverReplaced = 3,
     /// The sender is registered with a different data directory.
     SenderReplaced = 4,
-    /// The sender is an older copy of a node that has already been seen in a newer incarnation.
+    /// The sender runs on an older copy of its data directory: the cluster has already seen a later start of that node.
     SenderOutdated = 5,
-    /// The sender is no longer a member: its state is lost or gone.
+    /// The sender is no longer a member: its node state in the cluster is `Lost` or `Gone`.
     SenderRemoved = 6,
     /// The receiver does not have the replica yet, or no longer has it.
     UnknownReplica = 7,

@@ -50,8 +50,8 @@ pub(crate) type AppendReply = openraft::raft::AppendResult<TypeConfig>;
 pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
 pub(crate) type VoteReply = openraft::raft::VoteResponse<TypeConfig>;
 
-/// Returns the log position at which the child of a split starts, as if it had installed a snapshot. No replica has the id
-/// 0, so no leader can write another entry with this log id.
+/// Returns the log position at which a partition created by a split starts, as if it had installed a snapshot. No replica has the
+/// id 0, so no leader can write another entry with this log id.
 pub(crate) fn birth_position() -> LogId {
     LogId { leader_id: LeaderId { term: 1, node_id: 0 }, index: 0 }
 }
@@ -59,12 +59,12 @@ pub(crate) fn birth_position() -> LogId {
 /// An upper bound for the size of an entry without its command, in memory or in a message.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
-/// Returns the size with which an entry counts against limits.
+/// Returns the number of bytes that an entry counts for in size limits.
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
     ENTRY_OVERHEAD_BYTES + if let openraft::EntryPayload::Normal(payload) = &entry.payload { payload.0.len() } else { 0 }
 }
 
-/// Returns the size with which an append request counts against limits.
+/// Returns the number of bytes that an append request counts for in size limits.
 pub(crate) fn append_bytes(request: &AppendRequest) -> usize {
     ENTRY_OVERHEAD_BYTES + request.entries.iter().map(entry_bytes).sum::<usize>()
 }

@@ -27,7 +27,8 @@ use tokio::sync::mpsc;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Duration, Instant};
 
-/// After this time an iteration starts no further pass over its tasks, so that its batched output is not delayed.
+/// A worker iteration that has run this long stops polling its tasks after the current pass, so that its batched output is not
+/// delayed.
 const TURN_TIME_MAX: Duration = Duration::from_millis(2);
 /// The maximum number of passes per iteration. The time limit is not enough, because a simulated clock is paused during an
 /// iteration.
@@ -65,8 +66,8 @@ impl Worker {
     pub(crate) fn start(tick: Duration) -> Self {
         let ticks = Ticks { first: Instant::now(), every: tick };
         let (spawned, arriving) = mpsc::unbounded_channel();
-        // Tokio's cooperative budget would wake all tasks after some of them have taken 128 steps. An iteration has its own
-        // limits.
+        // Tokio's cooperative budget is disabled, because it would wake all of the worker's tasks once some of them had used up
+        // its 128 operations. A worker iteration has its own limits.
         tokio::spawn(WORKER.scope((spawned.downgrade(), ticks), unconstrained(run(arriving))));
         Self { spawned, ticks }
     }
@@ -91,7 +92,7 @@ pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     }
 }
 
-/// Returns the first tick of the caller's worker at or after `deadline`.
+/// Rounds `deadline` up to the next tick of the caller's worker, so that the timers of all groups fire together.
 pub(crate) fn tick_for(deadline: Instant) -> Instant {
     let Ok(Ticks { first, every }) = WORKER.try_with(|(_, ticks)| *ticks) else { return deadline };
     let after = deadline.saturating_duration_since(first).as_nanos().checked_next_multiple_of(every.as_nanos());

@@ -26,7 +26,7 @@ impl CacheTotal {
     }
 }
 
-/// One group's part of the total.
+/// One group's share of the node's cache of log entries.
 pub(crate) struct CacheShare {
     total: Arc<CacheTotal>,
     bytes: AtomicUsize,

@@ -14,7 +14,8 @@ const REMEMBERED: usize = 16;
 /// slow.
 const PROBE_ABOVE_US: u64 = 10_000;
 
-/// The upper bound of the histogram's first bucket, in us. Each further bucket doubles it, up to 8 s, and the last has none.
+/// The upper bound of the histogram's first bucket, in us. Each further bucket doubles the bound, up to 8 s. The last bucket is
+/// unbounded.
 const FIRST_BUCKET_US: u64 = 125;
 const BUCKETS: usize = 18;
 

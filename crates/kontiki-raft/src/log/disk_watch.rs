@@ -10,8 +10,8 @@
 //!   a batch in a write stall of the engine ──────────── 10 s ─┘
 //! ```
 //!
-//! Other slow work only triggers a probe, because a compaction or a large range delete takes long even on a healthy disk. A
-//! compaction or snapshot installation for which the engine has stopped writes is treated like a flush.
+//! Other slow work only triggers a probe (a small test write), because a compaction or a large range delete takes long even on a
+//! healthy disk. If the engine has stopped writes for a compaction or a snapshot installation, that work is treated like a flush.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,11 +36,11 @@ pub(crate) const CHECK_EVERY: Duration = Duration::from_millis(100);
 const PROBE_EVERY_CHECKS: u32 = 4;
 /// A disk call that lasts this long is reported to the other nodes, which then transfer no leadership to this node.
 const STALLED_AFTER: Duration = Duration::from_millis(500);
-/// A disk call that lasts this long counts as hung. The leadership transfer that follows must fit into the 2 s of a
+/// A disk call that lasts this long counts as hung. The leadership transfer that follows must finish within the 2 s timeout of a
 /// client's first attempt.
 const HANGS_AFTER: Duration = Duration::from_secs(1);
-/// The engine may stall a batch for this long before that counts as a hang, because it may be waiting for its own
-/// compactions.
+/// A write batch may wait this long in an engine write stall before the disk counts as hung, because the engine may just be
+/// waiting for its own compactions.
 const HELD_BACK_MAX: Duration = Duration::from_secs(10);
 /// A flush that has written nothing for this long counts as hung if batches are waiting for it. A healthy flush may need a
 /// second of CPU time between two writes. While no batch is waiting, the limit is [`HELD_BACK_MAX`].
@@ -51,7 +51,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(20);
 /// Describes a hung disk. It is displayed as a sentence for an operator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskHang {
-    /// How long the oldest call of each kind has lasted.
+    /// This field and the following ones hold the age of the oldest unfinished disk call of each kind.
     log: Duration,
     read: Duration,
     probe: Duration,
@@ -60,7 +60,7 @@ pub struct DiskHang {
 }
 
 impl DiskHang {
-    /// Returns how long the oldest call has lasted.
+    /// Returns the age of the oldest unfinished disk call.
     pub fn lasted(&self) -> Duration {
         self.longest_call().max(self.flush).max(self.held_back)
     }
@@ -109,7 +109,7 @@ pub(crate) struct DiskWatch {
     exec: Arc<dyn Exec>,
     work: Arc<CallAges>,
     probes: CallAges,
-    /// Measures how long the probes have seen no progress of a flush.
+    /// Measures how long a running flush has made no progress, as sampled at each disk probe.
     flushes: CallAges,
     flush_progress: Mutex<Option<(u64, CallSlot)>>,
     /// The write-and-fsync cycles of the log writer.
@@ -144,7 +144,7 @@ impl DiskWatch {
         })
     }
 
-    /// Advances the ages of the calls in progress and returns the hang, if there is one. Must be called every
+    /// Updates the ages of the disk calls in progress, and returns the hang if there is one. Must be called every
     /// [`CHECK_EVERY`].
     pub(crate) fn check(self: &Arc<Self>, engine: &Arc<dyn Engine>, log_reads: &CallAges) -> Option<DiskHang> {
         let age = |calls: &CallAges| CHECK_EVERY * calls.check();
@@ -201,18 +201,18 @@ impl DiskWatch {
         self.stalled_peers.lock().contains(&peer)
     }
 
-    /// Sets whether appends are refused, because they would only pile up behind the hang.
+    /// Sets whether appends are refused. They are refused when they would only pile up while the disk hangs.
     pub(crate) fn refuse_appends(&self, refuses: bool) {
         self.refuses_appends.store(refuses, Ordering::Relaxed);
     }
 
-    /// If appends are currently refused, returns the hang that is the reason.
+    /// If appends are currently refused, returns the disk hang that causes this.
     pub(crate) fn refusal_of_appends(&self) -> Option<DiskHang> {
         self.refuses_appends.load(Ordering::Relaxed).then(|| self.hang())?
     }
 
-    /// Runs a caller's read on a blocking thread. If the engine hangs, returns an error that sends the caller to another
-    /// replica, and only the thread keeps waiting.
+    /// Runs a client's read on a blocking thread. If the engine hangs, returns an error that sends the client to another replica.
+    /// The thread stays blocked, but the client does not wait for it.
     pub(crate) async fn read<T: Send + 'static>(
         self: &Arc<Self>,
         kind: ReadKind,

@@ -16,7 +16,7 @@ pub trait Exec: Send + Sync + 'static {
     /// Runs work that blocks on the disk. The future completes when the work has finished.
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
 
-    /// Like [`Exec::blocking`], for a caller's read of the engine. The future is always polled.
+    /// Like [`Exec::blocking`], for an engine read that serves a client request. The returned future is always polled.
     fn blocking_read(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         self.blocking(work)
     }
@@ -32,8 +32,9 @@ pub trait Exec: Send + Sync + 'static {
         None
     }
 
-    /// Returns the number of keys that one step of a [survey](kontiki_storage::machine::Survey) may visit. The default takes a
-    /// few milliseconds. A simulation lowers it, so that its few keys need several steps.
+    /// Returns the number of keys that a [survey](kontiki_storage::machine::Survey) (a pre-scan of ranges for tombstones) may
+    /// visit at a time. The default takes a few milliseconds. A simulation lowers it, so that even its small data sets need
+    /// several rounds.
     fn keys_per_survey_step(&self) -> usize {
         8192
     }

@@ -76,7 +76,8 @@ pub(crate) struct ReplicaProgress {
     applied: Mutex<AppliedState>,
     durable: Mutex<AppliedState>,
     stopped_by: Mutex<Option<Fault>>,
-    /// Has one extra reference for each child that this replica has split off, until the child is open.
+    /// A counter in the form of an `Arc`: it has one extra reference for each partition split off from this replica that is not
+    /// open yet.
     unopened_children: Arc<()>,
 }
 
@@ -87,7 +88,7 @@ impl ReplicaProgress {
         Arc::new(Self { durable, applied, stopped_by: Mutex::new(None), unopened_children: Arc::default() })
     }
 
-    /// Records that a split has created a child that is not open, until the returned token is dropped.
+    /// Returns a guard to hold while a partition split off from this replica is not open yet.
     pub(crate) fn unopened_child(&self) -> Arc<()> {
         self.unopened_children.clone()
     }

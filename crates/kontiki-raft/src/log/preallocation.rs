@@ -10,13 +10,13 @@ use tokio::time::{Duration, Instant, timeout_at};
 
 use crate::log::exec::{Exec, run_blocking};
 
-/// The pause between two pieces, as a multiple of the previous piece's duration. On a disk that writes 400 MB per second, a
-/// segment is ready after two seconds, if the log needs it that soon.
+/// The pause after preallocating one piece of a segment, as a multiple of the time that the piece took. On a disk that writes 400
+/// MB per second, a whole segment can then be ready in two seconds, if the log needs it that soon.
 const PAUSE_FACTOR: u32 = 8;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// The pause after deleting a surplus segment. Many segments can become surplus at once, each deletion may make the disk
-/// discard 64 MiB, and a busy log reuses them in the meantime.
+/// The pause after deleting a surplus log segment. Deletion is slow on purpose: many segments can become surplus at once, each
+/// deletion may make the disk discard 64 MiB, and a busy log can reuse the remaining ones in the meantime.
 const SURPLUS_PAUSE: Duration = Duration::from_secs(2);
 
 /// The pause after a segment did not fit on the disk. Each attempt briefly takes all remaining space, which the log and the

@@ -45,7 +45,7 @@ const REQUESTS_QUEUED_MAX: usize = 8 * 1024;
 /// An fsync slower than this is logged, because to the other nodes a stalled disk looks like a missing leader.
 const FSYNC_SLOW: Duration = Duration::from_secs(1);
 
-/// The last durable ticket, and the fault that stopped the log, if any.
+/// The sequence number (ticket) of the last durable request, and the fault that stopped the log, if any.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
     pub(crate) durable: u64,
@@ -130,7 +130,7 @@ pub(crate) fn log_queue(log: Log, exec: Arc<dyn Exec>) -> (LogQueue, LogWriter, 
 }
 
 impl LogQueue {
-    /// Queues a request and returns its ticket. Waits only while the queue is full.
+    /// Queues a request and returns its sequence number (ticket). Waits only while the queue is full.
     pub(crate) async fn push(&self, records: Vec<Record>, completion: Completion) -> Result<u64, Fault> {
         let Ok(permit) = self.sender.reserve().await else {
             return Err(self.stopped());
@@ -161,15 +161,16 @@ impl LogQueue {
         try_blocking(self.exec.as_ref(), "reading the raft log", move || reader.read(group, range, bytes_max)).await
     }
 
-    /// Resumes the log after a transient fault. Call this only after every group that used the log has stopped. Their
-    /// refused writes are missing, and a later durable ticket would wrongly imply that those writes are durable too.
+    /// Resumes the log after a transient fault. Call this only after every group that used the log has stopped. Their refused
+    /// writes are missing from the log, and reporting a later request as durable would wrongly imply that those writes are
+    /// durable too.
     pub(crate) async fn resume(&self) -> Result<(), Fault> {
         let (done, result) = oneshot::channel();
         self.push(Vec::new(), Completion::Resume(done)).await?;
         result.await.unwrap_or_else(|_| Err(self.stopped()))
     }
 
-    /// Waits until everything up to `ticket` is durable.
+    /// Waits until all requests up to the sequence number `ticket` are durable.
     pub(crate) async fn wait_durable(&self, ticket: u64) -> Result<(), Fault> {
         let mut progress = self.progress.clone();
         let reached = progress.wait_for(|progress| progress.durable >= ticket || progress.fault.is_some()).await;
@@ -180,12 +181,12 @@ impl LogQueue {
         }
     }
 
-    /// Returns the last durable ticket.
+    /// Returns the sequence number (ticket) of the last durable request.
     pub(crate) fn durable(&self) -> u64 {
         self.progress.borrow().durable
     }
 
-    /// Returns a function that reads the last durable ticket without keeping the queue alive.
+    /// Returns a function that reads the sequence number of the last durable request without keeping the queue alive.
     pub(crate) fn counter(&self) -> Arc<dyn Fn() -> u64 + Send + Sync> {
         let progress = self.progress.clone();
         Arc::new(move || progress.borrow().durable)
@@ -230,8 +231,8 @@ impl LogWriter {
         }
     }
 
-    /// Runs the writer as a task, for an executor without threads. Each fsync lasts as long as `fsync_takes` returns. If
-    /// the machine crashes during that time, the batch is written but not synced.
+    /// Runs the writer as a task, for an executor without threads. `fsync_takes` returns the simulated duration of each fsync. If
+    /// the simulated machine crashes during that time, the batch is written but not synced.
     pub async fn run_inline(self, mut fsync_takes: impl FnMut() -> Duration + Send) {
         self.run_inline_with(move || tokio::time::sleep(fsync_takes())).await;
     }
@@ -245,7 +246,7 @@ impl LogWriter {
         }
     }
 
-    /// The first half of a cycle: writes all pending requests, up to the size of a frame, in one write.
+    /// The first half of a write-and-fsync cycle: writes the pending requests, as many as fit into one log frame, in one write.
     fn write(&mut self, first: Request) -> Turn {
         let under_way = self.turns.begin();
         let mut bytes = first.size_bytes();
@@ -256,8 +257,8 @@ impl LogWriter {
             batch.push(request);
         }
         let records: Vec<Record> = batch.iter_mut().flat_map(|request| std::mem::take(&mut request.records)).collect();
-        // A full disk leaves the log usable, but the refused records are missing. A later durable ticket would wrongly
-        // imply that they are durable too.
+        // A full disk leaves the log usable, but the refused records are missing. So keep failing, because reporting a later
+        // request as durable would wrongly imply that those records are durable too.
         let earlier = self.progress.borrow().fault.clone();
         let written = match earlier {
             Some(fault) => Err(fault),
@@ -266,7 +267,7 @@ impl LogWriter {
         Turn { batch, written, since: Instant::now(), under_way }
     }
 
-    /// The second half of a cycle: performs one fsync, then fires the completions in order.
+    /// The second half of a write-and-fsync cycle: performs the fsync, then fires the completions in order.
     fn finish(&mut self, turn: Turn) {
         let Turn { batch, written, since, under_way } = turn;
         let durable = batch.last().map_or(0, |request| request.ticket);
@@ -284,7 +285,8 @@ impl LogWriter {
         }
         for request in batch {
             match request.completion {
-                // The other requests of this batch either came earlier or belong to replicas that have stopped.
+                // Resuming here is safe: the other requests of this batch either came earlier or belong to replicas that have
+                // stopped.
                 Completion::Resume(done) => drop(done.send(self.resume())),
                 completion => completion.fire(&result),
             }

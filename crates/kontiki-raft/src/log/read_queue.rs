@@ -1,4 +1,4 @@
-//! Runs callers' reads of the engine on blocking threads.
+//! Runs the engine reads that serve client requests on blocking threads.
 //!
 //! Most reads that miss the engine's cache find their data in the operating system's page cache. They take less time than
 //! waking a thread does, so one thread runs many of them in a row. Reads that really wait for a device get a thread each,
@@ -22,21 +22,21 @@ use crate::log::exec::Exec;
 
 /// A read that takes longer has probably waited for a device.
 const QUICK_WITHIN: Duration = Duration::from_micros(80);
-/// The number of quick reads that may wait for each thread.
+/// While reads are quick, another thread is started only when more than this many reads per thread are queued.
 const QUICK_READS_PER_THREAD: usize = 32;
-/// A slow read adds this much to the score, and a quick read subtracts 1. The score therefore rises while more than a fifth
-/// of the reads are slow.
+/// A slow read adds this much to `slow_score`, and a quick read subtracts 1. The score therefore rises while more than a fifth of
+/// the reads are slow.
 const SLOW_READ_SCORE: u8 = 4;
-/// From this score on, every read gets its own thread. The score is capped at twice this value.
+/// While `slow_score` is at least this high, every read gets its own thread. The score is capped at twice this value.
 const SLOW_FROM_SCORE: u8 = 32;
-/// How long a caller waits before it checks that the queue still moves. The interval then doubles.
+/// How long a caller waits before it checks whether the queue may be stuck. The interval doubles after each check.
 const FIRST_WAIT: Duration = Duration::from_millis(2);
 const LONGEST_WAIT: Duration = Duration::from_millis(256);
 
-/// The caller owns its read, so a read whose caller has gone is freed at once, and never runs.
+/// A queued read. The queue holds only a weak reference, so the read of a cancelled caller is freed at once and never runs.
 type Job = Mutex<Option<Box<dyn FnOnce() + Send>>>;
 
-/// Whether a read may share its thread.
+/// The kind of a read, which determines whether it shares a thread with other reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadKind {
     /// A read of one key.
@@ -48,7 +48,8 @@ pub(crate) enum ReadKind {
 /// The reads of one node that wait for a thread.
 pub(super) struct ReadQueue {
     exec: Arc<dyn Exec>,
-    /// The node's runtime. An embedded caller may use another one, on which the reads of others must not depend.
+    /// The node's runtime, which starts the threads. An embedding application may call from another runtime, and other callers'
+    /// reads must not depend on that one.
     runtime: Handle,
     /// Tracks how long each thread has been busy with one read.
     work: Arc<CallAges>,
@@ -60,16 +61,16 @@ struct State {
     waiting: VecDeque<Weak<Job>>,
     /// The threads that have been requested and have not finished.
     threads: usize,
-    /// Those of them that have not begun.
+    /// The number of requested threads that have not started running yet.
     starting: usize,
     slow_score: u8,
-    /// Each unfinished [`ReadKind::Other`] holds a clone.
+    /// Counts the unfinished reads of kind [`ReadKind::Other`]: each holds a clone of this `Arc`.
     other_reads: Arc<()>,
 }
 
 impl State {
     fn push(&mut self, job: Weak<Job>) {
-        // While all threads hang, only this removes the reads of callers that have given up.
+        // Remove the reads of cancelled callers. While all threads hang, nothing else would remove them.
         if self.waiting.len() == self.waiting.capacity() {
             self.waiting.retain(|job| job.strong_count() > 0);
             self.waiting.reserve(self.waiting.len());
@@ -169,7 +170,7 @@ impl Reader {
                 state.record(took);
             }
         }
-        // The lock has been held since the queue was found empty, so no caller counts on this thread.
+        // The lock has been held since the queue was found empty, so no caller has queued a read expecting this thread to run it.
         state.threads -= 1;
         self.phase = Phase::Finished;
     }
@@ -207,7 +208,7 @@ mod tests {
     use crate::log::queue::LogWriter;
     use crate::testing::Threads;
 
-    /// An executor whose work the test runs, or drops.
+    /// An executor that only stores its work. The test runs or drops that work explicitly.
     #[derive(Default)]
     struct ByHand(Mutex<Vec<Box<dyn FnOnce() + Send>>>);
 

@@ -29,8 +29,8 @@ use crate::replica::group::Group;
 
 type Answers = BoxStream<'static, Result<Envelope, TransportError>>;
 
-/// A group whose own backlog is below the limit divided by this number is not delayed, so that a bulk load of one partition
-/// does not slow down the others.
+/// Backpressure spares a group whose own apply backlog is below the node's backlog limit divided by this number. A bulk load of
+/// one partition therefore does not slow down the others.
 const SMALL_SHARE: u64 = 512;
 
 impl Groups {
@@ -47,7 +47,7 @@ impl Groups {
         served.flatten_stream().boxed()
     }
 
-    /// Serves the stream of one group.
+    /// Serves a stream that carries the appends of a single group.
     fn serve_single(self: Arc<Self>, head: Envelope, messages: BoxStream<'static, Envelope>) -> Answers {
         let answers = messages.map(move |message| {
             let (groups, fits) = (self.clone(), self.check_fits(&message, &head, kind::APPEND));
@@ -122,8 +122,9 @@ impl Groups {
     }
 
     async fn append(&self, from: NodeId, append: Append) -> Result<AppendReply, TransportError> {
-        // A child's leader may be elected before this node has opened the child, and backs off after a refusal. It sends no
-        // other append until its first one is answered, so waiting reorders nothing.
+        // After a split, the new partition may elect a leader before this node has opened its replica. Wait briefly, because a
+        // refusal would make that leader back off. The leader sends no other append until its first one is answered, so waiting
+        // reorders nothing.
         if append.request.prev_log_id == Some(birth_position()) {
             Box::pin(self.await_birth(append.address.partition)).await;
         }
@@ -142,8 +143,8 @@ impl Groups {
         Ok(codec::encode_append_reply(&reply))
     }
 
-    /// Delays the reply to an accepted append while the backlog is too long, at most until the entries before
-    /// `committed_next` are applied.
+    /// Applies backpressure: delays the reply to an accepted append while the apply backlog is too long, at most until the
+    /// entries before `committed_next` are applied.
     async fn pace(&self, group: &Group, committed_next: u64, reply: &AppendReply) {
         let bytes_max = self.config().retention.backlog_bytes_max();
         let is_behind =
@@ -182,8 +183,8 @@ impl Group {
         let reply = self.raft().append_entries(request).await.map_err(|error| super::inbound::stopped(&error))?;
         if reply.is_ok() {
             self.note_accepted();
-            // openraft answers a heartbeat while earlier entries are still being written. The leader would take the reply as
-            // a sign that this disk works (`replica/step_down.rs`).
+            // openraft answers a heartbeat while earlier entries are still being written. Wait for those writes, because the
+            // leader takes the reply as a sign that this disk works (`replica/step_down.rs`).
             if is_empty && let Some(last) = self.log().last_index() {
                 self.log().wait_durable(last).await.map_err(|fault| super::inbound::stopped(&fault))?;
             }
@@ -191,10 +192,10 @@ impl Group {
         Ok(reply)
     }
 
-    /// An empty replica accepts the group's first entry only if it is a founding member and its range epoch is still the
-    /// initial one. Any other replica was created under a newer descriptor, and must not replay commands that ran under
-    /// older ones. A leader whose log is still complete trims it shortly afterwards (`upkeep/compaction.rs`) and sends a
-    /// snapshot instead.
+    /// Checks whether an empty replica may replay the log from the group's first entry. It may only if it is a founding member
+    /// and the partition's range epoch is still the initial one. Any other replica was created under a newer descriptor, and must
+    /// not replay commands that ran under older ones. After a refusal, a leader that still has its whole log soon trims it
+    /// (`upkeep/compaction.rs`) and sends a snapshot instead.
     fn check_may_replay(&self, request: &AppendRequest) -> Result<(), TransportError> {
         let first = request.entries.first().filter(|first| first.log_id.index == 0).map(|first| &first.payload);
         if let Some(EntryPayload::Membership(founders)) = first

@@ -53,7 +53,7 @@ pub struct GroupsConfig {
     pub node: NodeId,
     /// The id of this node's data directory.
     pub store: StoreId,
-    /// This node's current incarnation (which start it is), and the incarnations that it descends from.
+    /// The current start (incarnation) of this node, and the earlier starts that it descends from.
     pub lineage: Lineage,
     /// Whether the node had a log at an earlier start. If so, the log must still exist.
     pub had_log: bool,
@@ -73,7 +73,8 @@ pub struct GroupsConfig {
     pub wall_ms: WallMs,
     /// The executor for blocking work.
     pub exec: Arc<dyn Exec>,
-    /// Receives the effects of applied commands. It is called from apply and must not block.
+    /// A callback for the side effects of applied commands, such as a changed descriptor. It runs during apply and must not
+    /// block.
     pub effects: EffectSink,
     /// Raft's timers.
     pub options: RaftOptions,
@@ -96,7 +97,7 @@ pub struct LogStats {
     pub entries: u64,
     /// The total size of the retained entries in bytes.
     pub entries_bytes: u64,
-    /// The number of requests made durable so far.
+    /// The number of log write requests made durable so far.
     pub durable_ticket: u64,
     /// How many times a group's log has been trimmed since the node started.
     pub trims: u64,
@@ -123,7 +124,7 @@ pub struct Groups {
     applier: Arc<Applier>,
     queue: LogQueue,
     reader: LogReader,
-    /// What recovery found for groups that are not open yet.
+    /// The state recovered from the log for each group that is not open yet.
     recovered: Mutex<BTreeMap<PartitionId, RecoveredGroup>>,
     open: RwLock<BTreeMap<PartitionId, Group>>,
     flush: Arc<FlushBarrier>,
@@ -222,8 +223,8 @@ impl Groups {
         let mut broken = BTreeMap::new();
         for partition in held {
             match self.open_machine(*partition).await {
-                // If the log cannot start one replica, it cannot be trusted for any. It is shared by the whole node and
-                // holds the votes of all its replicas.
+                // A failure to start fails the whole node. The log is shared and holds the votes of all replicas, so if it fails
+                // for one replica, it cannot be trusted for any.
                 Ok(Some(machine)) => drop(self.start(machine).await?),
                 Ok(None) => {}
                 Err(fault) => drop(broken.insert(*partition, fault)),
@@ -260,14 +261,14 @@ impl Groups {
         self.identity.cluster()
     }
 
-    /// Replaces the provisional id with which a new node was started. Call it before the first replica is created; only
+    /// Replaces the provisional cluster id with which a new node was started. Call it before the first replica is created. Only
     /// the first call has an effect.
     pub fn adopt_cluster(&self, cluster: ClusterId) {
         self.identity.founded.get_or_init(|| cluster);
     }
 
-    /// Makes this node's leaders send the version of its access rules with each read index, so that no follower serves a
-    /// read under older rules. Only the first call has an effect.
+    /// Makes the leaders on this node send the version of the node's access rules with each read index, so that no follower
+    /// serves a read under older rules. Only the first call has an effect.
     pub fn report_rules_version(&self, version: tokio::sync::watch::Receiver<u64>) {
         self.rules_version.get_or_init(|| version);
     }
@@ -321,12 +322,12 @@ impl Groups {
         self.trims.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts one compaction of a part of the data.
+    /// Counts one compaction that was run to reclaim disk space.
     pub(crate) fn note_reclaim(&self) {
         self.reclaims.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns how many parts of the data have been compacted since the node started, to reclaim the space of old versions.
+    /// Returns how many key ranges have been compacted to reclaim the space of old versions since the node started.
     pub fn reclaims(&self) -> u64 {
         self.reclaims.load(Ordering::Relaxed)
     }
@@ -336,8 +337,8 @@ impl Groups {
         (self.config.wall_ms)()
     }
 
-    /// If a snapshot of the partition is being sent, returns the first index after it. The receiver will need the log from
-    /// that index on.
+    /// If a snapshot of the partition is being sent, returns the first log index after the snapshot. The receiver will need the
+    /// log from that index on.
     pub(crate) fn transfer_floor(&self, partition: PartitionId) -> Option<u64> {
         self.get(partition)?.outgoing().floor()
     }
@@ -353,8 +354,9 @@ impl Groups {
         self.queue.cached.set_bytes_max(bytes);
     }
 
-    /// Limits the memory that the writes which this node proposes need for the keys of their ranges. Writes wait for their
-    /// turn, and an etcd transaction that exceeds the limit by itself is rejected. Only the first call has an effect.
+    /// Limits the memory for the keys that range operations, such as range deletes, hold while they are applied. The limit covers
+    /// the writes that this node proposes. A write waits until enough memory is free, and an etcd transaction that exceeds the
+    /// limit by itself is rejected. Only the first call has an effect.
     pub fn limit_range_memory(&self, bytes: usize) {
         self.range_memory.get_or_init(|| RangeMemory::new(bytes));
     }
@@ -388,7 +390,8 @@ impl Groups {
         self.disk.hang()
     }
 
-    /// Returns whether a disk call of a node has lasted half a second or more. For a peer, this is its last report.
+    /// Returns whether a disk call on the given node has lasted half a second or more. For a peer, the answer is based on its
+    /// last report.
     pub fn is_disk_stalled(&self, node: NodeId) -> bool {
         if node == self.config().node { self.disk.stalled_us() > 0 } else { self.disk.is_stalled(node) }
     }
@@ -397,12 +400,13 @@ impl Groups {
         &self.disk
     }
 
-    /// Runs a caller's read of the engine on a blocking thread. Returns `Unavailable` if the disk hangs in the meantime.
+    /// Runs an engine read for a client request on a blocking thread. Returns `Unavailable` if the disk hangs in the meantime.
     pub async fn read_blocking<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> Result<T, CallError> {
         self.disk.read(ReadKind::Other, read).await
     }
 
-    /// Returns the executor for other work on this node's disk. If such work takes long, the disk is probed.
+    /// Returns an executor with hang detection, for any other work on this node's disk. If such work takes long, the disk is
+    /// probed.
     pub fn watched_exec(&self) -> Arc<dyn Exec> {
         self.config.exec.clone()
     }
@@ -502,9 +506,9 @@ impl Groups {
     }
 }
 
-/// Opens the log. Fails if the log is missing from a directory that had one, because without its votes and newest entries
-/// this node could cause acknowledged writes to be lost. Such a directory is recognized by `had_log` or by replicas in the
-/// engine. A replica is recorded only after the log has been created, so a new node never has one.
+/// Opens the log. Fails if the log is missing from a directory that had one, because without its votes and newest entries this
+/// node could cause acknowledged writes to be lost. A directory had a log if `had_log` is set or the engine contains replicas. A
+/// new node's engine contains none, because replicas are recorded only after the log has been created.
 pub(crate) fn open_log(
     disk: Arc<dyn Disk>,
     store: StoreId,

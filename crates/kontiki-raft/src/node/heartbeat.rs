@@ -19,7 +19,8 @@ use crate::replica::group::Group;
 pub(crate) const HEARTBEAT: u32 = 22;
 pub(crate) const HEARTBEAT_REPLY: u32 = 23;
 
-/// The heartbeat that a node sends for the idle groups it leads to a node that has followers of them.
+/// A heartbeat from one node to another. It covers all idle groups that have their leader on the sender and a follower on the
+/// receiver.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Heartbeat {
     /// The sequence number of the last reply received from the destination before this heartbeat was built, or 0 if there
@@ -67,7 +68,7 @@ pub(crate) struct FollowerNode {
     pub(crate) last_answer: u64,
     /// Whether a heartbeat is in flight.
     pub(crate) is_asked: bool,
-    /// The send time of the first heartbeat that the node left unanswered since its last reply.
+    /// The send time of the first unanswered heartbeat since the node's last reply.
     pub(crate) silent_since: Option<Instant>,
 }
 
@@ -78,8 +79,8 @@ impl Heartbeats {
         answered.get(&to)?.iter().find(|(known, _)| *known == number)?.1
     }
 
-    /// Assigns the next sequence number to a reply. Each incarnation of this node starts at a different `first`, so numbers
-    /// from different incarnations are never confused.
+    /// Assigns the next sequence number to a reply. Numbering begins at `first`, which differs for each start of this node, so
+    /// numbers from before a restart are never mistaken for new ones.
     fn next_answer(&self, to: NodeId, first: u64) -> u64 {
         let mut answered = self.answered.lock();
         let last = answered.entry(to).or_default();

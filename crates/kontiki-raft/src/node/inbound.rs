@@ -62,7 +62,7 @@ impl Groups {
         Ok(self.answer(&message, kind, payload))
     }
 
-    /// Answers a leadership check from the logs, without waking a Raft core.
+    /// Answers a ReadIndex leadership check with the replicas' stored votes, without waking a Raft core.
     fn answer_votes(&self, message: &Envelope) -> Result<Envelope, TransportError> {
         self.identity().check(message)?;
         let vote = |address| self.replica_at(message.from_node, address).ok().map(|group| group.log().vote());
@@ -70,7 +70,7 @@ impl Groups {
         Ok(self.answer(message, kind::VOTES_REPLY, votes))
     }
 
-    /// Sends a node the read indexes for its followers, without waking a Raft core.
+    /// Replies with the read indexes that another node has requested for its followers, without waking a Raft core.
     async fn answer_read_indexes(&self, message: &Envelope) -> Result<Envelope, TransportError> {
         self.identity().check(message)?;
         let indexes = batched::decode_addresses(&message.payload)?.into_iter().map(|address| {
@@ -117,8 +117,8 @@ impl Groups {
                 let why = format!("replica {} lives on {node}, but the message comes from {from}", address.from);
                 Err(TransportError::refused(Refusal::Misdelivered, why))
             }
-            // An unknown sender may be newer than this replica's descriptor. openraft evaluates the message by its vote and
-            // log.
+            // A sender that is not in this replica's descriptor may have joined more recently, so accept the message. openraft
+            // judges it by its vote and log.
             _ => Ok(group),
         }
     }

@@ -7,7 +7,7 @@ use kontiki_types::NodeId;
 
 use crate::node::groups::Groups;
 
-/// The setting, the inputs and the latest result of that retention.
+/// The setting, inputs and latest result of the decision to keep the log longer for lagging replicas.
 #[derive(Default)]
 pub(crate) struct Laggards {
     /// How long the log is kept for a replica that makes no progress. With `None`, only the normal log retention applies.
@@ -19,8 +19,8 @@ pub(crate) struct Laggards {
 }
 
 impl Groups {
-    /// Lets the log grow beyond its retention while that spares a replica a snapshot. The log is kept at most `away_max`
-    /// for a replica that makes no progress.
+    /// Lets the log grow beyond its retention limits while that lets a replica catch up without a snapshot. For a replica that
+    /// makes no progress, the log is kept for at most `away_max`.
     pub fn keep_log_for_catch_up(&self, away_max: Duration) {
         self.laggards().lock().away_max = Some(away_max);
     }

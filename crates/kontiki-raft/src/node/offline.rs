@@ -36,9 +36,9 @@ use crate::node::groups::open_log;
 /// How many bytes of entries are read from the log at a time.
 const REPLAY_BYTES: usize = 8 * 1024 * 1024;
 
-/// The last position of a replica's log, ordered as in elections: a greater position is newer. The order of the fields
-/// matters. A term can have two successive leaders, and the second leader's entries are newer no matter how long the first
-/// leader's log is.
+/// The last position of a replica's log, ordered as in elections: a greater position is newer. The derived order compares term,
+/// leader and index, in that order. In openraft a term can have two successive leaders, and the second leader's entries are newer
+/// no matter how long the first leader's log is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogEnd {
     /// The term of the last entry.
@@ -169,8 +169,9 @@ impl Offline {
         self.replay_unless(partition, |_, _| false)
     }
 
-    /// Like [`Offline::replay`], but skips each `Absorb` for which `is_void` returns true, given its right partition and
-    /// seal. An `Absorb` that was never committed would take the keys of a partition that has continued to run unmerged.
+    /// Like [`Offline::replay`], but skips each merge (`Absorb`) for which `is_void` returns true. `is_void` gets the right-hand
+    /// partition of the merge and the seal that froze it. Replaying a merge that was never committed would take the keys of a
+    /// partition that has continued to run unmerged.
     pub fn replay_unless(
         &self,
         partition: PartitionId,
@@ -208,8 +209,9 @@ impl Offline {
         Ok(machine.reader())
     }
 
-    /// Like [`Offline::replay`], but then unseals the partition and releases all locks. Transactions without a decision
-    /// leave no rows. Afterwards the replica is unusable for its cluster, and its left neighbour can no longer absorb it.
+    /// Like [`Offline::replay`], but then unfreezes the partition if it was sealed for a merge, and releases all locks. The
+    /// writes of transactions that are not in `decisions` are discarded. Afterwards the replica is unusable for its cluster, and
+    /// can no longer be merged into its left neighbour.
     pub fn resolve(&self, partition: PartitionId, decisions: &BTreeMap<TxnId, Decision>) -> Result<MachineReader, Fault> {
         let reader = self.replay(partition)?;
         let resolve = |(txn, _)| {

@@ -34,7 +34,8 @@ type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotDat
 /// How often the sender is notified that the installation is still in progress. This is a quarter of the shortest timeout
 /// that a sender can have, so one or two messages may be late.
 const INSTALLING_EVERY: Duration = Duration::from_millis(PROGRESS_TIMEOUT_MS_MIN / 4);
-/// The time limit for an installation. A hung disk must not hold the sender's view and transfer slot indefinitely.
+/// The time limit for installing a snapshot. A hung disk here must not make the sender keep its point-in-time view and its
+/// transfer slot indefinitely.
 const INSTALLING_WITHIN: Duration = Duration::from_secs(600);
 
 impl Groups {
@@ -94,7 +95,7 @@ async fn serve(
     let template = Envelope { payload: Bytes::new(), attachments: Vec::new(), ..first.clone() };
     let mut session = Session { groups: groups.clone(), group, template, messages, out, taken_over: CancellationToken::new() };
     let offer = session.offer(&first)?;
-    // Otherwise the sender would wait for this disk while holding one of its transfer slots.
+    // Refuse while the disk hangs. Otherwise the sender would wait for this disk while holding one of its transfer slots.
     if let Some(hang) = groups.disk_hang() {
         return session.answer(Down::Refused { why: hang.to_string() }).await;
     }
@@ -143,8 +144,9 @@ impl Session {
         if let Some(why) = self.contradiction(offer) {
             return Ok(Some(Down::Refused { why }));
         }
-        // The entries may have arrived while their replies to the leader were lost. Log replication then supplies the rest.
-        // openraft would install the snapshot anyway, and fail its assertion that writes never go backwards.
+        // The log may already contain the snapshot's last entry, if the replies to the leader's appends were lost. Log
+        // replication then supplies the rest. openraft would install the snapshot anyway, and fail its assertion that writes
+        // never go backwards.
         let holds = self.group.log().holds(offer.last).await;
         let holds = holds.map_err(|fault| TransportError::Unreachable(format!("the log cannot be read: {fault}")))?;
         Ok(holds.then(|| Down::Have { vote: self.own_vote() }))
@@ -190,8 +192,8 @@ impl Session {
         (own.leader_id > sender.leader_id).then_some(own)
     }
 
-    /// Receives the missing chunks and finishes the transfer. If the transfer is interrupted, the staged chunks remain in
-    /// `place`.
+    /// Receives the missing chunks and finishes the transfer. If the transfer is interrupted, the chunks received so far remain
+    /// in `place`.
     async fn receive(&mut self, offer: &Offer, place: &mut Option<Staged>) -> Result<(), TransportError> {
         if let Some(outdated) = place.take_if(|staged| offer.anew || staged.id != offer.id) {
             run_blocking(self.groups.exec(), move || drop(outdated)).await;
@@ -243,8 +245,8 @@ impl Session {
         Room { disk: self.groups.config().disk.clone(), reserve_bytes }
     }
 
-    /// Stages a chunk if it is the next one. A duplicate of the previous chunk is acknowledged again. Any other chunk is an
-    /// error.
+    /// Adds a chunk to the partly received snapshot if it is the next one. A duplicate of the previous chunk is acknowledged
+    /// again. Any other chunk is an error.
     async fn chunk(&mut self, place: &mut Option<Staged>, number: u64, crc: u32, chunk: Chunk) -> Result<Down, TransportError> {
         let Some(mut staged) = place.take() else { return Err(malformed(&"there is no snapshot to resume")) };
         let expected = staged.totals.chunks;
@@ -274,7 +276,7 @@ impl Session {
                 count(&counts.received_bytes, bytes);
                 Ok(Down::Ack { number })
             }
-            // Nothing of this chunk was staged, so a correct one may still follow.
+            // Nothing of this chunk was stored, so keep the earlier chunks: a correct copy may still follow.
             Err(fault @ Fault::Corrupt { .. }) => {
                 *place = Some(staged);
                 Err(malformed(&fault))
@@ -370,8 +372,8 @@ impl Session {
     }
 }
 
-/// Performs all steps that need disk space and can fail before openraft gets the snapshot, because a failed installation
-/// stops the replica. Returns `None` if the node is shutting down.
+/// Runs all steps that need disk space and can fail. This happens before openraft gets the snapshot, because a failure during the
+/// installation itself stops the replica. Returns `None` if the node is shutting down.
 async fn prepare(groups: Arc<Groups>, mut import: Import) -> Option<Result<Received, Fault>> {
     let sealed = run_blocking(groups.exec(), move || import.seal().map(|()| import)).await?;
     match sealed {

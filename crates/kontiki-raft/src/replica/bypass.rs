@@ -4,7 +4,7 @@
 use kontiki_types::{CallError, PartitionId};
 use tokio::sync::watch;
 
-/// The bypass switch of one replica. Cheap to clone.
+/// A switch that redirects a replica's callers to other replicas while its disk hangs. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct Bypass(watch::Sender<bool>);
 

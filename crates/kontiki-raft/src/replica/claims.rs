@@ -1,6 +1,6 @@
-//! Tracks the keys that blocked writers and expiry steps are waiting for on a leader. Transactions yield to these claims,
-//! because continuously overlapping locks would otherwise starve a writer, or keep a key from expiring. Claims only delay
-//! proposals, so they affect fairness but not correctness.
+//! Tracks the keys that a leader's blocked writers and key expirations are waiting for. Each registers a claim, and new
+//! transactions on the claimed keys wait for its release. Otherwise continuously overlapping locks would starve a writer, or keep
+//! a key from expiring. Claims only delay proposals, so they affect fairness but not correctness.
 
 use kontiki_types::txn::{Spans, TxnStep};
 use kontiki_types::{Condition, KeyRange, Op};
@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant, timeout, timeout_at};
 
-/// How long a transaction yields to a writer at most. This is enough for the current lock holders to finish, and short
-/// compared with the timeout of its own locks in other partitions.
+/// The longest time that a transaction waits for a blocked writer to go first. This is enough for the current lock holders to
+/// finish, and short compared with the timeout of the transaction's locks in other partitions.
 const GIVES_WAY_MAX: Duration = Duration::from_millis(200);
 
-/// A claim on some keys. Dropping it releases the claim.
+/// Marks keys as awaited, so that new transactions wait before locking them. Dropping it releases the claim.
 #[derive(Debug)]
 pub struct Claim(#[expect(dead_code, reason = "it is held, not used")] watch::Receiver<()>);
 
@@ -29,14 +29,14 @@ impl Claims {
         Claim(claim)
     }
 
-    /// Waits briefly for the release of the oldest claim that overlaps a step.
+    /// Waits briefly for the release of the oldest claim on any key of this transaction step.
     pub(crate) async fn give_way(&self, step: &TxnStep) {
         if let Some(ended) = self.oldest_overlapping(step) {
             let _ = timeout(GIVES_WAY_MAX, ended.closed()).await;
         }
     }
 
-    /// Waits until no claim overlaps a step, or until the deadline.
+    /// Waits until no key of this transaction step is claimed, or until the deadline.
     pub(crate) async fn outwait(&self, step: &TxnStep, until: Instant) {
         while let Some(ended) = self.oldest_overlapping(step) {
             if timeout_at(until, ended.closed()).await.is_err() {
@@ -45,7 +45,7 @@ impl Claims {
         }
     }
 
-    /// Finds the oldest claim that overlaps the keys of a step or the home keys of its leases.
+    /// Finds the oldest claim that overlaps the keys of a transaction step, or the home keys of the leases that the step uses.
     fn oldest_overlapping(&self, step: &TxnStep) -> Option<watch::Sender<()>> {
         let part = step.part()?;
         let mut claims = self.0.lock();

@@ -16,7 +16,7 @@ use crate::replica::group::Group;
 /// the same term. If the leader turns out to be alive, its lease is tracked here.
 #[derive(Default)]
 pub(crate) struct Lease {
-    /// Whether a lease was ever revoked. On most replicas, none is.
+    /// Whether this replica has ever revoked a leader's lease. Most replicas never do.
     was_ended: AtomicBool,
     /// When the last message from the leader arrived after the revocation.
     heard: Mutex<Option<Instant>>,
@@ -35,7 +35,8 @@ impl Lease {
         }
     }
 
-    /// Returns whether a message from the leader arrived within the last `lease`, after its lease was revoked.
+    /// Returns whether the leader's lease was revoked, but a message from the leader has arrived since then and less than `lease`
+    /// ago.
     pub(crate) fn holds(&self, lease: Duration) -> bool {
         self.heard.lock().is_some_and(|heard| heard.elapsed() < lease)
     }
@@ -45,8 +46,9 @@ impl Group {
     /// Passes a vote request to openraft. A request that is part of a leadership transfer overrides the leader lease.
     pub(crate) async fn vote(&self, mut request: VoteRequest, is_transfer: bool) -> Result<VoteReply, RaftError<TypeConfig>> {
         if is_transfer {
-            // openraft overrides only the lease of the leader that the request names, and the wire format names none.
-            // A transfer comes from the leader of the term before, so a delayed request deposes no later leader.
+            // openraft overrides only the lease of the leader that the request names, and the wire format names none. So name
+            // this replica's own leader, but only if its term is older than the request's. A transfer comes from the leader of
+            // the previous term, and a delayed request must not depose a later leader.
             let own = self.raft().with_raft_state(|state| *state.vote_ref()).await?;
             request.leadership_transfer_from = (own.leader_id.term < request.vote.leader_id.term).then_some(own);
         }

@@ -73,7 +73,7 @@ pub(crate) struct Freshness {
     fresh_at: Arc<Mutex<Option<Instant>>>,
     /// The last probe. Locked while the next one is in flight.
     probed: Arc<tokio::sync::Mutex<Option<Probed>>>,
-    /// When the last periodic probe was sent. Locked until the index that it reported is applied here.
+    /// When the last periodic probe was sent. Locked until this replica has applied the log up to the index in the probe's reply.
     probed_unasked_at: Arc<tokio::sync::Mutex<Option<Instant>>>,
     from: ReplicaIdentity,
     transport: Arc<dyn Transport>,
@@ -92,7 +92,8 @@ impl Freshness {
         self.fresh_at.lock().map(|at| at.elapsed())
     }
 
-    /// Sends a periodic probe if one is due. It is called for every append, when the leader is known to be alive.
+    /// Sends a periodic probe to the leader if one is due. It is called for every append, because an append shows that the leader
+    /// is alive.
     pub(crate) fn led_by(&self, leader: impl FnOnce() -> Option<(ReplicaId, NodeId)>) {
         let Ok(mut probed_unasked_at) = self.probed_unasked_at.clone().try_lock_owned() else { return };
         if probed_unasked_at.is_some_and(|at| at.elapsed() < ASK_EVERY) {

@@ -46,10 +46,10 @@ use crate::replica::read_index::rounds::Rounds;
 use crate::replica::status::GroupStatus;
 use crate::snapshot::registry::{Incoming, Outgoing};
 
-/// How far ahead of the wall clock a caller may push a partition's clock, in ms (30 days). A larger jump would be a mistake
-/// or an attack, and would keep old versions for that long. A smaller limit would block scans. If one leader's wall clock
-/// is ahead, the other partitions must be able to advance to its versions, or no scan could span them until real time
-/// catches up.
+/// How far ahead of the wall clock a caller may push a partition's clock, in ms (30 days). A larger jump would be a mistake or an
+/// attack, and would keep old versions from being collected for that long. A smaller limit would block scans: if one leader's
+/// wall clock is ahead, the other partitions must be able to advance to that leader's versions. Otherwise no scan could span
+/// these partitions until real time catches up.
 const CLOCK_AHEAD_MS_MAX: u64 = 30 * 24 * 60 * 60 * 1000;
 
 /// The longest wait for a lock. It is needed because adding a caller's timeout to an instant could overflow.
@@ -90,12 +90,12 @@ struct Inner {
     claims: Claims,
     expiry_claims: Claims,
     led_time: LedTime,
-    /// Not set on a node without a memory budget.
+    /// The node's memory limit for range operations. Not set on a node without a memory budget.
     range_memory: Arc<OnceLock<RangeMemory>>,
     opened_at: Instant,
 }
 
-/// The components of a group handle.
+/// The values from which a `Group` is constructed.
 pub(crate) struct Parts {
     pub(crate) node: NodeId,
     pub(crate) partition: PartitionId,
@@ -239,7 +239,7 @@ impl Group {
         &self.inner.handing_over
     }
 
-    /// Stops claiming leadership of this term.
+    /// Makes this replica stop reporting itself as the leader of `term`, because a leadership transfer begins.
     pub(crate) fn begin_hand_over(&self, term: u64) {
         self.inner.leadership.hands_over(term);
     }
@@ -301,7 +301,8 @@ impl Group {
     }
 
     /// Writes the group's first membership entry. Call it on exactly one replica of a new group. Does nothing if the group
-    /// already has a log or was created by a split, because empty replicas would start a second history without the data.
+    /// already has a log. Also does nothing if the group was created by a split, because its empty replicas would otherwise start
+    /// a second history without the data.
     pub async fn initialize(&self) -> Result<(), CallError> {
         let descriptor = self.descriptor();
         if descriptor.epoch.bounds > 1 {
@@ -395,8 +396,8 @@ impl Group {
         self.check_led_by(leader)
     }
 
-    /// Replaces openraft's leader hint in a `NotLeader` error with the confirmed leader, because the designated successor
-    /// may still redirect callers back.
+    /// Replaces openraft's leader hint in a `NotLeader` error with the confirmed leader. The hint may name the target of a
+    /// leadership transfer that does not lead yet and would redirect callers back.
     async fn named(&self, error: CallError) -> CallError {
         let CallError::Retry(Retry::NotLeader { .. }) = error else { return error };
         let leader = if self.bypass().is_on() { self.leader() } else { self.inner.leadership.led_by_another(self.node()).await };

@@ -24,12 +24,13 @@ use tokio::time::{Instant, timeout};
 use crate::base::type_config::TypeConfig;
 use crate::replica::group::Group;
 
-/// How many entries the target may lack when writes are paused, in addition to those that are in flight.
+/// Writes are paused for a leadership transfer once the target lacks at most this many entries, not counting those in flight.
 const CLOSE_ENTRIES: u64 = limits::ENTRIES_IN_FLIGHT_MAX as u64;
-/// The heartbeat interval for which the time limits below are chosen. A longer interval stretches them.
+/// The time limits below assume this heartbeat interval, in ms. With a longer interval, they are scaled up in proportion.
 const HEARTBEAT_MS: u32 = 100;
-/// The target must have replied to a message that was sent at most this long before the selection began. openraft sends no
-/// heartbeat to a follower that has replied within this time (`heartbeat_min_interval`).
+/// A transfer target must have replied to a message that was sent at most this long before the search for a target began. A
+/// fresher reply cannot be required, because openraft sends no heartbeat to a follower that has replied within about this time
+/// (`heartbeat_min_interval`).
 pub(crate) const HEARD_BEFORE: Duration = Duration::from_millis(60);
 /// How long to wait for a suitable target while writes continue.
 const CLOSE_WITHIN: Duration = Duration::from_millis(500);
@@ -106,8 +107,8 @@ impl Group {
         timeout(limit, step).await.map_err(|_| self.late(late, limit))
     }
 
-    /// Waits for a voter that is nearly caught up. One round of proposals may have many entries, so a voter also qualifies
-    /// if it lags by less time than the last step of the transfer allows.
+    /// Waits for a voter that is nearly caught up. One round of proposals may have many entries, so a voter that lacks many also
+    /// qualifies if it is less than `COMPLETE_WITHIN` behind in time.
     async fn close_target(&self, choice: (&impl Fn(NodeId) -> bool, usize), asked: Instant) -> Result<(u64, u64), CallError> {
         let committed = |now: &RaftMetrics<TypeConfig>| length(now.cluster_committed.map(|id| id.index));
         loop {

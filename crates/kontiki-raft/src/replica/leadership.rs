@@ -31,8 +31,8 @@ pub(crate) const SETTLED_WITHIN: Duration = Duration::from_millis(400);
 /// The leader of a group.
 pub(crate) struct Leadership {
     known: watch::Receiver<Option<NodeId>>,
-    /// The term in which this replica has begun to transfer its leadership. openraft never resumes a leadership in the
-    /// term in which its transfer has begun.
+    /// The term in which this replica has begun to transfer its leadership. Once a transfer has begun, openraft never lets the
+    /// replica resume leading in that term.
     handed_over: watch::Sender<Option<u64>>,
 }
 
@@ -40,7 +40,8 @@ impl Leadership {
     /// Tracks the leader until the replica stops. `own` is this replica's id.
     pub(crate) fn follow(raft: &Raft, own: ReplicaId) -> Self {
         let ((tell, known), (handed_over, hands_over)) = (watch::channel(None), watch::channel(None));
-        // On a follower, the server metrics change with every append. Waking a task of the same worker costs the least.
+        // On a follower, openraft's server metrics change with every append and wake this task. It runs on the Raft worker, where
+        // that wake-up is cheapest.
         worker::spawn(follow(raft.clone(), own, tell, hands_over));
         Self { known, handed_over }
     }
@@ -79,7 +80,7 @@ impl Leadership {
         }
     }
 
-    /// Stops claiming leadership of this term.
+    /// Makes this replica stop reporting itself as the leader of `term`, because a leadership transfer begins.
     pub(crate) fn hands_over(&self, term: u64) {
         self.handed_over.send_replace(Some(term));
     }

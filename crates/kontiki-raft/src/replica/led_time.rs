@@ -4,8 +4,8 @@
 //! Every replica advances its own lease clock by its monotonic clock. A follower resets its clock to each timestamp that it
 //! applies from the log, so a new leader continues where the old one stopped. Only a leader's timestamps enter the log.
 //!
-//! A replica that has restarted or was partitioned away has missed time. A follower therefore compares its clock with its
-//! leader's after each gap and in each new term, and the lower value is raised to the higher one.
+//! The lease clock of a replica that has restarted or was partitioned away falls behind. A follower therefore compares its clock
+//! with its leader's after each such interruption and in each new term, and the lower value is raised to the higher one.
 //!
 //! **Invariant:** a lease clock exceeds the last applied timestamp by at most the real time since that timestamp was taken.
 //! At least the TTL therefore passes between a renewal and the expiry, under any leader.
@@ -17,13 +17,14 @@ use tokio::time::{Duration, Instant};
 
 use crate::base::type_config::LeaderId;
 
-/// The most that one tick adds to the clock. A process that was paused could not receive renewals in the meantime.
+/// The most that one tick adds to the lease clock. A longer gap means that the process was paused, and could not receive renewals
+/// in the meantime.
 const TURN_MAX: Duration = Duration::from_millis(200);
 /// Two lease clocks agree if they differ by at most this much.
 pub(crate) const TOLERANCE: Duration = Duration::from_secs(1);
 
-/// A timestamp of a leader's lease clock. It may enter the log only under the same leadership, because a later leader's
-/// clock may be further ahead.
+/// A timestamp of a leader's lease clock. Only the same leader may write it to the log, and only in the same term, because a
+/// later leader's clock may be further ahead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Reading {
     pub(crate) leader: LeaderId,
@@ -36,9 +37,9 @@ pub(crate) struct Seen {
     pub(crate) leads: Option<(LeaderId, Duration)>,
     /// The highest timestamp applied from the log. It must be read after `leads`.
     pub(crate) applied_ms: u64,
-    /// Changes whenever a timestamp is applied.
+    /// A log index that changes whenever a lease clock timestamp is applied.
     pub(crate) applied_at: u64,
-    /// Whether the partition is sealed for a merge, and therefore accepts no renewals.
+    /// Whether the partition is frozen (sealed) for a merge, and therefore accepts no renewals.
     pub(crate) is_sealed: bool,
     /// The index of the next entry to apply, if the log contains that entry.
     pub(crate) awaited: Option<u64>,
@@ -59,8 +60,8 @@ pub(crate) enum Comparison {
 
 /// The lease clock of one replica.
 pub(crate) struct LedTime {
-    /// How long the clock keeps running after a follower's last contact with its leader, or a leader's last confirmation by
-    /// a majority, and while an entry waits to be applied.
+    /// The clock pauses once this much time has passed since a follower last heard from its leader, or since a majority last
+    /// confirmed a leader. It also pauses once an entry has waited this long to be applied.
     patience: Duration,
     /// Whether a message from the leader has arrived since the last tick.
     was_heard: AtomicBool,
@@ -73,7 +74,7 @@ struct Count {
     turned_at: Option<Instant>,
     heard_at: Option<Instant>,
     applied_at: Option<u64>,
-    /// The entry that waits to be applied, and since when.
+    /// The index of the log entry that is waiting to be applied, and when it began to wait.
     awaited: Option<(u64, Instant)>,
     leads: Option<LeaderId>,
     /// How long the clock has been paused on a leader since `take_stood` was last called.
@@ -82,7 +83,7 @@ struct Count {
     /// then.
     agreed_in: Option<u64>,
     missed: Duration,
-    /// The last leadership under which a timestamp was taken for the log.
+    /// The leader id under which this replica last took a timestamp to write to the log.
     proposed_as: Option<LeaderId>,
 }
 
@@ -126,8 +127,8 @@ impl LedTime {
 
     /// On a leader: compares its own clock with the value that a follower read after it had applied `applied_index`.
     ///
-    /// A higher value is adopted only if it builds on the last timestamp in the log, and this leader has not taken a
-    /// timestamp for the log itself. The invariant then holds as if that follower had become the leader.
+    /// A higher value is adopted only if the follower had applied the last timestamp in the log, and this leader has not yet
+    /// taken a timestamp to write to the log. The module's invariant then holds as if that follower had become the leader.
     pub(crate) fn compare(&self, look: impl FnOnce() -> Seen, applied_index: u64, led_ms: u64) -> Comparison {
         let mut count = self.count.lock();
         let (seen, theirs) = (look(), Duration::from_millis(led_ms));
@@ -151,7 +152,8 @@ impl LedTime {
         }
         let passed = count.turned_at.replace(now).map_or(Duration::ZERO, |before| now - before);
         let silence = seen.leads.map(|(_, ago)| ago).or(count.heard_at.map(|at| now - at)).filter(|_| !seen.is_sealed);
-        // Heartbeats need no disk, but renewals do. Contact alone therefore does not show that holders can renew.
+        // Heartbeats need no disk, but lease renewals do. Contact between replicas therefore does not prove that lease holders
+        // can renew, so also check that entries are being applied.
         let since = |index| count.awaited.filter(|(known, _)| *known == index).map_or(now, |(_, since)| since);
         let awaited = seen.awaited.map(|index| (index, since(index)));
         let is_stalled = seen.disk_hangs || awaited.is_some_and(|(_, since)| now - since > self.patience);

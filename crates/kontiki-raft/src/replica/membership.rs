@@ -27,13 +27,13 @@ use tokio::time::{Instant, timeout};
 use crate::base::type_config::{LogId, ReplicaNode, TypeConfig};
 use crate::replica::group::{Group, unexpected};
 
-/// A step that takes longer than this is reported as unconfirmed. It may have to replicate two entries.
+/// A membership change that takes longer than this is reported as unconfirmed. It may have to replicate two entries.
 const STEP_WITHIN: Duration = Duration::from_secs(10);
 
 /// A replica that has not replied within this time, about twenty heartbeats, counts as unresponsive.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
 
-/// Identifies the membership that a caller has seen. It is the precondition of the caller's next step.
+/// Identifies the membership that a caller has seen. The caller's next change succeeds only if that membership is still current.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MembershipSeen(Option<LogId>);
 
@@ -74,9 +74,9 @@ impl GroupMembership {
         self.nodes.keys().copied().filter(|replica| !self.votes(*replica)).collect()
     }
 
-    /// On the leader: returns how many entries a replica lacks. Returns `None` if the replica has reported nothing yet or
-    /// is unresponsive, or if this is not the leader. A replica that is waiting for its snapshot has reported nothing, no
-    /// matter how short the log is.
+    /// On the leader: returns how many entries a replica lacks. Returns `None` if the replica has not reported its progress yet
+    /// or is unresponsive, or if this is not the leader. A replica that is waiting for its snapshot has reported no progress, so
+    /// it gives `None` however short the log is.
     pub fn lag(&self, replica: ReplicaId) -> Option<u64> {
         self.next.get(&replica).filter(|_| self.answers.contains(&replica)).map(|next| self.last_next.saturating_sub(*next))
     }

@@ -2,8 +2,9 @@
 //! once and passes it to openraft. Packing raises write throughput by a factor of three to eight. No caller waits for a
 //! timer: the next batch accumulates while the number of rounds in flight is at its limit.
 //!
-//! A round is usually one entry. Some commands, such as opening a session or advancing the clock, need an entry of their
-//! own. These share a round with their neighbours in the queue, so that each does not cost all later writes another commit.
+//! A round is the set of entries that are proposed together, usually just one. Some commands, such as opening a session or
+//! advancing the clock, need an entry of their own. They share a round with their neighbours in the queue, so that later writes
+//! do not wait one extra commit for each of them.
 //!
 //! A write may have a queue timeout (`patience`). If it is still queued after that time, it is refused with `Overloaded`,
 //! which is safe to retry. Otherwise its caller would time out without knowing whether the write was applied.
@@ -34,10 +35,11 @@ use crate::replica::led_time::Reading;
 use crate::replica::quiescence::Quiescence;
 use crate::replica::unclaimed::Unclaimed;
 
-/// How long the `Resolve` of a committed transaction waits for another step to share an entry with. The delay is harmless,
-/// because its caller already has its reply.
+/// How long the `Resolve` of a committed transaction waits for another write to share a log entry with. The delay is harmless,
+/// because the transaction's client already has its reply.
 const RESOLVE_LINGERS: Duration = Duration::from_millis(1);
-/// The maximum number of entries in one round. Two rounds stay well below the lag at which a replica counts as behind.
+/// The maximum number of entries that are proposed together in one round. Even two full rounds are well below the lag at which a
+/// replica counts as behind.
 const ROUND_ENTRIES_MAX: usize = 64;
 /// How often the queue is scanned for timed-out writes while no entry can be proposed.
 const SWEEP_EVERY: Duration = Duration::from_millis(50);
@@ -45,8 +47,8 @@ const SWEEP_EVERY: Duration = Duration::from_millis(50);
 /// immediately.
 const RETRY_AFTER_MS: u64 = 200;
 
-/// The reply to a step. A step that was blocked by a lock is returned with the reply, so that callers need not keep a copy
-/// for the retry.
+/// The reply to a proposed operation (`Step`). If a lock blocked the operation, it is returned with the reply, so that callers
+/// need not keep a copy for the retry.
 pub(crate) type Stepped = (StepReply, Option<Box<Step<Bytes>>>);
 
 type StepAnswer = oneshot::Sender<Result<Stepped, CallError>>;
@@ -54,12 +56,12 @@ type CommandAnswer = oneshot::Sender<Result<Reply, CallError>>;
 
 struct Queued {
     step: Step<Bytes>,
-    /// The step gets a version above this one.
+    /// The operation must commit at a version above this one.
     after: Version,
-    /// The lease clock's timestamp when the step was submitted, if it needs one.
+    /// The lease clock's timestamp at the time of submission, if the operation needs one.
     led: Option<Reading>,
     bytes: usize,
-    /// When the step was queued, and how long it may stay queued. `None` means no limit.
+    /// When the operation was queued, and how long it may stay queued. `None` means no limit.
     patience: Option<(Instant, Duration)>,
     answer: StepAnswer,
 }
@@ -73,7 +75,7 @@ enum Proposal {
 #[derive(Default)]
 struct Load {
     bytes: AtomicUsize,
-    /// The number of proposals that have left the channel but are not packed yet.
+    /// The number of proposals that were taken from the channel but are not packed into an entry yet.
     held: AtomicUsize,
     /// How long it has been impossible to propose an entry, in ms.
     stalled_ms: AtomicU64,
@@ -118,8 +120,8 @@ struct Waiting {
     held: VecDeque<Proposal>,
 }
 
-/// The steps of one entry, the reply channel of each, the version that all of them must exceed, and their latest lease
-/// clock timestamp.
+/// The operations packed into one entry, the reply channel of each, the version that their commit versions must exceed, and their
+/// latest lease clock timestamp.
 type Packed = (Vec<Step<Bytes>>, Vec<StepAnswer>, Version, Option<Reading>);
 
 impl Proposer {
@@ -173,8 +175,8 @@ impl Proposer {
         self.hurry.notify_one();
     }
 
-    /// Proposes one step and waits for its reply. The step may be applied even if the caller stops waiting. Returns
-    /// `Overloaded` if it cannot be proposed within `patience`.
+    /// Proposes one operation, such as a write or a transaction step, and waits for its reply. It may be applied even if the
+    /// caller stops waiting. Returns `Overloaded` if it cannot be proposed within `patience`.
     pub(crate) async fn step(
         &self,
         step: Step<Bytes>,
@@ -262,7 +264,8 @@ impl Packer {
         }
     }
 
-    /// Proposes what is waiting, in order. The permit is released when the last of these entries has completed.
+    /// Proposes the waiting proposals, in order, as one round of entries. The permit is released when the last of these entries
+    /// has completed.
     async fn propose_round(&mut self, permit: Arc<OwnedSemaphorePermit>) {
         let mut round_bytes = 0;
         for _ in 0..ROUND_ENTRIES_MAX {
@@ -283,7 +286,7 @@ impl Packer {
         }
     }
 
-    /// Proposes one entry with `first` and the steps that follow it. Returns the entry's size in bytes.
+    /// Proposes one entry that contains `first` and the operations queued behind it. Returns the entry's size in bytes.
     async fn propose_steps(&mut self, first: Queued, permit: Arc<OwnedSemaphorePermit>) -> usize {
         let (steps, answers, after, led) = self.waiting.gather(first);
         if steps.is_empty() {
@@ -395,7 +398,7 @@ impl Waiting {
         self.load.held.store(self.held.len(), Ordering::Relaxed);
     }
 
-    /// Packs as many waiting steps as fit into one entry, in order. Drops writes whose callers have stopped waiting. Those
+    /// Packs as many waiting operations as fit into one entry, in order. Drops writes whose callers have stopped waiting. Those
     /// callers already treat the outcome as unknown, and an overloaded group must not spend work on them.
     fn gather(&mut self, first: Queued) -> Packed {
         let (mut steps, mut answers, mut packed_bytes, mut highest) = (Vec::new(), Vec::new(), 0, Version::ZERO);
@@ -423,8 +426,8 @@ impl Waiting {
     }
 }
 
-/// Builds the command for a batch. Plain writes stay `Command::Writes` if the wall clock alone gives them versions above
-/// `after`.
+/// Builds the command for a batch. A batch of plain writes uses `Command::Writes`, which has no minimum version, if the wall
+/// clock alone gives the writes versions above `after`.
 fn command_of(steps: Vec<Step<Bytes>>, after: Version, stamp_ms: u64) -> Command<Bytes> {
     let is_behind = after > Version::ZERO && Version::from_ms(stamp_ms) <= after;
     if is_behind || steps.iter().any(|step| !matches!(step, Step::Write(_))) {

@@ -60,9 +60,9 @@ pub(crate) struct Quiescence {
     state: Mutex<State>,
     /// Whether the state is not `Active`. It lets writes and appends check the state without a lock.
     is_resting: AtomicBool,
-    /// Whether timers have been needed since the last call of `idle_for`.
+    /// Whether any activity has needed openraft's timers since the last call of `idle_for`.
     was_needed: AtomicBool,
-    /// Held by the task that wakes a leader. Other tasks wait for the same majority.
+    /// Held by the task that wakes a leader. Other tasks wait on this lock, and so share that task's wait for a majority.
     waking: tokio::sync::Mutex<()>,
     seen: Mutex<Seen>,
 }
@@ -71,7 +71,7 @@ pub(crate) struct Quiescence {
 struct Seen {
     /// On a leader: the end of its log, and since when it has been idle.
     idle: Option<(LogId, Instant)>,
-    /// On a leader: for each follower, the send time of the last heartbeat to which it replied as quiescent.
+    /// On a leader: for each follower, the send time of the last heartbeat whose reply reported that follower as quiescent.
     resting: HashMap<ReplicaId, Instant>,
     /// On a quiescent follower: when it last received a heartbeat.
     heard: Option<Instant>,
@@ -241,9 +241,9 @@ impl Quiescence {
         *state = next;
     }
 
-    /// Turns on the heartbeat timer now, and the election timer after `elects_after`. openraft does not see the heartbeats
-    /// of a quiescent group, so its election deadline has usually passed. It would campaign at once, against the target of
-    /// a leadership transfer or the replica whose turn it is in a fast failover.
+    /// Turns on the heartbeat timer now, and the election timer after `elects_after`. openraft does not see the heartbeats of a
+    /// quiescent group, so its election deadline has usually passed. Without the delay, this replica would campaign at once,
+    /// competing with the target of a leadership transfer or with the next candidate in a fast failover.
     fn start_timers(self: &Arc<Self>) {
         self.raft.runtime_config().tick(true);
         let (this, elects_after) = (Arc::downgrade(self), self.elects_after);

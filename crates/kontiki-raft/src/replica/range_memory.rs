@@ -1,6 +1,6 @@
-//! Limits the memory that proposed writes need for the keys of their ranges. A range delete is a few bytes in the log, but
-//! every replica holds all of its keys in memory while applying it. A replica cannot refuse a committed entry, so the leader
-//! decides before it proposes.
+//! Limits the memory that proposed range operations need for their keys. A range delete is a few bytes in the log, but every
+//! replica holds all the deleted keys in memory while applying it. A replica cannot refuse a committed entry, so the leader
+//! enforces the limit before it proposes.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const KIB: usize = 1024;
 
-/// The memory that the groups of one node share for this purpose.
+/// The memory budget for the keys of range operations, shared by all groups of a node.
 pub(crate) struct RangeMemory {
     pub(crate) bytes_max: usize,
     free_kib: Arc<Semaphore>,
@@ -24,7 +24,8 @@ impl RangeMemory {
         Self { bytes_max, free_kib: Arc::new(Semaphore::new(kib(bytes_max) as usize)) }
     }
 
-    /// Waits until `bytes` are free. A write that needs more than there is waits until it is alone.
+    /// Waits until `bytes` are free, and reserves them. A write that needs more than the whole budget waits until all of it is
+    /// free.
     pub(crate) async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         self.free_kib.clone().acquire_many_owned(kib(bytes.min(self.bytes_max))).await.ok()
     }

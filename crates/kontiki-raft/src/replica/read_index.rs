@@ -36,11 +36,11 @@ use crate::base::transport::Address;
 use crate::base::type_config::{StoredMembership, Vote};
 use crate::replica::bypass::Bypass;
 
-/// The index below which all entries must be applied before the read, as they usually already are. `None` means that the
-/// leader has not applied an entry of its own term yet.
+/// The result of a leadership check: the index below which all entries must be applied before the read proceeds. They usually
+/// already are. `None` means that the leader has not applied an entry of its own term yet.
 type Outcome = Result<Option<u64>, CallError>;
 
-/// The read index of one replica, where its linearizable reads wait.
+/// The ReadIndex protocol state of one replica. Its linearizable reads wait here.
 pub(crate) struct ReadIndex {
     pub(crate) partition: PartitionId,
     pub(crate) replica: ReplicaId,
@@ -53,7 +53,8 @@ pub(crate) struct ReadIndex {
     pub(crate) bypass: Bypass,
     /// One permit per waiting read.
     pub(crate) places: Semaphore,
-    /// On a follower: one past the highest commit index that a read has passed to the Raft core.
+    /// On a follower: one past the highest commit index that was taken from a leader's read index reply and passed to the Raft
+    /// core.
     pub(crate) relayed_next: AtomicU64,
 }
 
@@ -101,7 +102,7 @@ impl ReadIndex {
     }
 }
 
-/// The leadership check of one group, in one round.
+/// One group's leadership check, within a round that batches the checks of all groups.
 struct Check {
     index: Arc<ReadIndex>,
     vote: Vote,

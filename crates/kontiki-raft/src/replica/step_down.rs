@@ -17,11 +17,11 @@ use crate::base::options::RaftOptions;
 use crate::log::disk_watch::DiskHang;
 use crate::replica::group::Group;
 
-/// An idle group has no proof that its followers' disks work. Its leader waits this long, so that their nodes have time to
-/// probe their disks and report a stall.
+/// How long the leader of an idle group waits before it steps down because of a hung disk. Without writes, it has no proof that
+/// its followers' disks work, so their nodes need time to probe their disks and report a stall.
 const IDLE_AFTER: Duration = Duration::from_secs(3);
-/// A leader that no majority replies to steps down after this long. Another leader may have been elected, which this
-/// replica cannot learn while it cannot save its vote.
+/// A leader with a hung disk steps down after this long if no majority replies to it. Another leader may have been elected, and
+/// this replica cannot learn that while it cannot save its vote.
 const UNCONFIRMED_AFTER: Duration = Duration::from_secs(5);
 
 impl Group {

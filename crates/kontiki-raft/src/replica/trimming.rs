@@ -9,8 +9,8 @@ use tokio::time::Duration;
 use crate::base::type_config::TypeConfig;
 use crate::replica::group::Group;
 
-/// The timeout for openraft to confirm a trimming step. A replica confirms once it has applied the entries that were
-/// committed before, and a stopped one never does.
+/// How long to wait for openraft to confirm a step of log trimming. A replica confirms it only after applying the entries that
+/// were already committed, and a stopped replica never does.
 const TRIMMED_WITHIN: Duration = Duration::from_secs(5);
 
 impl Group {
@@ -46,7 +46,7 @@ impl Group {
             return Err(CallError::unavailable(format!("{} has applied nothing yet; ask again", self.partition())));
         };
         self.progress().set_durable(applied);
-        // Purge the entries that all followers have, but at least one entry, which is enough.
+        // Purge the entries that all followers have, and in any case the first entry. That one is enough to force a snapshot.
         let followers = self.membership().next.into_values().filter(|next| *next > 0).min().unwrap_or(1);
         self.forget_before(followers.clamp(1, last.index + 1)).await?;
         let raft = self.raft();

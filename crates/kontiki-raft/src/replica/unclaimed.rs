@@ -1,8 +1,8 @@
 //! Keeps the replies to writes that were applied after their callers had stopped waiting.
 //!
-//! Such a caller retries with the same request id. The session table would answer the retry, but only through the log, and
-//! an overloaded group refuses it before that. The call would then end with an unknown outcome although the leader knows
-//! it. So the proposer answers the retry from here.
+//! Such a caller retries with the same request id. The session table could answer the retry, but only through the log, and an
+//! overloaded group refuses the retry before it gets there. The call would then end with an unknown outcome although the leader
+//! knows the result. So the proposer answers the retry from this cache.
 //!
 //! **Invariant:** this is only a cache of the session table. A reply that is missing here is found through the log.
 
@@ -18,15 +18,15 @@ use tokio::time::{Duration, Instant};
 
 /// How long a reply is kept. Clients retry within a second.
 const KEPT_FOR: Duration = Duration::from_secs(10);
-/// Enough replies for all rounds in flight.
+/// The maximum number of replies kept. It is enough for all writes that can be in flight at once.
 const REPLIES_MAX: usize = limits::ENTRIES_IN_FLIGHT_MAX * limits::ENTRY_WRITES_MAX;
-/// The limit on the operations of those writes together, because a reply has one result for each.
+/// The maximum total number of operations in the writes whose replies are kept. A reply holds one result per operation.
 const OPS_MAX: usize = 4 * limits::WRITE_OPS_MAX;
 
-/// The unclaimed replies of one group.
+/// One group's cache of replies that could not be delivered, because their callers had stopped waiting.
 #[derive(Default)]
 pub(super) struct Unclaimed {
-    /// Spares writes the lock while there are no replies.
+    /// Lets writes skip locking `replies` while it is empty.
     has_replies: AtomicBool,
     /// Oldest first.
     replies: Mutex<VecDeque<Kept>>,
@@ -57,7 +57,7 @@ impl Unclaimed {
         self.has_replies.store(true, Ordering::Relaxed);
     }
 
-    /// Takes the reply to an earlier attempt of this step.
+    /// Removes and returns the cached reply to an earlier attempt of the same write, if there is one.
     pub(super) fn claim(&self, step: &Step<Bytes>) -> Option<StepReply> {
         let Step::Write(write) = step else { return None };
         let request = request_of(write).filter(|_| self.has_replies.load(Ordering::Relaxed))?;

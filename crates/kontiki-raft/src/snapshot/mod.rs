@@ -43,14 +43,15 @@ use crate::base::transport::Transport;
 /// Limits for sending and receiving snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotOptions {
-    /// The maximum bytes per second that this node sends over all transfers. While clients write, the limit is a quarter of
-    /// this. Default 64 MiB/s, minimum 256 KiB/s. With the default value only, the node exceeds the limit as far as needed
-    /// to send four times as fast as the log grows.
+    /// The maximum bytes per second that this node sends over all transfers. While clients write, the limit is a quarter of this.
+    /// Default 64 MiB/s, minimum 256 KiB/s. If the default is left unchanged, the node may exceed the limit in order to send four
+    /// times as fast as the log grows.
     pub bytes_per_second: u64,
     /// The maximum number of concurrent transfers in each direction. Default 2, because more would only share the same
     /// rate.
     pub concurrent: usize,
-    /// The size of the rows in a chunk, in bytes. The default and maximum is 1 MiB. A chunk always holds at least one row.
+    /// The total size of the rows in one chunk, in bytes. The default and maximum is 1 MiB. A chunk always holds at least one
+    /// row.
     pub chunk_bytes: usize,
     /// The disk space in bytes that is left free while a snapshot is received. Default 256 MiB. It is reserved for the Raft
     /// log, because a log that cannot be written stops the whole node, whereas a snapshot without space is simply retried.

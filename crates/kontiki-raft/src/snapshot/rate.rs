@@ -1,5 +1,5 @@
-//! The rate limit for sending snapshots, in bytes per second over all transfers of a node. It drops to a quarter while
-//! clients write. A sender waits until the previously booked bytes have used up their time.
+//! The rate limit for sending snapshots, in bytes per second over all transfers of a node. It drops to a quarter while clients
+//! write. Each sender waits until the bytes reserved before its own have had time to be sent at that rate.
 //!
 //! The limit protects the CPU more than the network, because all data that is sent must be read, checksummed and encoded
 //! here. Client writes are detected from the load of the log, which receives the writes of all groups, including those that
@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep_until};
 
 use super::BYTES_PER_SECOND_MIN;
 
-/// The rate is divided by this while clients write.
+/// The snapshot send rate is divided by this while clients write.
 pub(crate) const BESIDE_WRITES: u32 = 4;
-/// An uncapped rate is at least this many times the log's growth rate.
+/// Unless an operator has capped it, the snapshot send rate is at least this many times the log's growth rate.
 const TIMES_GROWTH: u64 = 4;
 /// How often the log's load is sampled.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -126,7 +126,7 @@ mod tests {
             let log = log.clone();
             Rate::new(most, true, Arc::new(move || *log.lock()))
         };
-        // Returns how long an idle limiter stays busy after booking a tenth of a second's worth of bytes.
+        // Reserves a tenth of a second's worth of bytes on an idle limiter, and returns how long the limiter then stays busy.
         let lasts = |rate: &Rate, after_s: u64, requests_per_s: u64, is_full: bool| {
             *log.lock() = LogLoad { requests: 1000 + after_s * requests_per_s, bytes: 0, is_full };
             let now = start + Duration::from_secs(after_s);

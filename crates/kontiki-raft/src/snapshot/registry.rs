@@ -2,9 +2,9 @@
 //! receiver keeps the chunks that have arrived. They are not kept longer, because a view retains overwritten data on disk
 //! and the chunks take extra space.
 //!
-//! **Invariant:** a view is released if no target makes progress with it, no matter how often a target accepts it. A
-//! receiver with a full disk accepts and fails indefinitely, and the view would retain the log and the overwritten data for
-//! just as long.
+//! **Invariant:** a view is released if no target makes progress with it, no matter how often a target accepts it. A receiver
+//! with a full disk keeps accepting and then failing, and the view would otherwise retain the log and the overwritten data
+//! indefinitely.
 //!
 //! openraft requests a snapshot again at every attempt, and assumes afterwards that the target has that snapshot's log
 //! position. The state machine therefore returns the retained view again, for any target. Each target has its own position
@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use super::wire::{Totals, TransferId};
 use crate::base::type_config::{LogId, StoredMembership};
 
-/// One retained view of a replica, and each target's progress through it.
+/// A point-in-time view of a replica that is retained for sending as a snapshot, and each target's progress through it.
 pub(crate) struct Pin {
     pub(crate) id: TransferId,
     pub(crate) export: Export,
@@ -36,7 +36,7 @@ pub(crate) struct Pin {
 
 #[derive(Default)]
 struct Target {
-    /// The start of each chunk, from the first unacknowledged chunk to the chunk after the last one sent.
+    /// The start position of each chunk, from the first unacknowledged one up to and including the next one to send.
     starts: VecDeque<ChunkStart>,
     /// Whether the receiver must restart from the beginning, because it requested a chunk that is unknown here.
     anew: bool,
@@ -56,7 +56,7 @@ impl Pin {
         Arc::new(Self { id, export, last, membership, targets: Mutex::default() })
     }
 
-    /// Returns whether a target must discard its staged chunks.
+    /// Returns whether a target must discard the chunks that it has received, and start over.
     pub(crate) fn anew(&self, target: ReplicaId) -> bool {
         self.targets.lock().get(&target.0).is_some_and(|target| target.anew)
     }
@@ -84,7 +84,8 @@ impl Pin {
         starts.push_back(next.clone());
     }
 
-    /// Records that the receiver has staged a chunk. Returns whether that is further than in any earlier attempt.
+    /// Records that the receiver has stored a chunk. Returns whether the receiver has now got further than in any earlier
+    /// attempt.
     pub(crate) fn acknowledged(&self, target: ReplicaId, number: u64) -> bool {
         let mut targets = self.targets.lock();
         let target = targets.entry(target.0).or_default();
@@ -114,9 +115,9 @@ impl Outgoing {
         self.views.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Returns the retained view if it is still usable. The entries after it must still be in the log (`purged` is the last
-    /// purged index), and it must have the partition's current epoch. A replica that joined later knows the newer
-    /// descriptor and refuses an older state.
+    /// Returns the retained snapshot view if it is still usable. The entries after it must still be in the log (`purged` is the
+    /// last purged index). The view must also have the partition's current epoch, because a replica that joined later knows the
+    /// newer descriptor and refuses an older state.
     pub(crate) fn held(&self, purged: Option<u64>, epoch: Epoch) -> Option<Arc<Pin>> {
         let mut held = self.held.lock();
         let is_of_use =
@@ -127,9 +128,9 @@ impl Outgoing {
         held.as_ref().map(|held| held.pin.clone())
     }
 
-    /// Records that a target has accepted a view. If another view is already retained, it stays, and this view lives only
-    /// as long as its attempt. Do not call this before the target accepts, because openraft retries a down target
-    /// indefinitely, and that must not block log trimming.
+    /// Records that a target has accepted a snapshot, and retains its view. If another view is already retained, that one is kept
+    /// instead, and this view lives only as long as its transfer attempt. Do not call this before the target accepts: openraft
+    /// retries a down target indefinitely, and a retained view blocks log trimming.
     pub(crate) fn begin(&self, pin: &Arc<Pin>, target: ReplicaId) {
         let mut held = self.held.lock();
         let held = held.get_or_insert_with(|| Held { pin: pin.clone(), used: Instant::now(), unfinished: HashSet::new() });
@@ -185,7 +186,7 @@ pub(crate) struct Staged {
     pub(crate) used: Instant,
 }
 
-/// The staging area of a group, which holds one snapshot at a time. A later valid session takes it over.
+/// Holds the partly received snapshot of a group, one at a time. A later valid transfer attempt takes over from the current one.
 #[derive(Default)]
 pub(crate) struct Incoming {
     present: Mutex<CancellationToken>,
@@ -193,21 +194,20 @@ pub(crate) struct Incoming {
 }
 
 impl Incoming {
-    /// Cancels the current session and returns the cancellation token of the new one.
+    /// Cancels the current transfer attempt and returns the cancellation token of the new one.
     pub(crate) fn take_over(&self) -> CancellationToken {
         let token = CancellationToken::new();
         std::mem::replace(&mut *self.present.lock(), token.clone()).cancel();
         token
     }
 
-    /// Cancels the current session and returns its chunks, which must be dropped on a blocking thread.
+    /// Cancels the current transfer attempt and returns the received chunks, which must be dropped on a blocking thread.
     pub(crate) async fn clear(&self) -> Option<Staged> {
         self.take_over();
         self.staged.lock().await.take()
     }
 
-    /// Takes the staged chunks if no session has added to them for the duration of `after`. They must be dropped on a
-    /// blocking thread.
+    /// Takes the received chunks if none has been added for the duration of `after`. They must be dropped on a blocking thread.
     pub(crate) fn sweep(&self, after: Duration) -> Option<Staged> {
         self.staged.try_lock().ok()?.take_if(|staged| staged.used.elapsed() >= after)
     }

@@ -9,11 +9,11 @@ use crate::base::codec::{self, WireLogId, WireVote};
 use crate::base::transport::{Refusal, TransportError};
 use crate::base::type_config::{LogId, StoredMembership, Vote};
 
-/// Identifies a transfer of one view of one replica to a target. The sender chooses it, and it is only compared for
+/// Identifies the transfer of one snapshot of a replica to a target. The sender chooses the id, which is only compared for
 /// equality.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct TransferId {
-    /// Identifies the incarnation of the sender's node.
+    /// Distinguishes the starts (incarnations) of the sender's node.
     pub(crate) start: u64,
     /// `term`, `leader` and `index` form the view's log position. Two views of a replica have the same position only if
     /// they hold the same state.
@@ -48,7 +48,7 @@ pub(crate) enum Down {
     Busy,
     /// The snapshot is refused for the given reason.
     Refused { why: String },
-    /// The chunk is staged.
+    /// The receiver has verified and stored the chunk.
     Ack { number: u64 },
     /// All chunks have arrived, and the installation is in progress.
     Installing,

@@ -156,7 +156,7 @@ impl Cluster {
         }
     }
 
-    /// Starts `voters` nodes in an empty cluster, all voters.
+    /// Adds `voters` nodes to an empty cluster and starts them, all as voters.
     pub(crate) async fn filled(mut self, voters: u64) -> Self {
         let cluster = &mut self;
         for id in 1..=voters {
@@ -248,8 +248,8 @@ impl Cluster {
         tokio::time::timeout(WAIT, search).await.expect("a leader in time")
     }
 
-    /// Retries a step on the leader until it succeeds. The leader may change, and a step may have to wait for the previous
-    /// one.
+    /// Retries an operation on the leader until it succeeds. The leader may change, and the operation may have to wait for an
+    /// earlier one to finish.
     pub(crate) async fn on_leader<T>(&self, what: &str, mut step: impl AsyncFnMut(&Group) -> Result<T, CallError>) -> T {
         let trying = async {
             loop {

@@ -1,5 +1,5 @@
-//! An in-memory engine with injectable disk faults. It can run out of space for staged snapshots only, be slow, or get
-//! stuck so that it must be reopened.
+//! An in-memory engine with injectable disk faults. It can run out of space just for incoming snapshots, be slow, or get stuck so
+//! that it must be reopened.
 
 use std::io;
 use std::sync::Arc;
@@ -20,9 +20,9 @@ pub(crate) struct Troubles {
     pub(crate) full: AtomicBool,
     /// Flushes fail.
     pub(crate) unflushable: AtomicBool,
-    /// Installations fail even though staging succeeded.
+    /// Installing a snapshot fails even though it was received and stored successfully.
     pub(crate) uninstallable: AtomicBool,
-    /// How long sealing and flushing take, in ms.
+    /// How long it takes to finish writing a received snapshot (`seal`), and to flush, in ms.
     pub(crate) slow_ms: AtomicU64,
     /// How long writes take, in ms.
     pub(crate) applies_ms: AtomicU64,
@@ -49,7 +49,7 @@ fn wait(slow_ms: u64) {
     std::thread::sleep(Duration::from_millis(slow_ms));
 }
 
-/// The longest write stall. It exceeds the duration of any test that releases its writers.
+/// The longest injected write stall, in ms. A test that ends the stall itself does so well before this.
 const HELD_BACK_MS_MAX: u64 = 20_000;
 
 impl Fillable {

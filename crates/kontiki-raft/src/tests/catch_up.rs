@@ -46,8 +46,8 @@ impl Absence {
         self.cluster.nodes[self.away].id
     }
 
-    /// Writes five times as many entries as the retention keeps, and waits until both connected nodes keep their logs
-    /// beyond it.
+    /// Writes five times as many entries as the retention keeps, and waits until both connected nodes keep their logs beyond the
+    /// retention limit.
     async fn write_on(&self) {
         write(&self.leader, "new", 5 * KEPT).await;
         for at in [self.cluster.place_of(&self.leader), self.stays] {
@@ -90,7 +90,7 @@ async fn a_short_absence_needs_no_snapshot_even_under_a_new_leader() {
 async fn a_log_that_is_larger_than_the_partition_is_not_kept() {
     let absence = Absence::begin(Duration::from_secs(600)).await;
     absence.write_on().await;
-    // This write fills the log, and stores nothing.
+    // This write is rejected during apply, so it grows the log but not the partition.
     let mut nothing = put("k", &"v".repeat(20 * KEPT as usize * VALUE_BYTES), None);
     nothing.epoch.bounds += 1;
     absence.leader.write(nothing).await.expect_err("its epoch is wrong");

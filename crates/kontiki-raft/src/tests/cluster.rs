@@ -36,8 +36,8 @@ async fn writes_are_read_everywhere_at_their_level() {
     let snapshot = ReadLevel::Snapshot(written.version);
     leader.write(put("k", "later", None)).await.expect("writes");
     assert_eq!(get(&leader, &snapshot, "k").await.expect("reads"), Some("v".into()));
-    // Waiting never produces this version. The caller has to advance the clock first, and must get that error before its
-    // timeout.
+    // Waiting never produces this version, because the caller has to advance the clock first. So the read must fail with
+    // `VersionInFuture` before the caller's timeout.
     let ahead = Version(written.version.0 + (1_000 << 16));
     for group in cluster.running() {
         let error = get(&group, &ReadLevel::Snapshot(ahead), "k").await.expect_err("the clock was not moved");
@@ -163,7 +163,8 @@ async fn what_was_long_on_its_way_does_not_make_a_follower_look_fresh() {
         .await;
 }
 
-/// The other replicas may have elected another leader long ago.
+/// A leader without a majority cannot vouch for a follower's freshness, because the other replicas may have elected another
+/// leader long ago.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_without_a_majority_keeps_no_follower_fresh() {
     let cluster = Cluster::start_with(5, LogRetention::default()).await;
@@ -305,8 +306,8 @@ async fn messages_for_others_are_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_lost_what_it_acknowledged_is_reported_and_harms_no_other() {
     let mut cluster = Cluster::start().await;
-    // A new leader probes each follower's log afresh and has nothing to report, so a busy machine may need several
-    // attempts.
+    // On a busy machine the leader may change, so several attempts may be needed. A new leader probes each follower's log afresh,
+    // and does not notice the lost entries.
     for _ in 0..5 {
         let leader = cluster.leader().await;
         let Some((node, why)) = lose_what_was_acknowledged(&mut cluster, &leader).await else { continue };

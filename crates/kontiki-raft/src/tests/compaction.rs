@@ -129,7 +129,8 @@ async fn a_follower_whose_open_stream_falls_behind_a_purge_gets_a_snapshot() {
         leader.acknowledged().kept_from() > sent_at_most + 1
     })
     .await;
-    // openraft purges under a stream only just after it has replaced that stream, so the test purges directly instead.
+    // openraft purges entries that a replication stream still needs only just after it has replaced that stream. That is hard to
+    // time, so the test purges them directly.
     let applied = leader.progress().applied().0.expect("it has applied entries");
     leader.log().clone().purge(LogId { index: sent_at_most, ..applied }).await.expect("purges");
     cluster.wires.hold(stream, false);
@@ -190,7 +191,8 @@ async fn a_parent_keeps_its_log_until_its_child_has_committed() {
     leader.split(Split { epoch, at: user("m"), child_is_left: false, child, first: leader.node() }).await.expect("splits");
     let split_at = leader.status().last_next - 1;
 
-    // A group that is not adjacent to the child shows that the node keeps trimming in the meantime.
+    // Create an unrelated group, not adjacent to the split's new partition. Its log shows that the node keeps trimming in the
+    // meantime.
     let elsewhere = KeyRange::new(key::internal(NamespaceId(9), b""), key::internal(NamespaceId(10), b""));
     let other = groups.create(Descriptor::new(PartitionId(9), elsewhere, &[leader.node()])).await.expect("creates");
     other.initialize().await.expect("initialises");

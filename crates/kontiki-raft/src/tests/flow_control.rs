@@ -60,13 +60,13 @@ async fn a_majority_that_does_not_apply_holds_writes_back_without_an_election() 
 
     let (refused, error) = first_refusal(&leader).await;
     assert!(matches!(error, CallError::Retry(Retry::Overloaded { limit: 100, .. })), "{error}");
-    // Together with the write that stayed in flight, this outlasts an election timeout.
+    // This sleep and the wait for the write that stayed in flight together exceed an election timeout.
     tokio::time::sleep(Duration::from_millis(cluster.options.election_max_ms)).await;
     assert!(!importing.is_finished());
     assert!(followers.iter().all(|at| backlog(at) <= BACKLOG_BYTES_MAX + 3 * VALUE_BYTES as u64));
     get(&leader, &ReadLevel::Linearizable, "k0").await.expect("reads go on");
 
-    // The leader and one follower that applies form a majority.
+    // Unblocking one follower is enough, because it forms a majority with the leader.
     stall_apply(&cluster, &followers[..1], false);
     timeout(WAIT, importing).await.expect("the import goes on").expect("no write fails");
     stall_apply(&cluster, &followers, false);

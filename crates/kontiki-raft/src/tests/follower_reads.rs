@@ -60,7 +60,7 @@ fn stall_applies(cluster: &Cluster, of: &Group, stall: bool) {
     cluster.nodes[cluster.place_of(of)].held_back.store(stall, Ordering::SeqCst);
 }
 
-/// Makes a newer vote durable without the Raft core, which publishes a vote only after it has granted it.
+/// Saves a newer vote directly to the log. This simulates a vote that the Raft core has made durable but has not published yet.
 async fn vote_for_another(group: &Group) {
     let vote = Vote { leader_id: LeaderId { term: group.term() + 1, node_id: 9 }, committed: false };
     group.log().clone().save_vote(&vote).await.expect("saved");
@@ -82,7 +82,8 @@ async fn late_read(
     hold_replies(true);
     cluster.wires.keep();
     let second = async {
-        // A sleep would outlast the time for which a round keeps later reads in the queue.
+        // Yield instead of sleeping. Later reads stay queued behind an unanswered round only briefly, and a sleep would take
+        // longer than that.
         while sent(cluster, kind::READ_INDEXES).is_empty() {
             yield_now().await;
         }
@@ -122,7 +123,7 @@ async fn a_late_read_does_not_take_the_reply_to_an_earlier_request() {
     let found = late_read(&cluster, &leader, &followers[0], async {}).await;
     assert!(found.is_err() || sent(&cluster, kind::READ_INDEXES).len() > 1, "served without a request of its own");
 
-    // The follower lacks the write, so only an index from before the write lets it serve a read.
+    // The follower lacks the write, so it could serve the read only by wrongly using a read index from before the write.
     hold_appends(&cluster, &leader, &followers[0], true);
     let found = late_read(&cluster, &leader, &followers[0], cluster.write("k", "new")).await;
     assert!(matches!(found, Err(CallError::Retry(Retry::NotLeader { .. }))), "{found:?}");
@@ -200,7 +201,7 @@ async fn a_follower_that_applies_late_redirects() {
     stall_applies(&cluster, &followers[0], true);
     cluster.write("k", "new").await;
     redirects(&followers[0]).await;
-    // The second read finds that the commit index was passed on already.
+    // The second read finds that the first has already passed the commit index to the Raft core.
     redirects(&followers[0]).await;
     stall_applies(&cluster, &followers[0], false);
     serves(&followers[0], "new").await;
@@ -225,7 +226,7 @@ async fn a_follower_serves_nothing_older_than_another_follower_has() {
 async fn reads_on_the_leader_wait_for_the_index_that_it_has_sent_to_a_follower() {
     let cluster = Cluster::start_patient().await;
     let (leader, followers) = settled(&cluster).await;
-    // The state between a commit and the next append, which usually lasts only milliseconds.
+    // Simulate the state between a commit and the next append, which usually lasts only milliseconds.
     let before = leader.log().committed().expect("there");
     let committed = LogId { index: before.index + 1, ..before };
     leader.log().clone().save_committed(Some(committed)).await.expect("saved");
@@ -260,7 +261,7 @@ async fn a_follower_redirects_a_read_that_meets_a_write_intent() {
     let step = async |step| leader.step(descriptor().epoch, step, WAIT).await.expect("applied");
     let StepReply::Voted(vote) = step(TxnStep::Prepare { txn, anchor: user("anchor"), part }).await else { panic!("no vote") };
     eventually("the follower serves other keys", async || read(&followers[0], "other").await.is_ok()).await;
-    // The anchor's partition may have acknowledged the commit by now.
+    // The partition that decides the transaction (its anchor) may have acknowledged the commit by now.
     redirects(&followers[0]).await;
     let decision = Some(Decision { version: Version(vote.version.0 + 1), branch: Branch::Then });
     step(TxnStep::Resolve { txn, decision }).await;
@@ -276,7 +277,7 @@ async fn a_follower_with_older_access_rules_redirects() {
     followers[0].confirm_as_follower(7, WAIT).await.expect("the same rules");
 }
 
-/// A Raft core publishes its metrics each time it runs.
+/// A Raft core publishes its metrics each time it runs, so unchanged metrics show that no read has woken it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_on_followers_wake_no_quiescent_replica() {
     let cluster = Cluster::start().await;

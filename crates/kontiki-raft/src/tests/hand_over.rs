@@ -112,7 +112,7 @@ async fn a_voter_that_is_down_is_never_chosen() {
         }
         let (down, up) = (others[turn % 2].node(), others[(turn + 1) % 2].node());
         cluster.wires.cut(down, true);
-        // Wait until replies from before the cut are too old to count.
+        // Wait until the replies from before the node was isolated are too old to count.
         tokio::time::sleep(crate::replica::hand_over::HEARD_BEFORE).await;
         leader.hand_over(|_| true, turn).await.expect("the other one takes over");
         assert_eq!(leader.leader(), Some(up), "{down} is cut off");

@@ -108,8 +108,7 @@ async fn a_dead_voter_is_replaced_in_one_joint_change() {
     let voters = |sets: &Vec<BTreeSet<u64>>| sets.iter().map(BTreeSet::len).collect::<Vec<_>>();
     let passed: Vec<_> = memberships.await.expect("followed").iter().map(voters).collect();
     assert!(passed.iter().all(|sizes| *sizes == [3] || *sizes == [3, 3]), "{passed:?}");
-    // A second of the three original voters dies. The remaining one and the new voter form a majority and have all the
-    // data.
+    // Another of the three original voters dies. The remaining one and the new voter form a majority and have all the data.
     let old = cluster.running().map(|group| group.replica()).find(|replica| *replica != leader.replica() && *replica != new);
     let old_at =
         cluster.running().find(|group| Some(group.replica()) == old).map(|group| cluster.place_of(&group)).expect("runs");
@@ -161,8 +160,8 @@ async fn a_follower_that_could_not_apply_is_opened_again_and_catches_up() {
     assert!(again.status().term >= leader.status().term, "it has not forgotten its vote");
 }
 
-/// The leader makes the replica a member as soon as it is reported open, and never requests it again. After a crash,
-/// nothing would create it again.
+/// The leader makes a replica a member as soon as its node reports it open, and never asks for its creation again. A replica that
+/// was not durable by then would be lost for good in a crash.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_is_not_open_before_it_is_durable_however_often_it_is_asked_for() {
     let mut cluster = Cluster::start().await;

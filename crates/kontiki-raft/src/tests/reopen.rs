@@ -47,7 +47,8 @@ async fn an_engine_that_takes_no_writes_any_more_is_opened_anew() {
     assert!(old.read(&read, None).expect_err("it is closed").to_string().contains("is being opened again"));
 }
 
-/// A replica that applies nothing does not notice that the engine cannot flush, and its log would never be trimmed again.
+/// The engine must be reopened even without writes. A replica that applies nothing does not notice that the engine cannot flush,
+/// and its log would never be trimmed again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_engine_is_opened_anew_before_a_write_meets_its_fault() {
     let (cluster, leader) = alone().await;

@@ -352,7 +352,7 @@ async fn a_receiver_that_goes_on_failing_keeps_no_other_waiting() {
     cluster.nodes[1].full.store(true, Ordering::SeqCst);
     cluster.add_learner(full, NodeId(2)).await;
     eventually("it accepts and fails", async || cluster.groups(0).snapshot_stats().failed > 1).await;
-    // Another replica joins in the meantime under a newer descriptor, so it cannot use the older view.
+    // Another replica joins in the meantime under a newer descriptor, so it cannot use the snapshot retained for the first one.
     let at = cluster.add_node(3).await;
     let third = cluster.join(&cluster.leader().await, at).await;
     cluster.add_learner(third, NodeId(3)).await;
@@ -363,7 +363,7 @@ async fn a_receiver_that_goes_on_failing_keeps_no_other_waiting() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_view_without_progress_is_let_go() {
-    // This exceeds the longest pause between two attempts. Otherwise the view would be released between them.
+    // This exceeds the longest pause between two transfer attempts. Otherwise the snapshot's view would be released between them.
     let snapshots = SnapshotOptions { resume_within_ms: 4000, ..small() };
     let (cluster, replica) = lone_and_joining_with(snapshots).await;
     cluster.nodes[1].full.store(true, Ordering::SeqCst);
@@ -462,8 +462,8 @@ async fn a_receiver_that_crashes_at_any_step_is_caught_up_in_the_end() {
     crash_at.store(u64::MAX, Ordering::SeqCst);
     cluster.caught_up(replica).await;
     holds_everything(&cluster, &cluster.group(1), ROWS).await;
-    // Crash after the installation too, with nothing flushed since. The stored floor allows the log to begin at the
-    // snapshot's position.
+    // Crash after the installation too, with nothing flushed since. The engine has stored the snapshot's last index (`floor`),
+    // which allows the log to begin there.
     cluster.crash_keeping(1, 0).await;
     cluster.open(1).await;
     cluster.caught_up(replica).await;

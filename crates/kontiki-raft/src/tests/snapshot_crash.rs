@@ -73,7 +73,8 @@ struct Power {
     disks: Disks,
     /// The number of operations that may still complete, if a cut is scheduled.
     cut: Mutex<Option<(u64, Unsynced)>>,
-    /// What has survived the cut. The old process runs on in isolation, and no longer affects it.
+    /// The disk contents that have survived the power cut. The old process keeps running in isolation, and no longer affects
+    /// them.
     survivors: Mutex<Option<Disks>>,
 }
 
@@ -99,7 +100,8 @@ impl Power {
     }
 }
 
-/// Runs disk operations as tasks. Each piece of blocking work is a step, and so is each write of the log before its sync.
+/// Runs disk operations as tasks, and counts them as steps at which the power can be cut. Each piece of blocking work is one
+/// step, and so is each log write before its sync.
 struct Stepwise(Arc<Power>);
 
 impl Exec for Stepwise {
@@ -229,7 +231,8 @@ fn examine(cluster: &Cluster, survivors: &Disks, lacks: u64, case: &str) -> Left
     }
 }
 
-/// Appends an entry at `index` from a leader that was elected after the snapshot's last entry, and never committed anything.
+/// Appends an entry at `index`. It comes from a leader that was elected after the snapshot's last entry and that never committed
+/// anything.
 fn append_uncommitted(cluster: &Cluster, survivors: &Disks, index: u64) {
     let leader_id = LeaderId { term: 1000, node_id: 1 };
     let (head, body) = codec::encode_entry(&Entry { log_id: LogId { leader_id, index }, payload: openraft::EntryPayload::Blank });
@@ -240,12 +243,13 @@ fn append_uncommitted(cluster: &Cluster, survivors: &Disks, index: u64) {
     log.sync().expect("syncs");
 }
 
-/// Cuts the receiver's power after `steps` steps, and checks that it recovers. Returns `None` if it has caught up in fewer.
+/// Cuts the receiver's power after `steps` disk operations, and checks that it recovers. Returns `None` if it catches up before
+/// the cut.
 async fn cut_after(steps: u64, unsynced: Unsynced) -> Option<Left> {
     let case = format!("a power cut after {steps} steps, with unsynced writes {unsynced:?}");
     let (mut cluster, power, lacks) = fall_behind().await;
     let (scheduled, mut cut) = (power.clone(), Some((steps, unsynced)));
-    // Count from the offer on.
+    // Start counting disk operations when the snapshot is offered.
     cluster.wires.tamper(move |message| {
         if let Some(cut) = cut.take() {
             *scheduled.cut.lock() = Some(cut);

@@ -15,7 +15,8 @@ fn write_of(ops: Vec<Op<Bytes>>) -> OwnedWrite {
     OwnedWrite { ops, ..put("unused", "", None) }
 }
 
-/// Leaves one key behind enough deleted keys for several steps of a survey. Returns the write that deletes their range.
+/// Creates so many tombstones that a pre-scan needs several rounds for them, followed by one live key. Returns a write that
+/// deletes the whole range.
 async fn delete_one_by_one(leader: &Group) -> OwnedWrite {
     for thousand in 0..20 {
         let keys = || (0..1000).map(|number| user(&format!("k{thousand:02}{number:03}")));
@@ -52,7 +53,7 @@ async fn range_deletes_take_turns_when_their_keys_do_not_fit_in_memory_together(
     }
     let delete = |start, end| write_of(vec![Op::DeleteRange { start: user(start), end: user(end) }]);
     let paused = leader.hold_proposals().await;
-    // The first delete keeps its reservation while it is queued.
+    // The first delete keeps its memory reservation while it is queued.
     let mut first = pin!(leader.write(delete("a", "b")));
     let waits_for_memory = async || {
         let second = leader.write_after(delete("b", "c"), Version::ZERO, Duration::from_millis(100)).await;

@@ -24,9 +24,9 @@ use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
 use crate::replica::group::Group;
 
-/// The log's budget is the space that it could grow to, divided by this number.
+/// The log's size limit during catch-up is the disk space that the log could grow into, divided by this number.
 const DISK_SHARE: u64 = 4;
-/// How long the estimated size of a snapshot is used. An estimate reads a few MiB.
+/// How long the estimated size of a snapshot is cached. Each estimate reads a few MiB.
 const ESTIMATE_LASTS: Duration = Duration::from_secs(10);
 
 /// A planned trim of one group's log. The entries before `upto` may be purged.
@@ -35,9 +35,9 @@ pub(super) struct Trim {
     pub(super) upto: u64,
 }
 
-/// What is kept beyond the retention.
+/// The log entries that are kept beyond the retention limits for lagging replicas.
 pub(super) struct Holds {
-    /// The first entry that each of these groups keeps.
+    /// For each affected group, the index of the first entry to keep.
     pub(super) floors: BTreeMap<PartitionId, u64>,
     /// The size limit of the node's log while these entries are kept.
     pub(super) node_bytes: u64,
@@ -59,7 +59,7 @@ struct Lagging {
     next: u64,
     /// When `next` last changed.
     since: Instant,
-    /// Whether the replica was responsive at that time.
+    /// Whether the replica was responsive when `next` last changed.
     answered: bool,
 }
 
@@ -116,7 +116,8 @@ impl CatchUp {
         (!floors.is_empty()).then(|| Holds { floors, node_bytes: budget.max(retention.node_bytes) })
     }
 
-    /// Returns the needs of transfers and replicas that can still catch up from the log, but could not after `trims`.
+    /// Returns the log entries needed by each snapshot transfer or replica that can catch up from the log now, but could not
+    /// after `trims`.
     fn needs(&mut self, groups: &Groups, trims: &[Trim], away_max: Duration) -> Vec<Need> {
         let (absent, now) = (groups.laggards().lock().absent.clone(), Instant::now());
         let (before, mut needs) = (std::mem::take(&mut self.lagging), Vec::new());
@@ -154,14 +155,16 @@ impl CatchUp {
     }
 }
 
-/// Estimates the size of a range's snapshot, which contains old versions and is not compressed. The size on disk counts
-/// old versions, and the live size is uncompressed, so the larger one is the better estimate.
+/// Estimates the size in bytes of a range's snapshot, which contains old versions and is not compressed. The size on disk
+/// includes old versions but is compressed, and the live size is uncompressed but excludes them. The larger of the two is the
+/// better estimate.
 fn snapshot_bytes(engine: &dyn Engine, range: &KeyRange) -> Result<u64, Fault> {
     let (from, to) = schema::data(range);
     Ok(engine.stored_bytes(&from, &to)?.max(size::estimate(engine, range)?.live_bytes))
 }
 
-/// Returns the size up to which a log of `size` bytes may be kept, on a disk with `free` free bytes.
+/// Returns the size in bytes to which the log may grow, given its current `size`, the `free` disk space and the `reserve` that
+/// must stay free.
 fn budget(free: u64, size: u64, reserve: u64) -> u64 {
     (free.saturating_add(size).saturating_sub(reserve) / DISK_SHARE).min(limits::CATCH_UP_LOG_BYTES_MAX)
 }

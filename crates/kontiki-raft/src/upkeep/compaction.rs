@@ -55,7 +55,7 @@ struct Pressure {
 struct Kept {
     group: Group,
     footprint: Footprint,
-    /// The entries before this one are older than the retention.
+    /// The entries before this index are older than the retention's age limit.
     old: u64,
 }
 
@@ -91,8 +91,8 @@ async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp) {
     let holds = catch_up.holds(groups, &trims).await;
     groups.laggards().lock().raised_bytes = holds.as_ref().map(|holds| holds.node_bytes);
     if let Some(Holds { floors, node_bytes }) = holds {
-        // Plan again with the raised size limit, so that the segments kept for one group do not make all other groups trim
-        // at every tick.
+        // Plan again with the raised size limit, so that the segments kept for one group do not make all other groups trim at
+        // every check.
         trims = plan(groups, &logs, &LogRetention { node_bytes, ..retention.clone() }, &floors);
     }
     drop(logs);
@@ -133,7 +133,8 @@ fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTree
             continue;
         }
         let upto = wanted.min(needed_from(group, retention, pressure, groups.transfer_floor(partition)));
-        // The order of these checks matters: a split is applied, then its child is opened, and then the child commits.
+        // Check for an unopened child now and for uncommitted children afterwards. A split's new partition goes through these
+        // states in that order, so it cannot be missed.
         due.push((group, kept, upto, least, group.progress().has_unopened_child()));
     }
     let (unconfirmed, mut trims) = (unconfirmed_children(groups), Vec::new());
@@ -149,9 +150,9 @@ fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTree
     trims
 }
 
-/// Returns the ranges of the children of splits on this node that have committed nothing yet, and so may not exist on a
-/// majority. Their parents keep their logs, because a follower that skips the split by installing a snapshot drops its copy
-/// of the child's data.
+/// Returns the ranges of this node's partitions that a split has created and that have committed nothing yet, so they may not
+/// exist on a majority. Their parents' logs are not trimmed, because a follower that skips the split by installing a snapshot of
+/// the parent drops its copy of the new partition's data.
 fn unconfirmed_children(groups: &Groups) -> Vec<KeyRange> {
     let is_newborn = |group: &Group| group.progress().applied().0 == Some(birth_position());
     groups.all().into_iter().filter(is_newborn).map(|group| group.descriptor().range.clone()).collect()

@@ -1,8 +1,8 @@
 //! Measures the latency of the log's disk while no group writes to it.
 //!
-//! An idle node performs no fsyncs, so old measurements would never be replaced, either for a disk that was slow or for the
-//! disks that it is compared with. While any disk in the cluster is slow, each idle node therefore writes and syncs a no-op
-//! record every second. Otherwise it does so only every few seconds, to detect a hung disk.
+//! An idle node performs no fsyncs, so its latency measurement would never be updated. That matters for a disk that was slow, and
+//! for the disks that it is compared with. While any disk in the cluster is slow, each idle node therefore writes and syncs a
+//! no-op record every second. At other times it does so only every few seconds, to detect a hung disk.
 
 use std::sync::Weak;
 
@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::node::groups::Groups;
 
-/// How often an idle disk is probed. Half of the samples must be replaced before the median, and thus the verdict on the
-/// disk, changes.
+/// How often an idle disk is probed. A disk is judged by its median latency, which changes only once half of the samples have
+/// been replaced.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 
 /// While all disks are fast, a disk is probed only when it has been idle for this many intervals.

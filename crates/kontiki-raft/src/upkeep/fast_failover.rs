@@ -49,8 +49,8 @@ impl Groups {
 }
 
 impl Group {
-    /// Returns the id of the group's replica on `node` and this replica's vote, if that replica is the leader or this
-    /// replica is a candidate.
+    /// Returns the id of the group's replica on `node`, and this replica's vote. Returns `None` unless the replica on `node` is
+    /// the leader or this replica is a candidate.
     fn led_by(&self, node: NodeId) -> Option<(u64, Vote)> {
         let watched = self.raft().server_metrics();
         let now = watched.borrow_watched();
@@ -64,7 +64,8 @@ impl Group {
         self.quiescence().ensure_active().await;
         let mut before = vote;
         for tried in 0..TRIES {
-            // Revoke at every attempt, because the leader's last messages may have been processed since the first one.
+            // Revoke the leader's lease at every attempt, because its last messages may have been processed since the first
+            // attempt.
             self.lease().end();
             // This request makes openraft revoke the leader's lease. It has no other effect, because it names another
             // replica as the transfer target.
@@ -128,7 +129,7 @@ mod tests {
             let leader = cluster.leader().await;
             let (at, dead, term) = (cluster.place_of(&leader), leader.node(), leader.status().term);
             let followers = || cluster.running().filter(|group| group.node() != dead);
-            // Choose the candidate whose vote is the higher one within a term.
+            // Choose the follower with the higher replica id, because its vote ranks higher within a term.
             let refused = followers().max_by_key(|group| group.replica()).expect("two others");
             let other = followers().min_by_key(|group| group.replica()).expect("two others");
             eventually("the other follows", async || other.leader() == Some(dead)).await;

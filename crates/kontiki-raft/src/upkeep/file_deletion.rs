@@ -12,8 +12,8 @@ use crate::node::groups::Groups;
 
 /// How often the engine is polled for space to free.
 const ASK_EVERY: Duration = Duration::from_millis(500);
-/// The pause between two pieces. It does not depend on how long a piece took, because the disk keeps discarding the freed
-/// blocks after the call has returned.
+/// The pause between freeing two pieces of obsolete files. It does not depend on how long a piece took, because the disk keeps
+/// discarding the freed blocks after the call has returned.
 const PIECE_EVERY: Duration = Duration::from_millis(100);
 /// The pause after a failure.
 const AGAIN_AFTER: Duration = Duration::from_secs(60);

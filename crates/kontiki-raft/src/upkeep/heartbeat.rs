@@ -55,10 +55,11 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 }
 
 impl Groups {
-    /// Runs one round: wakes the replicas that should not be quiescent, and sends each node the list of its replicas that
-    /// may quiesce. `in_time` says that this node has processed the messages that were sent to it so far.
+    /// Runs one heartbeat round: wakes the replicas that should not be quiescent, and sends each node the list of its replicas
+    /// that may quiesce. `in_time` is false just after this process was paused, when incoming messages may still be unread.
     fn send_heartbeats(self: &Arc<Self>, in_time: bool) {
-        // Read the reply numbers before the groups' state, so that the state that is sent is newer than those replies.
+        // Read the sequence numbers of the last replies before reading the groups' state, so that the state in each heartbeat is
+        // newer than the reply that it names.
         let known = self.heartbeats().followers.lock().clone();
         let silent =
             |node: &FollowerNode| node.silent_since.is_some_and(|since| since.elapsed() > self.config().options.gone_after());
@@ -142,8 +143,9 @@ impl Group {
     /// On an idle leader: returns the heartbeat item for each follower's node. The leader quiesces once all followers are
     /// quiescent, ignoring those whose nodes are in `gone`.
     fn idle(&self, options: &RaftOptions, gone: &BTreeSet<NodeId>) -> Option<Vec<(NodeId, IdleGroup)>> {
-        // Read the confirmation first, so that the log end read below covers everything that was acknowledged at that time.
-        // A leader without a majority sends nothing, so that it does not keep its followers from electing another leader.
+        // Read when a majority last confirmed this leader before reading the log's end, so that the end covers everything
+        // acknowledged by then. A leader without a majority sends nothing, so that it does not keep its followers from electing
+        // another leader.
         let confirmed = self.confirmed_ago().filter(|ago| *ago < options.silent_after())?;
         let (vote, last, followers) = {
             let watched = self.raft().metrics();
@@ -187,10 +189,11 @@ impl Group {
         }
     }
 
-    /// Makes a leader without a majority alternate between sending heartbeats and staying silent, each for one lease
-    /// duration. A follower that receives heartbeats votes for no other candidate. In a partial network partition, a
-    /// follower that connects the two sides would otherwise leave the larger side without a leader indefinitely. openraft's
-    /// own remedy would also suppress the heartbeat that wakes a group.
+    /// Makes a leader without a majority alternate between sending heartbeats and staying silent. A follower that receives
+    /// heartbeats votes for no other candidate. In a partial network partition, a follower that reaches both sides would
+    /// otherwise leave the larger side without a leader indefinitely. Each phase lasts two lease durations, counted from the last
+    /// reply of a majority. openraft's own remedy is not used, because it would also suppress the heartbeat that wakes a
+    /// quiescent group.
     fn give_way(&self, options: &RaftOptions, is_confirmed: bool) {
         // If the leader's own disk hangs, the followers are probably silent for the same reason, and an election would not
         // help. `replica/step_down.rs` limits how long such a leader stays.
@@ -199,13 +202,14 @@ impl Group {
             let now = watched.borrow_watched();
             now.state.is_leader() && self.led_ago(&now).is_none_or(|ago| ago > options.lease())
         };
-        // The leader has already sent heartbeats for one lease duration without a majority.
+        // Add one lease duration, because the leader had already been without a majority for that long when `alone_for` began
+        // counting.
         let turn = self
             .quiescence()
             .alone_for(is_alone)
             .map(|alone| (alone + options.lease()).as_millis() / (2 * options.lease()).as_millis().max(1));
         let (sends, switches) = (turn.is_none_or(|turn| turn % 2 == 0), self.raft().runtime_config());
-        // Setting the switch wakes the Raft core, even if its value stays the same.
+        // Setting openraft's heartbeat flag wakes the Raft core even if the value is unchanged, so set it only when it differs.
         if switches.is_heartbeat_enabled() != sends {
             switches.heartbeat(sends);
         }

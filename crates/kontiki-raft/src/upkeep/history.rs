@@ -12,8 +12,8 @@
 //! The engine's own compactions also drop versions below the horizon, but only writes trigger them. Without this loop, the
 //! old versions of a data set that was overwritten and then left alone would stay indefinitely.
 //!
-//! A scan of a partition that was never written returns version 0, which must stay readable like any other. So a horizon
-//! leaves zero only once the partition is known to have been written a whole retention period ago.
+//! A scan of a partition that was never written returns version 0, which must stay readable like any other version. So a horizon
+//! advances past zero only once the partition is known to have had a write at least one retention period ago.
 //!
 //! **Invariant:** only a log entry moves a horizon. This loop decides when that happens and which files are worth
 //! rewriting. It never decides what may be read.
@@ -34,7 +34,7 @@ use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
 use crate::replica::group::{Group, unexpected};
 
-/// The number of rounds per retention period. Old versions outlive the retention by at most one round.
+/// The number of garbage collection rounds per retention period. Old versions outlive the retention by at most one round.
 const ROUNDS_PER_RETENTION: u64 = 8;
 /// The minimum interval between rounds, however short the retention is.
 const ROUND_MS_MIN: u64 = 1000;
@@ -42,19 +42,21 @@ const ROUND_MS_MIN: u64 = 1000;
 const ROUND_MS_MAX: u64 = 5 * 60 * 1000;
 /// How long a round waits for the horizons to advance. A leader that can reach a majority needs far less.
 const ADVANCE_WITHIN: Duration = Duration::from_secs(5);
-/// How much data is compacted at a time. This is about a second's work, so that a shutdown need not wait long.
+/// The size in bytes of a part: the key range that is compacted at a time. This is about a second's work, so that a shutdown need
+/// not wait long.
 pub(super) const PART_BYTES: u64 = 64 * 1024 * 1024;
-/// The number of records sampled per part, which is roughly 100 KiB.
+/// The number of records sampled to estimate the garbage in one part of a partition. They amount to roughly 100 KiB.
 const SAMPLE_RECORDS: usize = 512;
-/// The number of parts examined per round, which is 16 GiB of data. The next round continues after them.
+/// The number of 64 MiB parts examined per round, 16 GiB in total. The next round continues after them.
 const PARTS_PER_ROUND: usize = 256;
 /// A part is compacted when at least one byte in this many is garbage. Each rewritten byte then reclaims at least a third
 /// of a byte.
 const DEAD_FRACTION: u64 = 4;
-/// The tables of a part may belong mostly to other partitions, so its own garbage must be at least the minimum divided by
-/// this. Otherwise a few old versions in the system partition would cause gigabytes to be rewritten.
+/// The SST files that overlap a part may hold mostly other partitions' data. So the part's own garbage must also be at least
+/// `reclaim_bytes_min` divided by this number. Otherwise a few old versions in the system partition would cause gigabytes to be
+/// rewritten.
 const OWN_FRACTION: u64 = 16;
-/// The number of keys per part that are searched for a record older than the retention period.
+/// How many keys at the start of each 64 MiB part are searched for a record older than the retention period.
 const SEARCHED_KEYS: usize = 16;
 
 /// The action named in the error if the executor has stopped.
@@ -91,7 +93,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 struct Keeper {
     /// Each partition's clock at each round of the last retention period.
     clocks: BTreeMap<PartitionId, VecDeque<(Instant, Version)>>,
-    /// The index, among all parts, of the next part to examine.
+    /// The position of the next part to examine, in the list of the 64 MiB parts of all partitions.
     next_part: usize,
 }
 
@@ -117,11 +119,11 @@ impl Keeper {
         }
     }
 
-    /// Returns the next horizon of a partition, if this node leads it and the horizon should advance.
+    /// Returns a partition's next horizon (its oldest readable version), if this node leads it and the horizon should advance.
     fn due(&mut self, groups: &Groups, group: &Group) -> Option<Version> {
         let (reader, retention_ms) = (group.reader(), groups.config().history.retention_ms);
         let clock = reader.clock();
-        // A pinned namespace is compacted only at the request of its clients.
+        // An etcd-compatible (pinned) namespace is compacted only at the request of its clients.
         if reader.descriptor().is_pinned() {
             return None;
         }
@@ -131,8 +133,9 @@ impl Keeper {
         (group.is_leader() && reader.seal().is_none() && target.min(clock) > reader.horizon()).then_some(target)
     }
 
-    /// Returns whether a partition is known to have been written a retention period ago. The samples of its clock are lost
-    /// in a restart, so an old record counts too. Otherwise a node that restarts often would never collect garbage.
+    /// Returns whether a partition is known to have had a write at least one retention period ago. The evidence is an old sample
+    /// of its clock or, because a restart loses the samples, an old record. Otherwise a node that restarts often would never
+    /// collect garbage.
     async fn has_outlived_retention(&self, groups: &Groups, group: &Group) -> bool {
         let retention = Duration::from_millis(groups.config().history.retention_ms);
         if self.clocks.get(&group.partition()).and_then(VecDeque::front).is_some_and(|(at, _)| at.elapsed() >= retention) {
@@ -146,9 +149,9 @@ impl Keeper {
         })
     }
 
-    /// Returns a partition's clock as of at least `age` ago or, if there is no such sample, its first nonzero sample. An
-    /// idle partition serves its readers an old version, which must stay readable for the retention period after the next
-    /// write.
+    /// Samples a partition's clock, and returns the newest sample that is at least `age` old or, failing that, the first nonzero
+    /// sample. This caps the horizon, because an idle partition serves reads at an old version, which must stay readable for the
+    /// retention period after the next write.
     fn stood(&mut self, partition: PartitionId, clock: Version, now: Instant, age: Duration) -> Version {
         let seen = self.clocks.entry(partition).or_default();
         seen.extend((clock > Version::ZERO).then_some((now, clock)));
@@ -158,7 +161,7 @@ impl Keeper {
         seen.front().map_or(clock, |(_, stood)| *stood)
     }
 
-    /// Compacts the parts that contain much garbage.
+    /// Compacts the key ranges that contain much garbage.
     async fn reclaim(&mut self, groups: &Groups) -> Result<(), Fault> {
         if groups.engine().horizons().unflushed() {
             // Compactions may rely only on durable horizons.
@@ -183,12 +186,12 @@ impl Keeper {
     }
 }
 
-/// Returns the version of the wall-clock time one retention period ago.
+/// Returns the version that corresponds to the wall-clock time one retention period ago.
 fn retention_limit(groups: &Groups) -> Version {
     Version::from_ms(groups.wall_ms().saturating_sub(groups.config().history.retention_ms))
 }
 
-/// Searches the first keys of each part of a range for a record at or below a version.
+/// Returns whether it finds a record at or below `version` in a range. It searches only the first few keys of each 64 MiB part.
 fn finds_record_upto(engine: &dyn Engine, range: &KeyRange, version: Version) -> Result<bool, Fault> {
     let (from, to) = schema::data(range);
     let parts = engine.parts(&from, &to, PART_BYTES)?;
@@ -214,7 +217,7 @@ async fn advance(group: &Group, target: Version) {
     }
 }
 
-/// Returns the estimated garbage in the tables of a part, if they are worth rewriting.
+/// Returns the estimated bytes of garbage in the SST files of a key range, or `None` if they are not worth rewriting.
 fn reclaimable(engine: &dyn Engine, part: &Part, least: u64) -> Result<Option<u64>, Fault> {
     let sample = engine.sample(&part.from, &part.to, SAMPLE_RECORDS)?;
     let dead = sample.dead_of(part.bytes);
@@ -238,8 +241,8 @@ async fn reclaim_part(groups: &Groups, part: Part, least: u64) -> Result<(), Fau
 }
 
 impl Group {
-    /// Raises the partition's horizon, at most to its clock, and returns it. From then on, every replica refuses reads
-    /// below the horizon.
+    /// Raises the partition's horizon (its oldest readable version), at most to the partition's clock, and returns the new
+    /// horizon. From then on, every replica refuses reads below it.
     pub async fn advance_horizon(&self, to: Version) -> Result<Version, CallError> {
         self.check_leads()?;
         match self.propose(Command::AdvanceHorizon { to }).await? {
@@ -302,7 +305,7 @@ mod tests {
         timeout(WAIT, leadership.wait_for(|leader| *leader == here)).await.expect("in time").expect("runs");
         cluster.write("k", "w").await;
         let lone = lone_partition(&cluster).await;
-        // A horizon of zero would stay for the retention period.
+        // Move the horizons off zero, where they would otherwise stay for a whole retention period.
         for group in [&cluster.group(0), &lone] {
             group.advance_horizon(Version(1)).await.expect("moves");
         }

@@ -26,7 +26,8 @@ impl Groups {
         Self::boxed_open(config).await
     }
 
-    /// An `async fn` is compiled in each crate that awaits it. Boxed, the loops are compiled only here.
+    /// Boxes the future, so that the background loops are compiled only here. An `async fn` is compiled in each crate that awaits
+    /// it.
     #[inline(never)]
     fn boxed_open(config: GroupsConfig) -> BoxFuture<'static, Result<Arc<Self>, Fault>> {
         Box::pin(Self::recover_and_run(config))

@@ -1,6 +1,6 @@
-//! Removes the tombstones of deleted keys once the horizon has passed them, so that scans over their range become fast
-//! again. The engine learns which ranges have many tombstones from range deletes, from readers, and by probing around a
-//! sample of the deleted keys.
+//! Removes the tombstones of deleted keys once they are below the horizon (the oldest readable version), so that scans over their
+//! range become fast again. The engine learns which ranges have many tombstones from range deletes, from readers, and by scanning
+//! around a sample of the deleted keys.
 //!
 //! **Invariant:** this loop changes nothing that can be read, so each node runs it on its own schedule.
 
@@ -15,12 +15,12 @@ use super::history::PART_BYTES;
 use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
 
-/// How often the engine is polled for a range to probe or compact. The poll does not touch the disk.
+/// How often the engine is polled for a range to check for tombstones or to compact. The poll does not touch the disk.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// The pause after a range, as a multiple of the time that its compaction took. Whole tables are rewritten for a range, and
-/// the next range may be due immediately.
+/// The pause after compacting a range, as a multiple of the time that the compaction took. Each compaction rewrites whole SST
+/// files, and the next range may be due immediately.
 const PAUSE_FACTOR: u32 = 4;
-/// The maximum of that pause, because the compaction may have been delayed by a hung disk.
+/// The longest pause after compacting a range. It is capped because a hung disk may have prolonged the compaction.
 const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
 /// The pause after a fault.
 const AGAIN_AFTER: Duration = Duration::from_secs(60);
@@ -53,7 +53,8 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 /// Compacts one range, if any is due.
 async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
     let horizons = groups.engine().horizons();
-    // Probing only while no sweep is due keeps the reported ranges from displacing each other.
+    // Look for more tombstone ranges only while none is due for compaction, so that newly found ranges do not displace waiting
+    // ones.
     if horizons.due_sweep().is_none() && horizons.is_probe_due() {
         let engine = groups.engine().clone();
         try_blocking(groups.exec(), REMOVING, move || engine.horizons().probe(&*engine)).await?;
@@ -61,7 +62,8 @@ async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
     if horizons.due_sweep().is_none() {
         return Ok(());
     }
-    // Only durable horizons take effect, and a view that is created before the flush finishes still pins the old ones.
+    // Flush first, because compactions use only durable horizons. An engine view that is created before the flush finishes still
+    // pins the old horizons, so check again afterwards.
     groups.flush().await?;
     let Some(sweep) = horizons.due_sweep() else { return Ok(()) };
     let (engine, range) = (groups.engine().clone(), sweep.clone());

@@ -1,5 +1,5 @@
-//! Messages that batch requests or replies of many groups, used from `Level::BATCHED` on. The envelope identifies the two
-//! nodes, and each part identifies its two replicas.
+//! Messages that batch requests or replies of many groups, used from cluster level `Level::BATCHED` on. The envelope identifies
+//! the two nodes, and each item in the batch identifies its two replicas.
 //!
 //! | kind | payload | attachments |
 //! |---|---|---|
@@ -80,7 +80,7 @@ pub(crate) fn encode_votes(votes: impl Iterator<Item = Voted>) -> Bytes {
     bytes(&votes.map(|held| held.map(|vote| vote.as_ref().map(WireVote::from))).collect::<Vec<_>>())
 }
 
-/// Decodes the votes of exactly `asked` replicas.
+/// Decodes a list of votes. Fails unless it has `asked` items, one for each replica in the request.
 pub(crate) fn decode_votes(payload: &[u8], asked: usize) -> Result<Vec<Voted>, TransportError> {
     let wire: Vec<Option<Option<WireVote>>> = encoding::decode(payload).map_err(|error| refused("votes", error))?;
     if wire.len() != asked {
@@ -94,7 +94,8 @@ pub(crate) fn encode_indexes(indexes: &[Option<LeaderIndex>], rules_version: u64
     bytes(&(indexes.iter().map(|index| index.map(wire)).collect::<Vec<_>>(), rules_version))
 }
 
-/// Decodes the read indexes of exactly `asked` replicas, and the version of the access rules on their node.
+/// Decodes a list of read indexes, and the version of the access rules on the replying node. Fails unless the list has `asked`
+/// items, one for each replica in the request.
 pub(crate) fn decode_indexes(payload: &[u8], asked: usize) -> Result<(Vec<Option<LeaderIndex>>, u64), TransportError> {
     type Wire = (WireVote, WireLogId, u64);
     let (wire, rules_version): (Vec<Option<Wire>>, u64) =

@@ -11,7 +11,7 @@ use openraft::{OptionalSend, OptionalSync};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use slab::Slab;
 
-/// A channel keeps this many slots for waiting receivers, because openraft clones and drops a receiver for each append.
+/// The list of waiting receivers is not shrunk below this capacity, because openraft clones and drops a receiver for each append.
 const SLOTS_KEPT: usize = 8;
 
 pub(crate) struct Watched;
@@ -112,7 +112,7 @@ impl<T: Send + Sync> WatchReceiver<Watched, T> for Receiver<T> {
         poll_fn(|context| {
             // A sender takes this lock after its change, so either this code sees the change or the sender sees the waker.
             let mut waiting = self.shared.waiting.lock();
-            // Read in this order, so that the final value is not missed.
+            // Read `senders` before `version`, so that the last value sent before the channel closed is not missed.
             let is_closed = self.shared.senders.load(Ordering::Acquire) == 0;
             let version = self.shared.version.load(Ordering::Acquire);
             if std::mem::replace(&mut self.seen, version) != version {

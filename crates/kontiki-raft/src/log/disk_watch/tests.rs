@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::testing::Threads;
 
-/// An executor that never runs its work, so that no probe finishes or changes anything.
+/// An executor that never runs its work, so that disk probes never finish and cannot affect the test.
 struct NoProbes;
 
 impl Exec for NoProbes {

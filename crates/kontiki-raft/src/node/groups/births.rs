@@ -27,26 +27,27 @@ use crate::adapter::state_machine::Reshaped;
 use crate::base::type_config::{LeaderId, Vote, VoteRequest, birth_position};
 use crate::replica::group::Group;
 
-/// The i-th replica in a child's descriptor campaigns after i times this interval, if there is no leader by then.
+/// After a split, the i-th replica in the new partition's descriptor campaigns after i times this interval, if there is no leader
+/// by then.
 const STANDS_AFTER: Duration = Duration::from_millis(150);
-/// After this time a child's elections are left to Raft's own timers.
+/// How long a partition created by a split campaigns eagerly. After that, its elections are left to Raft's own timers.
 const STANDS_FOR: Duration = Duration::from_secs(3);
-/// How long a vote request or a leader's first append waits for its replica to be created. A refusal would cost the sender
-/// a whole campaign interval or a backoff.
+/// How long a vote request or a leader's first append waits for a split to create the replica that it is addressed to. A refusal
+/// would cost the sender a whole campaign interval or a backoff.
 const VOTE_WAITS: Duration = Duration::from_millis(100);
-/// The maximum number of such messages that wait at the same time.
+/// The maximum number of messages that may wait at the same time for a split to create their replica.
 const VOTES_WAITING_MAX: usize = 64;
 /// The pause before a retry after a disk fault.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// The state that a node uses to start the children of splits.
+/// The state that a node uses to start the replicas that splits create.
 pub(super) struct Births {
-    /// Can be unbounded, because each message corresponds to a partition.
+    /// Reports applied splits and merges. The channel can be unbounded, because each message corresponds to a partition.
     pub(super) tell: mpsc::UnboundedSender<Reshaped>,
     told: Mutex<Option<mpsc::UnboundedReceiver<Reshaped>>>,
     /// Notified whenever a replica has been opened.
     pub(super) opened: watch::Sender<()>,
-    /// Has one extra reference for each child that is not open yet.
+    /// A counter in the form of an `Arc`: it has one extra reference for each replica created by a split that is not open yet.
     waiting: Arc<()>,
     votes: Semaphore,
     times: Mutex<Vec<Duration>>,
@@ -97,14 +98,15 @@ impl Groups {
         }
     }
 
-    /// Returns whether the first election of a child takes its shortcuts. A first replica that starts late disrupts no
-    /// leader only if the others have voted in its term before they campaign, which older programs do not do.
+    /// Returns whether the first election after a split takes the shortcuts described in the module documentation. If the first
+    /// replica starts late, its campaign could disrupt an elected leader. That is prevented only if the other replicas vote in
+    /// its term before they campaign themselves, which older releases do not do.
     fn has_quick_elections(&self) -> bool {
         self.config.level.allows(Level::FEW_PARTITIONS)
     }
 
-    /// Starts the campaign of a child's first replica. Must be called before the replica receives messages. Otherwise it
-    /// could learn of a leader first, and would then campaign against it.
+    /// Starts an election if a split has just created this replica and it is the first in its descriptor. Must be called before
+    /// the replica receives messages. Otherwise it could learn of a leader first, and would then campaign against it.
     pub(super) async fn campaign_at_birth(&self, group: &Group) {
         let is_first = group.descriptor().replicas.first().is_some_and(|first| first.id == group.replica());
         if self.has_quick_elections() && is_first && group.is_newborn() {
@@ -113,8 +115,8 @@ impl Groups {
         }
     }
 
-    /// Opens the child of a split. Returns `None` if the replica was removed in the meantime, or if the engine has lost it
-    /// and its parent will create it again.
+    /// Opens a replica that a split has created. Returns `None` if the replica was removed in the meantime, or if the engine has
+    /// lost it, in which case the parent will replay the split and create it again.
     async fn open_born(&self, child: PartitionId, is_logged: bool) -> Result<Option<Group>, Fault> {
         let _one_at_a_time = self.creating.lock(child).await;
         if self.stopping.is_cancelled() {
@@ -161,28 +163,29 @@ impl Groups {
         }
     }
 
-    /// Returns how many children have been created on this node but are not open yet.
+    /// Returns how many replicas have been created on this node by splits but are not open yet.
     pub fn births_waiting(&self) -> usize {
         Arc::strong_count(&self.births.waiting) - 1
     }
 
-    /// Returns, for each child created since the last call, the time from applying the split on this node until a leader
-    /// was known.
+    /// Returns one duration for each replica that a split has created since the last call: the time from applying the split on
+    /// this node until the new partition's leader was known.
     pub fn take_birth_times(&self) -> Vec<Duration> {
         std::mem::take(&mut *self.births.times.lock())
     }
 }
 
 impl Group {
-    /// Returns whether this is the child of a split, and has not voted yet.
+    /// Returns whether this replica was created by a split and has not voted yet.
     fn is_newborn(&self) -> bool {
         self.log().vote().is_some_and(|vote| vote.leader_id == birth_position().leader_id)
     }
 
-    /// Casts this replica's first vote for `first`, in the term after the split. Returns `false` if it has voted before.
+    /// Votes for the replica `first` in the new partition's first election, without waiting for its request. Returns `false` if
+    /// this replica has voted before.
     ///
-    /// It handles the very request that `first` sends, and stores its vote as usual. To Raft, that request has merely
-    /// arrived twice.
+    /// This builds and handles exactly the vote request that `first` sends, and stores the vote as usual. To Raft, that request
+    /// merely arrives twice.
     async fn vote_at_birth(&self, first: ReplicaId) -> bool {
         let born = birth_position();
         if !self.is_newborn() {

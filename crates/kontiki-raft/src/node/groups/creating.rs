@@ -1,5 +1,5 @@
-//! Locks that prevent a group from being opened twice on the same log. There is one lock per partition, because starting
-//! the child of a split must not wait for the flush that creates another replica.
+//! Locks that prevent a group from being opened twice on the same log. There is one lock per partition, because starting a
+//! replica after a split must not wait for the engine flush of an unrelated replica that is being created.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

@@ -71,13 +71,13 @@ impl Groups {
             tracing::warn!(%fault, "a disk fault has cleared; all replicas are opened again");
             self.all().iter().for_each(|group| group.progress().set_stopped_by(fault));
         }
-        // If the engine reverts to its flushed state, also shut down replicas that will not be reopened, because their
-        // readers have seen newer versions.
+        // Reopening a stuck engine reverts it to its flushed state. In that case stop all replicas, even those that will not be
+        // reopened, because their readers have seen newer versions.
         let ends = |group: &Group| stuck.is_some() || group.is_stopped_by_disk();
         self.end(self.all().into_iter().filter(ends).collect()).await?;
         match refused {
             Some(_) => self.queue.resume().await?,
-            // After this barrier, every earlier request is in the log.
+            // This empty request acts as a barrier: once it completes, every earlier request is in the log.
             None => self.queue.push_and_wait(Vec::new()).await?,
         }
         if stuck.is_some() {
@@ -105,7 +105,8 @@ impl Groups {
         Ok(open)
     }
 
-    /// Stops replicas and releases what they hold in the engine: state, views and staged snapshots.
+    /// Stops replicas and releases what they hold in the engine: their state, the views of outgoing snapshots, and partly
+    /// received snapshots.
     async fn end(&self, groups: Vec<Group>) -> Result<(), Fault> {
         join_all(groups.iter().map(Group::shutdown)).await;
         for group in groups {

@@ -66,9 +66,9 @@ impl Groups {
         self.start(machine).await
     }
 
-    /// Deletes a removed replica from the log before a newer one is recorded. The log identifies groups only by partition.
-    /// If the log failed during the removal, the new replica would otherwise inherit the entries and the vote of the old
-    /// one.
+    /// Deletes a removed replica's log records before a newer replica of the same partition is created. The log identifies groups
+    /// only by partition. If the log failed during the removal, the new replica would otherwise inherit the entries and the vote
+    /// of the old one.
     async fn forget_predecessor(&self, partition: PartitionId, replica: ReplicaId) -> Result<(), Fault> {
         let engine = self.engine().clone();
         let look = move || {
@@ -104,8 +104,8 @@ impl Groups {
         self.remove(partition, replica, true).await
     }
 
-    /// Removes a replica. Without `with_data`, it only cleans up after a replica that a merge has already removed from the
-    /// engine. If the engine has lost the merge in the meantime, the replica is kept so that the merge can be replayed.
+    /// Removes a replica. If `with_data` is false, it only cleans up after a replica that a merge has already removed from the
+    /// engine. If the engine has since lost the unflushed merge, the replica is kept so that the merge can be replayed.
     pub(super) async fn remove(&self, partition: PartitionId, replica: ReplicaId, with_data: bool) -> Result<(), Fault> {
         let _one_at_a_time = self.creating.lock(partition).await;
         if !with_data && self.open_machine(partition).await?.is_some() {
@@ -144,8 +144,8 @@ impl Groups {
         self.forget(partition).await
     }
 
-    /// Returns whether a replica of the partition was removed from this node. If so, a new one is created only by an
-    /// explicit decision.
+    /// Returns whether a replica of the partition was removed from this node. If so, a new one is never created automatically,
+    /// only on an explicit request.
     pub fn was_removed(&self, partition: PartitionId) -> Result<bool, Fault> {
         Ok(Machine::tombstone(self.engine().as_ref(), partition)?.is_some())
     }
@@ -182,7 +182,7 @@ impl Groups {
         Ok(group)
     }
 
-    /// Boxed, so that all of openraft is not compiled again in each crate that creates a replica.
+    /// Boxes the future of `start_on`, so that openraft is not compiled again in each crate that creates a replica.
     #[inline(never)]
     fn boxed_start(&self, machine: Machine, log: GroupLog) -> BoxFuture<'_, Result<Group, Fault>> {
         Box::pin(self.start_on(machine, log))

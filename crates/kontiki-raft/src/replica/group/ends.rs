@@ -1,5 +1,5 @@
-//! Reads the lease clock (`led_time`) and proposes the steps that depend on it: lease renewals, and the expiry of leases
-//! and of keys with a TTL.
+//! Reads the lease clock (`led_time`), which runs only while the partition has a leader and a quorum. Proposes the commands that
+//! depend on that clock: lease renewals, and the expiry of leases and of keys with a TTL.
 
 use kontiki_storage::locks::Locks;
 use kontiki_types::lease::{EndStep, LeaseId};
@@ -15,7 +15,7 @@ use crate::replica::led_time::{Comparison, Reading, Seen, TOLERANCE};
 
 /// Renewals wait for the next multiple of this interval, so that they share log entries.
 const RENEWALS_EVERY: Duration = Duration::from_millis(50);
-/// How long an expiry step waits for transactions to release their locks on some of its keys.
+/// How long the leader waits for transactions to release their locks on keys that are due to expire.
 const WAY_WITHIN: Duration = Duration::from_millis(100);
 /// How long a leadership transfer waits for the lease clock to be written to the log.
 const RECORD_WITHIN: Duration = Duration::from_millis(200);
@@ -24,7 +24,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(5);
 
 impl Group {
     /// Advances the lease clock, and returns its value in ms if this replica is the leader. The node calls this ten times a
-    /// second on every replica that has something that will expire.
+    /// second on every replica that has leases or keys with a TTL.
     pub fn turn_led_time(&self) -> Option<u64> {
         self.inner.led_time.turn(|| self.seen_for_led_time()).map(|reading| reading.ms)
     }
@@ -83,8 +83,8 @@ impl Group {
         Ok(comparison == Comparison::Agreed)
     }
 
-    /// Writes the lease clock to the log before a leadership transfer, because the next leader may have just restarted and
-    /// missed time.
+    /// Writes the lease clock's value to the log before a leadership transfer. The next leader may have just restarted, in which
+    /// case its own lease clock is behind.
     pub(crate) async fn pass_on_led_time(&self) {
         // On a stalled disk the entry might never be written, and would delay the transfer.
         if !self.inner.reader.has_ends() || self.disk().stalled_us() > 0 {
@@ -119,14 +119,14 @@ impl Group {
             .map_err(|_| self.late("the leader has not applied its log", 2 * SETTLED_WITHIN))?
     }
 
-    /// Replicates and applies one step that concerns leases or TTLs, stamped with the current lease clock.
+    /// Replicates and applies one operation on leases or TTLs, stamped with the current value of the lease clock.
     pub async fn end_step(&self, epoch: Epoch, step: EndStep) -> Result<StepReply, CallError> {
         self.leads().await?;
         self.propose_step(Step::Ends(epoch, Box::new(step)), Version::ZERO, Duration::ZERO, None).await
     }
 
-    /// Makes the partition record the version of each new lease, unless it already does. A failure is ignored, because the
-    /// following grant either fails in the same way or creates a lease without a version, which is also valid.
+    /// Makes the partition record the version at which each new lease is granted, unless it already does. A failure is ignored,
+    /// because the grant that follows either fails in the same way or creates a lease without a version, which is also valid.
     pub(super) async fn track_grants(&self) {
         let own = self.descriptor();
         if !self.inner.proposer.allows(Level::CATCH_UP) || own.is_pinned() || self.inner.reader.ends().lock().tracks_grants() {
@@ -145,7 +145,7 @@ impl Group {
         }
         let keys = keys();
         let claim = self.inner.expiry_claims.add(keys.clone());
-        // Keys that are still locked expire in a later step.
+        // A timeout is ignored. Keys that are still locked expire in a later attempt.
         let _ = self.await_locks(Instant::now() + WAY_WITHIN, |locks| !locks_any(locks, &keys)).await;
         Some(claim)
     }

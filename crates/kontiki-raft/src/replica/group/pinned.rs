@@ -1,4 +1,4 @@
-//! The calls of a pinned namespace: an etcd-compatible namespace in a single partition.
+//! Writes and reads of a pinned namespace: an etcd-compatible namespace in a single partition.
 
 use kontiki_types::pinned::{Answer, Body, Freshness, PinnedStep, Query};
 use kontiki_types::txn::{Step, StepReply};
@@ -12,12 +12,13 @@ use crate::replica::bypass::Bypass;
 
 /// How long an up-to-date watcher waits for the next revision. It then gets a reply with the current term and polls again.
 const NEXT_REVISION_WITHIN: Duration = Duration::from_secs(1);
-/// A replica that is staler than this is reported as having no leader. With a leader, it refreshes its staleness every
-/// second.
+/// etcd's status reports no leader if this replica's staleness exceeds this limit. A replica that has a leader refreshes its
+/// staleness every second.
 const LED_WITHIN: Duration = Duration::from_millis(2500);
 
 impl Group {
-    /// Replicates and applies one change. Works only on the leader. The caller must check the limits.
+    /// Replicates and applies one change to an etcd-compatible namespace. Works only on the leader. The caller must check the
+    /// limits.
     pub async fn change_pinned(&self, step: PinnedStep) -> Result<Answer, CallError> {
         self.change_pinned_within(step, None).await
     }
@@ -32,8 +33,8 @@ impl Group {
         }
     }
 
-    /// Answers a query. Waits at most `wait` for the required freshness. `is_small` says that the result has at most one
-    /// key-value pair and needs no range scan.
+    /// Answers a query on an etcd-compatible namespace. Waits at most `wait` for the required freshness. `is_small` says that the
+    /// result has at most one key-value pair and needs no range scan.
     pub async fn query_pinned(
         &self,
         query: Query,

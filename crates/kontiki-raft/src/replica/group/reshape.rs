@@ -12,20 +12,21 @@ use super::{Group, unexpected};
 use crate::base::codec;
 use crate::base::type_config::{Membership, ReplicaNode, StoredMembership, birth_position};
 
-/// How many entries a voter may lag behind and still be expected to create the child promptly.
+/// How many entries a voter may lag behind and still be expected to apply a split promptly.
 const LAG_ENTRIES_MAX: u64 = 256;
-/// How long a seal waits for locks. This is enough for their holders to finish on slow disks, and short compared with the
-/// timeout of the locks that the waiting transactions hold in other partitions.
+/// How long a `Seal`, which freezes a partition for a merge, waits for locks to be released. This is enough for the lock holders
+/// to finish on slow disks. New transactions wait in the meantime, so it is also short compared with the timeout of their locks
+/// in other partitions.
 const LOCKS_DRAIN_WITHIN: Duration = Duration::from_millis(200);
 
 impl Group {
-    /// Splits the partition and returns `Reply::Split`. Refuses while a majority lags far behind, because the child's keys
-    /// would be unavailable until that majority has caught up.
+    /// Splits the partition and returns `Reply::Split`. Refuses while a majority lags far behind, because the new partition's
+    /// keys would be unavailable until that majority has caught up.
     pub async fn split(&self, split: Split) -> Result<Reply, CallError> {
         self.bear(split, |split, position, membership| Reshape::Split { split, position, membership }).await
     }
 
-    /// Like [`Group::split`], but the child holds a pinned namespace.
+    /// Like [`Group::split`], but the new partition holds an etcd-compatible (pinned) namespace.
     pub async fn pin(&self, split: Split) -> Result<Reply, CallError> {
         self.bear(split, |split, position, membership| Reshape::Pin { split, position, membership }).await
     }
@@ -34,8 +35,8 @@ impl Group {
         self.leads().await?;
         let (parent, now) = (self.descriptor(), self.membership());
         split.halves(&parent)?;
-        // If this partition was itself split off milliseconds ago, a follower may not have replied yet although it lacks
-        // almost nothing.
+        // A follower that has not replied yet is assumed to be at index 0. If this partition was itself split off milliseconds
+        // ago, such a follower lacks almost nothing.
         let is_close = |id| id == self.replica() || now.next.get(&id).unwrap_or(&0) + LAG_ENTRIES_MAX >= now.last_next;
         let close: Vec<_> = parent.replicas.iter().filter(|replica| is_close(replica.id)).map(|replica| replica.node).collect();
         if close.len() * 2 <= parent.replicas.len() {
@@ -48,7 +49,7 @@ impl Group {
         let founders = Membership::from(nodes.collect::<std::collections::BTreeMap<_, _>>());
         let membership = codec::encode_stored_membership(&StoredMembership::new(Some(birth_position()), founders));
         let command = command(split, codec::encode_log_id(&birth_position()), membership);
-        // A separate task keeps the counter correct if the caller is cancelled.
+        // Propose in a separate task, so that `splits_under_way` stays correct if the caller is cancelled.
         let this = self.clone();
         let proposed = tokio::spawn(async move {
             this.acknowledged().splits_under_way.fetch_add(1, Ordering::AcqRel);
@@ -65,20 +66,20 @@ impl Group {
         if matches!(command, Reshape::Seal { .. }) { Box::pin(self.seal(command)).await } else { self.reshape(command).await }
     }
 
-    /// Proposes a seal, which is rejected while transactions hold locks. Their locks may overlap in time without end, so new
-    /// `Prepare`s are held back until the locks have drained.
+    /// Proposes a `Seal`, which freezes the partition for a merge and is rejected while transactions hold locks. A steady stream
+    /// of transactions could hold locks indefinitely, so new `Prepare`s are delayed until the existing locks are released.
     async fn seal(&self, command: Reshape) -> Result<Reply, CallError> {
         let _claim = self.inner.expiry_claims.add([self.descriptor().range.clone()].into_iter().collect());
         let until = Instant::now() + LOCKS_DRAIN_WITHIN;
         let attempt = async || {
             if !self.inner.reader.locks().is_empty() {
-                // If locks remain, the rejection of the seal says so.
+                // A timeout is ignored. If locks remain, the `Seal` is rejected with that reason.
                 let _ = self.await_locks(until, Locks::is_empty).await;
             }
             self.reshape(command.clone()).await
         };
         match attempt().await {
-            // A `Prepare` that was proposed before the claim may have come first.
+            // Retry once, because a `Prepare` that was already proposed when the delay began may have taken its locks first.
             Err(CallError::Reject(Reject::Invalid { .. })) if Instant::now() < until => attempt().await,
             sealed => sealed,
         }
@@ -94,8 +95,8 @@ impl Group {
         }
     }
 
-    /// Moves the partition past `epoch` by incrementing its range epoch, unless its epoch has already changed. Returns the
-    /// descriptor in effect afterwards.
+    /// Fences off `epoch`: increments the partition's range epoch, unless the partition's epoch already differs from `epoch`.
+    /// Returns the descriptor in effect afterwards.
     pub async fn fence(&self, epoch: Epoch) -> Result<Descriptor, CallError> {
         self.leads().await?;
         let known = self.descriptor();

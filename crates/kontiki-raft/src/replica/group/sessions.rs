@@ -1,4 +1,5 @@
-//! Lets a partition adopt sessions that other partitions have opened. The state machine decides whether that is safe.
+//! Lets a partition adopt client sessions that were opened in other partitions, by adding them to its own session table. The
+//! state machine decides whether that is safe.
 
 use kontiki_types::{CallError, Command, Level, Reject, Reply, SessionId, Version};
 use tokio::time::Duration;
@@ -25,8 +26,9 @@ impl Group {
         }
     }
 
-    /// Makes the partition and its successors refuse unknown sessions that were opened at or below a version. A restore
-    /// calls this, because its rows contain writes of sessions that the new cluster does not know. Needs cluster level 10.
+    /// Makes this partition, and those later split or merged from it, refuse unknown sessions that were opened at or below the
+    /// version `floor`. A restore calls this, because the restored data contains writes of sessions that the new cluster does not
+    /// know. Needs cluster level 10.
     pub async fn refuse_sessions_up_to(&self, floor: Version) -> Result<(), CallError> {
         self.leads().await?;
         match self.propose(Command::TrackEvictions { floor }).await? {
@@ -35,8 +37,8 @@ impl Group {
         }
     }
 
-    /// Starts recording session evictions before a split or merge. Otherwise the new partitions would have to refuse all
-    /// unknown sessions that are older than the change. That is safe too, so a failure is ignored.
+    /// Starts recording session evictions before a split or merge. Without that record, the resulting partitions must refuse all
+    /// unknown sessions that were opened before the split or merge. That is safe too, so a failure is ignored.
     pub(super) async fn track_evictions(&self) {
         if self.inner.proposer.allows(Level::HARDENING) && !self.inner.reader.tracks_evictions() {
             let _ = self.propose(Command::TrackEvictions { floor: Version::ZERO }).await;

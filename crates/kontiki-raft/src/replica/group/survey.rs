@@ -1,6 +1,7 @@
-//! The leader surveys the ranges of a step before it proposes the step. Other writes are applied between the steps of the
-//! survey, so they do not wait while a range delete or a range condition passes many deleted keys. With a memory budget, the
-//! step then reserves [the memory](crate::replica::range_memory) that its apply will need.
+//! Before it proposes a write, the leader pre-scans the write's key ranges for tombstones, so that the apply can skip them. The
+//! code calls this pre-scan a `Survey`. It visits a bounded number of keys at a time and other writes are applied in between, so
+//! they do not wait while a range delete or a range condition iterates over many deleted keys. If the node has a memory budget,
+//! the write then reserves [the memory](crate::replica::range_memory) that its apply will need.
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -15,16 +16,18 @@ use super::Group;
 use crate::log::exec::Exec as _;
 use crate::replica::proposer::overloaded;
 
-/// Ranges with at most this many keys are left to the apply. Visiting them costs less than waking a thread.
+/// Ranges with at most this many keys are not pre-scanned for tombstones. Visiting the keys during apply costs less than waking a
+/// thread.
 const SHORT_KEYS_MAX: usize = 64;
-/// A step that needs at most this much memory does not queue behind large range deletes.
+/// A write that needs at most this much memory reserves none, so it does not queue behind large range deletes.
 const UNRESERVED_BYTES_MAX: usize = 64 * 1024;
-/// The minimum time that a survey is given, so that an impatient caller's retries make progress.
+/// The minimum time allowed for a tombstone pre-scan, so that the retries of a caller with a short timeout still make progress.
 const PATIENCE_MIN: Duration = Duration::from_millis(100);
 
 impl Group {
-    /// Runs the survey of a step, and returns how much of `patience` is left, and the reserved memory. If the time runs out,
-    /// the step is refused, and its retry skips the deleted keys that have been found so far.
+    /// Pre-scans a write's ranges for tombstones, and reserves the memory for its apply. Returns what is left of the queue
+    /// timeout `patience`, and the reservation. If the time runs out, the write is refused, and its retry skips the deleted keys
+    /// that have been found so far.
     pub(super) async fn survey(
         &self,
         step: &Step<Bytes>,
@@ -51,8 +54,8 @@ impl Group {
         Ok((patience.map(|patience| patience.saturating_sub(began.elapsed()).max(patience.min(PATIENCE_MIN))), reserved))
     }
 
-    /// Runs the survey, and returns the memory that the step needs. Only an etcd transaction can need too much, because
-    /// other writes delete a limited number of keys.
+    /// Runs the tombstone pre-scan, and returns the bytes of memory that applying the write needs. Only an etcd transaction can
+    /// exceed the memory limit, because other writes delete a limited number of keys.
     async fn memory_for(&self, step: &Step<Bytes>, mut survey: Survey) -> Result<usize, CallError> {
         let (Some(memory), Step::Pinned(pinned)) = (self.inner.range_memory.get(), step) else {
             return Ok(self.run_survey(survey, usize::MAX).await.kept_bytes());
@@ -73,7 +76,8 @@ impl Group {
         }
     }
 
-    /// Returns a survey of the operations that a transaction would run now. A write that overtakes it can change that.
+    /// Returns a pre-scan of only those branches that an etcd transaction would take now. A write that is applied before the
+    /// transaction can still change which branches it takes.
     async fn survey_of_chosen_branches(&self, txn: &pinned::Txn) -> Result<Survey, CallError> {
         let answer = self.query_pinned(Query::Read(txn.only_compares()), (Freshness::AtLeast(0), false), Duration::ZERO).await?;
         let Ok(Body::Txn(branches)) = answer.body else { return Ok(Survey::default()) };
@@ -82,8 +86,8 @@ impl Group {
         Ok(Survey::of(&self.descriptor(), &step).unwrap_or_default())
     }
 
-    /// Runs a survey until it is over or has found more than `kept_bytes_max`. Returns an empty survey if the replica stops,
-    /// which the proposal then reports.
+    /// Runs a pre-scan until it is complete, or the keys found need more than `kept_bytes_max` bytes of memory. If the replica
+    /// stops, returns an empty pre-scan, and the proposal that follows reports the error.
     async fn run_survey(&self, mut survey: Survey, kept_bytes_max: usize) -> Survey {
         while !survey.is_over() && survey.kept_bytes() <= kept_bytes_max {
             let (done, stepped) = oneshot::channel();

@@ -16,9 +16,11 @@ use super::{Group, LOCK_WAIT_MAX, unexpected};
 use crate::replica::claims::Claim;
 use crate::replica::proposer::overloaded;
 
-/// How long a small `Prepare` may be queued: half of its coordinator's timeout for one attempt.
+/// How long a small `Prepare` may wait in the proposal queue. This is half of the transaction coordinator's timeout for one
+/// attempt.
 const PREPARE_PATIENCE: Duration = Duration::from_secs(1);
-/// How long a `Prepare` waits for keys to expire: half of the timeout of its locks in other partitions.
+/// How long a `Prepare` waits for expiring keys to be deleted. This is half of the timeout of the transaction's locks in other
+/// partitions.
 const EXPIRY_PATIENCE: Duration = Duration::from_millis(limits::LOCK_PATIENCE_MS / 2);
 
 impl Group {
@@ -60,8 +62,8 @@ impl Group {
         let mut patience = None;
         match &step {
             TxnStep::Prepare { txn, .. } | TxnStep::PrepareBranches { txn, .. } | TxnStep::PreparePage { txn, .. } => {
-                // Only the first attempt yields. Later attempts hold their own claims, and two of them could wait for each
-                // other.
+                // Only a transaction's first attempt waits for blocked writers. Later attempts hold claims on their own keys, so
+                // two of them could wait for each other.
                 if txn.attempt == 0 {
                     self.inner.claims.give_way(&step).await;
                 }
@@ -78,8 +80,8 @@ impl Group {
         self.propose_step(Step::Txn(epoch, Box::new(step)), Version::ZERO, wait, patience).await
     }
 
-    /// Proposes a step, and retries it after lock conflicts. Waits at most `wait` for locks, and at most `patience` in the
-    /// proposer's queue.
+    /// Proposes a write or another operation (`Step`), and retries it after lock conflicts. Waits at most `wait` for locks, and
+    /// at most `patience` in the proposer's queue.
     pub(super) async fn propose_step(
         &self,
         mut step: Step<Bytes>,
@@ -111,7 +113,7 @@ impl Group {
                 Err(error @ CallError::Retry(Retry::Overloaded { .. })) => return Err(self.outage().unwrap_or(error)),
                 Err(error) => return Err(self.named(error).await),
             };
-            // The lock's holder may need this memory in order to finish.
+            // Release the reserved memory before waiting, because the lock's holder may need it in order to finish.
             drop(reserved.take());
             let claim = || match &step {
                 Step::Write(write) => Some(self.claim(write.ops.iter())),
@@ -125,8 +127,9 @@ impl Group {
         }
     }
 
-    /// Holds back a `Prepare` that would lock expiring keys, or keys of a partition that is about to be sealed. Every attempt
-    /// yields, also after waiting for a lock, because it would otherwise take the lock that the other step has waited for.
+    /// Delays a `Prepare` that would lock expiring keys, or keys of a partition that is about to be frozen for a merge. Every
+    /// attempt is delayed, even after it has waited for a lock. Otherwise it would take the lock that the expiry or the merge is
+    /// waiting for.
     async fn yield_to_expiry(&self, step: &TxnStep) {
         if let TxnStep::Prepare { txn, .. } | TxnStep::PrepareBranches { txn, .. } | TxnStep::PreparePage { txn, .. } = step
             && self.inner.reader.locks().get(txn).is_none()
@@ -135,8 +138,9 @@ impl Group {
         }
     }
 
-    /// Returns the reason why the proposal queue is stuck, unless the reason is load. A caller that gets `Overloaded`
-    /// retries on the same node, and would never find the successor of an isolated leader.
+    /// Returns an `Unavailable` error if the proposal queue is stuck because the disk hangs or the quorum is lost. That error
+    /// replaces `Overloaded`, after which a caller retries on the same node and would never find the successor of an isolated
+    /// leader.
     pub(super) fn outage(&self) -> Option<CallError> {
         if let Some(hang) = self.disk().hang() {
             return Some(CallError::unavailable(hang.to_string()));
@@ -146,7 +150,7 @@ impl Group {
         (!is_confirmed).then(|| CallError::unavailable(format!("no majority of {} answers its leader", self.partition())))
     }
 
-    /// Claims the keys of a writer that is blocked by a lock, so that new transactions yield to it.
+    /// Marks the keys of a writer that is blocked by a lock as awaited, so that new transactions let the writer go first.
     pub fn claim<'a>(&self, ops: impl Iterator<Item = &'a Op<Bytes>>) -> Claim {
         self.inner.claims.add(ops.map(Op::span).collect())
     }

@@ -22,10 +22,10 @@ use crate::base::type_config::AppendRequest;
 
 /// How long a follower waits for its leader's reply.
 const REPLY_WITHIN: Duration = Duration::from_millis(500);
-/// How long a leader waits for a leadership check. The reply for all other groups of the request waits with it.
+/// How long a leader waits for a leadership check. The wait also delays the reply for all other groups in the same request.
 const CHECK_WITHIN: Duration = Duration::from_millis(250);
-/// How long a follower waits to apply the leader's index. A quorum has those entries already, so a follower that needs
-/// longer is lagging.
+/// How long a follower waits for its state machine to reach the leader's read index. A quorum has those entries already, so a
+/// follower that needs longer is lagging.
 const APPLY_WITHIN: Duration = Duration::from_millis(20);
 
 impl ReadIndex {
@@ -35,14 +35,16 @@ impl ReadIndex {
         let (vote, members) = self.leading().ok()??;
         // A removed replica receives no more entries.
         members.get_node(&follower.0)?;
-        // The leader's membership decides, because the follower's may be out of date.
+        // Skip the leadership check if this leader and the follower form a quorum. The leader's membership decides that, because
+        // the follower's may be out of date.
         if !is_quorum(&members, self.replica, &[follower.0]) {
             let checked = timeout(CHECK_WITHIN, self.rounds.join(self.clone()).ok()?).await;
             if !matches!(checked, Ok(Ok(Ok(Some(_))))) {
                 return None;
             }
         }
-        // The applied index would not do, because readers see an entry a moment before that index is published.
+        // Use the commit index. The applied index could be too low, because readers see an entry a moment before that index is
+        // published.
         let committed = self.log.committed()?;
         // The follower may now apply these entries before this leader does.
         self.acknowledged.tells(Some(committed));
@@ -64,7 +66,8 @@ impl ReadIndex {
         let Ok(Ok((index, leaders_rules_version))) = timeout(wait.min(REPLY_WITHIN), reply).await else {
             return Err("the leader has sent no read index");
         };
-        // This replica may count toward the leader's quorum.
+        // The leader may have counted this replica toward its quorum, so check that this replica has not voted for a newer
+        // leader.
         if self.log.vote() > Some(index.vote) {
             return Err("this replica has voted for a newer leader");
         }
@@ -82,8 +85,9 @@ impl ReadIndex {
 
     /// Waits until the entries before the leader's index are applied. Returns `false` if the replica has stopped.
     async fn apply_through(&self, LeaderIndex { vote, committed, next }: LeaderIndex) -> bool {
-        // The leader delays an append that carries only the commit index (`adapter/pipeline.rs`), so the reply takes its
-        // place, as a heartbeat. Each index is passed on once, because a heartbeat also postpones elections.
+        // The leader delays an append that carries only the commit index (`adapter/pipeline.rs`). So pass the commit index from
+        // its reply to the Raft core, in the form of a heartbeat. Each index is passed only once, because a heartbeat also
+        // postpones elections.
         let is_news = self.log.vote() == Some(vote) && self.log.committed() < Some(committed);
         if is_news && self.relayed_next.fetch_max(committed.index + 1, Ordering::Relaxed) <= committed.index {
             let heartbeat = AppendRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: Some(committed) };

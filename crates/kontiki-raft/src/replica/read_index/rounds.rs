@@ -87,7 +87,7 @@ async fn run(peers: Arc<Peers>, mut queue: mpsc::Receiver<Read>) {
     }
 }
 
-/// The request to one peer: the addresses of its replicas, and the index of each replica's check in the round.
+/// The request to one peer: the addresses of its replicas, and for each the position of its group's check in the round's list.
 #[derive(Default)]
 struct Question {
     addresses: Vec<Address>,
@@ -110,7 +110,7 @@ impl Round {
         reads.sort_by_key(|(index, _)| index.partition);
         let mut reads = reads.drain(..).peekable();
         while let Some((index, first)) = reads.next() {
-            // Group by instance rather than by partition, because a reopened replica has a new read index.
+            // Group the reads by `ReadIndex` instance rather than by partition, because a reopened replica has a new instance.
             let more = std::iter::from_fn(|| reads.next_if(|(other, _)| Arc::ptr_eq(other, &index)));
             let waiting = std::iter::once(first).chain(more.map(|(_, read)| read)).collect();
             let Some(check) = Check::begin(index, waiting) else { continue };
@@ -128,7 +128,7 @@ impl Round {
         self.checks.iter().any(Check::is_open)
     }
 
-    /// Returns whether this peer alone can confirm every check.
+    /// Returns whether this one peer, together with the leader, forms a quorum in every group that is being checked.
     fn suffices(&self, peer: NodeId) -> bool {
         self.unasked.get(&peer).is_some_and(|Question { addresses, .. }| {
             addresses.len() == self.checks.len()
