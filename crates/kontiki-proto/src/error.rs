@@ -38,9 +38,10 @@ const DETAIL_BYTES_MAX: usize = 3 * 1024;
 /// The maximum size of a status message in bytes. Like the details, it is sent in a header of limited size, where
 /// percent-encoding may treble its length.
 const MESSAGE_BYTES_MAX: usize = 1024;
-/// How much of a large key the details of a refused add keep. Unlike the key of a condition, no index identifies it.
+/// The number of bytes of a large key that are kept in the error details of a rejected atomic add. The key cannot be dropped like
+/// that of a failed condition, because the caller has no position in the request to find it by.
 const ADD_KEY_BYTES_MAX: usize = 2 * 1024;
-/// The retry delay in ms for an overload that specifies none, such as from a proxy or HTTP/2's ENHANCE_YOUR_CALM.
+/// The retry delay in ms for an overload error that carries no delay, such as one from a proxy or HTTP/2's ENHANCE_YOUR_CALM.
 const RETRY_AFTER_MS: u64 = 100;
 
 /// How keys appear in an error.
@@ -52,7 +53,8 @@ enum Keys {
     User,
 }
 
-/// Converts an error from a replica or another layer below the client, which holds internal keys, to a status.
+/// Converts an error with internal (namespace-prefixed) keys to a status. Replicas and other layers below the client return such
+/// errors.
 pub fn to_status(error: &CallError) -> Status {
     status(error, Keys::Internal)
 }
@@ -65,8 +67,8 @@ pub fn error_to_status(error: &Error) -> Status {
     }
     let call = error.source().and_then(|source| source.downcast_ref::<CallError>());
     match call {
-        // The error's kind takes precedence, because the client may have turned the cause into something weaker, such as an
-        // ambiguous outcome.
+        // Use the underlying `CallError` only if it has the same kind, because the client may have turned it into a less definite
+        // error, such as an ambiguous outcome.
         Some(call) if Error::from(call.clone()).kind() == error.kind() => status(call, Keys::User),
         _ => status(&of_kind(error), Keys::User),
     }
@@ -111,7 +113,7 @@ fn status(error: &CallError, keys: Keys) -> Status {
     }
     let mut info = pb::ErrorInfo { reason: reason.to_owned(), domain: DOMAIN.to_owned(), metadata: Default::default() };
     if let CallError::Reject(Reject::ConditionFailed { index: Reject::LEASE_INDEX, .. }) = error {
-        // Released clients expect the reason of a failed condition.
+        // Released clients expect `reason` to be that of a failed condition, so the ended lease is reported in the metadata.
         info.metadata.insert("cause".to_owned(), "LEASE_ENDED".to_owned());
     }
     let mut details = vec![packed(STATUS_INFO_URL, &info), packed(DETAIL_URL, &detail)];
@@ -268,7 +270,7 @@ fn from_details(status: &Status) -> Option<CallError> {
     detail::decode(v1::ErrorDetail::decode(packed.value.as_slice()).ok()?)
 }
 
-/// Returns the `Denied` error with which this process aborted the handshake, if it did.
+/// If this process aborted the handshake because it does not trust the node, returns the `Denied` error.
 fn untrusted(status: &Status) -> Option<CallError> {
     let mut causes = std::iter::successors(status.source(), |error| (*error).source());
     let denied = causes.find_map(|error| error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref::<Denied>())?;

@@ -18,7 +18,8 @@ pub const CLUSTER_METADATA: &str = "kontiki-cluster";
 /// forwards the request and returns the response.
 pub const NODE_METADATA: &str = "kontiki-node";
 
-/// The metadata key for the callers on whose behalf a node makes a call, as an encoded `kontiki_types::access::OnBehalf`.
+/// The metadata key that identifies the callers on whose behalf a node makes a call. Its value is an encoded
+/// `kontiki_types::access::OnBehalf`.
 pub const CALLER_METADATA: &str = "kontiki-caller-bin";
 
 /// The metadata key for the time, in milliseconds, that a node may work on a request once it has received all of it. Unlike

@@ -2,7 +2,7 @@
 
 use kontiki_types::limits::STREAM_PACK_BYTES_MAX;
 
-/// The maximum overhead of one call or response: its number, its deadline and its framing.
+/// The maximum overhead in bytes of one call or response: its sequence number, its deadline and its framing.
 const FRAME_BYTES: usize = 32;
 
 /// The calls or responses batched into one message.
@@ -19,7 +19,7 @@ impl<T> Default for Pack<T> {
 }
 
 impl<T> Pack<T> {
-    /// Whether an item of `bytes` fits. An item larger than the limit fits only alone.
+    /// Returns whether an item of size `bytes` fits. An item larger than the limit fits only into an empty batch.
     pub fn has_room_for(&self, bytes: usize) -> bool {
         self.items.is_empty() || self.bytes + bytes + FRAME_BYTES <= STREAM_PACK_BYTES_MAX
     }

@@ -109,11 +109,11 @@ enum Content {
     Number,
 }
 
-/// The positions of the lists in the message types of some proto files.
+/// Records which fields of each protobuf message type are lists (repeated fields or maps), or may contain one.
 #[derive(Debug)]
 pub struct Schema {
     types: Vec<Vec<Part>>,
-    /// The index of each message type by its name, and of each request type by its method.
+    /// Maps a message type's name to its index in `types`, and a method's name to the index of its request type.
     names: BTreeMap<String, usize>,
 }
 
@@ -173,7 +173,7 @@ impl Schema {
     }
 }
 
-/// The lists of one message type.
+/// The fields of one message type that are lists or may contain one.
 #[derive(Clone, Copy, Debug)]
 pub struct Lists<'a> {
     schema: &'a Schema,
@@ -198,7 +198,8 @@ impl Lists<'_> {
                     let inner = Self { parts: &self.schema.types[at], ..self };
                     usize::from(part.is_list) + inner.count_within(payload, depth.checked_sub(1).ok_or(Malformed)?)?
                 }
-                // The decoder reads a map entry whatever its wire type says, and would see other fields than this count.
+                // The decoder parses a map entry whatever its wire type is, so it would see different fields than are counted
+                // here.
                 (Content::Message(_), None) => return Err(Malformed),
                 // A packed list of varints. Each ends with a byte whose top bit is clear.
                 (Content::Number, Some([.., 0x80..=0xff])) => return Err(Malformed),

@@ -9,17 +9,17 @@ use kontiki_types::lease::{LeaseId, LeaseRef, LeaseStatus, Life, Lifetime, Lifet
 use super::Space;
 use crate::v1;
 
-/// Converts a lease reference in the `default` namespace from protobuf. The result has an internal home key.
+/// Converts a lease reference in the `default` namespace from protobuf. The lease's home key gets the namespace prefix.
 pub fn lease_ref(lease: v1::LeaseRef) -> LeaseRef {
     lease_ref_in(Space::DEFAULT, lease)
 }
 
-/// Converts a lease reference in `space` from protobuf. The result has an internal home key.
+/// Converts a lease reference in the namespace `space` from protobuf. The lease's home key gets the namespace prefix.
 pub fn lease_ref_in(space: Space, lease: v1::LeaseRef) -> LeaseRef {
     LeaseRef { id: LeaseId(lease.id), at: space.key(&lease.at) }
 }
 
-/// Converts a lease with an internal home key to protobuf.
+/// Converts a lease reference to protobuf. Strips the namespace prefix from `at`, the lease's home key.
 pub fn lease_ref_to(id: LeaseId, at: &Bytes) -> Result<v1::LeaseRef, Reject> {
     lease_ref_from(Space::of(at), id, at)
 }
@@ -63,7 +63,7 @@ impl From<v1::list_leases_request::Which> for Listing {
     }
 }
 
-/// Both types hold user keys.
+/// Keys are passed through unchanged, because neither type includes the namespace prefix.
 impl From<LeaseStatus> for v1::LeaseStatus {
     fn from(LeaseStatus { id, at, ttl_ms, left_ms, key_count, keys, .. }: LeaseStatus) -> Self {
         Self { lease: Some(v1::LeaseRef { id: id.0, at }), ttl_ms, left_ms, key_count, keys }
@@ -79,7 +79,7 @@ impl From<v1::LeaseStatus> for LeaseStatus {
     }
 }
 
-/// Both types hold user keys.
+/// Keys are passed through unchanged, because neither type includes the namespace prefix.
 impl From<Lifetimes> for v1::LifetimesResponse {
     fn from((rows, resume): Lifetimes) -> Self {
         let row = |(key, lifetime)| {

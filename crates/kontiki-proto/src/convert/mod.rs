@@ -42,13 +42,13 @@ pub use write::{
 
 use crate::v1;
 
-/// A request, with the partition that its sender has chosen, if any. A node serves or rejects a request with a route, and
-/// never forwards it.
+/// A request, with the route (partition and epoch) that its sender has chosen, if any. A node never forwards a request that has a
+/// route: it serves or rejects it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked<T> {
     /// The partition and its epoch. Set by clients that do their own routing.
     pub route: Option<Route>,
-    /// The request, with internal keys.
+    /// The request, with internal (namespace-prefixed) keys.
     pub body: T,
 }
 
@@ -58,7 +58,7 @@ impl<T> Asked<T> {
     }
 }
 
-/// The source of a response, for its header.
+/// The node and partition that a response header names as its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Answerer {
     /// The node that was called.
@@ -67,7 +67,7 @@ pub struct Answerer {
     pub partition: PartitionId,
 }
 
-/// Converts a user key in `default` to an internal key. The key is not validated here, but in `limits`.
+/// Converts a user key to an internal key by prefixing the `default` namespace. Validation is left to the `limits` module.
 pub fn internal_key(user: &[u8]) -> Bytes {
     Space::DEFAULT.key(user)
 }
@@ -77,7 +77,7 @@ pub fn user_key(internal: &Bytes) -> Result<Bytes, Reject> {
     Space::of(internal).user_key(internal)
 }
 
-/// Converts a user range in `default` to an internal range. An empty end means the end of the namespace.
+/// Converts a range of user keys in the `default` namespace to internal keys. An empty end means the end of the namespace.
 pub fn internal_range(start: &[u8], end: &[u8]) -> KeyRange {
     Space::DEFAULT.range(start, end)
 }
@@ -130,7 +130,7 @@ fn request_id_to(id: &RequestId) -> v1::RequestId {
     v1::RequestId { session: Some(session_to(id.session)), sequence: id.sequence, acknowledged_below: id.acknowledged_below }
 }
 
-/// Converts a consistency token from protobuf. Fails if it lists too many partitions.
+/// Converts a read token from protobuf. Fails if it lists too many partitions.
 pub fn token(token: v1::Token) -> Result<Token, Reject> {
     if token.seen.len() > TOKEN_PARTITIONS_MAX {
         return Err(Reject::TooLarge {
@@ -150,13 +150,13 @@ pub fn token(token: v1::Token) -> Result<Token, Reject> {
     Ok(Token { seen: seen.collect(), cluster })
 }
 
-/// Converts a consistency token to protobuf.
+/// Converts a read token to protobuf.
 pub fn token_to(token: &Token) -> v1::Token {
     let cluster_id = token.cluster.map(|cluster| cluster.to_string()).unwrap_or_default();
     v1::Token { seen: token.seen.iter().map(|(partition, version)| (partition.0, version.0)).collect(), cluster_id }
 }
 
-/// The header of a partition's response to a call with a route.
+/// Builds the response header for a call that the client routed to one partition.
 pub fn header(from: Answerer, clock: Version, age_ms: u64) -> v1::ResponseHeader {
     v1::ResponseHeader {
         node_id: from.node.0,
@@ -168,7 +168,7 @@ pub fn header(from: Answerer, clock: Version, age_ms: u64) -> v1::ResponseHeader
     }
 }
 
-/// The header of a response to a call without a route. Its token names the partitions that were read or written.
+/// Builds the response header for a call that named no partition. The read token lists the partitions that were read or written.
 pub fn header_with_token(node: NodeId, token: &Token, age_ms: u64) -> v1::ResponseHeader {
     let only = if token.seen.len() == 1 { token.seen.first_key_value() } else { None };
     let (partition_id, clock) = only.map_or((0, 0), |(partition, version)| (partition.0, version.0));

@@ -127,7 +127,7 @@ impl From<v1::UsageRequest> for UsageQuery {
     }
 }
 
-/// A request with keys, which may specify their namespace.
+/// A request that contains keys and may name the namespace they belong to.
 pub trait Namespaced {
     /// Returns the request's `namespace` and `namespace_id` fields.
     fn namespace_fields(&mut self) -> (&mut String, &mut u32);

@@ -73,8 +73,8 @@ pub fn read_of_batch_get(request: v1::BatchGetRequest) -> Result<Asked<(ReadLeve
     checked(request.route, request.level, Read::Get { keys })
 }
 
-/// Converts and validates a `Scan` request. With a route, the request is for one page. Without a route, the result is the
-/// scan's first page, and `rows_max` is `limit` if that is less than a page.
+/// Converts and validates a `Scan` request. A request routed to one partition asks for one page. Any other request is converted
+/// to a read of the scan's first page, whose `rows_max` is the request's `limit`, capped at the page size.
 pub fn read_of_scan(request: v1::ScanRequest) -> Result<Asked<(ReadLevel, Read)>, Reject> {
     let space = Space::named(request.namespace_id);
     let (start, end) = match (request.prefix.is_empty(), request.start.is_empty() && request.end.is_empty()) {
@@ -142,8 +142,8 @@ pub fn scan_request(route: Route, level: &ReadLevel, scan: &Scan) -> Result<v1::
     })
 }
 
-/// Converts and validates a `Changes` request. With a route, the request is for one page. Without a route, the result is
-/// the first page. The returned version is `Version::ZERO` if the request is for the newest version.
+/// Converts and validates a `Changes` request. A request routed to one partition asks for one page. Any other request is
+/// converted to a read of the first page. The returned version is `Version::ZERO` if the request is for the newest version.
 pub fn read_of_changes(request: v1::ChangesRequest) -> Result<Asked<(Version, Changes)>, Reject> {
     let space = Space::named(request.namespace_id);
     if request.route.is_some() && request.snapshot_version == 0 {
@@ -190,7 +190,7 @@ fn wrong_kind() -> Reject {
     Reject::invalid("the replica answered with a different kind of data than requested")
 }
 
-/// The header of a reply, with the namespace of its keys.
+/// Builds the response header for a reply, including the namespace of the reply's keys.
 fn header_of(from: Answerer, reply: &ReadReply) -> Option<v1::ResponseHeader> {
     let space = match &reply.data {
         ReadData::Values(rows) => Space::of_first(rows.iter().flatten().map(|row| &row.key)),
@@ -222,7 +222,7 @@ pub fn batch_get_response(from: Answerer, reply: ReadReply) -> Result<v1::BatchG
     Ok(v1::BatchGetResponse { header, lookups })
 }
 
-/// Builds one partition's response to a `Scan` with a route.
+/// Builds the response to a `Scan` that the client routed to one partition.
 pub fn scan_response(from: Answerer, reply: ReadReply) -> Result<v1::ScanResponse, Reject> {
     let header = header_of(from, &reply);
     let ReadData::Page { rows, resume } = reply.data else { return Err(wrong_kind()) };
@@ -231,7 +231,7 @@ pub fn scan_response(from: Answerer, reply: ReadReply) -> Result<v1::ScanRespons
     Ok(v1::ScanResponse { header, rows, resume, snapshot_version: 0 })
 }
 
-/// Builds one partition's response to a `Changes` with a route.
+/// Builds the response to a `Changes` request that the client routed to one partition.
 pub fn changes_response(from: Answerer, reply: ReadReply) -> Result<v1::ChangesResponse, Reject> {
     let header = header_of(from, &reply);
     let ReadData::Changes { changes, resume } = reply.data else { return Err(wrong_kind()) };

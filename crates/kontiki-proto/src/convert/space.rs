@@ -36,7 +36,7 @@ impl Space {
         if self == Self::DEFAULT { 0 } else { self.0.0 }
     }
 
-    /// Converts a user key to an internal key. The key is not validated here, but in `limits`.
+    /// Converts a user key to an internal key by prefixing the namespace. Validation is left to the `limits` module.
     pub fn key(self, user: &[u8]) -> Bytes {
         key::internal(self.0, user)
     }

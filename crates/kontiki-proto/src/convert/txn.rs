@@ -1,4 +1,4 @@
-//! Converts read validations and transaction listings to and from protobuf.
+//! Converts requests to validate a transaction's reads, and lists of transactions, to and from protobuf.
 
 use kontiki_types::command::Route;
 use kontiki_types::txn::{ReadRange, TxnStatus};

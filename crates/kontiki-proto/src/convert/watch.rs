@@ -1,4 +1,4 @@
-//! Converts watches to and from protobuf. Events have user keys in both forms.
+//! Converts watches to and from protobuf. In both representations, the keys of events have no namespace prefix.
 
 use bytes::Bytes;
 use kontiki_types::command::Route;
@@ -25,7 +25,7 @@ pub fn filters(create: &v1::CreateWatch) -> Filters {
     Filters { keys_only, without_puts, without_deletes, with_previous, newest_only }
 }
 
-/// Converts a routed watch request into a subscription. `here` is the id of the cluster that received it.
+/// Converts a request to watch one partition into a subscription. `here` is the id of the cluster that received the request.
 pub fn subscription(create: &v1::CreateWatch, here: ClusterId) -> Result<Subscription, Reject> {
     let space = Space::named(create.namespace_id);
     let wrong = || {

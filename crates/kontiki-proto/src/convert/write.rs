@@ -42,7 +42,7 @@ pub fn write_of_delete(request: v1::DeleteRequest) -> Result<Asked<Write<Bytes>>
     checked(request.route, request.request_id, vec![], vec![delete])
 }
 
-/// Converts and validates a `DeleteRange` request. With a route, the request is for one page.
+/// Converts and validates a `DeleteRange` request. If it is routed to one partition, it deletes one page of keys.
 pub fn write_of_delete_range(request: v1::DeleteRangeRequest) -> Result<Asked<Write<Bytes>>, Reject> {
     let space = Space::named(request.namespace_id);
     if request.request_id.is_some() && request.route.is_none() {
@@ -231,7 +231,7 @@ pub fn delete_response(from: Answerer, reply: &WriteReply) -> v1::DeleteResponse
     v1::DeleteResponse { header: Some(header(from, reply.version, 0)), version: reply.version.0, existed }
 }
 
-/// Builds one partition's response to a `DeleteRange` with a route.
+/// Builds the response to a `DeleteRange` that the client routed to one partition.
 pub fn delete_range_response(from: Answerer, reply: &WriteReply) -> Result<v1::DeleteRangeResponse, Reject> {
     let (deleted, resume) = match reply.results.first() {
         Some(OpResult::DeletedRange { count, resume }) => (*count, resume.as_ref().map(user_key).transpose()?),

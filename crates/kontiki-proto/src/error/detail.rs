@@ -195,8 +195,8 @@ fn decode_reject(detail: Detail) -> Result<Option<Reject>, Detail> {
     }))
 }
 
-/// Drops the parts that may be large: keys, descriptors and the tails of long texts. The caller can find a key by its
-/// index, and the router refreshes its map if descriptors are missing.
+/// Drops the parts that may be large: keys, partition descriptors and the tails of long texts. The caller can find a key by its
+/// position in the request, and the client's router refreshes its partition map if descriptors are missing.
 pub(super) fn shorten(detail: &mut v1::ErrorDetail) {
     let short = |text: &mut String| *text = clip(text, TEXT_BYTES_MAX);
     match &mut detail.detail {

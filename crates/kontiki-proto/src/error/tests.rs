@@ -98,7 +98,7 @@ proptest! {
     }
 }
 
-/// The table of error.proto: the comment above `syntax`, which the descriptors carry.
+/// Returns the table of errors in the comment above `syntax` in error.proto, taken from the compiled file descriptors.
 fn table() -> String {
     let set = FileDescriptorSet::decode(crate::FILE_DESCRIPTOR_SET).expect("descriptors");
     let file = set.file.into_iter().find(|file| file.name() == "kontiki/v1/error.proto").expect("it is compiled");

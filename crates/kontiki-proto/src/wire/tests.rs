@@ -1,4 +1,4 @@
-//! The count of list items agrees with the decoder.
+//! Tests that the number of list items counted in an encoded message agrees with what the decoder creates.
 
 use std::sync::LazyLock;
 
@@ -77,7 +77,7 @@ proptest! {
 
 #[test]
 fn fields_that_the_decoder_would_read_differently_are_malformed() {
-    // A write of two bytes, whose else branch claims the four bytes after it.
+    // A two-byte write request, whose nested else branch declares a length of four bytes and so overruns it.
     assert_eq!(counted(&[0x3a, 2, 0x1a, 4, 0x0a, 0, 0x0a, 0]), Err(Malformed));
     // A map entry with the wire type of a varint.
     assert_eq!(SCHEMA.lists(".kontiki.v1.Token").expect("a map").count(&[0x08, 0]), Err(Malformed));
