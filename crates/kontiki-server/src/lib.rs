@@ -15,7 +15,7 @@
 //!   base/        interfaces to the outside world (env), options, small files
 //! ```
 //!
-//! **Invariant:** a folder uses only the folders below it, and files have no cyclic dependencies.
+//! **Invariant:** a module uses only the modules listed below it, and files have no cyclic dependencies.
 //!
 //! **Invariant:** only `base/env.rs` touches the standard library's clock, threads, files and network.
 //!

@@ -1,5 +1,5 @@
-//! This process as an [`Endpoint`], the same trait that a remote node implements, but without the network. Calls from the
-//! embedded client and all service calls with a route arrive here.
+//! This process as an [`Endpoint`], the same trait that a remote node implements, but without the network. It receives the calls
+//! of the embedded client, and all gRPC calls that have a route (that name their partition and its epoch).
 //!
 //! ```text
 //!   client (embedded) ──┐                                    ┌──> group.write ──> proposer ... reply
@@ -107,7 +107,8 @@ impl Local {
         let _admitted = self.this.admission().read(read)?;
         let group =
             if namespace.is_some() { self.group(route).await } else { Box::pin(self.group_in_reach("read", route)).await }?;
-        // A read that waits for a later write must not make the calls of a single writer count as overlapping.
+        // A read that waits for a later write is not counted as in flight. Otherwise the load meter would see the calls of a
+        // single sequential writer as concurrent.
         let waits = matches!(level, ReadLevel::AtLeast(token) if token.at(route.partition) > group.reader().clock());
         let _in_flight = if waits { None } else { self.this.meters().begin_read(route.partition) };
         if let Some(version) = self.recent_version(&group, level, read) {
@@ -140,8 +141,9 @@ impl Local {
         Ok(reply)
     }
 
-    /// Runs a call that takes an admission slot. Without an inline `share`, the call runs in its own task, so that it
-    /// finishes and releases its slot even if its caller stops polling. `late` builds the error if that task is cancelled.
+    /// Runs a call that takes an admission slot. Without a `share` of the budget for running in the caller's task, the call gets
+    /// its own task, so that it finishes and releases its slot even if the caller stops polling. `late` builds the error if that
+    /// task is cancelled.
     fn admitted<T: Send + 'static>(
         &self,
         share: Option<InlineShare>,
@@ -156,20 +158,20 @@ impl Local {
         async move { AbortOnDropHandle::new(runtime.spawn(call)).await.unwrap_or_else(stopped) }.boxed()
     }
 
-    /// Takes a share that lets a small read run in the caller's task. Pages get none, because a paused stream usually stops
-    /// polling in the middle of a page.
+    /// Takes a share of the budget that lets a small read run in the caller's task. Scan pages get none, because a paused stream
+    /// usually stops polling in the middle of a page.
     fn inline_read(&self) -> Option<InlineShare> {
         if self.origin.link.is_some() { Some(InlineShare::FREE) } else { self.this.admission().inline_reads.take(1) }
     }
 
-    /// Takes a share that lets a write run in the caller's task.
+    /// Takes a share of the budget that lets a write run in the caller's task.
     fn inline_write(&self, size_bytes: impl FnOnce() -> usize) -> Option<InlineShare> {
         let budget = &self.this.admission().inline_write_bytes;
         if self.origin.link.is_some() { Some(InlineShare::FREE) } else { budget.take(size_bytes().max(1)) }
     }
 
-    /// Runs `work` until it finishes, times out, or the node stops. `late` builds the error for the last two cases.
-    /// Frequent calls pin their work, because this future would otherwise store it twice.
+    /// Runs `work` until it finishes, times out, or the node stops. `late` builds the error for the last two cases. Hot paths
+    /// pass `work` pinned, because this future would otherwise store it twice.
     async fn bounded<T>(
         &self,
         operation: &'static str,
@@ -195,7 +197,7 @@ impl Local {
         if self.on_follower {
             self.this.metrics().follower_read(result.is_ok());
         }
-        // A read that a follower fails is repeated on the leader, and counts there.
+        // A read that fails on a follower is retried on the leader, and is counted in the metrics there.
         if result.is_ok() || !self.on_follower {
             self.this.metrics().operation(operation, since, &result);
         }
@@ -245,7 +247,7 @@ impl Endpoint for Local {
         let work = async move |local: &Self| {
             local.judge("open_session", Need::Partition(route.partition))?;
             let group = local.group_in_reach("open_session", route).await?;
-            // A session opened after a split is unknown to the child.
+            // A session that is opened after a split is unknown to the new partition, so check that the range has not changed.
             local.of_whole(&group, route, group.open_session().await)
         };
         async move { local.bounded("open_session", timeout, work(&local), CallError::unavailable).await }.boxed()

@@ -50,8 +50,8 @@ mod line;
 
 use line::Line;
 
-/// The maximum number of calls or responses in one message between nodes. Each has a few hundred bytes. Larger batches are
-/// refused.
+/// The maximum number of calls or responses batched into one message between nodes. Each is a few hundred bytes long. Larger
+/// batches are refused.
 pub(crate) const PACKED_MAX: usize = 1024;
 /// An HTTP/2 ping is sent twice a second, even on an idle connection, because nothing else detects a peer that has
 /// vanished. The timeout is longer than the interval, so that a busy machine is not mistaken for a dead one.
@@ -67,11 +67,11 @@ const CALL_WINDOW_BYTES: u32 = 256 * 1024;
 const PAUSED_RELAYS_MAX: usize = (CONNECTION_WINDOW_BYTES / CALL_WINDOW_BYTES / 2) as usize;
 /// A peer that does not accept a connection within this time is treated as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The hard limit on fetching the rules. Traffic on the connection extends the ordinary timeout, but may belong to other
-/// calls.
+/// The hard time limit for fetching the access rules. Any traffic on the connection extends the ordinary timeout, even traffic of
+/// other calls.
 const RULES_WITHIN_MAX: Duration = Duration::from_secs(60);
 
-/// A channel, with the address that it goes to and the activity on it.
+/// A channel, with its target address and the tracker of its traffic.
 type OpenChannel = (String, Channel, Arc<Activity>);
 
 /// The channels to the other nodes.
@@ -83,7 +83,7 @@ pub(crate) struct Peers {
     snapshots_from: Mutex<HashMap<NodeId, Weak<Activity>>>,
     /// The multiplexed stream to each node, with the address that it goes to.
     lines: Mutex<HashMap<NodeId, (String, Arc<Line>)>>,
-    /// The node's own runtime. A caller may be on another runtime, and connections must outlive that one.
+    /// The node's own runtime. A caller may be on another runtime, and connections must outlive the caller's runtime.
     runtime: Handle,
     unreachable: Unreachable,
     paused_relays: Arc<PausedStreams>,
@@ -218,7 +218,7 @@ impl Peers {
         answer(to, within, client.open_replica(request)).await.map(drop)
     }
 
-    /// Asks a node for its fsync latency and the version of its rules. Calls `refused` if the node rejects this one as
+    /// Asks a node for its fsync latency and the version of its access rules. Calls `refused` if that node rejects this one as
     /// unauthenticated.
     pub(crate) async fn ping(
         &self,
@@ -237,7 +237,7 @@ impl Peers {
         answer(to, within, call).await
     }
 
-    /// Fetches a node's encoded rules. The result is empty unless they are newer than `known_version`.
+    /// Fetches a node's encoded access rules. The result is empty unless they are newer than `known_version`.
     pub(crate) async fn rules(
         &self,
         own: &Identity,
@@ -289,8 +289,8 @@ struct Connected {
 
 impl Drop for Connected {
     fn drop(&mut self) {
-        // Ignore failures. Without a receiver this node is stopping, and with a full queue the election timeout detects a
-        // dead peer.
+        // A failed send is harmless. If there is no receiver, this node is stopping. If the queue is full, the election timeout
+        // still detects a dead peer.
         let _ = self.ended.try_send(self.to);
     }
 }
@@ -403,7 +403,7 @@ impl Stream for Upward {
 /// The metadata key that carries a refusal's numeric code alongside its message.
 const REFUSED: &str = "kontiki-refused";
 
-/// Classifies a peer's status for Raft as a permanent refusal, a timeout, or an unreachable peer.
+/// Converts a peer's gRPC status into an error for Raft: a permanent refusal, a timeout, or an unreachable peer.
 fn refusal(to: NodeId, status: &Status) -> TransportError {
     let why = format!("{to}: {:?}: {}", status.code(), status.message());
     match status.code() {

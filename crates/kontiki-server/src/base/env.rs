@@ -1,5 +1,5 @@
-//! The node's interfaces to the outside world (its seams), built once and passed down. A simulation builds a different
-//! [`Env`] and runs the same code.
+//! The node's interfaces to the outside world, built once and passed down. A simulation builds a different [`Env`] and runs the
+//! same code.
 //!
 //! ```text
 //!   wall clock ─┐
@@ -37,12 +37,12 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::net::TcpListener;
 
-/// Everything that is not pure logic, handed to a node when it is built.
+/// The node's clock, randomness, network, disk and executor, passed in when the node is built.
 #[derive(Clone)]
 pub struct Env {
     /// The wall clock, in ms since the Unix epoch. It is a hint for choosing versions and is never trusted.
     pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// All randomness of the node derives from it.
+    /// The seed from which all of the node's randomness derives.
     pub seed: u64,
     /// Opens outgoing connections.
     pub dial: Arc<dyn Dial>,
@@ -101,7 +101,7 @@ pub struct Accepted {
 pub struct ConnectedPeer {
     /// Its address, `host:port`.
     pub addr: String,
-    /// Its proven identity.
+    /// The identity that the peer has proven.
     pub identity: PeerIdentity,
 }
 
@@ -109,7 +109,7 @@ pub struct ConnectedPeer {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PeerIdentity {
-    /// It was not asked to prove anything.
+    /// The peer was not asked to prove its identity.
     #[default]
     Unknown,
 }
@@ -125,8 +125,8 @@ pub trait DataDirs: Send + Sync + 'static {
         Periods::default()
     }
 
-    /// Returns the processor cores that the node may use, in thousandths, if known. The `auto` load limit follows
-    /// them. It is called once at each start.
+    /// Returns the number of CPU cores that the node may use, in thousandths, if known. The `auto` load limit for splitting
+    /// partitions is derived from it. Called once at each start.
     fn millicores(&self) -> Option<u32> {
         let cores = std::thread::available_parallelism().ok()?;
         Some(u32::try_from(cores.get()).unwrap_or(u32::MAX).saturating_mul(1000))
@@ -141,13 +141,13 @@ pub trait DataDir: Send + Sync + 'static {
     /// Lists the directory's entries, except the lock file.
     fn entries(&self) -> io::Result<Vec<String>>;
 
-    /// Opens the top level of the directory, which holds small files such as the identity.
+    /// Opens the top level of the directory, which holds small files such as IDENTITY.
     fn root(&self) -> io::Result<Arc<dyn Disk>>;
 
     /// Opens the directory of the Raft log.
     fn log(&self) -> io::Result<Arc<dyn Disk>>;
 
-    /// Opens the engine of the state machines.
+    /// Opens the storage engine that holds the replicas' state machines.
     fn engine(&self, options: &RocksOptions) -> Result<Arc<dyn Engine>, Fault>;
 }
 
@@ -257,9 +257,9 @@ fn refused(path: &Path, what: &str, error: io::Error) -> Error {
 
 struct LocalDir {
     path: PathBuf,
-    /// The locked file. The operating system releases the lock when the file is closed, even if the process is killed. The
-    /// log's `Disk` holds it too, so a log writer that outlives its node locks out the next node, which would use the same
-    /// file names.
+    /// The lock file. The operating system releases the lock when the file is closed, even if the process is killed. The log's
+    /// `Disk` also keeps the file open, so a log writer that outlives its node keeps the directory locked. A new node would
+    /// otherwise write to the same log files.
     lock: Arc<File>,
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kontiki_types::namespace::{DEFAULT_NAME, check_name};
 use kontiki_types::{Error, ErrorKind};
 
-/// The allowed range for the interval between progress notifications and for the age of history.
+/// The allowed range of `progress_every` and `compact_after`.
 const PERIODS: std::ops::RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(366 * 24 * 3600);
 
 /// Options of the etcd front end (`docs/etcd.md`), which needs the cargo feature `etcd`. It is disabled by default.
@@ -17,7 +17,8 @@ pub struct EtcdOptions {
     /// The `host:port` at which clients reach this node. Clients replace their endpoints with the advertised addresses of
     /// all members. Default: `listen`, with the host of the node's own address if `listen` is a wildcard address.
     pub advertise: Option<String>,
-    /// The pinned namespace to serve, which is created if it does not exist. Must be the same on all nodes. Default `etcd`.
+    /// The name of the pinned (etcd-compatible, single-partition) namespace to serve, which is created if it does not exist. Must
+    /// be the same on all nodes. Default `etcd`.
     pub namespace: String,
     /// The etcd version that the node reports. Clients enable features based on it. Default `3.5.33`.
     pub version: String,

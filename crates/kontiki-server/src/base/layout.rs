@@ -4,10 +4,10 @@ use std::path::Path;
 
 use kontiki_types::{Error, ErrorKind};
 
-/// Identifies the owner of the directory. Written before any other state that matters.
+/// Identifies the cluster and node that the directory belongs to. Written before any other state that matters.
 pub const IDENTITY_FILE: &str = "IDENTITY";
-/// Holds the store id from the first join request until the directory has an identity, so that a repeated request uses the
-/// same id.
+/// Holds the store id (the directory's unique id) from the first join request until IDENTITY is written, so that a repeated
+/// request uses the same id.
 pub(crate) const JOINING_FILE: &str = "JOINING";
 /// Counts the starts of the node.
 pub(crate) const STARTS_FILE: &str = "STARTS";
@@ -15,10 +15,10 @@ pub(crate) const STARTS_FILE: &str = "STARTS";
 pub(crate) const ACCESS_FILE: &str = "ACCESS";
 /// The last known addresses of the other members.
 pub(crate) const MEMBERS_FILE: &str = "MEMBERS";
-/// An empty file in a directory that `restore` or `recover` has built.
+/// An empty file that marks a directory built by `restore` or `recover`.
 pub(crate) const RESTORED_FILE: &str = "RESTORED";
-/// Exists on a founding member that has found another member in a restored cluster. Such a member does not create a cluster
-/// while any member is unreachable.
+/// Marks a founding member that has seen another member running a restored cluster. With this file, the node does not create a
+/// new cluster while any member is unreachable.
 pub(crate) const SAW_CLUSTER_FILE: &str = "SAW_CLUSTER";
 /// Exists while a directory is being restored or recovered, until it has an identity. Such a directory is incomplete, and
 /// no node may start on it.

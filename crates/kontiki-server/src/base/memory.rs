@@ -8,12 +8,13 @@ use kontiki_types::{Error, ErrorKind};
 use crate::base::options::{AdmissionOptions, NodeOptions};
 
 const MIB: usize = 1024 * 1024;
-/// The part of a budget that is not divided: code, stacks, connections, replicas, the buffers of compactions, and freed
-/// memory that the allocator has not returned yet. `bench size --part budget` checks that it is enough.
+/// The part of the memory budget that is set aside for code, stacks, connections, replicas, compaction buffers, and freed memory
+/// that the allocator has not returned yet. `bench size --part budget` checks that it is enough.
 const RESERVED_BYTES: usize = 112 * MIB;
-/// The row cache is cleared rather than trimmed, so beyond this size the block cache uses memory better.
+/// The maximum size of the row cache. It is cleared rather than trimmed, so beyond this size the block cache makes better use of
+/// the memory.
 const ROW_CACHE_BYTES_MAX: usize = 64 * MIB;
-/// The budget allows one small call in flight per this many bytes. Each call uses about a tenth of that.
+/// One small call may be in flight for every this many bytes of the memory budget. Each call uses about a tenth of that.
 const BYTES_PER_CALL: usize = 64 * 1024;
 
 /// The memory settings of a `NodeBuilder`.
@@ -21,11 +22,12 @@ const BYTES_PER_CALL: usize = 64 * 1024;
 pub(crate) struct MemorySettings {
     pub(crate) budget_bytes: Option<usize>,
     pub(crate) cache_bytes: Option<usize>,
-    /// Whether the engine's options were given as a whole. Otherwise only those that differ from their defaults count as given.
+    /// Whether the caller supplied the engine's options as a whole. If not, only the options that differ from their defaults
+    /// count as set explicitly.
     pub(crate) is_engine_given: bool,
 }
 
-/// The shares of a budget that have no field in [`NodeOptions`].
+/// The shares of the memory budget that have no field in [`NodeOptions`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shares {
     pub(crate) row_cache_bytes: usize,
@@ -38,7 +40,8 @@ pub(crate) struct Shares {
 }
 
 impl MemorySettings {
-    /// Sets the options that were not given explicitly, and returns the other shares. `None` without a budget.
+    /// Derives the options that were not set explicitly from the memory budget, and returns the shares that are not options.
+    /// Returns `None` if there is no budget.
     pub(crate) fn apply(self, options: &mut NodeOptions) -> Result<Option<Shares>, Error> {
         let NodeOptions { engine, admission, .. } = options;
         engine.block_cache_bytes = self.cache_bytes.unwrap_or(engine.block_cache_bytes);
@@ -79,12 +82,13 @@ impl MemorySettings {
     }
 }
 
-/// Returns the part of a budget that is not divided. The smallest budgets need half for their shares.
+/// Returns the part of the budget that is set aside before the shares are computed. It is at most half, because the smallest
+/// budgets need the other half for their shares.
 fn reserved(budget: usize) -> usize {
     RESERVED_BYTES.min(budget / 2)
 }
 
-/// Lowers an option to its share, unless it was changed from its default.
+/// Caps an option at its share of the budget, unless it was changed from its default.
 fn lower(option: &mut usize, default: usize, share: usize) {
     if *option == default {
         *option = share.min(default);
@@ -111,7 +115,8 @@ mod tests {
             options.check().expect("valid");
             let engine = options.engine.block_cache_bytes + 3 * options.engine.memtable_bytes;
             let caches = shares.row_cache_bytes + shares.log_cache_bytes + shares.tail_bytes;
-            // Control requests get a quarter on top of the other requests. A response exists in up to three forms while it is sent.
+            // The pool for control requests adds a quarter of `write_bytes_max`. A response exists in up to three forms while it
+            // is sent.
             let calls = options.admission.write_bytes_max / 4 * 5 + 3 * shares.response_bytes;
             assert!(reserved(budget) + engine + caches + calls <= budget, "{budget}: {options:?} {shares:?}");
         }

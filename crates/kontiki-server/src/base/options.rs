@@ -24,7 +24,7 @@ pub(crate) const DEFAULT_CLUSTER_NAME: &str = "kontiki";
 const CLUSTER_NAME_BYTES_MAX: usize = 128;
 /// The maximum length of a zone name, which is only compared and displayed.
 const ZONE_BYTES_MAX: usize = 128;
-/// The upper bound for concurrency limits: more than any node can serve, but small enough to count.
+/// The upper bound for concurrency limits: more than any node can serve, but small enough not to overflow a counter.
 const AT_ONCE_MAX: usize = 1 << 20;
 /// More replicas than this slow down writes without adding safety.
 const REPLICAS_MAX: u32 = 7;
@@ -79,9 +79,9 @@ pub struct NodeOptions {
     pub raft: RaftOptions,
     /// How the Raft log is divided into segments.
     pub log: LogOptions,
-    /// How much of the Raft log is kept. Each node trims at its own threshold, between 50% and 100% of `bytes_per_group`
-    /// and `node_bytes`, so that the nodes do not all trim at once. Only the default keeps a longer log for a node that is
-    /// away.
+    /// How much of the Raft log is kept. Each node trims at its own threshold, between 50% and 100% of `bytes_per_group` and
+    /// `node_bytes`, so that the nodes do not all trim at once. With the default value only, extra log is kept so that a node
+    /// that is down can catch up.
     pub log_retention: LogRetention,
     /// How long old versions of the keys can be read.
     pub history: HistoryOptions,
@@ -116,7 +116,7 @@ pub struct AdmissionOptions {
     pub scans_max: usize,
     /// The maximum total size of writes in flight. The log and the followers hold another copy of them. Default 128 MiB.
     pub write_bytes_max: usize,
-    /// The maximum number of unrouted calls being forwarded at a time. Default 8192.
+    /// The maximum number of calls that this node forwards to other nodes at a time for its callers. Default 8192.
     pub forwards_max: usize,
 }
 

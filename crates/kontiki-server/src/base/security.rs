@@ -1,4 +1,4 @@
-//! The options for encryption and access control, and the `Guard` that is built from them.
+//! The options for encryption and access control, and the `Guard` (the TLS layer) that is built from them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,8 @@ use kontiki_types::{Error, ErrorKind, StoreId};
 
 use crate::base::env::Env;
 
-/// A node in contact with its cluster confirms its access rules more often than this, even during an election.
+/// A node that is in contact with its cluster confirms within this interval that its access rules are current, even during an
+/// election.
 pub(crate) const RULES_CURRENT_WITHIN: Duration = Duration::from_secs(5);
 
 /// Encryption and access control. A node with a secret or certificates uses TLS, and a cluster that it creates is closed
@@ -17,16 +18,16 @@ pub(crate) const RULES_CURRENT_WITHIN: Duration = Duration::from_secs(5);
 pub struct SecurityOptions {
     /// The cluster's secret, the same on all nodes. The node derives its own certificate from it.
     pub secret: Option<Secret>,
-    /// The node's certificate and key, and the authorities that it trusts. If a secret is given too, the node presents this
-    /// certificate, if there is one, and trusts both.
+    /// The node's certificate and private key, and the certificate authorities that it trusts. If a secret is given too, the node
+    /// presents this certificate (if any), and trusts both these authorities and the secret.
     pub certificates: Option<Certificates>,
     /// Name patterns that identify a certificate as a node's, such as `*.kv.example`. By default, a certificate is a node's
     /// if it is valid as a server certificate for a member's host.
     pub node_names: Vec<String>,
-    /// Serve `/metrics` without a key, even in a closed cluster. Default false.
+    /// Serve `/metrics` to unauthenticated callers, even if the cluster requires authentication. Default false.
     pub http_open: bool,
-    /// Refuse users once the access rules have not been confirmed for this long. Must be at least 5 s. By default, an
-    /// isolated node keeps using the rules that it has.
+    /// Refuse users' calls if the node has been unable to confirm for this long that its access rules are current. Must be at
+    /// least 5 s. By default, an isolated node keeps using the rules that it has.
     pub rules_max_age: Option<Duration>,
 }
 
@@ -51,7 +52,7 @@ impl SecurityOptions {
         Err(Error::new(ErrorKind::Config, wrong))
     }
 
-    /// Builds the `Guard` for one port. Returns `None` if the node has no credentials.
+    /// Builds the `Guard` (the TLS layer) for one port. Returns `None` if the node has no credentials.
     pub(crate) fn guard(
         &self,
         env: &Env,

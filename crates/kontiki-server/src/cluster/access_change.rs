@@ -1,5 +1,5 @@
-//! Changes access rules and namespaces, on the leader of the system partition. Each change is one write, conditional on the
-//! rules that authorized it being unchanged.
+//! Changes access rules and namespaces. Runs on the leader of the system partition. Each change is one conditional write, which
+//! fails if the rules have changed since they authorized it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::cluster::{audit, changes};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 
-/// The number of recent changes remembered to detect retries. It exceeds the number made while one caller waits.
+/// The number of recent changes that are remembered to detect retries. Fewer changes than this are made while one caller waits.
 const RECENT_MAX: usize = 256;
 /// How long the leader waits for a quorum to confirm its leadership.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
@@ -40,7 +40,7 @@ pub(crate) async fn newest(this: &ThisNode) -> Result<Group, CallError> {
     Ok(system)
 }
 
-/// Applies a change, unless an identical one was applied after version `after`. Returns the version of the rules that
+/// Applies a change, unless an identical one was applied after rules version `after`. Returns the version of the rules that
 /// contains the change.
 pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChange, after: u64) -> Result<u64, CallError> {
     change.check()?;
@@ -78,14 +78,14 @@ pub(crate) async fn change_namespace(
     change_namespace_if(this, origin, change, after, |_| true).await
 }
 
-/// Deletes a reserved namespace, unless its name has been given to another namespace meanwhile.
+/// Deletes a namespace that was reserved for pinning, unless its name has been given to another namespace meanwhile.
 pub(crate) async fn release_reservation(this: &ThisNode, origin: &Origin, reserved: &Namespace) -> Result<u64, CallError> {
     let delete = NamespaceChange::Delete { name: reserved.name.clone(), now: true };
     let is_unchanged = |table: &Namespaces| table.named(&reserved.name) == Some(reserved);
     change_namespace_if(this, origin, &delete, this.access().version(), is_unchanged).await
 }
 
-/// Makes the change only if `is_expected` accepts the table that it would be applied to.
+/// Makes the change only if `is_expected` returns true for the namespace table that it would be applied to.
 async fn change_namespace_if(
     this: &ThisNode,
     origin: &Origin,
@@ -133,7 +133,7 @@ async fn change_namespace_if(
     next.write(this, origin, &system, &policy.rules().head).await
 }
 
-/// Returns the names that pinned namespaces used to have.
+/// Returns the former names of pinned (etcd-compatible) namespaces.
 pub(crate) async fn former_pinned_names(this: &ThisNode, system: &Group) -> Result<Vec<String>, CallError> {
     let reader = system.reader().clone();
     Ok(this.blocking(move || read_former_pinned_names(&reader)).await??)
@@ -143,7 +143,7 @@ fn hash_of(change: &impl Serialize) -> u64 {
     sha256(&encoding::encode(change)).first_chunk().map_or(0, |first| u64::from_le_bytes(*first))
 }
 
-/// Returns the version created by a change with this hash, if one was applied after version `after`.
+/// Returns the rules version that a change with this hash created, if such a change was applied after version `after`.
 fn made(head: &RulesHead, hash: u64, after: u64) -> Result<Option<u64>, Reject> {
     let found = head.recent.iter().find(|(version, made)| *version > after && *made == hash);
     if found.is_none() && head.recent.len() == RECENT_MAX && after < head.recent[0].0 - 1 {
@@ -161,12 +161,13 @@ struct Next {
     conditions: Vec<Condition<Bytes>>,
     ops: Vec<Op<Bytes>>,
     hash: u64,
-    /// The description for the audit row.
+    /// The description of the change in the audit log.
     text: String,
 }
 
 impl Next {
-    /// Completes a replacement: stores the record of the old namespace, and moves its grants to the new one.
+    /// Completes the replacement of namespace `old` by `new`: stores the old namespace's record, and moves the users' grants on
+    /// it to the new one.
     fn pass_on(&mut self, old: NamespaceId, new: NamespaceId) {
         let [record, _next_id] = set_namespace(&self.table, old);
         self.ops.push(record);
@@ -195,7 +196,7 @@ impl Next {
         Ok(())
     }
 
-    /// Writes the change as the version after `before`, and returns the new version.
+    /// Writes the change as the rules version that follows `before`, and returns the new version.
     async fn write(mut self, this: &ThisNode, origin: &Origin, system: &Group, before: &RulesHead) -> Result<u64, CallError> {
         let RulesHead { version, recent, .. } = &mut self.rules.head;
         *version += 1;
@@ -230,7 +231,8 @@ async fn check_closing(this: &ThisNode, origin: &Origin, map: &PartitionMap, for
     this.as_if_closed(origin, Need::Admin).map(drop).map_err(lockout)
 }
 
-/// Revokes the keys that the previous cluster had revoked. Used by a node that is being restored and leads alone.
+/// Revokes the certificate keys that the previous cluster had revoked. Used by a node that is being restored and is the only
+/// voter.
 pub(crate) async fn revoke_keys(this: &ThisNode, keys: &BTreeMap<Fingerprint, NodeId>) -> Result<(), CallError> {
     let system = newest(this).await?;
     let before = this.access().policy().rules().head.clone();
@@ -239,7 +241,7 @@ pub(crate) async fn revoke_keys(this: &ThisNode, keys: &BTreeMap<Fingerprint, No
     write(&system, vec![head_is(&before)], vec![put_head(&head)]).await
 }
 
-/// Registers the keys of the certificate files that members use, so that the removal of a node can revoke them.
+/// Registers the public keys of the members' certificate files, so that removing a node can revoke its key.
 pub(crate) async fn register_keys(this: &ThisNode, system: &Group, statuses: &Statuses) {
     let used = statuses.iter().filter_map(|(node, status)| Some((node.id, status.as_ref().ok()?.access.certificate_key?)));
     let used: Vec<_> = used.collect();

@@ -54,7 +54,7 @@ pub(crate) async fn run(this: ThisNode, told: Vec<String>) {
     }
 }
 
-/// Asks the node at an address for its status, or for the map if none is known yet.
+/// Asks the node at `addr` for its status, or for its map if this node has no map yet.
 async fn look(this: &ThisNode, known: &PartitionMap, addr: &str) {
     let Ok(node) = this.member_at(addr) else { return };
     if known.partitions.is_empty() {

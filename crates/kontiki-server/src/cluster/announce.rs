@@ -40,7 +40,7 @@ pub(crate) async fn run(this: ThisNode) {
     }
 }
 
-/// Returns whether the map lists this node's store under an address other than its current one.
+/// Returns whether the map lists this node's data directory under an address other than the node's current one.
 fn is_elsewhere(this: &ThisNode, known: &PartitionMap) -> bool {
     let own = this.info();
     let entry = known.node(own.id);

@@ -1,5 +1,5 @@
-//! Writes audit rows. A change to the system partition and its row are one write. The row for a change to another partition
-//! is written afterwards, because a repair must not wait for the system partition.
+//! Writes the rows of the audit log. A change to the system partition is written atomically with its audit row. The row for a
+//! change to another partition is written afterwards, because a repair must not wait for the system partition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::cluster::system_write;
 use crate::state::this_node::ThisNode;
 use crate::transport::Peers;
 
-/// The maximum number of rows queued for the system partition.
+/// The maximum number of audit rows that wait to be written to the system partition.
 pub(crate) const WAITING_MAX: usize = 1024;
 /// The timeout of one attempt to write a row.
 const RECORD_WITHIN: Duration = Duration::from_secs(5);
@@ -42,13 +42,14 @@ pub(crate) async fn write(
     Ok(())
 }
 
-/// Writes an audit row by itself. This node must lead the system partition.
+/// Writes an audit row without an accompanying change. This node must lead the system partition.
 pub(crate) async fn record(this: &ThisNode, user: &str, change: &str) -> Result<(), CallError> {
     this.level().check(Level::ACCESS)?;
     write(this, &system_write::leading(this, PartitionId::SYSTEM)?, (user, change), Vec::new(), Vec::new()).await
 }
 
-/// Delivers this node's queued rows until the node stops. A row is written twice if its acknowledgement is lost.
+/// Sends this node's queued audit rows to the system partition until the node stops. A row is written twice if its
+/// acknowledgement is lost.
 pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut rows: mpsc::Receiver<(String, String)>) {
     let all = async {
         while let Some(row) = rows.recv().await {

@@ -1,6 +1,6 @@
-//! Creates the cluster. Every member opens its replica of the system partition once it knows that there is no cluster
-//! yet; the first voter initialises the group; its leader writes the map and the nodes in one write, on condition that
-//! no cluster exists. However often this is interrupted or repeated, it yields exactly one map.
+//! Creates the cluster. Every member opens its replica of the system partition once it knows that there is no cluster yet, and
+//! the first voter initialises the Raft group. The group's leader then writes the partition map and the node entries in one
+//! write, on condition that no cluster exists. However often this is interrupted or repeated, it yields exactly one map.
 //!
 //! ```text
 //!   all members: ask the others (`founding`), open p1 ──> first voter: initialise
@@ -54,7 +54,7 @@ pub(crate) struct Plan {
     pub members: Vec<(NodeId, String)>,
     /// The split keys.
     pub cuts: Vec<Bytes>,
-    /// Whether the split keys come from a former cluster, so that it is unknown which of them a user has asked for.
+    /// Whether the split keys were taken over from a former cluster. It is then unknown which of them a user requested.
     pub inherits_cuts: bool,
     /// The target number of replicas per partition.
     pub replicas: u32,
@@ -72,7 +72,7 @@ impl Plan {
 /// Creates the cluster together with the other founding members, or resumes doing so. Returns once this node has a map.
 /// `opens` is true if this directory has never had a replica of the system partition.
 pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens: bool) {
-    // A member without a vote in the system partition only waits for the cluster's id.
+    // A member that is not a voter of the system partition only waits to learn the cluster's id.
     let system = plan.system().filter(|system| opens && (system.replica_on(this.node()).is_some() || this.is_id_provisional()));
     let mut nodes: Vec<_> =
         plan.members.iter().map(|(id, addr)| NodeInfo { id: *id, addr: addr.clone(), ..NodeInfo::default() }).collect();
@@ -147,18 +147,19 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
         ops.push(system::access::put_head(&Rules::empty(Rules::UNWRITTEN + 1, Mode::Closed).head));
     }
     if nodes.len() == 1 && this.level().known() > Level::FIRST {
-        // There is no other node to ask.
+        // There is no other node whose supported cluster level has to be checked.
         ops.push(level::put(this.level().known()));
     } else if is_closed {
-        // The members of a closed cluster use TLS, which was introduced with this level, so they all support the level.
+        // The members of a cluster that requires authentication use TLS. TLS was introduced with this cluster level, so they all
+        // support the level.
         ops.push(level::put(Level::ACCESS));
     }
     // If another leader wrote a map first, that map stays.
     write_if(system, vec![Condition::Absent { key }], ops).await.map(drop)
 }
 
-/// Returns the operations that switch merging on, and protect the initial split keys from it. They need no cluster level,
-/// because every program that can merge also honours both kinds of key, and the others never read them.
+/// Returns the operations that enable automatic merges and exempt the initial split keys from them. No cluster level is required:
+/// every program version that can merge honours both records, and older versions never read them.
 fn merging_by_default(cuts: &[Bytes]) -> impl Iterator<Item = Op<Bytes>> {
     let mut settings = PartitionSettings::default();
     settings.merge = true;

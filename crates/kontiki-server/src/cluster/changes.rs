@@ -104,15 +104,15 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
     Ok(joined(id, known.nodes.into_iter().chain([new]).collect()))
 }
 
-/// Returns the entry that a restored node has reserved for the member at this address. Such an entry has neither a store
-/// nor a replica.
+/// Returns the node entry that a restored node has reserved in the map for the member at `addr`. Such an entry has neither a
+/// store id nor a replica.
 fn reserved_at<'a>(known: &'a PartitionMap, addr: &str) -> Option<&'a NodeInfo> {
     let entry = known.nodes.iter().find(|info| info.addr == addr && info.store.is_none() && info.state == NodeState::Active)?;
     known.partitions.iter().all(|partition| partition.replica_on(entry.id).is_none()).then_some(entry)
 }
 
-/// Checks that the cluster has room for one more node. Nodes that are gone count only towards a much higher limit, because
-/// years of disk replacements accumulate them.
+/// Checks that the cluster has room for one more node. Nodes in the state `Gone` count only towards a much higher limit, because
+/// they accumulate over years of disk replacements.
 fn has_room(known: &PartitionMap) -> Result<(), Reject> {
     let there = known.nodes.iter().filter(|info| info.state != NodeState::Gone).count();
     if there >= NODES_MAX {
@@ -150,8 +150,8 @@ async fn move_to(this: &ThisNode, system: &Group, known: &PartitionMap, node: &N
     Ok(())
 }
 
-/// Returns the members that the new node replaces: the one that it claims to have been, and the one at its address. None of
-/// them may be alive, and no partition may need their data for a quorum, because the disk may merely be unmounted.
+/// Returns the members that the joining node replaces: the one whose id it claims to have had, and the one at its address. Fails
+/// if one of them is alive, or if a partition needs its data for a quorum, because its disk may merely be unmounted.
 async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<Vec<NodeInfo>, CallError> {
     let members = known.nodes.iter().filter(|info| info.state.is_member());
     let replaced: Vec<_> = members.filter(|info| info.addr == join.addr || Some(info.id) == join.former).cloned().collect();
@@ -185,7 +185,7 @@ fn in_its_place(old: &NodeInfo, but: &dyn std::fmt::Display) -> String {
     format!("the new node would take the place of {}, but {but}", old.id)
 }
 
-/// Returns a node's status, if it responds at the address and with the store that the map lists for it.
+/// Returns a node's status, if it responds at the address and with the store id that the map lists for it.
 pub(crate) async fn answer(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatus> {
     if node.id == this.node() {
         return Some(this.now());
@@ -224,7 +224,7 @@ async fn change_replicas(
     group.set_descriptor(next).await
 }
 
-/// Returns the placement driver's latest view, with the node entries of `known`.
+/// Returns the placement driver's latest view of the cluster, with its node entries replaced by those of `known`.
 fn view(this: &ThisNode, known: PartitionMap) -> Result<View, CallError> {
     let seen = this.view().ok_or_else(|| CallError::unavailable("this node has only just become leader; ask again"))?;
     Ok(View { map: PartitionMap { nodes: known.nodes, ..seen.map.clone() }, ..seen })
@@ -239,7 +239,7 @@ struct Now {
     answer: BTreeSet<NodeId>,
 }
 
-/// Polls all members. The placement driver's view may be slightly stale, and giving up a node cannot be undone.
+/// Polls all members, because the placement driver's view may be slightly stale and removing a node cannot be undone.
 async fn now(this: &ThisNode, mut view: View) -> Now {
     let members = view.map.nodes.iter().filter(|info| info.state.is_member());
     let answers = join_all(members.map(|info| answer(this, info))).await;
@@ -292,8 +292,8 @@ async fn remove(this: &ThisNode, system: &Group, user: &str, node: NodeId, force
     set_state(this, system, &known, node, NodeState::Lost, Some((user, "remove"))).await
 }
 
-/// Advances a node's state towards `Gone`, never back. The decision depended on the other nodes, so the write fails if any
-/// of them has changed meanwhile. `asked` holds the user and the verb for the audit row.
+/// Advances a node's state towards `Gone`, never back. The decision depended on the other nodes, so the write fails if any of
+/// their entries has changed meanwhile. `asked` holds the user and the action name for the audit log.
 async fn set_state(
     this: &ThisNode,
     system: &Group,
@@ -303,11 +303,11 @@ async fn set_state(
     asked: Option<(&str, &str)>,
 ) -> Result<(), CallError> {
     let Some(seen) = known.node(node) else { return Ok(()) };
-    // The node itself is added separately, because it is no longer a member if it is already lost.
+    // The condition on the node itself is added separately, because a node in the state `Lost` is no longer a member.
     let others = known.nodes.iter().filter(|info| info.state.is_member() && info.id != node);
     let mut conditions: Vec<_> = others.chain([seen]).map(node_is).collect();
     let mut ops = Vec::from_iter((seen.state < state).then(|| put_node(&NodeInfo { state, ..seen.clone() })));
-    // Revoke the node's keys, even if it has already been decommissioned or replaced.
+    // Revoke the node's certificate keys, even if it has already been decommissioned or replaced.
     if state == NodeState::Lost {
         let mut head = this.access().policy().rules().head.clone();
         conditions.push(head_is(&head));

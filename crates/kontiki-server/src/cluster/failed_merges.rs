@@ -1,5 +1,5 @@
-//! Remembers the automatic merges that have failed. Each attempt flushes all replicas, so a pair is not tried again at once,
-//! and other pairs go first meanwhile.
+//! Remembers the automatic merges that have failed. Each attempt flushes all replicas, so a failed pair of partitions backs off,
+//! and other pairs are tried meanwhile.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,12 +7,12 @@ use std::time::Duration;
 use kontiki_types::Bytes;
 use tokio::time::Instant;
 
-/// The wait after the first failure. It doubles with each further one.
+/// The backoff after the first failure. It doubles with each further failure.
 const WAIT_MIN: Duration = Duration::from_secs(4);
-/// The longest wait, and the wait after a refusal.
+/// The maximum backoff, which also applies immediately after a merge is refused.
 const WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// The time of the last failure and the wait after it, by split key.
+/// For each split key, the time of the last failed merge and the backoff after it.
 #[derive(Default)]
 pub(crate) struct FailedMerges(BTreeMap<Bytes, (Instant, Duration)>);
 
@@ -24,12 +24,13 @@ impl FailedMerges {
         self.0.insert(at, (Instant::now(), if is_refused { WAIT_MAX } else { doubled }));
     }
 
-    /// Returns whether the merge at this split key must still wait.
+    /// Returns whether the merge at this split key is still backing off.
     pub(crate) fn is_postponed(&self, at: &Bytes) -> bool {
         self.0.get(at).is_some_and(|(failed, wait)| failed.elapsed() < *wait)
     }
 
-    /// Returns the split keys that have the longest wait. Their partitions may pair with their other neighbours meanwhile.
+    /// Returns the split keys whose merges are at the maximum backoff. The partitions on either side may meanwhile merge with
+    /// their other neighbours.
     pub(crate) fn given_up(&self) -> impl Iterator<Item = &Bytes> {
         self.0.iter().filter(|(at, (_, wait))| *wait == WAIT_MAX && self.is_postponed(at)).map(|(at, _)| at)
     }

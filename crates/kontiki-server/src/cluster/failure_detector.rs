@@ -23,17 +23,17 @@ use tokio::time::{sleep, timeout};
 
 use crate::state::this_node::ThisNode;
 
-/// The capacity of the queue of closed connections. Each peer has two connections. Notifications beyond the capacity are
-/// either repeated later or unnecessary.
+/// The capacity of the queue of notifications about closed connections. Each peer has two connections. Notifications that do not
+/// fit are either repeated later or unnecessary.
 pub(crate) const ENDS_WAITING_MAX: usize = 1024;
-/// How long to wait for a refusal. A reachable machine refuses a connection immediately.
+/// How long to wait for "connection refused". A reachable machine refuses a connection immediately.
 const REFUSED_WITHIN: Duration = Duration::from_millis(100);
 /// The number of connection attempts. The kernel closes a dead process's sockets one by one, so its port may still be open
 /// when its first connections close. The pauses between attempts grow exponentially and add up to about half a second.
 const LOOKS: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Probes each node that `ended` reports a closed connection to. Runs until this node stops.
+/// Probes a node whenever `ended` reports that a connection to it has closed. Runs until this node stops.
 pub(crate) async fn run(this: ThisNode, dial: Arc<dyn Dial>, mut ended: Receiver<NodeId>) {
     let look = |node| {
         let (dial, addr) = (dial.clone(), this.map_copy().addr(node));

@@ -10,14 +10,14 @@
 //!
 //! The check runs only for a directory that has no replica of the system partition yet.
 //!
-//! The members also agree on the cluster's id here (`directory::cluster_ids`). The first voter, without which no cluster is
-//! created, chooses it. Every other member adopts a unique id as soon as any member reports one, and keeps the derived id
-//! if the first voter has opened its replica under the derived id.
+//! The members also agree on the cluster's id here (`directory::cluster_ids`). Each starts with an id derived from the options.
+//! The first voter, which must be present for a cluster to be created, chooses the final, unique id. Every other member adopts a
+//! unique id as soon as any member reports one. It keeps the derived id if the first voter has opened its replica under that id.
 //!
 //! **Invariant:** a node stores the cluster's final id before it opens a replica or accepts a map.
 //!
-//! **Invariant:** once the map is known, only the map can allow a new directory to vote, because it lists the stores that a
-//! quorum has registered.
+//! **Invariant:** once the map is known, only the map can allow a new directory to vote, because it lists the data directories
+//! (store ids) that a quorum has registered.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -67,7 +67,7 @@ pub(crate) async fn is_to_begin(
     let first_voter = voters.iter().min().copied();
     let mut founding = Founding { this, dir, first_voter, know_of_none: BTreeMap::new(), keeps_derived_id: false };
     let (mut map, until) = (this.map_copy().subscribe(), Instant::now() + SILENT_FOR);
-    // Only the timer sets this, so that an answer at the same moment cannot suppress the timer's warning.
+    // Only the timer sets this flag, so that a response that arrives at the same moment cannot suppress the timer's warning.
     let mut is_late = false;
     loop {
         if !map.borrow_and_update().partitions.is_empty() {
@@ -107,11 +107,11 @@ pub(crate) async fn is_to_begin(
 struct Founding<'a> {
     this: &'a ThisNode,
     dir: &'a Arc<dyn DataDir>,
-    /// The member that chooses the id and writes the first entry.
+    /// The member that chooses the cluster's id and writes the first log entry.
     first_voter: Option<NodeId>,
     /// The members that know of no cluster.
     know_of_none: BTreeMap<NodeId, NodeStatus>,
-    /// Whether the first voter has started the cluster under the derived id.
+    /// Whether the first voter has started the cluster under the id derived from the options, instead of a unique one.
     keeps_derived_id: bool,
 }
 
@@ -146,12 +146,12 @@ impl Founding<'_> {
         }
     }
 
-    /// Returns whether this node has the cluster's final id. The first voter chooses it once it `has_waited` for all
-    /// members, because one of them may run an older program.
+    /// Returns whether this node has the cluster's final id. The first voter chooses the id only after waiting for all members
+    /// (`has_waited`), because one of them may run an older program version.
     async fn settle_id(&self, has_waited: bool) -> bool {
         let this = self.this;
         if !this.is_id_provisional() {
-            // If a map has been received, it is about to be published.
+            // If a map has been received from another member, it is about to be published, so keep waiting.
             return this.map_copy().heard().borrow().partitions.is_empty();
         }
         if !self.is_first_voter() {
@@ -185,26 +185,26 @@ impl Founding<'_> {
     }
 }
 
-/// Returns whether enough of the `others` know of no cluster for a new one to be created.
+/// Returns whether a new cluster may be created, given how many of the `others` have reported that they know of no cluster.
 fn enough(know_of_none: usize, others: usize, is_late: bool) -> bool {
     let is_majority = (know_of_none + 1) * 2 > others + 1;
     know_of_none == others || is_late && is_majority
 }
 
-/// Returns whether a member has log entries of the system partition, even if it has no map yet. The first voter writes the
-/// first entry. So if the first voter's directory is new at that point, it has lost its disk, and the members that have the
-/// log continue without it.
+/// Returns whether a member has log entries of the system partition, even if it has no map yet. Only the first voter writes the
+/// first entry. So if entries exist while the first voter's directory is new, the first voter has lost its disk, and the members
+/// that have the log continue without it.
 fn has_entries(status: &NodeStatus) -> bool {
     status.partitions.iter().any(|partition| partition.id == PartitionId::SYSTEM && partition.last_index > 0)
 }
 
-/// Returns whether a member has state that can only have come from a map. After a restart, a member has no map for a while
-/// if its replica of the system partition has been moved away.
+/// Returns whether a member's state shows that it once had a map. After a restart, a member has no map for a while if its replica
+/// of the system partition has been moved away.
 fn has_had_map(status: &NodeStatus) -> bool {
     status.cluster_level > Level::FIRST || status.partitions.iter().any(|partition| partition.id != PartitionId::SYSTEM)
 }
 
-/// Polls one member and forwards its responses, unless it belongs to a cluster with different founding members.
+/// Polls one member and sends its responses to `tell`, unless the member belongs to a cluster with different founding members.
 async fn ask(this: &ThisNode, (id, addr): &(NodeId, String), tell: &mpsc::Sender<Answer>) -> Infallible {
     // The member may start at any moment, so no request may be delayed by the circuit breaker.
     let options = ClientOptions { breaker_failures: u32::MAX, ..ClientOptions::default() };

@@ -7,8 +7,8 @@
 //!                └─ newer than this program: the node stops participating, and reports why
 //! ```
 //!
-//! **Invariant:** only responses from the current round raise the level. A member that is down may return with an older
-//! program, so it holds the level down until it is removed.
+//! **Invariant:** only responses from the current polling round can raise the level. A member that is down may return with an
+//! older program version, so it keeps the level from rising until it is removed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use crate::state::this_node::ThisNode;
 /// The pause before retrying to record a level in the data directory.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// Returns the level at which a data directory was last used. Fails if that is above `known`, the highest level that this
+/// Returns the cluster level at which a data directory was last used. Fails if that is above `known`, the highest level that this
 /// node supports. Blocking.
 pub(crate) fn open(dir: &dyn DataDir, known: Level) -> Result<Level, Error> {
     let used = small_file::level(dir, IDENTITY_FILE)?;
@@ -57,8 +57,8 @@ pub(crate) async fn follow(this: ThisNode, env: Env, dir: Arc<dyn DataDir>) {
     }
 }
 
-/// Activates a level on this node. It first makes the data directory refuse programs that do not support the level, because
-/// they would misread what is stored from now on. Returns `false` if it must be retried.
+/// Activates a cluster level on this node. It first marks the data directory so that program versions without this level refuse
+/// it, because they would misread what is stored from now on. Returns `false` if the call must be retried.
 async fn begin(this: &ThisNode, env: &Env, dir: &Arc<dyn DataDir>, level: Level) -> bool {
     if this.is_excluded() {
         // The directory may have been reset, and must not get its old identity file back.
@@ -103,7 +103,7 @@ pub(crate) fn put(level: Level) -> Op<Bytes> {
     Op::Put { key: system::level_key(), value: system::encode_level(level) }
 }
 
-/// Raises the level while this node leads the system partition.
+/// Raises the cluster level while this node leads the system partition.
 #[derive(Default)]
 pub(crate) struct Raising {
     /// The most recently logged reason why the level cannot rise.
@@ -136,8 +136,8 @@ async fn raise(system: &Group, map: &PartitionMap, level: Level) -> Result<(), C
     system_write::write(system, vec![still(map), joined], vec![put(level)]).await
 }
 
-/// Returns the highest level that every member supports, and a description of the member that prevents a higher one. A
-/// member that does not respond, or is not the registered node, keeps the level where it is.
+/// Returns the highest cluster level that every member supports, and a description of the member that prevents a higher one. The
+/// level stays unchanged if a member does not respond, or if the responding node is not the one that the map lists.
 fn known_to_all(map: &PartitionMap, answers: &[&NodeStatus]) -> (Level, Option<String>) {
     let (mut lowest, mut held_by) = (Level::NEWEST, None);
     for member in map.nodes.iter().filter(|info| info.state.is_member()) {

@@ -8,7 +8,8 @@
 //!        ──> Cluster.Partitions at other members ──> MapCopy::hear ──> reconcile
 //! ```
 //!
-//! Any process can forge a message, so a suspicion only triggers a fetch. The other members' map decides.
+//! Any process can forge a message, so a suspicion that the map is stale only triggers a fetch. Only the fetched map has any
+//! effect.
 //!
 //! **Invariant:** a map is accepted only from a node that reports this cluster's id, because another cluster may have taken
 //! over an address.
@@ -27,9 +28,9 @@ use crate::state::this_node::ThisNode;
 
 /// The polling interval of a node without a replica of the system partition.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// The polling interval of a node with such a replica.
+/// The polling interval of a node that has a replica of the system partition.
 const ASK_SELDOM: Duration = Duration::from_secs(5);
-/// The minimum pause between rounds. Messages that raise a suspicion can arrive by the thousand.
+/// The minimum pause between rounds. Messages that suggest a stale map can arrive by the thousand.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(250);
 /// The timeout of a request to one member.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
@@ -68,8 +69,8 @@ pub(crate) async fn inform(this: ThisNode, clients: [Client; 2]) {
     }
 }
 
-/// Stores the other members' addresses whenever the map has one that the next start would not know. Runs until the node
-/// stops. `kept` is the current content of the file.
+/// Rewrites the file MEMBERS whenever the map has a member address that the node would not know after a restart. Runs until the
+/// node stops. `kept` is the current content of the file.
 pub(crate) async fn keep_members(this: ThisNode, dir: Arc<dyn DataDir>, mut kept: Vec<(NodeId, String)>) {
     let mut map = this.map_copy().subscribe();
     loop {
@@ -93,9 +94,9 @@ pub(crate) async fn keep_members(this: ThisNode, dir: Arc<dyn DataDir>, mut kept
     }
 }
 
-/// Fetches the map from other members: from all of them on a suspicion, otherwise until one responds. Each round starts
-/// with a different member. Without that, two nodes that were removed from the system partition while they were down could
-/// keep confirming each other's stale map forever.
+/// Fetches the map from other members: from all of them if the map is `suspected` to be stale, otherwise until one responds. Each
+/// round starts with a different member. Without that, two nodes that were removed from the system partition while they were down
+/// could keep confirming each other's stale map forever.
 async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
     let map = this.map_copy().current();
     let holders = map.get(PartitionId::SYSTEM).map(|system| system.replicas.clone()).unwrap_or_default();

@@ -6,9 +6,9 @@
 //!   engine ── size::estimate, when it is due ────┘
 //! ```
 //!
-//! A partition whose clock has not advanced is not estimated again, unless compactions may still shrink it. All other
-//! partitions share about 1% of a core. Only two kinds of estimate skip the queue: after a split or merge, and after writes
-//! that may have taken a partition over the size limit.
+//! A partition's size is not estimated again while its clock stands still, unless compactions may still shrink it. The estimates
+//! of all other partitions share about 1% of a CPU core. An estimate is urgent, and skips the queue, only after a split or merge,
+//! or after writes that may have taken the partition over the size limit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,23 +25,23 @@ use crate::base::env::{DataDir, DataDirs};
 use crate::state::meters::{Meter, SizeFigures};
 use crate::state::this_node::ThisNode;
 
-/// The budget per tick for estimates that are not urgent, in units of `Size::effort_bytes`.
+/// The bytes that non-urgent size estimates may read per tick, as counted in `Size::effort_bytes`.
 const EFFORT_BYTES_PER_TICK: u64 = 8 * 1024 * 1024;
-/// An estimate is urgent only once the bytes written exceed the partition's size divided by this.
+/// A size estimate is urgent only if the bytes written since the last one exceed the partition's size divided by this.
 const URGENT_PARTS: u64 = 16;
-/// Writes count as going to the end of a range if its last keys are at most this much older than the partition's clock.
+/// A partition counts as being appended to if the versions of its last keys are at most this much older than its clock.
 const END_WRITTEN_MS_MAX: u64 = 1000;
 /// The number of ticks between measurements of what changes slowly: the disk's free space, and the stored bytes of a
 /// partition without writes.
 const SLOW_TICKS: u32 = 60;
-/// The stored bytes beyond the live bytes from which a partition without writes is estimated again.
+/// A partition without writes is estimated again if its stored bytes exceed its live bytes by at least this much.
 const OLD_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode, dirs: Arc<dyn DataDirs>, dir: Arc<dyn DataDir>) {
     let (periods, millicores) = (dirs.measuring(), dirs.millicores());
     this.meters().capacity.lock().millicores = millicores;
-    // Run them concurrently, so that a slow disk does not delay the load figures.
+    // Run the loops concurrently, so that a slow disk does not delay the load measurements.
     tokio::select! {
         biased;
         () = this.stopping().cancelled() => {}
@@ -70,13 +70,13 @@ async fn follow_disk(this: &ThisNode, dir: Arc<dyn DataDir>, periods: Periods) {
 /// The load of one partition.
 struct Load {
     meter: Arc<Meter>,
-    /// Measures the load including log entries. Fixed limits and the signals for a hot key are based on it.
+    /// Measures the load including the cost of Raft log entries. Fixed load limits and hot key detection use it.
     gauge: Gauge,
-    /// Measures the load without log entries. It gets samples only while the load limit is adaptive.
+    /// Measures the load without the cost of Raft log entries. It gets key samples only while the load limit is adaptive.
     calls: Gauge,
-    /// Measures the time spent applying. It gets no samples.
+    /// Measures the time spent applying writes. It gets no key samples.
     apply: Gauge,
-    /// The settings by which `gauge` judged the last tick.
+    /// The settings that `gauge` used for the last tick.
     settings: PartitionSettings,
     /// The time of the last tick. The following fields hold the counters at that time.
     ticked: Instant,
@@ -132,7 +132,8 @@ impl Load {
         let loads = (self.calls.load_us().unwrap_or(0), self.apply.load_us().unwrap_or(0));
         let adaptive = adaptive_settings(told, this.level().now(), millicores, loads);
         let (samples, calls_overlap, writes) = (self.meter.take_samples(), self.meter.take_overlap(), self.meter.writes());
-        // No split speeds up calls that wait for each other, such as those of one caller, so they suggest no split key.
+        // A split does not speed up sequential calls, such as those of a single caller, so their samples are not used to choose a
+        // split key.
         let of_calls = if adaptive.is_some() && calls_overlap { samples.clone() } else { Vec::new() };
         let calls_ns = requests_ns + writes.wrapping_sub(self.writes) * price::REPLICATED_WRITE_NS;
         self.calls.tick(elapsed, calls_ns, of_calls, &adaptive.unwrap_or(told));
@@ -161,12 +162,13 @@ impl Load {
     }
 }
 
-/// Returns the use of the partition's fullest limit on leases. A pinned partition has other limits, and is never split.
+/// Returns how full the partition's most heavily used lease limit is, in percent. Returns 0 for a pinned partition, which has
+/// different limits and is never split.
 fn lease_percent(group: &Group) -> u64 {
     if group.reader().has_ends() && !group.descriptor().is_pinned() { group.reader().ends().fullest_percent() } else { 0 }
 }
 
-/// The latest size estimate of one partition, and the counters when it started.
+/// The latest size estimate of one partition, and the partition's counters when the estimate started.
 struct Estimate {
     meter: Arc<Meter>,
     at: Instant,
@@ -223,8 +225,8 @@ async fn follow_sizes(this: &ThisNode, periods: Periods) {
     }
 }
 
-/// Estimates the partition's size and stores it in the meter. Returns the estimate and its cost, or `None` if the range
-/// epoch no longer matches the meter's.
+/// Estimates the partition's size and stores it in the meter. Returns the estimate and its cost in bytes read, or `None` if the
+/// partition has been split or merged since the meter was created.
 async fn estimate(this: &ThisNode, group: &Group, meter: &Arc<Meter>) -> Result<Option<(Estimate, u64)>, Fault> {
     let (descriptor, clock, written_bytes) = (group.descriptor(), group.reader().clock(), meter.written_bytes());
     let Some(engine) = this.engine().filter(|_| descriptor.epoch.bounds == meter.bounds) else { return Ok(None) };

@@ -1,5 +1,6 @@
-//! Changes the Raft membership of each partition led here to match its descriptor. It keeps no state. [`next_step`] derives
-//! the next step from the current membership, so a new leader can finish a change that a failed leader began.
+//! Changes the Raft membership of each partition that this node leads to match the partition's descriptor. No state is kept:
+//! [`next_step`] derives the next step from the current membership, so a new leader can finish a change that a failed leader
+//! began.
 //!
 //! ```text
 //!   descriptor, membership, progress ── next_step ──> open the replica, add a learner, change the voters, write the descriptor
@@ -30,7 +31,7 @@ const LAG_ENTRIES_MAX: u64 = 256;
 /// The timeout for opening a replica on another node. A failed attempt is retried later.
 const OPEN_WITHIN: Duration = Duration::from_secs(5);
 
-/// Runs until the node stops. `changes` ticks when a descriptor has changed here.
+/// Runs until the node stops. `changes` is notified when the descriptor of one of this node's replicas has changed.
 pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut changes: watch::Receiver<u64>) {
     let busy: Arc<Mutex<HashSet<PartitionId>>> = Arc::default();
     let tasks = TaskTracker::new();
@@ -65,7 +66,7 @@ fn may_change(group: &Group) -> bool {
     group.is_leader() && (!group.is_resting() || group.descriptor().is_changing())
 }
 
-/// Returns the next step for a partition that this node leads, and the membership on which the step is conditional.
+/// Returns the next membership change for a partition that this node leads, and the membership on which it is conditional.
 fn step(group: &Group) -> Option<(MemberStep, GroupMembership)> {
     let now = group.membership();
     if !now.committed {
@@ -79,7 +80,7 @@ fn step(group: &Group) -> Option<(MemberStep, GroupMembership)> {
     Some((step, now))
 }
 
-/// Executes steps until none is left or one fails.
+/// Executes membership changes until none is left or one fails.
 async fn advance(this: &ThisNode, peers: &Peers, group: &Group) {
     while let Some((step, now)) = step(group).filter(|_| group.is_leader()) {
         match carry_out(this, peers, group, &step, &now).await {

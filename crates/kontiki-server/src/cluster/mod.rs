@@ -1,5 +1,5 @@
-//! The loops that a node runs together with the others: create the cluster, follow the map, change members, place
-//! replicas, split and merge partitions.
+//! The background loops by which a node cooperates with the others: they create the cluster, follow the partition map, change
+//! members, place replicas, and split and merge partitions.
 
 pub(crate) mod access_change;
 pub(crate) mod address_discovery;

@@ -7,9 +7,9 @@
 //!   upkeep   the leader of the system partition removes deleted namespaces
 //! ```
 //!
-//! `pinning` creates pinned namespaces and drops their compacted history. `full` decides which writes a namespace still
-//! accepts when it has reached its byte quota. `succession` separates the versions of two namespaces that hold the same
-//! name in turn.
+//! `pinning` creates pinned (etcd-compatible) namespaces and drops their compacted history. `full` decides which writes a
+//! namespace still accepts when it has reached its byte quota. `succession` keeps the versions of two namespaces apart when one
+//! takes over the other's name.
 
 pub(crate) mod full;
 pub(crate) mod pinning;

@@ -1,8 +1,8 @@
 //! Measures round-trip times by pinging every other member twice a second, over the connection that carries Raft messages.
 //! The node's status reports the moving averages, and the placement driver compares them across nodes to find slow ones.
 //!
-//! Each response also carries the peer's fsync latency. If one disk is slow, all nodes measure theirs again so that they
-//! can be compared. It also carries the version and age of the peer's access rules (`rules`).
+//! Each response also carries the peer's fsync latency. If one node's disk is slow, all nodes measure their own disks again so
+//! that the latencies can be compared. The response also carries the version and age of the peer's access rules (`rules`).
 //!
 //! Raft's own messages are unsuitable for this. They wait for disks, and a node that leads nothing sends hardly any.
 
@@ -38,7 +38,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
         this.access().distrusted.lock().retain(|node, _| others.contains(node));
         let asked = join_all(others.iter().map(|node| async {
             let since = Instant::now();
-            // A node that missed the switch to required authentication can learn of it only over TLS.
+            // A node that missed the cluster's switch to required authentication can learn of the switch only over TLS.
             let answered = peers.ping(this.identity(), *node, ANSWER_WITHIN, || this.access().end_plaintext()).await;
             if let Ok(answer) = &answered {
                 rules::hear(&this, *node, answer, since);

@@ -32,17 +32,17 @@ use crate::state::this_node::ThisNode;
 /// The interval between rounds. A step is executed only if the nodes' health is the same as in the previous round, so that
 /// a node that has just come back can settle first.
 const LOOK_EVERY: Duration = Duration::from_millis(1000);
-/// The interval while there is work to do, or while some node's registration is out of date. Until a node's store is
-/// registered, a replacement disk could be mistaken for it.
+/// The interval between rounds while there is work to do, or while some node's entry in the map is out of date. Until a node's
+/// store id is registered, a replacement disk could be mistaken for the original.
 const LOOK_SOON: Duration = Duration::from_millis(150);
-/// How many entries a replica may lag and still be asked to lead. Under load, some entries are always in flight. At the
-/// transfer itself, the leader refuses a target whose log is incomplete.
+/// How many log entries a replica may lag and still be chosen as the target of a leadership transfer. Under load, some entries
+/// are always in flight. At the transfer itself, the leader refuses a target whose log is incomplete.
 const LAG_ENTRIES_MAX: u64 = 256;
-/// How many committed entries a replica may have left to apply and still be asked to lead. A follower acknowledges entries
-/// once they are in its log, so they pile up behind a slow engine. As the leader, it would serve nothing until it had
-/// applied them all.
+/// How many committed entries a replica may have left to apply and still be chosen as the target of a leadership transfer. A
+/// follower acknowledges entries once they are in its log, so they pile up behind a slow engine. As the leader, it would serve
+/// nothing until it had applied them all.
 const UNAPPLIED_ENTRIES_MAX: u64 = 16;
-/// The timeout of one status request or one step.
+/// The timeout of one status request or one step of the placement plan.
 const CALL_WITHIN: Duration = Duration::from_secs(2);
 
 /// The placement driver's state while this node leads the system partition.
@@ -172,7 +172,8 @@ impl Driver {
     /// Adds the inputs for split and merge decisions to the view.
     fn add_bounds(&mut self, view: &mut View, held: &Held, reports: &[ReplicaReport]) {
         view.settings = held.partitioning.settings.unwrap_or_default();
-        // Older programs did not record all split keys that users asked for, so their rules for merges stay in force there.
+        // Older program versions did not record every split key that a user requested, so the old merge rules still apply to
+        // split keys of unknown origin.
         let is_adaptive = view.map.level >= Level::FEW_PARTITIONS;
         let has_old_rules = |at: &Bytes| !(is_adaptive && (held.merges_unknown || held.reasons.contains_key(at)));
         view.cuts = kept_bounds(self.this.access().policy().namespaces(), &held.partitioning.cuts);
@@ -194,7 +195,7 @@ impl Driver {
         }
     }
 
-    /// Aborts merges that another driver, or a failed step, has left unfinished.
+    /// Aborts merges that another node's placement driver, or a failed step, has left unfinished.
     async fn lift_seals(&self, system: &Group, view: &View, reports: &[ReplicaReport]) {
         for report in reports.iter().filter(|report| is_of_leader(view, report)) {
             let Some(seal) = report.seal else { continue };
@@ -296,16 +297,17 @@ impl Driver {
     }
 }
 
-/// Returns whether a report comes from the partition's leader and has the same range epoch as the map.
+/// Returns whether a report comes from the partition's leader and has the same range epoch (split and merge counter) as the map.
 fn is_of_leader(view: &View, ReplicaReport { node, descriptor, .. }: &ReplicaReport) -> bool {
     let known = view.map.lookup(&descriptor.range.start);
     view.leaders.get(&descriptor.id) == Some(node)
         && known.is_some_and(|known| (known.id, known.epoch.bounds) == (descriptor.id, descriptor.epoch.bounds))
 }
 
-/// Registers the store, address, zone and incarnation that each node reports. Returns whether the map was already up to
-/// date for all nodes that responded. `statuses` must contain only the members that `map` lists: a registered store never
-/// changes, and an incarnation changes only to one of its descendants. A node cannot change its own membership state.
+/// Records in the map the store id, address, zone and incarnation that each node reports. Returns whether the map was already up
+/// to date for all nodes that responded. `statuses` must come only from the members that `map` lists, because a registered store
+/// id never changes, and an incarnation is replaced only by a later start of the same directory. A node cannot change its own
+/// membership state.
 async fn record(this: &ThisNode, system: &Group, map: &PartitionMap, statuses: &Statuses) -> bool {
     let mut all_known = true;
     let answers = || statuses.iter().filter_map(|(_, status)| status.as_ref().ok());
@@ -322,7 +324,7 @@ async fn record(this: &ThisNode, system: &Group, map: &PartitionMap, statuses: &
         if *seen == now {
             continue;
         }
-        // Every node advances its incarnation's counter twice a minute, which is no reason to delay anything.
+        // Every node increments its incarnation counter twice a minute. That alone must not delay placement.
         all_known &= is_counted_on(seen, &now);
         // If the entry has changed meanwhile, the next round sees the change.
         if let Err(error) = write_if(system, vec![node_is(seen)], vec![put_node(&now)]).await {

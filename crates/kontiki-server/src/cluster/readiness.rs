@@ -5,8 +5,8 @@
 //!   the map names this node ── no replica here is joining ── each voter here has caught up ── no partition needs it ── ready
 //! ```
 //!
-//! **Invariant:** the decision is never reversed. If lag or the death of another node made nodes unready, a load balancer
-//! would drop the healthy ones when they are needed most.
+//! **Invariant:** the decision is never reversed. If lag or the death of another node made nodes unready, a load balancer would
+//! drop the healthy nodes when they are needed most.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::survey::of_the_right_nodes;
 use crate::state::this_node::ThisNode;
 
-/// The bounds of the pause between two checks, which grows with the time that the start has taken.
+/// The bounds of the pause between two checks. The pause grows with the time since the node started.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// A replica has caught up when it has applied every write that is older than this.
@@ -30,10 +30,10 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// the balance and which nodes are dead. If it has a replica for a new node, the map shows that within this time.
 const ASSIGNED_WITHIN: Duration = Duration::from_secs(3);
 
-/// The state of the checks of one start.
+/// The state of the readiness checks after one start of the node.
 struct Readiness {
     this: ThisNode,
-    /// Whether placement moves replicas at all.
+    /// Whether the placement driver is allowed to move replicas.
     moves: bool,
     caught_up: BTreeSet<PartitionId>,
     /// When this node was last seen to be new, or to be receiving replicas.
@@ -81,7 +81,7 @@ impl Readiness {
         if now.partitions == map.partitions { Ok(()) } else { Err("the map has just changed".to_owned()) }
     }
 
-    /// Checks that placement is not about to give this node a replica.
+    /// Checks that the placement driver is not about to assign a replica to this node.
     async fn check_nothing_is_to_come(&mut self, map: &PartitionMap) -> Result<(), String> {
         let client = self.this.poller(ANSWER_WITHIN).map_err(|error| error.to_string())?;
         let statuses = of_the_right_nodes(map, client.status().await.map_err(|error| error.to_string())?);
@@ -110,7 +110,7 @@ async fn catch_up(this: &ThisNode, descriptor: &Descriptor) -> Result<PartitionI
     if group.leader().is_none() {
         return Err(format!("{partition} has no known leader"));
     }
-    // The read makes the replica ask its leader. Only the resulting age matters.
+    // The read makes the replica contact its leader. Its result is ignored: only the replica's staleness afterwards matters.
     let _ = group.read(&ReadLevel::BoundedStale { age_ms_max: AGE_MS_MAX }, &Read::Clock, ANSWER_WITHIN).await;
     let is_current = group.age().is_some_and(|age| age <= Duration::from_millis(AGE_MS_MAX));
     if is_current { Ok(partition) } else { Err(format!("the replica of {partition} is catching up with its leader")) }

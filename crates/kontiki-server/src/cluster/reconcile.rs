@@ -1,6 +1,6 @@
-//! Makes the replicas on this node match the map. Whenever the map changes, it reads it from the node's own replica of the
-//! system partition (or takes the map received from other members) and publishes it. It then opens the replicas assigned to
-//! this node, starts new groups, and deletes replicas that were moved or merged away.
+//! Makes the replicas on this node match the partition map. Whenever the map changes, this loop reads it from the node's own
+//! replica of the system partition (or takes the map received from other members) and publishes it within the node. The loop then
+//! opens the replicas assigned to this node, starts new groups, and deletes replicas that were moved or merged away.
 
 use std::time::Duration;
 
@@ -14,10 +14,9 @@ use crate::cluster::replica;
 use crate::state::map::merge;
 use crate::state::this_node::ThisNode;
 
-/// The interval for retrying after a failure, and for noticing changes that no effect signals.
+/// The interval for retrying after a failure, and for noticing changes that trigger no notification.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// Runs until the node stops. `changes` ticks when keys of the map have changed in this node's replica of the system
-/// partition.
+/// Runs until the node stops. `changes` is notified when the map has changed in this node's replica of the system partition.
 pub(crate) async fn run(this: ThisNode, mut changes: watch::Receiver<u64>) {
     let mut others = this.map_copy().heard();
     loop {
@@ -71,8 +70,8 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
             (Some(group), _) if is_removed(group.replica(), &group.descriptor(), descriptor, this.node()) => {
                 remove(this, &group).await
             }
-            // A joining replica is opened only when the partition's leader requests it, which is not before the leader's
-            // log starts with a snapshot.
+            // A joining replica is opened only when the partition's leader requests it. The leader does so only once its own log
+            // starts with a snapshot.
             (None, Some(replica)) if replica.votes() => {
                 // A failure is recorded, and does not affect the other replicas.
                 let _ = replica::open(this, descriptor.clone()).await;
@@ -82,17 +81,17 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
     }
 }
 
-/// Returns whether the map proves that a replica has been removed. The map must know of this replica id or later ones, be
-/// no older than the replica's own descriptor, and not list the replica. Otherwise the map may simply be stale. (The epochs
-/// are equal if the replica has applied its own removal as its last entry.)
+/// Returns whether the map proves that a replica has been removed. The map must have allocated this replica id already, be no
+/// older than the replica's own descriptor, and not list the replica. Otherwise the map may simply be stale. (The epochs are
+/// equal if the replica has applied its own removal as its last entry.)
 fn is_removed(held: ReplicaId, known: &Descriptor, map: &Descriptor, own: NodeId) -> bool {
     let listed = map.replica_on(own).is_some_and(|replica| replica.id == held);
     !listed && map.next_replica > held && map.epoch.conf >= known.epoch.conf
 }
 
-/// Returns whether a replica is left over from a partition that a merge has absorbed. A split's child that is not in the
-/// map yet does not qualify, because its range epoch is newer than the map's for those keys. A sealed replica is kept as
-/// long as its left neighbour on this node may still absorb it.
+/// Returns whether a replica is left over from a partition that a merge has absorbed. A split's child that is not in the map yet
+/// does not qualify, because its range epoch is newer than the map's for those keys. A sealed replica (frozen for a merge) is
+/// kept as long as its left neighbour on this node may still absorb it.
 fn is_merged_away(this: &ThisNode, group: &Group, map: &PartitionMap) -> bool {
     let own = group.descriptor();
     let is_superseded =
@@ -119,8 +118,8 @@ async fn remove(this: &ThisNode, group: &Group) {
     }
 }
 
-/// Excludes this node if it was removed, or if its directory is not the one that the cluster has registered. Such a
-/// directory has forgotten what the node promised and acknowledged.
+/// Stops this node from taking part in the cluster if it was removed, or if its data directory is not the one that the cluster
+/// has registered. Such a directory has forgotten the node's votes and acknowledged entries.
 fn check_own_entry(this: &ThisNode, map: &PartitionMap) {
     if this.is_excluded() {
         return;

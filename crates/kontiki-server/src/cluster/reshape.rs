@@ -6,8 +6,8 @@
 //!   abort    raise the left's range epoch ── the right is still in the map ── Unseal
 //! ```
 //!
-//! **Invariant:** each command carries an epoch that was read from the map. So a partition is at most one split or merge
-//! ahead of the map, and a partition that leaves the map has been absorbed.
+//! **Invariant:** each command carries a range epoch (a partition's split and merge counter) that was read from the map. So a
+//! partition is at most one split or merge ahead of the map, and a partition that leaves the map has been absorbed.
 
 mod by_hand;
 pub(crate) mod map_update;
@@ -31,8 +31,8 @@ use crate::cluster::{access_change, system_write};
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
 
-/// The timeout of one step. The right partition of a merge is paused for at most twice this long before the merge is
-/// aborted.
+/// The timeout of one step of a split or merge. The right partition of a merge is paused for at most twice this long before the
+/// merge is aborted.
 const STEP_WITHIN: Duration = Duration::from_secs(2);
 /// How often a merge checks for stalled disks while the right partition is paused.
 const CHECK_DISKS_EVERY: Duration = Duration::from_millis(100);
@@ -60,7 +60,7 @@ impl<'a> Reshaper<'a> {
         }
     }
 
-    /// Splits a partition of the map, and returns both halves in key order.
+    /// Splits a partition that the map lists, and returns both halves in key order.
     pub(crate) async fn split(
         &self,
         parent: &Descriptor,
@@ -123,12 +123,13 @@ impl<'a> Reshaper<'a> {
         if spares_cuts && held.partitioning.cuts.contains(&right.range.start) {
             return Err(CallError::unavailable("a user has requested this split key meanwhile"));
         }
-        // Before the first split, only the highest id in the map prevents ids from being reused.
+        // Until the first split, the next partition id is derived from the highest id in the map. Record it now, so that the
+        // absorbed partition's id is not reused.
         if let Some(highest) = held.map.partitions.iter().map(|known| known.id).max().filter(|_| held.partitioning.next.is_none())
         {
             self.take_id(highest, Vec::new()).await?;
         }
-        // This flush also shortens the later one, during which the right partition is paused.
+        // This flush also shortens the second flush, during which the right partition is paused.
         self.flush_all(left, None).await?;
         self.check_no_leftovers(&held.map, left, right).await?;
         let sealing = ReshapeStep::Propose(Reshape::Seal { epoch: right.epoch, into: left.route() });
@@ -143,8 +144,9 @@ impl<'a> Reshaper<'a> {
         Ok(joint)
     }
 
-    /// Checks that no other member still runs a replica with keys of either partition, as happens briefly after a move. The
-    /// seal would not reach that replica, and it would serve reads whose tokens name only the merged partition.
+    /// Checks that no other member still runs a leftover replica with keys of either partition, as happens briefly after a move.
+    /// The seal that freezes the right partition would not reach that replica, which would go on serving reads whose read tokens
+    /// name only the merged partition.
     async fn check_no_leftovers(&self, map: &PartitionMap, left: &Descriptor, right: &Descriptor) -> Result<(), CallError> {
         let joint = merged(left, right).range;
         let check = async |node| {
@@ -176,8 +178,8 @@ impl<'a> Reshaper<'a> {
         }
     }
 
-    /// Waits until the disk of one of a partition's nodes is stalled, and returns that node. A sealed partition takes no
-    /// writes, so its merge must not wait for such a disk until the step times out.
+    /// Waits until the disk of one of a partition's nodes is stalled, and returns that node. A partition that is sealed for a
+    /// merge accepts no writes, so the merge must not wait for such a disk until the step times out.
     async fn stalled_disk(&self, of: &Descriptor) -> NodeId {
         let is_stalled = |node: &NodeId| self.this.groups().is_some_and(|groups| groups.is_disk_stalled(*node));
         loop {
@@ -188,7 +190,8 @@ impl<'a> Reshaper<'a> {
         }
     }
 
-    /// Asks every node of a partition to make its replica durable, at this range epoch and with this seal.
+    /// Asks every node of a partition to flush its replica to disk. The replica must have the range epoch of `of`, and this merge
+    /// seal.
     async fn flush_all(&self, of: &Descriptor, seal: Option<Seal>) -> Result<(), CallError> {
         let flush = async |node| {
             let step = ReshapeStep::Flush { node, bounds: of.epoch.bounds, seal };
@@ -199,15 +202,15 @@ impl<'a> Reshaper<'a> {
         try_join_all(of.replicas.iter().map(|replica| flush(replica.node))).await.map(drop)
     }
 
-    /// Resolves a merge that another driver, or a failed step, has left unfinished. If a merge is in progress on this node,
-    /// it completes first and leaves nothing to do.
+    /// Resolves a merge that another node's placement driver, or a failed step, has left unfinished. If a merge is in progress on
+    /// this node, that merge completes first and leaves nothing to do.
     pub(crate) async fn lift(&self, right: &Descriptor, seal: Seal) -> Result<(), CallError> {
         let _turn = self.turn(&[]).await?;
         self.give_up(right, seal).await.map(drop)
     }
 
-    /// Resolves an interrupted merge, at whatever step it stopped. Returns the merged partition if the left one has
-    /// absorbed the right one after all. Otherwise it lifts the seal.
+    /// Resolves an interrupted merge, at whatever step it stopped. Returns the merged partition if the left one has absorbed the
+    /// right one after all. Otherwise it unseals the right partition, which then accepts writes again.
     async fn give_up(&self, right: &Descriptor, seal: Seal) -> Result<Option<Descriptor>, CallError> {
         let newest = async || self.this.held(&access_change::newest(self.this).await?).await.map_err(CallError::from);
         if let Some(left) = newest().await?.map.get(seal.into.partition) {
@@ -219,7 +222,8 @@ impl<'a> Reshaper<'a> {
                 return Ok(Some(left));
             }
         }
-        // Had the left partition absorbed the right one, it would have kept the keys until the map dropped the right one.
+        // If the left partition had absorbed the right one, it would keep those keys at least until the right one left the map.
+        // So if the right one is still in the map, it was not absorbed.
         if newest().await?.map.get(right.id).is_some() {
             self.step(right, ReshapeStep::Propose(Reshape::Unseal { seal })).await?;
             self.this.metrics().partitions().merge("given_up");
@@ -228,8 +232,8 @@ impl<'a> Reshaper<'a> {
         Ok(None)
     }
 
-    /// Sends a step to the leader of a partition. A rejection means that the partition differs from the map, which is
-    /// transient.
+    /// Sends one step of a split or merge to a partition's leader. A rejection means that the partition differs from the map,
+    /// which is transient.
     async fn step(&self, to: &Descriptor, step: ReshapeStep) -> Result<Reply, CallError> {
         self.client.learn(std::slice::from_ref(to));
         if let Some(leader) = self.this.replica(to.id).and_then(|group| group.leader()) {
@@ -238,7 +242,7 @@ impl<'a> Reshaper<'a> {
         self.client.reshape_step(to.id, None, step).await.map_err(|error| match error {
             CallError::Reject(Reject::StaleEpoch { .. }) => has_changed(to.id),
             CallError::Reject(Reject::Invalid { reason }) => CallError::unavailable(reason),
-            // Only a seal is rejected this way, and an immediate retry would not help.
+            // Only the `Seal` step is rejected this way, and an immediate retry would not help.
             CallError::Reject(Reject::TooLarge { what, actual, limit }) => Reject::invalid(format!(
                 "the merged partition would have {actual} {what}, and a merge may leave at most {limit}; keep the partitions \
                  apart, or revoke leases first"
@@ -254,8 +258,8 @@ impl<'a> Reshaper<'a> {
     }
 }
 
-/// Returns the operations that record the reason for a split at `at`, and remove the records that merges and failed splits
-/// have left. A manual split has a record of its own, which also protects it from merges.
+/// Returns the operations that record the reason for a split at `at`, and that remove the obsolete reasons left by merges and
+/// failed splits. A manual split has a separate record, which also protects it from merges.
 fn reason_records(held: &Held, at: &Bytes, reason: BoundaryReason) -> Vec<Op<Bytes>> {
     let is_stale = |key: &&Bytes| *key != at && held.map.lookup(key).is_some_and(|around| around.range.start != **key);
     let stale = held.reasons.keys().filter(is_stale).map(|key| set_reason(key, None));

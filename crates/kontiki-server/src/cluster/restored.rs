@@ -1,4 +1,5 @@
-//! Lets the members of a lost cluster start with their usual options and join one restored data directory.
+//! Rebuilds a lost cluster from one restored data directory: the other members start empty, with their usual options, and join
+//! the restored node.
 //!
 //! ```text
 //!   the restored node (always n1) ── reserves an id for each other member: an entry in the map without a store
@@ -7,11 +8,11 @@
 //!
 //! Members keep the ids from their options, except that the restored node and member 1 swap theirs.
 //!
-//! **Invariant:** an empty member that has seen such a cluster, even in an earlier start, does not create a cluster while
-//! any member is unreachable. It would serve an empty store at the usual addresses.
+//! **Invariant:** an empty member that has seen a restored cluster, even in an earlier run, does not create a new cluster while
+//! any member is unreachable. The new cluster would serve an empty store at the usual addresses.
 //!
-//! Members that have never seen it cannot distinguish a restore from the first start of a new cluster. `rivals` handles
-//! that case.
+//! Members that have never seen the restored cluster cannot distinguish a restore from the first start of a new cluster. `rivals`
+//! handles that case.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +44,7 @@ pub(crate) fn began_alone(cluster: ClusterId) -> bool {
     Uuid::from_bytes(cluster.0).get_version() == Some(uuid::Version::Random)
 }
 
-/// The addresses of all members but one.
+/// The addresses of all members except `own`.
 pub(crate) fn others(members: &[(NodeId, String)], own: NodeId) -> Vec<String> {
     members.iter().filter(|(id, _)| *id != own).map(|(_, addr)| addr.clone()).collect()
 }
@@ -53,7 +54,7 @@ pub(crate) fn addr_of(members: &[(NodeId, String)], member: NodeId) -> &str {
     members.iter().find(|(id, _)| *id == member).map_or("", |(_, addr)| addr.as_str())
 }
 
-/// Whether a map lists a node at this address that has never taken part.
+/// Whether the map has a node entry at this address for which no data directory has been registered yet.
 pub(crate) fn expects(map: &PartitionMap, addr: &str) -> bool {
     map.nodes.iter().any(|node| node.addr == addr && node.store.is_none())
 }
@@ -86,7 +87,7 @@ pub(crate) async fn find(dial: &Arc<dyn Dial>, name: &str, own: &str, addrs: &[S
     join_all(asked).await.into_iter().flatten().max_by_key(|(_, map)| map.nodes.len())
 }
 
-/// Waits until another member turns out to have a restored cluster. Used by a member that is waiting to create one.
+/// Waits until another member turns out to have a restored cluster. Used by a member that is waiting to create a new cluster.
 pub(crate) async fn appears(this: &ThisNode, members: &[(NodeId, String)]) {
     let (own, others) = (addr_of(members, this.node()), others(members, this.node()));
     while find(this.dial(), &this.identity().cluster_name, own, &others).await.is_none() {
@@ -94,7 +95,7 @@ pub(crate) async fn appears(this: &ThisNode, members: &[(NodeId, String)]) {
     }
 }
 
-/// Stops a member that has not opened a replica yet, and resets its directory to new.
+/// Stops a member that has not opened a replica yet, and resets its data directory so that it counts as new.
 pub(crate) async fn give_way(this: &ThisNode, dir: Arc<dyn DataDir>) {
     let identity = this.identity().clone();
     let forget = move || note_seen(dir.as_ref()).and_then(|()| identity.forget(dir.as_ref()));
@@ -126,7 +127,7 @@ async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeI
         [seen] => seen,
         _ => return Ok(()),
     };
-    // Restored nodes that start at the same moment do not see each other before they serve.
+    // Check for another restored node again, because nodes that start at the same moment cannot see each other until they serve.
     let name = &this.identity().cluster_name;
     let found = find(this.dial(), name, addr_of(members, own), &others(members, own)).await;
     if let Some((addr, _)) = found.filter(|(_, theirs)| is_other(theirs, seen)) {
@@ -152,7 +153,8 @@ fn is_other(theirs: &PartitionMap, own: &NodeInfo) -> bool {
     theirs.node(own.id).is_some_and(|first| first.store != own.store)
 }
 
-/// Returns the map entries for `members`. The restored node has the id `restored`, and the id `own` in its options.
+/// Returns the node entries to reserve for `members`. The restored node's actual id is `restored`, and its id in the options is
+/// `own`.
 fn reserved(members: &[(NodeId, String)], own: NodeId, restored: NodeId) -> Vec<NodeInfo> {
     let is_exchanged = members.iter().any(|(id, _)| *id == restored);
     let entry = |(id, addr): &(NodeId, String)| {
@@ -160,7 +162,8 @@ fn reserved(members: &[(NodeId, String)], own: NodeId, restored: NodeId) -> Vec<
         if *id != own {
             return Some(entry);
         }
-        // Keep the id in the map, because a node refuses options that list an id that its cluster never had.
+        // Keep the unused id in the map as `Gone`, because a node refuses to start if its options list an id that the cluster
+        // never had.
         (!is_exchanged).then_some(NodeInfo { state: NodeState::Gone, ..entry })
     };
     members.iter().filter_map(entry).collect()

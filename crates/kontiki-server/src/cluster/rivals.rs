@@ -1,14 +1,14 @@
 //! Keeps only one cluster in service if the empty members created a new cluster before they found the restored member.
 //!
-//! A new cluster may start without a member that never responds, and a restored member that is not running looks the same.
-//! The two clusters recognize each other later, because each has entries without a store for the other's nodes.
+//! A new cluster may start without a member that never responds, and a restored member that is not running looks like such a
+//! member. The two clusters recognize each other later, because each map lists the other cluster's nodes without a store id.
 //!
 //! ```text
 //!   the new cluster was never written ──> its members stop, and the restored node serves
 //!   the new cluster has taken writes  ──> the restored node stops, or refuses to start
 //! ```
 //!
-//! **Invariant:** nothing is deleted. The node that stops tells the operator how to keep either store.
+//! **Invariant:** nothing is deleted. The node that stops tells the operator how to keep the data of either cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use crate::state::this_node::ThisNode;
 
 /// The timeout of a request to a member.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// The polling interval while some member has never taken part.
+/// The polling interval while some member has never registered with this cluster.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
 /// What a restored node has found at the address of another member.
@@ -32,7 +32,7 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 pub(crate) enum Rival {
     /// A cluster that was created without the restored node, or is being created, and has taken no write. It will stop.
     Empty,
-    /// The same cluster after a write.
+    /// A cluster that was created without the restored node, and has accepted writes.
     Written,
 }
 
@@ -56,7 +56,7 @@ pub(crate) fn written_at(addr: &str) -> String {
     )
 }
 
-/// Runs until all members have taken part, or the node stops. `own` is this node's id in `members`.
+/// Watches for a rival cluster until all members have registered, or the node stops. `own` is this node's id in `members`.
 pub(crate) async fn watch(this: ThisNode, members: Vec<(NodeId, String)>, own: NodeId) {
     let is_restored = this.identity().is_restored();
     if members.len() < 2 || (!is_restored && (this.identity().joined || began_alone(this.identity().cluster))) {
@@ -104,7 +104,7 @@ async fn restored_rival(this: &ThisNode, own: &str, absent: &[String]) -> Option
     })
 }
 
-/// The addresses of the other members that have never taken part.
+/// The addresses of the other members that have never registered with this cluster.
 fn absent(map: &PartitionMap, own: &str) -> Vec<String> {
     let absent = map.nodes.iter().filter(|node| node.store.is_none() && node.state == NodeState::Active && node.addr != own);
     absent.map(|node| node.addr.clone()).collect()

@@ -5,7 +5,7 @@
 //!   a ping, or a forwarded call, names a newer version ── Peer.Rules, from all ┴─> adopt ──> the file ACCESS
 //! ```
 //!
-//! Versions travel in the pings that go to all members twice a second anyway, so a cluster without rules sends no extra
+//! Rules versions are piggybacked on the pings that go to all members twice a second, so a cluster without rules sends no extra
 //! messages.
 
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::transport::Peers;
 const FETCH_WITHIN: Duration = Duration::from_secs(2);
 /// The minimum pause between fetches.
 const FETCH_PAUSE: Duration = Duration::from_millis(20);
-/// The pause before retrying a failed write of the file.
+/// The pause before retrying a failed write of the file ACCESS.
 const KEEP_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// The interval between checks of the node's certificate.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
@@ -153,7 +153,8 @@ async fn tell_mode(this: &ThisNode, exposed: Option<String>) {
     }
 }
 
-/// Logs each new warning from the TLS guard. An expiry warning changes daily, and hourly near the end.
+/// Logs each new warning from the TLS layer. The text of a certificate expiry warning changes daily, and hourly shortly before
+/// the expiry.
 async fn warn(this: &ThisNode) {
     let mut told = None;
     while this.access().guard.is_some() {

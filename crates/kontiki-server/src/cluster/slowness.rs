@@ -15,10 +15,10 @@ use kontiki_types::NodeId;
 const FLOOR_US: u64 = 20_000;
 /// A node becomes slow above this multiple of the other nodes' median latency.
 const TIMES: u64 = 5;
-/// A slow node recovers below this multiple.
+/// A slow node counts as normal again below this multiple of the other nodes' median latency.
 const TIMES_AGAIN: u64 = 2;
 
-/// The nodes that were slow in the last round, by cause.
+/// The nodes that were slow in the last round, separately for disk and network.
 #[derive(Debug, Default)]
 pub(crate) struct Slowness {
     disk: Judgement,
@@ -59,7 +59,7 @@ fn median(mut values: Vec<u64>) -> Option<u64> {
     values.get(values.len().saturating_sub(1) / 2).copied()
 }
 
-/// The nodes that were slow in the last round, by one measure.
+/// The nodes that were slow in the last round, for one kind of latency (disk or network).
 #[derive(Debug, Default)]
 struct Judgement {
     slow: BTreeSet<NodeId>,

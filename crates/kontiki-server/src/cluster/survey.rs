@@ -11,8 +11,8 @@ use kontiki_types::{Descriptor, Error, ErrorKind, NodeId, NodeInfo, PartitionId,
 pub(crate) type Statuses = Vec<(NodeInfo, Result<NodeStatus, Error>)>;
 
 /// Returns the leader of each partition, with its status. Only a leader's own report counts, and only if a quorum has just
-/// confirmed it (it then lists the voters), because other nodes and a deposed leader may not know of an election yet. Of
-/// two leaders, the one with the higher term wins.
+/// confirmed its leadership (the report then lists the voters), because other nodes and a deposed leader may not know of an
+/// election yet. Of two leaders, the one with the higher term wins.
 pub(crate) fn led<'a>(answers: impl Iterator<Item = &'a NodeStatus>) -> BTreeMap<PartitionId, (NodeId, &'a PartitionStatus)> {
     let all = answers.flat_map(|status| status.partitions.iter().map(|partition| (status.node.id, partition)));
     let leading = all.filter(|(node, partition)| partition.leader == Some(*node) && !partition.voters.is_empty());
@@ -21,8 +21,7 @@ pub(crate) fn led<'a>(answers: impl Iterator<Item = &'a NodeStatus>) -> BTreeMap
     leading.into_iter().map(|(node, partition)| (partition.id, (node, partition))).collect()
 }
 
-/// Returns the voting replicas that are not working on the nodes that responded, because they are not open or a fault has
-/// stopped them.
+/// Returns the voting replicas that are not open, or that a fault has stopped, on the nodes that responded.
 pub(crate) fn stopped<'a>(map: &PartitionMap, answers: impl Iterator<Item = &'a NodeStatus>) -> BTreeSet<(PartitionId, NodeId)> {
     let mut stopped = BTreeSet::new();
     for status in answers {
@@ -65,8 +64,8 @@ pub(crate) fn who_has<'a>(map: &'a PartitionMap, addr: &str, but: NodeId) -> Opt
     map.nodes.iter().find(|other| other.id != but && other.state.is_member() && other.addr == addr)
 }
 
-/// Returns the newest descriptor of each partition that a leader reports. An applied descriptor is committed, even if
-/// leadership has since changed.
+/// Returns the newest descriptor of each partition among those that leaders report. A reported descriptor has been applied, so it
+/// is committed even if leadership has since changed.
 pub(crate) fn newest_descriptors<'a>(answers: impl Iterator<Item = &'a NodeStatus>) -> BTreeMap<PartitionId, Descriptor> {
     let mut newest: BTreeMap<PartitionId, Descriptor> = BTreeMap::new();
     for descriptor in answers.flat_map(|status| &status.partitions).filter_map(|partition| partition.descriptor.as_ref()) {

@@ -5,16 +5,16 @@
 //!   unique    its first 6 bytes, then random bits (version 8)    chosen by the first voter when it creates the cluster
 //! ```
 //!
-//! A cluster that is wiped and recreated with the same options thus gets a different id, and a member can still tell from
-//! an id alone whether that cluster was created with its own list. The derived id is kept if some member supports only
-//! levels below `Level::HARDENING`, because such a program accepts no other id.
+//! A cluster that is wiped and recreated with the same options thus gets a different id, and a member can still tell from an id
+//! alone whether that cluster was created with the same member list as its own. The derived id is kept if some member supports
+//! only cluster levels below `Level::HARDENING`, because such a program version accepts no other id.
 
 use kontiki_types::{ClusterId, NodeId, StoreId};
 use uuid::Uuid;
 
 /// The UUID namespace of derived ids.
 const CLUSTER_NAMES: Uuid = Uuid::from_u128(0x6b6f_6e74_696b_692d_636c_7573_7465_7273);
-/// The bytes that a unique id shares with the derived one: those before the version of the UUID.
+/// The number of leading bytes that a unique id shares with the derived id: those before the UUID's version field.
 const SHARED_BYTES: usize = 6;
 const DERIVED_VERSION: usize = 5;
 
@@ -29,14 +29,14 @@ pub fn cluster_id(name: &str, members: &[(NodeId, String)]) -> ClusterId {
     ClusterId(Uuid::new_v5(&CLUSTER_NAMES, text.as_bytes()).into_bytes())
 }
 
-/// The id of a new cluster whose first voter has the data directory `store`, which supplies the random bits.
+/// Returns the unique id of a new cluster. The first voter's store id supplies the random bits.
 pub(crate) fn unique(derived: ClusterId, store: StoreId) -> ClusterId {
     let mut bytes = store.0;
     bytes[..SHARED_BYTES].copy_from_slice(&derived.0[..SHARED_BYTES]);
     ClusterId(uuid::Builder::from_custom_bytes(bytes).into_uuid().into_bytes())
 }
 
-/// Whether an id is a derived one.
+/// Whether a cluster id is derived from the cluster's name and member list, rather than unique.
 pub(crate) fn is_derived(id: ClusterId) -> bool {
     Uuid::from_bytes(id.0).get_version_num() == DERIVED_VERSION
 }

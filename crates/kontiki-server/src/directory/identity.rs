@@ -1,5 +1,6 @@
-//! The file IDENTITY, which is written when a data directory is created and records its owner. It keeps a node from
-//! starting on the data of another node or cluster, or on a disk that lost its data. Either could lose acknowledged writes.
+//! The file IDENTITY, which is written when a data directory is created and records the cluster and node that it belongs to. It
+//! keeps a node from starting on the data of another node or cluster, or on a disk that lost its data. Either could lose
+//! acknowledged writes.
 //!
 //! ```text
 //!   empty ── JOINING (the store's id) ── IDENTITY ── everything else
@@ -30,7 +31,7 @@ use crate::directory::cluster_ids::cluster_id;
 /// The advice for a damaged identity file.
 const DAMAGED: &str = "restore it from a backup, or empty the directory and start again: it joins as a new node";
 
-/// The owner of a data directory.
+/// The cluster and node that a data directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The cluster.
@@ -46,7 +47,7 @@ pub struct Identity {
     pub members: Vec<(NodeId, String)>,
     /// Whether the node joined an existing cluster.
     pub joined: bool,
-    /// The id that the options give this node, which is the id it had before it lost its disk or before a restore.
+    /// The node id in this node's options, if the node had that id before it lost its disk or before a restore.
     pub former: Option<NodeId>,
 }
 
@@ -143,8 +144,8 @@ impl Identity {
     }
 
     /// Checks that the members in the options belong to this cluster according to `map`, because the list is used for their
-    /// current addresses. Without this check, a directory started with another cluster's members would silently continue in
-    /// its own cluster.
+    /// current addresses. Without this check, a node started with another cluster's member list would silently continue in its
+    /// own cluster.
     pub(crate) fn check_members(&self, options: &NodeOptions, map: &PartitionMap) -> Result<(), Error> {
         if self.is_restored() && map.nodes.len() <= 1 {
             // The other members have yet to join.
@@ -188,7 +189,8 @@ impl Identity {
         sorted(&members)
     }
 
-    /// Returns whether `restore` or `recover` built the directory. No other node has a former id without having joined.
+    /// Returns whether `restore` or `recover` built the directory. Only such a node has a former id without having joined a
+    /// cluster.
     pub(crate) fn is_restored(&self) -> bool {
         self.former.is_some() && !self.joined
     }
@@ -211,8 +213,8 @@ fn end_joining(root: &dyn Disk) -> io::Result<()> {
 /// Makes the seed of the cluster id differ from that of the store id.
 const CLUSTER_SEED: u64 = 0x0063_6c75_7374_6572;
 
-/// Returns the store id of a new directory. It is random and stored immediately, so that a repeated join request does not
-/// create a second node. Blocking.
+/// Returns the store id (the unique id) of a new data directory. It is random and written to disk immediately, so that a repeated
+/// join request does not create a second node. Blocking.
 pub(crate) fn new_store(dir: &dyn DataDir, seed: u64) -> Result<StoreId, Error> {
     let fail = |error| io_error(dir.path(), "cannot be given an identity", error);
     if dir.entries().map_err(fail)?.iter().any(|name| name == JOINING_FILE) {

@@ -3,12 +3,12 @@
 //! an older copy of itself. Such a directory has forgotten votes and entries that it acknowledged, and must not take part.
 //!
 //! - A nonce, drawn at each start, distinguishes two copies that are started at the same time.
-//! - While the node runs, the watchdog increments the counter under the same nonce, so a copy taken meanwhile soon falls
-//!   behind.
-//! - The file LINEAGE lists this incarnation's ancestors until the cluster has registered it. It exposes a copy that was
-//!   started so often that its counter is the higher one.
-//! - Other nodes may run a program that compares only the counters. So the counter of a directory that was refused as an
-//!   older copy is reset to zero.
+//! - While the node runs, the watchdog increments the counter under the same nonce, so a copy of the directory taken meanwhile
+//!   soon falls behind.
+//! - The file LINEAGE lists the earlier starts (ancestors) that led to this incarnation, until the cluster has registered it.
+//!   This detects a copy that was started so often that its counter has overtaken the original's.
+//! - Other nodes may run an older program version that compares only the counters. So the counter of a directory that was refused
+//!   as an older copy is reset to zero.
 //! - The file OPENED is created by the first start that opens a log. A directory that has OPENED but no log has lost as
 //!   much as a wiped one, although it still has its identity.
 
@@ -22,9 +22,9 @@ use crate::base::env::DataDir;
 use crate::base::layout::STARTS_FILE;
 use crate::base::small_file;
 
-/// The file that lists the ancestors of this incarnation.
+/// The file that lists the earlier starts (ancestors) that led to this incarnation.
 const LINEAGE_FILE: &str = "LINEAGE";
-/// The advice for a counter that cannot be read.
+/// The advice in the error for a start counter that cannot be read.
 const REPLACE: &str = "replace this node by a new one: empty the directory and start it again (the other nodes have the data)";
 /// The file that records that the directory has had a log.
 const OPENED_FILE: &str = "OPENED";
@@ -42,7 +42,8 @@ pub(crate) fn next(dir: &dyn DataDir, level: Level, seed: u64) -> Result<Lineage
     let mut lineage = Lineage::of(last);
     if is_there(LINEAGE_FILE) {
         let known: Lineage = small_file::read(dir, LINEAGE_FILE, REPLACE)?;
-        // If LINEAGE lacks the last incarnation, an older program has run here since, or this directory was refused.
+        // If LINEAGE lacks the last incarnation, an older program version has run here since it was written, or the cluster has
+        // refused this directory.
         lineage = known.at(last).unwrap_or(lineage);
     }
     let lineage = lineage.next(SmallRng::seed_from_u64(seed ^ STARTS_SEED).random());
@@ -55,7 +56,7 @@ pub(crate) fn next(dir: &dyn DataDir, level: Level, seed: u64) -> Result<Lineage
     Ok(lineage)
 }
 
-/// Deletes the lineage, because the cluster has registered this incarnation. Blocking.
+/// Deletes the file LINEAGE, which is not needed once the cluster has registered this incarnation. Blocking.
 pub(crate) fn note_registered(dir: &dyn DataDir) -> io::Result<()> {
     let root = dir.root()?;
     if root.list()?.iter().any(|name| name == LINEAGE_FILE) {
@@ -87,5 +88,5 @@ pub(crate) fn note_log(dir: &dyn DataDir, store: StoreId) -> Result<(), Error> {
     written.map_err(|error| small_file::io_error(dir.path(), "cannot be written to", error))
 }
 
-/// Makes the nonce's seed differ from the other seeds derived from the node's.
+/// Makes the nonce's seed differ from the other seeds that are derived from the node's seed.
 const STARTS_SEED: u64 = 0x7374_6172_7473;

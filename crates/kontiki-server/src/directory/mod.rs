@@ -1,4 +1,4 @@
-//! The owner of the data directory, and the incarnation of the node.
+//! The files that identify a data directory: the cluster and node that it belongs to, and the node's incarnation (start counter).
 
 pub(crate) mod cluster_ids;
 pub(crate) mod identity;

@@ -1,6 +1,7 @@
 //! Reads the data directory of a stopped node. `recover` uses it to rebuild a cluster that has lost its quorums.
 //!
-//! **Invariant:** opening a directory repairs it as a start would. Callers that must not change it pass a copy.
+//! **Invariant:** opening a directory repairs it, as starting a node would. Callers that must not change the directory pass a
+//! copy.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -32,7 +33,7 @@ use crate::directory::identity::Identity;
 pub struct Survivor {
     identity: Identity,
     offline: Offline,
-    /// Holds the lock.
+    /// Keeps the directory locked.
     dir: Arc<dyn DataDir>,
 }
 
@@ -47,7 +48,7 @@ impl Survivor {
         Ok(Self { identity, offline, dir })
     }
 
-    /// The owner of the directory.
+    /// The cluster and node that the directory belongs to.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
@@ -84,7 +85,7 @@ impl Survivor {
         Ok(Replayed { reader: self.offline.replay_committed(partition)? })
     }
 
-    /// Like [`Survivor::replay`], but skips each merge for whose right partition and seal `is_void` returns true. Blocking.
+    /// Like [`Survivor::replay`], but skips a merge if `is_void` returns true for its right partition and seal. Blocking.
     pub fn replay_unless(&self, partition: PartitionId, is_void: impl Fn(PartitionId, Seal) -> bool) -> Result<Replayed, Error> {
         Ok(Replayed { reader: self.offline.replay_unless(partition, is_void)? })
     }
@@ -94,9 +95,9 @@ impl Survivor {
         Ok(Replayed { reader: self.offline.replay(partition)? })
     }
 
-    /// Like [`Survivor::replay`], but then lifts any seal and resolves the transactions that hold locks, using the
-    /// `decisions` of all partitions. Use it only on a copy of a directory, because the node cannot use the directory
-    /// afterwards. Blocking.
+    /// Like [`Survivor::replay`], but then lifts the seal of any unfinished merge and resolves the transactions that hold locks,
+    /// using the commit `decisions` of all partitions. Use it only on a copy of a directory, because the node cannot use the
+    /// directory afterwards. Blocking.
     pub fn resolve(&self, partition: PartitionId, decisions: &BTreeMap<TxnId, Decision>) -> Result<Replayed, Error> {
         Ok(Replayed { reader: self.offline.resolve(partition, decisions)? })
     }
@@ -113,17 +114,17 @@ impl Replayed {
         self.reader.descriptor().as_ref().clone()
     }
 
-    /// The version of its newest write.
+    /// The version of the replica's newest write.
     pub fn clock(&self) -> Version {
         self.reader.clock()
     }
 
-    /// Returns the commit decisions that other partitions may not know yet.
+    /// Returns the transactions' commit decisions that other partitions may not know yet.
     pub fn decisions(&self) -> BTreeMap<TxnId, Decision> {
         self.decisions_in(&KeyRange::all())
     }
 
-    /// Returns the commit decisions whose anchor key is in this range of internal keys.
+    /// Returns the commit decisions of the transactions whose anchor (smallest written key) is in this range of internal keys.
     pub fn decisions_in(&self, keys: &KeyRange) -> BTreeMap<TxnId, Decision> {
         let inside = self.reader.decisions().all().into_iter().filter(|(_, decided)| keys.contains(&decided.anchor));
         inside.map(|(txn, decided)| (txn, decided.decision)).collect()
@@ -134,8 +135,8 @@ impl Replayed {
         self.reader.has_state().then(|| self.reader.applied_index())
     }
 
-    /// Returns the seal, if the partition is waiting to be absorbed by a merge. It then returns no rows until
-    /// [`Survivor::resolve`] is called.
+    /// Returns the merge seal, if the partition is frozen and waiting to be absorbed by its left neighbour. The replica then
+    /// returns no rows until [`Survivor::resolve`] is called.
     pub fn seal(&self) -> Option<Seal> {
         self.reader.seal()
     }

@@ -14,17 +14,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::state::this_node::ThisNode;
 
-/// The timeout of one step, or of one request to another partition.
+/// The timeout of one Raft proposal, or of one request to another partition.
 const STEP_WITHIN: Duration = Duration::from_secs(3);
-/// A walk loads the keys with a TTL that expire within this time, in ms.
+/// How far `walk` looks ahead, in ms. It loads the keys whose TTL expires within this time.
 const WALK_AHEAD_MS: u64 = 70_000;
-/// An apply that ran before a walk started is expected to be in the engine after this long. Otherwise its keys wait for the
-/// next walk.
+/// A write that was being applied when `walk` started is expected to be in the engine after this long. If it takes longer, its
+/// keys wait for the next `walk`.
 const APPLIED_WITHIN: Duration = Duration::from_millis(100);
-/// The pause before a follower compares its lease clock again.
+/// The pause before a follower compares its lease clock with the leader's again.
 const COMPARE_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// Proposes a step, and returns how many leases and how many keys with a TTL it removed.
+/// Proposes an expiry step to the Raft group, and returns how many leases and how many keys with a TTL the step removed.
 async fn propose(group: &Group, step: EndStep) -> Result<(u64, u64), CallError> {
     let reply = timeout(STEP_WITHIN, group.end_step(group.descriptor().epoch, step)).await;
     match reply.map_err(|_| CallError::ambiguous(format!("no answer within {STEP_WITHIN:?}")))?? {
@@ -33,12 +33,12 @@ async fn propose(group: &Group, step: EndStep) -> Result<(u64, u64), CallError> 
     }
 }
 
-/// Proposes steps that delete keys, which is possible only while no transaction locks them. It keeps its claim on the keys
-/// until the next step, so that no new transaction locks them in between.
+/// Proposes expiry steps that delete keys, which is possible only while no transaction locks the keys. Between steps it keeps a
+/// claim on them, which makes new transactions yield instead of locking them.
 #[derive(Default)]
 struct Deleter {
     claim: Option<Claim>,
-    /// Whether the last step left keys that are locked.
+    /// Whether the last step skipped keys because a transaction has locked them.
     is_blocked: bool,
 }
 
@@ -51,8 +51,8 @@ impl Deleter {
     }
 }
 
-/// Deletes keys of remote leases, and returns the number of leases whose keys it deleted. Keys that stay locked for the lock
-/// timeout belong to an abandoned transaction, and are left to the next check.
+/// Deletes keys attached to remote leases (leases stored in another partition), and returns the number of leases whose keys it
+/// deleted. Keys that stay locked for the whole lock timeout belong to an abandoned transaction, and are left to the next check.
 async fn delete_remote(group: &Group, step: EndStep) -> Result<u64, CallError> {
     let (mut deleter, mut ended) = (Deleter::default(), 0);
     let until = Instant::now() + Duration::from_millis(LOCK_PATIENCE_MS);
@@ -64,7 +64,7 @@ async fn delete_remote(group: &Group, step: EndStep) -> Result<u64, CallError> {
     }
 }
 
-/// The keys that a step may delete.
+/// The keys that an expiry step may delete.
 fn keys_of(group: &Group, step: &EndStep) -> Spans {
     let (leases, timed): (&[LeaseId], &[Bytes]) = match step {
         EndStep::Expire { leases, keys } => (leases, keys),
@@ -107,8 +107,8 @@ pub(super) async fn compare(this: &ThisNode, group: &Group) -> Result<(), CallEr
     agreed.map(drop)
 }
 
-/// Takes as many leases as one log entry can delete the keys of, and at least one. Returns them, and the number of keys
-/// that the entry still has room for.
+/// Takes leases while all their keys can be deleted by one log entry, but at least one lease. Returns the leases, and the number
+/// of further keys that the entry has room for.
 fn fitting(table: &Table, leases: impl Iterator<Item = LeaseId>) -> (Vec<LeaseId>, usize) {
     let (mut taken, mut room) = (Vec::new(), LEASE_KEYS_MAX);
     for lease in leases {
@@ -146,8 +146,8 @@ pub(super) async fn expire(this: &ThisNode, group: &Group) -> Result<(), CallErr
         let (leases, keys) = deleter.delete(group, &EndStep::Expire { leases, keys }).await?;
         let late = earliest.filter(|_| leases > 0).map(|(deadline, _)| Duration::from_millis(now_ms - deadline));
         this.metrics().leases().expired(leases, keys, late);
-        // If the entry had room, anything left was renewed or is held by a transaction. It waits for the next tick, unless
-        // its keys must stay claimed.
+        // If the log entry was not full, whatever is left was renewed or is locked by a transaction. Leave it to the next tick,
+        // unless the claim on locked keys must be kept.
         if !deleter.is_blocked && (!is_full || (leases == 0 && !asked_for_keys)) {
             break;
         }
@@ -155,7 +155,7 @@ pub(super) async fn expire(this: &ThisNode, group: &Group) -> Result<(), CallErr
     Ok(())
 }
 
-/// Loads the keys with a TTL that expire soon into memory.
+/// Loads into memory the keys whose TTL expires soon.
 pub(super) async fn walk(this: &ThisNode, group: &Group) -> Result<(), CallError> {
     let Some(now_ms) = group.turn_led_time() else { return Ok(()) };
     let (ends, mut from) = (group.reader().ends(), Some(Bytes::new()));
@@ -169,8 +169,8 @@ pub(super) async fn walk(this: &ThisNode, group: &Group) -> Result<(), CallError
     Ok(())
 }
 
-/// Deletes the keys of remote leases (`guests`) that have expired or been revoked. The keys stay while the leases' home
-/// partition does not respond.
+/// Deletes the keys attached to those remote leases (`guests`, which are stored in another partition) that have expired or been
+/// revoked. The keys stay as long as that partition does not respond.
 pub(super) async fn ask_about(this: &ThisNode, group: &Group, guests: &[LeaseRef]) -> Result<(), CallError> {
     let asked_at = group.reader().clock();
     let ttls =
@@ -191,8 +191,9 @@ pub(super) async fn ask_about(this: &ThisNode, group: &Group, guests: &[LeaseRef
     Ok(())
 }
 
-/// Deletes keys that are older than the grant of their lease, because they belong to an earlier lease with the same id. All
-/// `guests` have the same home partition. Any of its replicas may respond, because a stale version only deletes fewer keys.
+/// Deletes keys that were written before their lease was granted, because they belong to an earlier lease with the same id. All
+/// `guests` (remote leases) are stored in the same partition. Any of its replicas may respond, because a stale grant version only
+/// deletes fewer keys.
 async fn delete_superseded(this: &ThisNode, group: &Group, guests: &[LeaseRef], asked_at: Version) -> Result<(), CallError> {
     let client = this.client(STEP_WITHIN)?;
     let Some(home) = guests.first().and_then(|first| Some(client.map().lookup(&first.at)?.id)) else { return Ok(()) };
@@ -208,7 +209,8 @@ async fn delete_superseded(this: &ThisNode, group: &Group, guests: &[LeaseRef], 
         let ends = group.reader().ends();
         let table = ends.lock();
         let bound = |(guest, granted_at): (&LeaseRef, Version)| {
-            // A key written from now on may belong to a lease with the same id and a different home key.
+            // Cap the version at `asked_at`, because a key written later may belong to a lease with the same id and a different
+            // home key.
             let upto = Version(granted_at.0.checked_sub(1)?).min(asked_at);
             let has_keys = table.place_of(guest.id) == Some(&guest.at) && table.keys_up_to(guest.id, upto).next().is_some();
             has_keys.then_some((guest.id, upto))

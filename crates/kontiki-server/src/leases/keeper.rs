@@ -14,14 +14,15 @@ use super::jobs;
 use crate::state::this_node::ThisNode;
 
 const TURN_EVERY: Duration = Duration::from_millis(100);
-/// The number of ticks between checks of remote leases.
+/// The number of ticks between checks of remote leases, which have keys in this partition but are stored in another.
 const GUESTS_EVERY: u64 = 10;
 /// The lease clock is recorded in the log at least this often while any deadline is pending, in ms. If all nodes stop, the
 /// clock falls back by at most this much.
 const RECORD_EVERY_MS: u64 = 60_000;
-/// The recording interval while a deadline is within `RECORD_EVERY_MS`.
+/// The interval for recording the lease clock, in ms, while a deadline is less than `RECORD_EVERY_MS` away.
 const RECORD_NEAR_EVERY_MS: u64 = 1000;
-/// A walk starts this long before the expiring keys loaded into memory run out, in ms.
+/// Keys whose TTL expires soon are loaded into memory in advance. The next load starts this long before the end of the period
+/// that is already loaded, in ms.
 const WALK_BEFORE_MS: u64 = 10_000;
 
 /// A kind of job. Each partition runs at most one of each kind at a time.
@@ -32,7 +33,7 @@ enum Job {
     Walk,
     /// The only job that runs on a follower.
     Compare,
-    /// Checks the remote leases whose home is the given partition. There is one job per home partition, so that an
+    /// Checks the remote leases that are stored in the given partition. There is one job per such partition, so that an
     /// unavailable one does not delay the others.
     Guests(Option<PartitionId>),
 }
@@ -79,7 +80,7 @@ fn turn(
     let Some(now_ms) = now_ms else {
         table.forget_soon();
         let has_deadlines = table.has_deadlines();
-        // Release the table before using the lease clock, which locks the table while holding its own lock.
+        // Release the lease table first, because the lease clock takes its own lock and then the table's.
         drop(table);
         if has_deadlines && this.level().allows(Level::HARDENING) && group.doubts_led_time() {
             due.insert(Job::Compare, Vec::new());

@@ -1,7 +1,7 @@
 //! Expires leases and keys with a TTL in the partitions that this node leads (`docs/design/leases.md`).
 //!
-//! **Invariant:** nothing here decides that something has expired. Apply decides that, from the lease clock's timestamp in
-//! the log entry.
+//! **Invariant:** nothing here decides that something has expired. The state machine decides that when it applies the log entry,
+//! from the lease clock's timestamp in the entry.
 
 mod jobs;
 pub(crate) mod keeper;

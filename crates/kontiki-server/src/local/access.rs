@@ -19,7 +19,8 @@ use crate::cluster::{access_change, changes};
 const STILL_LEADS_EVERY: Duration = Duration::from_secs(2);
 
 impl Local {
-    /// Queues an audit row for a kind of change that placement also makes, if a user requested it.
+    /// Queues an audit row if a user requested the change. The placement driver makes the same kinds of change, and those are not
+    /// audited.
     pub(super) fn audit_later(&self, change: String) {
         let Self { this, origin, .. } = self;
         if this.level().allows(Level::ACCESS)
@@ -31,7 +32,7 @@ impl Local {
     }
 
     /// Authorizes advancing a partition's clock. A user may advance it at most a minute into the future, or up to another
-    /// partition's clock, which a scan requires.
+    /// partition's clock, which a scan across partitions needs.
     pub(super) async fn judge_advance(&self, partition: PartitionId, to: Version) -> Result<(), CallError> {
         let Self { this, origin, .. } = self;
         self.judge("advance_clock", Need::Partition(partition))?;

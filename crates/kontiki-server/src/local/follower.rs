@@ -18,8 +18,8 @@ impl Local {
         Self { on_follower: true, ..self.clone() }
     }
 
-    /// Returns the version of the access rules that will admit a read on a follower, or `None` for any other call. Fails
-    /// unless the route's replica is a follower that is likely to serve the read quickly.
+    /// For a read on a follower, returns the version of the access rules under which it is authorized. Returns `None` for any
+    /// other call. Fails unless the partition's replica on this node is a follower that is likely to serve the read quickly.
     #[inline]
     pub(super) fn follower_rules(&self, route: Route, is_linearizable_read: bool) -> Result<Option<u64>, CallError> {
         if !(self.on_follower && is_linearizable_read) {

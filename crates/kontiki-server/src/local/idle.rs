@@ -1,8 +1,8 @@
 //! Gives the scans of an idle partition a recent version.
 //!
-//! The clock of an idle partition stays at its last write, and retention is measured from a version's timestamp. A replica
-//! keeps such an old version readable only as long as it remembers when the clock advanced past it, which it forgets on a
-//! restart, split or move. A recent version stays readable without that.
+//! The clock of an idle partition stays at its last write, and retention is measured from a version's timestamp. A replica keeps
+//! such an old version readable only as long as it remembers when the clock advanced past that version. It forgets this on a
+//! restart, split or move. A recent version stays readable regardless.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use tokio::time::timeout;
 
 use super::Local;
 
-/// A scan's version is at most as old as the retention period divided by this. It limits the number of log entries that
-/// scans cause.
+/// The version of a scan is never older than the retention period divided by this. Advancing the clock no more often than that
+/// limits the log entries that scans cause.
 const MOVES_PER_RETENTION: u32 = 8;
 /// How long a read waits for the clock to advance.
 const MOVE_WITHIN: Duration = Duration::from_millis(400);

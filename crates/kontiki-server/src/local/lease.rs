@@ -24,8 +24,8 @@ impl Local {
         self.judge("renew", Need::Partition(route.partition))?;
         for lease in leases {
             limits::check_key(&lease.at)?;
-            // The keys of a deleted namespace expire with their leases, so other partitions must still be able to look
-            // those up.
+            // The keys of a deleted namespace expire with their leases, so other partitions must still be able to look up those
+            // leases.
             if !only_look {
                 self.this.check_namespace(key::namespace_of(&lease.at))?;
             }
@@ -37,7 +37,8 @@ impl Local {
         let (known, own): (Option<Vec<u64>>, Vec<bool>) = {
             let ends = group.reader().ends();
             let table = ends.lock();
-            // Authorization used the home key that the caller gave, but the log entry carries only the lease id.
+            // Authorization used the home key that the caller gave, but the log entry carries only the lease id. So renew only
+            // the leases whose stored home key matches.
             let is_own = |lease: &LeaseRef| table.place_of(lease.id).is_none_or(|at| *at == lease.at);
             (leases.iter().map(|lease| table.ttl_of(lease)).collect(), leases.iter().map(is_own).collect())
         };
@@ -125,7 +126,8 @@ impl Local {
         self.judge_read("Leases/Lifetimes", route, &read)?;
         let _admitted = self.this.admission().read(&read)?;
         let group = self.group(route).await?;
-        // This read returns nothing. Like a scan, it waits for the version and for the transactions below it.
+        // The read's result is discarded. Like a scan, it waits until the replica has reached the version and the transactions
+        // below that version are resolved.
         self.with_heirs(&group, route, group.read(&ReadLevel::Snapshot(at), &read, wait).await)?;
         let reader = group.reader().clone();
         self.with_heirs(&group, route, self.this.read_blocking(move || reader.lifetimes(&range, at)).await?)

@@ -26,7 +26,7 @@ pub(super) fn namespace_of(read: &Read) -> Option<NamespaceId> {
 }
 
 impl Local {
-    /// Checks that a read's namespace is in use and that the caller is authorized for the read.
+    /// Checks that a read's namespace exists and is not deleted, and that the caller is authorized for the read.
     #[inline]
     pub(super) fn judge_read(&self, method: &'static str, route: Route, read: &Read) -> Result<(), CallError> {
         namespace_of(read).map_or(Ok(()), |id| self.this.check_namespace(id))?;

@@ -1,4 +1,4 @@
-//! The calls of [`Local`] for pinned namespaces.
+//! The calls of [`Local`] for pinned (etcd-compatible, single-partition) namespaces.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ impl Local {
             Call::Query(query, freshness) => {
                 let again = (!self.this.is_exempt(&self.origin)).then(|| Call::Query(query.clone(), freshness));
                 let answer = self.query_pinned(&group, namespace, query, (freshness, is_small), follower_rules, wait).await?;
-                // A query may wait, and must not return data written after a revocation.
+                // A query may wait, and must not return data written after the caller's permission was revoked.
                 if let Some(call) = again.filter(|_| judged_by != self.this.access().version()) {
                     self.judge_pinned(&group, namespace, &call)?;
                 }
@@ -161,7 +161,7 @@ impl Local {
                 let bounds = table.keys_of(lease).next().zip(table.keys_of(lease).next_back());
                 bounds.map(|(first, last)| KeyRange::new(first.clone(), key::successor(last)))
             };
-            // Fast path: a single grant usually covers all keys of a lease, however many there are.
+            // Fast path: a single permission usually covers all keys of a lease, however many there are.
             if span.is_none_or(|span| self.this.may(&self.origin, Need::WriteRange(&span))) {
                 return Ok(());
             }

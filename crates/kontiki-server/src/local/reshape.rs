@@ -13,7 +13,7 @@ use kontiki_types::{CallError, PartitionId, Reject, Reply, Retry};
 use super::Local;
 use crate::cluster::reshape::{self, reports};
 
-/// The highest id allowed for a child. It leaves room for the ids of all later splits.
+/// The highest partition id that a split may assign. It leaves room for the ids of all later splits.
 const ID_MAX: u64 = 1 << 62;
 
 impl Local {
@@ -27,7 +27,8 @@ impl Local {
         let mut own = reports::own(&self.this);
         match settings {
             Some(settings) => *self.this.reshaping().told.lock() = settings,
-            // The placement driver, which sends the settings every round, has the boundaries already.
+            // Only other callers need the reasons for the split keys. The placement driver, which sends the settings every round,
+            // has them already.
             None => reports::add_boundaries(&self.this, &mut own).await,
         }
         Ok(own)
@@ -90,7 +91,7 @@ impl Local {
                     return Err(CallError::unavailable(format!("the replica of {partition} has stopped")));
                 }
                 groups.flush().await?;
-                // If the engine was reopened meanwhile, it has flushed an older state.
+                // If the engine was reopened meanwhile, the flush covered an older state.
                 match group.fault() {
                     Some(fault) => Err(CallError::unavailable(format!("the replica of {partition} has stopped: {fault}"))),
                     None => Ok(Reply::None),
@@ -99,8 +100,8 @@ impl Local {
         }
     }
 
-    /// Checks that the child's id is unused. If this were detected only at apply, it would stop every replica of the
-    /// parent.
+    /// Checks that the id of the split's new partition is unused. A conflict that is found only when the split is applied would
+    /// stop every replica of the parent.
     async fn check_is_new(&self, groups: Arc<Groups>, parent: &Group, split: &Split) -> Result<(), CallError> {
         parent.leads().await?;
         split.halves(&parent.descriptor())?;
@@ -112,8 +113,8 @@ impl Local {
         Ok(())
     }
 
-    /// Checks that the right neighbour is on this node and sealed for this merge. If this were detected only at apply, it
-    /// would stop every replica of `left`.
+    /// Checks that the right neighbour is on this node and sealed (frozen) for this merge. A mismatch that is found only when the
+    /// merge is applied would stop every replica of `left`.
     async fn check_is_sealed(&self, left: &Group, right: PartitionId, seal: Seal) -> Result<(), CallError> {
         left.leads().await?;
         let own = left.descriptor();
@@ -135,9 +136,9 @@ impl Local {
     }
 }
 
-/// Records the lease clock in the log before a split or merge, if the partition or the one it will absorb has leases or
-/// keys with a TTL. A child starts from that timestamp, and a merge shifts deadlines by it, so an older timestamp would
-/// expire them early.
+/// Records the lease clock in the log before a split or merge, if the partition or the one it will absorb has leases or keys with
+/// a TTL. A split's new partition starts its lease clock from that timestamp, and a merge uses it to shift deadlines, so an older
+/// timestamp would make them expire early.
 async fn record_time(group: &Group, absorbed: Option<Group>) -> Result<(), CallError> {
     if group.reader().has_ends() || absorbed.is_some_and(|right| right.reader().has_ends()) {
         group.end_step(group.descriptor().epoch, EndStep::Time).await?;

@@ -1,5 +1,5 @@
-//! Finds the replica for a route. During a split or merge, a call waits briefly, which is faster for the caller than a
-//! rejection and a backoff.
+//! Finds the replica for a route, which is the partition and epoch that a request names. During a split or merge, a call waits
+//! briefly, which is faster for the caller than a rejection and a backoff.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use tokio::time::timeout;
 use super::Local;
 use crate::cluster::namespaces::succession;
 
-/// How long a call waits for a split's child to be created, for a replica that is behind the caller, or for a merge to
+/// How long a call waits for a split to create the new partition, for a replica to reach the caller's epoch, or for a merge to
 /// finish.
 const WAITS: Duration = Duration::from_millis(400);
-/// The maximum number of neighbours per side that a rejection lists, which keeps it small. A caller that needs more fetches
-/// the map.
+/// The maximum number of neighbouring partitions per side that a `StaleEpoch` rejection lists, which keeps it small. A caller
+/// that needs more fetches the map.
 const HEIRS_MAX: usize = 4;
 
 impl Local {
-    /// Returns the replica for a route, if it is on this node and serves the route's range epoch.
+    /// Returns this node's replica of the partition that `route` names, if it exists and has the same range epoch.
     pub(super) async fn group(&self, route: Route) -> Result<Group, CallError> {
         let group = match self.this.replica(route.partition) {
             Some(group) if serves(&group, route) => group,
@@ -50,7 +50,7 @@ impl Local {
         if serves(&group, route) { Ok(group) } else { Err(self.stale(&group, route)) }
     }
 
-    /// Passes a replica's result through, adding the successor partitions to a `StaleEpoch` rejection.
+    /// Passes a replica's result through. To a `StaleEpoch` rejection it adds the partitions that may have taken over the keys.
     pub(super) fn with_heirs<T>(&self, group: &Group, route: Route, answer: Result<T, CallError>) -> Result<T, CallError> {
         match answer {
             Err(CallError::Reject(Reject::StaleEpoch { .. })) => Err(self.stale(group, route)),
@@ -58,9 +58,9 @@ impl Local {
         }
     }
 
-    /// Like [`Local::with_heirs`], for a result about the whole partition, which is also rejected if the range epoch has
-    /// changed. Such a request has no keys by which the replica could notice a split while it waited, and its result does
-    /// not cover the child.
+    /// Like [`Local::with_heirs`], for a result about the whole partition. Even a successful result is rejected if the range
+    /// epoch has changed: the request has no keys by which the replica could notice a split while it waited, and the result does
+    /// not cover the split-off partition.
     pub(super) fn of_whole<T>(&self, group: &Group, route: Route, answer: Result<T, CallError>) -> Result<T, CallError> {
         if answer.is_ok() && !serves(group, route) {
             return Err(self.stale(group, route));

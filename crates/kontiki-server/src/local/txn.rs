@@ -11,8 +11,8 @@ use kontiki_types::{CallError, Level, PartitionId, Read, Reject, RequestId, Vers
 use super::Local;
 use crate::txn::coordinator;
 
-/// How long a `Prepare` waits for locks. It is the duration of many commits, but short enough that waiting steps do not
-/// fill a stream.
+/// How long a `Prepare` waits for locks. That is long enough for many commits, but short enough that waiting transaction steps do
+/// not fill up the multiplexed stream.
 const PREPARE_WAITS: Duration = Duration::from_millis(250);
 
 impl Local {
@@ -31,8 +31,8 @@ impl Local {
         }
         let group = self.group(route).await?;
         if !self.this.is_exempt(&self.origin) && txn.after > group.reader().clock() {
-            // Return this error even if an unreachable node might have reached the version, because it lets the client
-            // continue without that version.
+            // Return `VersionInFuture` even if an unreachable node might have reached the version, because that error lets the
+            // client continue without the version.
             let unreached = |_| Reject::VersionInFuture { version: txn.after, newest: group.reader().clock() };
             Box::pin(self.judge_advance(route.partition, txn.after)).await.map_err(unreached)?;
         }
@@ -41,7 +41,8 @@ impl Local {
             let own = group.descriptor();
             (txn.otherwise.is_none() && txn.lies_in(&own.range), txn.uses_lease_outside(&own.range))
         };
-        // The partition of a remote lease has to take part, which makes the write a transaction.
+        // If the write uses a lease that is stored in another partition, that partition has to take part, which makes the write a
+        // transaction.
         let is_plain = is_local && !(has_remote_lease && self.this.level().allows(Level::HARDENING));
         if is_local && !is_plain && txn.write.request.is_none() {
             return Box::pin(self.commit_in_own_session(&group, txn, within)).await;
@@ -72,10 +73,11 @@ impl Local {
         committed
     }
 
-    /// Adopts a write's session if another partition opened it, or refuses the write.
+    /// Registers a write's session in this partition (adopts it) if another partition opened it, or refuses the write.
     ///
-    /// This must happen before the first `Prepare` of a transaction. An anchor records no abort in a session that it does
-    /// not know, so after a later adoption a delayed `Commit` of the aborted attempt would succeed.
+    /// This must happen before the first `Prepare` of a transaction. The partition that decides the outcome records no abort for
+    /// a session that it does not know. So if the session were adopted later, a delayed `Commit` of the aborted attempt would
+    /// succeed.
     async fn adopt_session(&self, group: &Group, route: Route, request: RequestId, within: Duration) -> Result<(), CallError> {
         if group.descriptor().is_pinned() {
             // A pinned partition refuses the write itself, with a better explanation.
@@ -83,7 +85,8 @@ impl Local {
         }
         let RequestId { session, sequence, .. } = request;
         let expired = CallError::from(Reject::SessionExpired { session, sequence });
-        // Adoption advances the clock, which a user may advance only to a version that the cluster has reached.
+        // Adopting a session advances the partition's clock, which a user may advance only to a version that the cluster has
+        // reached.
         if !self.this.is_exempt(&self.origin) {
             match self.judge_advance(route.partition, session.opened).await {
                 Err(CallError::Reject(Reject::VersionInFuture { .. })) => return Err(expired),
@@ -94,8 +97,8 @@ impl Local {
         if is_known { Ok(()) } else { Err(expired) }
     }
 
-    /// Commits a write that has no request id, but needs a transaction because it uses a remote lease. The node's own
-    /// client supplies the id. The caller is already authorized, and quotas apply when the write arrives again from that
+    /// Commits a write that has no request id, but needs a transaction because it uses a lease in another partition. The node's
+    /// own client supplies the id. The caller is already authorized, and quotas apply when the write arrives again from that
     /// client.
     async fn commit_in_own_session(&self, group: &Group, txn: Txn, within: Duration) -> Result<(Branch, WriteReply), CallError> {
         group.leads().await?;
@@ -147,8 +150,8 @@ impl Local {
         Ok(unchanged)
     }
 
-    /// Executes one step of a transaction. Steps bypass admission control, because the coordinator was already admitted and
-    /// writes that wait for its locks may hold all the capacity.
+    /// Executes one step of a transaction. Steps bypass admission control, because the coordinator was already admitted, and the
+    /// writes that wait for the transaction's locks may hold all admission slots.
     pub(super) async fn step_now(
         &self,
         route: Route,

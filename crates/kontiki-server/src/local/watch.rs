@@ -39,8 +39,8 @@ impl Local {
             return Err(CallError::unavailable(format!("the replica of {} is being caught up", route.partition)));
         }
         let deliveries = watch::watch(&self.this, &group, route, asked, turns)?;
-        // In rehearsal mode, the watch is counted only once. The stream holds no replica, so that an unread stream cannot
-        // keep the node from closing.
+        // In rehearsal mode (a dry run of access control), a would-be refusal of the watch is counted only once. The stream holds
+        // no reference to the replica, so that an unread stream cannot keep the node from closing.
         let local = self.called_from(Origin { is_counted: true, ..self.origin.clone() });
         let judged = deliveries.map(move |next| match next {
             Err(error) => match local.this.replica(route.partition) {
@@ -48,7 +48,7 @@ impl Local {
                 None => Err(error),
             },
             Ok(delivery) => {
-                // Authorize after reading, so that nothing written after a revocation is delivered.
+                // Authorize after reading, so that nothing written after the caller's permission was revoked is delivered.
                 let judged = local.judge_read("watch", route, &read);
                 judged.inspect_err(|error| local.this.metrics().watch().ended(error)).map(|()| delivery)
             }

@@ -114,7 +114,7 @@ impl Cluster for ClusterService {
     async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<v1::PartitionsResponse>, Status> {
         let map = self.local.this().map_for(&origin(request.extensions()), self.local.this().advertised_map());
         let mut response = Response::new(convert::partitions_response(&map, &self.local.this().leaders()));
-        // Omit a provisional id, because a client keeps the first id that it receives.
+        // Omit the cluster id while it is provisional, because a client keeps the first id that it receives.
         if !self.local.this().is_id_provisional()
             && let Ok(cluster) = self.local.this().identity().cluster.to_string().parse()
         {

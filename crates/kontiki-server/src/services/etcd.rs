@@ -61,7 +61,7 @@ pub(crate) struct EtcdCaller {
     origin: Origin,
     /// Whether metrics are served without authentication.
     is_http_open: bool,
-    /// Only a connection's oldest list request competes for memory, so that connections take turns.
+    /// Only a connection's oldest list request competes for memory, so that memory is shared fairly among connections.
     lists: Arc<tokio::sync::Mutex<()>>,
 }
 

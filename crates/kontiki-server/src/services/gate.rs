@@ -1,4 +1,4 @@
-//! The layer in front of all gRPC services. It reads the callers on whose behalf a call is made, and checks the permission
+//! The layer in front of all gRPC services. It reads from the metadata on whose behalf a call is made, and checks the permission
 //! that the method requires. Access to keys is authorized later, where a replica is read or written (`local`).
 //!
 //! **Invariant:** a method without a row in [`METHODS`] is not served.
@@ -25,7 +25,7 @@ use crate::transport::KEEP_ALIVE;
 
 const PACKAGE: &str = "/kontiki.v1.";
 
-/// The methods of the package and the permission that each requires, most frequent first.
+/// The methods of the `kontiki.v1` package and the permission that each requires, most frequent first.
 const METHODS: &[(&str, Need<'static>)] = &[
     ("Kv/Get", Need::Known),
     ("Kv/Put", Need::Known),
@@ -206,8 +206,9 @@ mod tests {
             assert!(!has_keys || (has("namespace") && has("namespace_id")), "{} names no namespace", request.name());
         }
 
-        // The gate sees only the stream, so no call inside it may require more than the stream does. A step is the
-        // exception and is authorized again where it is served, which `tests/tests/security/transactions.rs` checks.
+        // The gate authorizes only the multiplexed stream as a whole, so no call inside it may require a higher permission than
+        // the stream does. A transaction step is the exception and is authorized again where it is served, which
+        // `tests/tests/security/transactions.rs` checks.
         let call = files.iter().flat_map(|file| &file.message_type).find(|message| message.name() == "StreamCall").unwrap();
         for kind in call.field.iter().filter(|field| field.oneof_index.is_some() && field.name() != "step") {
             let name = kind.type_name().replace(".kontiki.v1.", "Kv/").replace("Request", "").replace("Kv/Pinned", "Pinned/Call");

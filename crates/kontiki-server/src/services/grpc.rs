@@ -1,5 +1,5 @@
-//! The gRPC server of a node: its services, the standard health service and reflection on one port, with limits on
-//! everything.
+//! The gRPC server of a node. It serves Kontiki's services, the standard health service and reflection on one port, and limits
+//! all resources that callers can use.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,13 +39,14 @@ use crate::transport::{CONNECTION_WINDOW_BYTES, KEEP_ALIVE, Peers, STREAM_WINDOW
 /// The maximum number of concurrent calls on one connection. A peer has one append stream for each group that it leads, and
 /// an embedded client makes many small calls.
 const STREAMS_PER_CONNECTION_MAX: u32 = 16 * 1024;
-/// The maximum number of calls that a client has cancelled before the server accepted them. After a pause there may be
-/// many, which is not an attack.
+/// The maximum number of calls that a client may cancel before the server has accepted them. After a pause there may be many such
+/// calls, which is not an attack.
 const RESET_STREAMS_MAX: usize = 16 * 1024;
 /// The maximum size of a health or reflection request, which holds just one name. Unauthenticated callers may send them,
 /// and each is buffered whole.
 const PUBLIC_REQUEST_BYTES_MAX: usize = 4096;
-/// The smallest window of a connection, which gives each stream 1 MiB. It applies to the smallest memory budgets.
+/// The minimum HTTP/2 flow control window of a connection, which gives each stream 1 MiB. Nodes with the smallest memory budgets
+/// use it.
 const WINDOW_BYTES_MIN: u32 = 8 * 1024 * 1024;
 /// The services that report their health by name; the empty name is the node as a whole.
 const NAMED: [&str; 3] = ["", "kontiki.v1.Kv", "kontiki.v1.Cluster"];
@@ -123,7 +124,7 @@ impl Services {
 
     /// Serves until `stopped` is cancelled, and then until the calls in flight have finished or the connections are closed.
     pub(crate) async fn serve(self, incoming: Incoming, stopped: CancellationToken) {
-        // The gate shortens the timeout for the connections of other nodes.
+        // For connections from other nodes, `Gate` shortens this keep-alive timeout.
         let keep_alive = KeepAlive::new(KEEP_ALIVE.interval, Duration::from_millis(CLIENT_SILENCE_MS_MAX));
         let connections = incoming.into_stream().map_ok(move |connection| connection.monitored(keep_alive));
         let server = Server::builder()

@@ -26,8 +26,8 @@ use crate::transport::incoming::Incoming;
 /// Answers the requests for `/`.
 type Pages = Box<dyn Fn(&http::Request<()>) -> BoxFuture<'static, http::Response<Bytes>> + Send + Sync>;
 
-/// The state behind the endpoints: the startup progress at first, then the node. A scheduler probes from the first moment,
-/// and must not mistake a node that is waiting for its cluster or reading a long log for a dead one.
+/// The state behind the endpoints: the startup progress at first, then the node. A scheduler probes from the first moment, and
+/// must not conclude that a node is dead while it waits for its cluster or reads a long log.
 #[derive(Clone, Default)]
 pub(crate) struct Probes {
     waits_for: Arc<Mutex<String>>,
@@ -60,7 +60,7 @@ impl Probes {
         self.failing(origin, &why)
     }
 
-    /// Admits an observer, or returns the response for a caller that may not see `what`.
+    /// Returns `None` if the caller has the `observe` permission, and otherwise the response that denies access to `what`.
     fn refusal(&self, this: &ThisNode, origin: &Origin, path: &'static str, what: &str) -> Option<Response> {
         if !self.is_open
             && let Err(error) = this.judge(origin, path, Need::Observe)

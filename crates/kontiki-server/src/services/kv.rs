@@ -1,6 +1,6 @@
-//! `kontiki.v1.Kv`: keys and values over gRPC. If a request has a route, the caller has chosen this node, which serves or
-//! rejects it. Without a route, the node's own client finds the right node, with retries and sessions as for any embedded
-//! caller.
+//! `kontiki.v1.Kv`: keys and values over gRPC. If a request has a route (it names a partition and its epoch), the caller has
+//! chosen this node, which serves or rejects the request. Without a route, the node's own client finds the right node, with
+//! retries and sessions as for any embedded caller.
 //!
 //! ```text
 //!   route: Some ──> Local (this node's replica)
@@ -41,7 +41,7 @@ use crate::state::admission::ForwardPlace;
 use crate::state::buffers::{Hold, SMALL_REQUEST_BYTES_MAX};
 use crate::state::origin::Origin;
 
-/// The least that the tags and lengths of an operation add to an encoded request.
+/// The minimum number of bytes that protobuf tags and lengths add to each operation of an encoded request.
 const ITEM_FRAMING_BYTES: usize = 6;
 
 /// `kontiki.v1.Kv`. Cheap to clone.
@@ -74,7 +74,7 @@ impl KvService {
         Self { local, client }
     }
 
-    /// Returns the service for a request's caller.
+    /// Returns a copy of the service that acts for a request's caller.
     fn caller<T>(&self, request: &Request<T>) -> Self {
         self.called_from(origin(request.extensions()))
     }
@@ -132,11 +132,12 @@ impl KvService {
         Ok((if names_caller(this, origin) { client.on_behalf(this.forwarded(origin)) } else { client }, place))
     }
 
-    /// Accounts for the memory of a write that is being forwarded. It is charged to its namespace, because that namespace's
-    /// writes may wait for a quota.
+    /// Reserves memory for a write that is being forwarded. The memory is charged to the write's namespace, because that
+    /// namespace's writes may be held up by its quota.
     fn count_forwarded(&self, txn: &Txn) -> Result<Option<Hold>, Status> {
         let Some(buffers) = self.local.this().buffers() else { return Ok(None) };
-        // List items are charged as in the pool of requests, which must not fill up before this one.
+        // Charge for each list item as the `requests` pool does, so that the `requests` pool cannot fill up before the
+        // `forwarded` pool.
         let items = txn.write.conditions.len() + txn.write.ops.len() + txn.otherwise.as_ref().map_or(0, Vec::len);
         let encoded = txn.size_bytes() + items * ITEM_FRAMING_BYTES;
         let bytes = if encoded > SMALL_REQUEST_BYTES_MAX { encoded + items * ITEM_BYTES } else { encoded };
@@ -151,7 +152,8 @@ impl KvService {
         Calls::new(body, this.buffers().map(|buffers| (buffers.requests.clone(), origin.account())), may_step)
     }
 
-    /// Routes a write for its caller. Returns the branch taken, the reply, and a header with the read token.
+    /// Sends a write to the right node on the caller's behalf. Returns the branch taken, the reply, and a header with the read
+    /// token.
     async fn write_anywhere(&self, txn: Txn, time: Duration) -> Result<((Branch, WriteReply), v1::ResponseHeader), Status> {
         let (client, _place) = self.forward(Space::named(txn.namespace().0), time)?;
         let _counted = self.count_forwarded(&txn)?;

@@ -45,7 +45,7 @@ fn status(error: CallError) -> Status {
     error::to_status(&error)
 }
 
-/// A service whose calls are counted, if the node has a budget.
+/// A service whose calls are counted against the node's memory budget, if it has one.
 #[derive(Clone)]
 pub(crate) struct Metered<S> {
     service: S,
@@ -83,8 +83,8 @@ where
             return self.service.call(Request::from_parts(head, Body::empty()));
         }
         let account = head.extensions.get::<Origin>().map_or(0, Origin::account);
-        // A step's coordinator has already been admitted, and must be able to finish. A refused renewal would let leases
-        // expire.
+        // Transaction steps and lease renewals are exempt. A step's coordinator has already been admitted and must be able to
+        // finish, and a refused renewal would let leases expire.
         let buffers = self.buffers.as_ref().filter(|_| !matches!(name, "kontiki.v1.Kv/Step" | "kontiki.v1.Leases/Renew"));
         let is_data = matches!(S::NAME, "kontiki.v1.Kv" | "kontiki.v1.Pinned");
         let upload =

@@ -1,5 +1,6 @@
-//! The gRPC services. They only convert requests into calls to the layer below, and its results into responses. Requests
-//! with a route go to this node, and the others to the node's own client, which finds the right node.
+//! The gRPC services. They only convert requests into calls to the layer below, and results into responses. This node serves the
+//! requests that have a route (that name a partition and its epoch). The others go to the node's own client, which finds the
+//! right node.
 
 mod access;
 mod cluster;
@@ -44,7 +45,7 @@ use crate::local::Local;
 use crate::state::origin::{Link, Origin};
 use crate::state::this_node::ThisNode;
 
-/// Returns the origin of a request, as recorded by its connection and the gate.
+/// Returns the origin of a request (its connection and callers), as recorded by the connection and by `Gate`.
 fn origin(extensions: &::http::Extensions) -> Origin {
     extensions.get().cloned().unwrap_or_else(|| Origin::over(Link::new("", Proof::PLAIN)))
 }
@@ -70,14 +71,14 @@ fn space_of(local: &Local, request: &mut (impl Namespaced + Holding)) -> Result<
     Ok(Space::named(*id))
 }
 
-/// Returns whether a forwarded call must identify its caller. A node with TLS always identifies it, because the receiver
-/// may already know that the cluster is closed, and would give the call a node's permissions.
+/// Returns whether a forwarded call must identify its original caller. A node with TLS always does so, because the receiver may
+/// already know that the cluster requires authentication, and would otherwise give the call a node's permissions.
 fn names_caller(this: &ThisNode, origin: &Origin) -> bool {
     !this.access().is_unused() || origin.on_behalf.is_some()
 }
 
-/// Returns the node's client with the permissions of `local`'s caller. It identifies the caller even where other calls
-/// would not, because a watch is long-lived and the cluster may be closed meanwhile.
+/// Returns the node's client with the permissions of `local`'s caller. The client identifies the caller even where other calls
+/// would not, because a watch is long-lived and the cluster may start requiring authentication meanwhile.
 fn forwarding(client: &Client, local: &Local) -> Client {
     client.on_behalf(local.this().forwarded(local.origin()))
 }
@@ -102,9 +103,9 @@ pub(crate) fn only_this_cluster(this: ThisNode) -> impl tonic::service::Intercep
     }
 }
 
-/// Like [`only_this_cluster`], for the services that have streams or data. It also rejects calls with a cluster id while
-/// this node's id is provisional. That id may also belong to a former cluster with the same members, whose clients must not
-/// open a stream that survives into the new cluster.
+/// Like [`only_this_cluster`], for the services that have streams or data. It also rejects calls that carry a cluster id while
+/// this node's cluster id is provisional. The provisional id may also be that of a former cluster with the same members, whose
+/// clients must not open a stream that survives into the new cluster.
 pub(crate) fn only_this_founded_cluster(this: ThisNode) -> impl tonic::service::Interceptor + Clone {
     let mut check_id = only_this_cluster(this.clone());
     move |request: tonic::Request<()>| {

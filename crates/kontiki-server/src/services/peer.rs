@@ -1,4 +1,4 @@
-//! `kontiki.v1.Peer`: Raft messages from other nodes. `Groups` checks the identity of each before anything else.
+//! `kontiki.v1.Peer`: Raft messages from other nodes. `Groups` checks the ids in each message before anything else.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -91,7 +91,7 @@ impl Peer for PeerService {
         if let Some(link) = origin.link.filter(|_| distrust.is_some()) {
             link.refused.notify_one();
         }
-        // Read the age first, so that it is also valid for the version that is read next.
+        // Read the age of the access rules before their version, so that the age is also valid for that version.
         let rules_age_ms = self.this.rules_age().map(|age| age.as_millis() as u64 + 1);
         Ok(Response::new(v1::PingResponse { fsync_us, rules_age_ms, rules_version: self.this.access().version(), distrust }))
     }

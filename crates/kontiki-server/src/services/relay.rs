@@ -9,9 +9,9 @@
 //!
 //! **Invariant:** a call is forwarded at most once. The forwarded call no longer names a node, so its receiver serves it.
 //!
-//! **Invariant:** a forwarded call holds its admission slot only until its response begins. The unread part of a response
-//! fills the flow control window of the connection that all forwarded calls to a node share, so the number of paused
-//! responses is limited.
+//! **Invariant:** a forwarded call holds its admission slot only until its response begins. The number of responses that callers
+//! have stopped reading is limited separately, because unread data fills the flow control window of the one connection that all
+//! forwarded calls to a node share.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -82,7 +82,7 @@ async fn pass_on(this: ThisNode, peers: Arc<Peers>, to: NodeId, mut request: Req
     Ok(answer.map(|body| if body.is_end_stream() { body } else { relayed(body, peers.paused_relays()) }))
 }
 
-/// Wraps a body in a task that reads it, and aborts it if too many callers have stopped reading.
+/// Reads a response body in its own task. The response is aborted if too many callers have stopped reading.
 fn relayed(mut body: Body, paused: Arc<PausedStreams>) -> Body {
     let (sender, frames) = mpsc::channel(1);
     let reading = tokio::spawn(async move {
@@ -109,7 +109,8 @@ fn relayed(mut body: Body, paused: Arc<PausedStreams>) -> Body {
 
 /// Another node's response on its way to the caller.
 struct Relayed {
-    /// `None` marks the end of the response. If the channel closes without it, the response was evicted.
+    /// `None` marks the end of the response. If the channel closes without it, the response was aborted because too many were
+    /// paused.
     frames: mpsc::Receiver<Option<Result<Frame<Bytes>, Status>>>,
     _reading: AbortOnDropHandle<()>,
 }
@@ -119,7 +120,8 @@ impl HttpBody for Relayed {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        // This resets the stream. Sending a status would claim that the call had no effect, which is not known here.
+        // A body error resets the HTTP/2 stream. Sending a gRPC status would claim that the call had no effect, which is not
+        // known here.
         let evicted = || Some(Err(Status::unavailable("too many callers of forwarded calls have stopped reading")));
         self.frames.poll_recv(cx).map(|frame| frame.unwrap_or_else(evicted))
     }
@@ -130,7 +132,7 @@ pub(super) fn holding(answer: Response<Body>, place: OwnedSemaphorePermit) -> Re
     answer.map(|body| Body::new(Held { body, _place: place }))
 }
 
-/// The node that a call names, if any.
+/// The node to which a call's metadata addresses it, if any.
 fn meant_for(headers: &HeaderMap) -> Result<Option<NodeId>, Reject> {
     let Some(said) = headers.get(NODE_METADATA) else { return Ok(None) };
     let number = said.to_str().ok().and_then(|number| number.parse().ok());

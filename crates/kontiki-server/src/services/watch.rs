@@ -1,4 +1,4 @@
-//! `kontiki.v1.Watch`: streams of watches, and of the map.
+//! `kontiki.v1.Watch`: streams of watch updates, and of changes to the partition map.
 
 mod source;
 mod stream;
@@ -21,7 +21,7 @@ pub(crate) struct WatchService {
 }
 
 impl WatchService {
-    /// Serves routed watches through `local`, and watches without a route through `client`.
+    /// Serves watches that name a partition (a route) through `local`, and the others through `client`.
     pub(crate) fn new(local: Local, client: Client) -> Self {
         Self { local, client }
     }

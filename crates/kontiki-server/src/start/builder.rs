@@ -131,9 +131,9 @@ impl NodeBuilder {
         self
     }
 
-    /// The node's memory budget in bytes, at least [`MEMORY_BYTES_MIN`](kontiki_types::limits::MEMORY_BYTES_MIN). The sizes
-    /// of its caches, memtables and buffers derive from it, and large calls that find no room get `Overloaded`. Nothing
-    /// is allocated in advance.
+    /// The node's memory budget in bytes, at least [`MEMORY_BYTES_MIN`](kontiki_types::limits::MEMORY_BYTES_MIN). The sizes of
+    /// its caches, memtables and buffers derive from it, and large calls that do not fit get `Overloaded`. Nothing is allocated
+    /// in advance.
     ///
     /// Explicit settings win: [`NodeBuilder::engine`], [`NodeBuilder::cache_size`], and fields of [`NodeOptions`] that
     /// differ from their defaults. Default: no budget, and the fixed sizes of [`NodeOptions`].
@@ -181,8 +181,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Makes a new cluster treat its split keys as of unknown origin, and start with merging off. For `restore` and `recover`,
-    /// which take them over from a former cluster. It has no effect on an existing cluster.
+    /// Marks a new cluster's split keys as taken over from a former cluster, as `restore` and `recover` do. It is then unknown
+    /// which of them a user requested, so the cluster starts with merging off. Has no effect on an existing cluster.
     #[doc(hidden)]
     pub fn inherited_boundaries(mut self, is_inherited: bool) -> Self {
         self.more.inherits_cuts = is_inherited;

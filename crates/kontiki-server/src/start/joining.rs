@@ -39,7 +39,7 @@ const AGAIN_AFTER: Duration = Duration::from_millis(200);
 /// How long to wait for other members to report whether they know this node. They may be busy or briefly paused. A member
 /// that is down or about to start refuses the connection immediately, and one whose machine is off costs this delay once.
 const MEMBERS_WITHIN: Duration = Duration::from_secs(10);
-/// The shorter timeout for a node that already has an identity and is only double-checking.
+/// The shorter timeout that applies when a node with an existing data directory only verifies its cluster.
 const MOMENT: Duration = Duration::from_secs(1);
 
 /// Gives a new directory its identity. `addr` is the address at which this node will be reached. Progress is reported to
@@ -69,7 +69,8 @@ pub(crate) async fn settle(
 /// assumed to belong to this cluster.
 pub(crate) async fn check_cluster(env: &Env, options: &NodeOptions, identity: Identity) -> Result<Identity, Error> {
     let others = options.members.iter().filter(|member| member.0 != options.node_id && !identity.members.contains(member));
-    // An empty member of a restored cluster may be waiting to create a cluster. It stops once this node serves.
+    // An empty member that has yet to join a restored cluster may be waiting to create a new one. It gives up once this node
+    // serves, so ignore it.
     let ignores_empty = restored::began_alone(identity.cluster) && !options.members.is_empty();
     let asked = others.map(|(_, addr)| addr).chain(&options.join).map(|addr| async move {
         let member = remote(&env.dial, addr, None, &ClientOptions::default()).ok()?;
@@ -151,15 +152,15 @@ async fn join_restored(
         sleep(AGAIN_AFTER).await;
         (at, map) = restored::find(&env.dial, &join.cluster_name, own, others).await.unwrap_or((at, map));
     }
-    // The address identifies the node that this one replaces. The id in its options may belong to a different node in that
-    // cluster.
+    // The address identifies the member that this node replaces. The id in this node's options may belong to a different node in
+    // the restored cluster.
     let joined = ask(env, &[at], join, probes).await?;
     let former = Some(options.node_id).filter(|former| *former != joined.node);
     Ok(Some((joined, former)))
 }
 
-/// Returns whether another member of this same cluster has a map in which this node's id is unavailable, because it is
-/// registered with a store, no longer active, or not listed.
+/// Returns whether another member of this cluster has a map in which this node's id is unavailable: the id is already registered
+/// with a data directory, is no longer active, or is not listed.
 async fn knows_another_disk(env: &Env, options: &NodeOptions, others: &[String]) -> bool {
     let cluster = cluster_id(options.new_cluster_name(), &options.members);
     let patient =
@@ -191,7 +192,7 @@ async fn ask(env: &Env, addrs: &[String], mut join: Join, probes: &Probes) -> Re
             let asked = async {
                 if join.cluster_name.is_empty() {
                     let told = node.status(ATTEMPT_WITHIN).await?.cluster_name;
-                    // A node of the first version does not report the name.
+                    // A node that runs the first version of Kontiki does not report the cluster's name.
                     join.cluster_name = if told.is_empty() { DEFAULT_CLUSTER_NAME.to_owned() } else { told };
                 }
                 node.change_cluster_anywhere(ClusterChange::Join(join.clone()), ATTEMPT_WITHIN).await

@@ -110,8 +110,8 @@ impl Node {
         Self::boxed_start(env, options, BuilderOptions::default()).await
     }
 
-    /// An `async fn` is compiled in each crate that awaits it, and this one contains all loops and services. Boxed, it is
-    /// compiled only once.
+    /// Boxes the start future, which contains all loops and services. As an `async fn` it would be compiled in each crate that
+    /// awaits it. Boxed, it is compiled only once.
     #[inline(never)]
     fn boxed_start(env: Env, options: NodeOptions, more: BuilderOptions) -> BoxFuture<'static, Result<Self, Error>> {
         Box::pin(Self::assemble(env, options, more))
@@ -124,10 +124,11 @@ impl Node {
         options.check()?;
         let mut sockets = Sockets::take(&env, &options, tls_only).await?;
         let (stopping, cut) = (CancellationToken::new(), CancellationToken::new());
-        // Stop whatever is served during startup if the start fails or is cancelled.
+        // If the start fails or is cancelled, these guards stop whatever is already being served.
         let until_it_runs = [stopping.clone().drop_guard(), cut.clone().drop_guard()];
         let probes = Probes::new(&options.security);
-        // Do this even without an HTTP port, so that wrong credentials do not leave a partly initialized directory behind.
+        // Build the TLS acceptor even without an HTTP port, so that wrong credentials are detected before the directory is partly
+        // initialized.
         let http_acceptor = http_acceptor(&env, &options, &sockets)?;
         let http = sockets.http.take().map(|(listener, addr)| {
             let serving = http::serve(
@@ -141,10 +142,11 @@ impl Node {
         let addr = advertised(&options, known.as_ref(), &sockets.addr);
         let guard = options.security.guard(&env, store, vec![addr.clone()], "h2")?;
         let access = Arc::new(Access::new(guard, rules, options.security.rules_max_age));
-        // The failure detector only tests whether a port refuses connections. All other connections are secured.
+        // The failure detector dials without TLS, because it only tests whether a port refuses connections. All other connections
+        // are secured.
         let (bare_dial, env) = (env.dial.clone(), Env { dial: secured(&env.dial, &access, tls_only.grpc), ..env });
         let identity = match known {
-            // Meanwhile, requests from other nodes to this one wait.
+            // During this check, requests from other nodes to this one wait.
             Some(identity) => joining::check_cluster(&env, &options, identity).await?,
             None => tokio::select! {
                 settled = joining::settle(&env, &options, &dir, &addr, store, &probes) => settled?,
@@ -155,7 +157,8 @@ impl Node {
         let (counting, seed) = (dir.clone(), env.seed);
         let known = options.level_max;
         let counted = env.blocking(move || {
-            // Check the level before writing anything, so that a program that is too old changes nothing.
+            // Check the directory's cluster level before writing anything, so that a program version that is too old changes
+            // nothing.
             let level = level::open(counting.as_ref(), known)?;
             Ok((level, incarnation::next(counting.as_ref(), level, seed)?, incarnation::had_log(counting.as_ref())?))
         });
@@ -299,8 +302,8 @@ impl Node {
         self.http_addr.as_deref()
     }
 
-    /// Lets `pages` answer the requests for `/` on the HTTP port, from callers that may read `/metrics`. Only the first call
-    /// has an effect. The program `kontiki` passes its console, so that this crate need not depend on it.
+    /// Lets `pages` answer the requests for `/` on the HTTP port, from callers that may read `/metrics`. Only the first call has
+    /// an effect. The `kontiki` program passes its web console here, so that this crate need not depend on the console.
     #[doc(hidden)]
     pub fn serve_pages(
         &self,
@@ -339,9 +342,9 @@ impl Node {
     /// Waits until the data directory is deleted, moved or replaced while the node runs, and returns the reason. The node
     /// then no longer takes part, and must be restarted. With an empty directory, it joins as a new node.
     ///
-    /// It also returns, with the kind `Unavailable`, on an empty member that discovers that another member has a restored
-    /// cluster. The next start joins that cluster. If a new cluster was created alongside a restored one, it returns on the
-    /// nodes of one of the two, and the message explains how to proceed.
+    /// It also returns, with the kind `Unavailable`, if this node has no data and discovers that another member has a restored
+    /// cluster. The next start joins that cluster. If a new cluster was created alongside a restored one, it returns on the nodes
+    /// of one of the two clusters, and the message explains how to proceed.
     pub async fn lost(&self) -> Error {
         let why = self.this.lost().await;
         Error::new(if why == restored::START_AGAIN { ErrorKind::Unavailable } else { ErrorKind::Storage }, why)
@@ -353,8 +356,8 @@ impl Node {
         self.this.groups()
     }
 
-    /// Revokes the certificate keys of nodes that a former cluster had removed. For `restore` and `recover`, whose node
-    /// leads alone.
+    /// Revokes the certificate keys of nodes that a former cluster had removed. For `restore` and `recover`, whose node is the
+    /// only voter.
     #[doc(hidden)]
     pub async fn revoke_node_keys(&self, keys: &BTreeMap<Fingerprint, NodeId>) -> Result<(), Error> {
         if !keys.is_empty() {
@@ -386,7 +389,8 @@ fn advertised(options: &NodeOptions, identity: Option<&Identity>, listening: &st
     options.advertise.clone().or(member).unwrap_or_else(|| listening.to_owned())
 }
 
-/// The HTTP port serves before the directory is open, so its certificate names no store.
+/// Builds the TLS acceptor of the HTTP port. The port serves before the data directory is open, so its certificate contains no
+/// store id.
 fn http_acceptor(env: &Env, options: &NodeOptions, sockets: &Sockets) -> Result<Option<Acceptor>, Error> {
     let addrs = [advertised(options, None, &sockets.addr)].into_iter().chain(options.http_listen.clone()).collect();
     let (guard, members) = (options.security.guard(env, StoreId::default(), addrs, "http/1.1")?, options.node_addrs());
@@ -441,7 +445,7 @@ impl Starting<'_> {
             ));
         }
         if let Some(system) = this.replica(PartitionId::SYSTEM) {
-            // The replica may have newer rules than the file. One that cannot be read is reported below.
+            // The replica may have newer access rules than the file ACCESS. A replica that cannot be read is reported below.
             let _ = this.held(&system).await;
         }
         let services = grpc::Services::new(this.clone(), client.clone(), metrics, peers)?;

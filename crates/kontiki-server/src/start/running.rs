@@ -58,14 +58,14 @@ pub(crate) struct Running {
     runtime: Handle,
 }
 
-/// The replicas, and the engine, log and directory below them. The engine and the log are paired with their reference
-/// counts from before the replicas were opened, and can be closed once the counts are back at those values.
+/// The replicas, and the engine, log and directory below them. The engine and the log are each stored with the `Arc` reference
+/// count that they had before the replicas were opened. They can be closed once their counts are back at those values.
 pub(crate) struct Ground {
     pub(crate) groups: Arc<Groups>,
     exec: Arc<CountedExec>,
     engine: (Arc<dyn Engine>, usize),
     log: (Arc<dyn Disk>, usize),
-    /// Declared last, so that its lock is released after everything in it is closed.
+    /// Declared last, so that the directory is unlocked only after everything in it is closed.
     dir: Arc<dyn DataDir>,
 }
 
@@ -124,7 +124,7 @@ impl Ground {
         };
         let groups = Groups::open(config).await;
         let groups = groups.map_err(|fault| in_dir(dir.as_ref(), "the replicas cannot be opened", fault))?;
-        // Keep extra log only with the defaults, so that limits set by an operator are never exceeded.
+        // Keep extra log for lagging nodes only with the default retention, so that limits set by an operator are never exceeded.
         if options.log_retention == LogRetention::default() {
             groups.keep_log_for_catch_up(options.dead_after);
         }
@@ -170,9 +170,9 @@ fn staggered(node: NodeId, most: usize) -> usize {
     usize::try_from(node.staggered(most as u64)).unwrap_or(most)
 }
 
-/// Reads the map from this node's replica of the system partition, if it has one. This must happen before any replica is
-/// opened, because replicas vote and must know each node's store from the first message on. Otherwise a node that has lost
-/// its store would briefly be trusted, and could help elect a leader that lacks entries it had acknowledged.
+/// Reads the map from this node's replica of the system partition, if it has one. This must happen before any replica is opened,
+/// because replicas vote and must know each node's store id from the first message on. Otherwise a node that has lost its disk
+/// would briefly be trusted, and could help elect a leader that lacks acknowledged entries.
 fn learn(engine: Arc<dyn Engine>, map: &MapCopy) {
     // A read error is a fault of that replica, which is reported when the replica is opened.
     if let Ok(Some(system)) = Machine::open(engine, PartitionId::SYSTEM)
@@ -246,7 +246,8 @@ impl Running {
             let _ = timeout(HAND_OVER_WITHIN, self.hand_over()).await;
             self.this.stopping().cancel();
             let _ = timeout(FINISH_WITHIN, self.idle()).await;
-            // Do not flush into a lost directory. Another directory with the same file names may have taken its place.
+            // Do not flush if the data directory was deleted, moved or replaced. Another directory with the same file names may
+            // have taken its place.
             if !self.this.is_lost() {
                 let _ = timeout(FLUSH_WITHIN, self.ground.groups.flush()).await;
             }

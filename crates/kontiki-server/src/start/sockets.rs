@@ -49,7 +49,7 @@ impl Sockets {
     }
 }
 
-/// Returns the TLS acceptor for a port of a running node, if the node has a `Guard`.
+/// Returns the TLS acceptor for a port of a running node, if the node uses TLS.
 pub(super) fn acceptor(guard: Option<Arc<dyn Guard>>, this: &ThisNode, options: &NodeOptions) -> Option<Acceptor> {
     let (of, clock, mut told) = (this.clone(), this.clone(), options.node_addrs());
     told.push(this.info().addr);

@@ -8,12 +8,12 @@
 //!   the cluster has this founding member with another store, and this one is new: a restart joins as a new node
 //! ```
 //!
-//! The files of a deleted directory stay open. Without the check, the node would keep running for hours, acknowledge
-//! writes, and lose them when it stops. And if the counter did not grow, a copy taken while the node runs could be mistaken
-//! for the original, silently losing the writes acknowledged since. The counter exposes copies older than half a minute.
+//! The files of a deleted directory stay open. Without the check, the node would keep running for hours, acknowledge writes, and
+//! lose them when it stops. And if the counter in STARTS did not grow, a copy of the directory taken while the node runs could be
+//! mistaken for the original, silently losing the writes acknowledged since. The counter detects copies older than half a minute.
 //!
-//! **Invariant:** only a registered incarnation is incremented. Otherwise an older copy, or an original that a copy has
-//! replaced, could overtake the other's counter while it is cut off from the cluster.
+//! **Invariant:** the counter is incremented only after the cluster has registered its current value. Otherwise an older copy, or
+//! an original that a copy has replaced, could overtake the other's counter while it is cut off from the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,8 @@ use crate::state::this_node::ThisNode;
 
 /// The interval between checks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The interval at which the counter is incremented. A copy younger than this may be mistaken for the original.
+/// The interval at which the counter in STARTS is incremented. A copy of the directory that is more recent than this may be
+/// mistaken for the original.
 const COUNT_EVERY: Duration = Duration::from_secs(30);
 
 /// Runs until the node stops, or has lost its directory.
@@ -39,8 +40,8 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
     loop {
         tokio::select! {
             biased;
-            // React immediately, ahead of a stop. If the node were restarted before its counter is reset, it would look
-            // like a newer incarnation.
+            // Handle the cluster's refusal immediately, even if the node is stopping. If the node were restarted before its
+            // counter is reset, it would look like a newer incarnation.
             () = this.refused(), if !is_refused => {
                 is_refused = true;
                 if let Some(why) = begin_anew(&this, &dir).await {
@@ -85,7 +86,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
     }
 }
 
-/// Resets a new directory that was started under an id that the cluster has registered with another store. This happens if
+/// Resets a new directory that was started under a node id that the cluster has registered for another directory. This happens if
 /// no other member was reachable at startup. Returns the advice for the operator.
 async fn begin_anew(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Option<String> {
     let (of, node) = (this.clone(), dir.clone());
@@ -103,8 +104,9 @@ async fn begin_anew(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Option<String> {
     }
 }
 
-/// Returns the next value of STARTS, if it must change. `written` is its current value, written `ago`. `known` is the
-/// incarnation that the cluster has registered, and `is_older` means that this directory is an older copy of it.
+/// Returns the next value of STARTS, if it must change. `written` is its current value, and `ago` is the time since that was
+/// written. `known` is the incarnation that the cluster has registered, and `is_older` means that this directory is an older copy
+/// of the registered one.
 fn due(written: Incarnation, known: Incarnation, is_older: bool, ago: Duration) -> Option<Incarnation> {
     if is_older {
         return (written != Incarnation::UNKNOWN).then_some(Incarnation::UNKNOWN);

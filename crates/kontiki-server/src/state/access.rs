@@ -1,5 +1,5 @@
-//! This node's TLS guard, its copy of the access rules, and what is known about their age. `cluster/rules.rs` keeps the
-//! copy up to date, and `this_node/judge.rs` authorizes calls with it.
+//! This node's TLS layer (`Guard`), its copy of the access rules, and when that copy was last known to be current.
+//! `cluster/rules.rs` keeps the copy up to date, and `this_node/judge.rs` authorizes calls with it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::state::tenants::Tenants;
 /// While a caller waits for newer rules, they are fetched again at this interval.
 const FETCH_AGAIN_AFTER: Duration = Duration::from_millis(200);
 
-/// The node's TLS guard and its copy of the access rules.
+/// The node's TLS layer and its copy of the access rules.
 pub(crate) struct Access {
     /// `None` if the node does not use TLS.
     pub guard: Option<Arc<dyn Guard>>,
@@ -45,7 +45,7 @@ pub(crate) struct Access {
     is_open: AtomicBool,
     /// The latest time at which the rules were known to be current.
     confirmed: Mutex<Option<Instant>>,
-    /// Cancelling it closes the plaintext connections that this node has made despite having a guard.
+    /// Cancelling this token closes the outgoing connections on which this node has fallen back from TLS to plaintext.
     plaintext: Mutex<CancellationToken>,
 }
 

@@ -20,7 +20,7 @@ const RETRY_AFTER_MS: u64 = 50;
 const SMALL_PAGES: usize = 16;
 const SMALL_ROWS_MAX: u32 = SCAN_ROWS_MAX / SMALL_PAGES as u32;
 
-/// A forwarded call's slots: one in the node's limit, and one in its namespace's.
+/// A forwarded call's admission slots: one in the node's limit, and one in its namespace's limit.
 pub(crate) type ForwardPlace = (OwnedSemaphorePermit, Option<Arc<()>>);
 
 /// The admission limits and their current usage.
@@ -56,7 +56,7 @@ impl Admission {
         }
     }
 
-    /// Admits a write with this payload size. A write that has only conditions counts too.
+    /// Admits a write with this payload size. A write that has only conditions still takes at least one byte of the limit.
     pub(crate) fn write(&self, size_bytes: usize) -> Result<SemaphorePermit<'_>, Retry> {
         // The size has been checked against the limits, so it fits in 32 bits. Option validation ensures that the largest
         // write fits in `write_bytes_max`.
@@ -70,8 +70,8 @@ impl Admission {
         place.map_err(|_| full("concurrently forwarded calls", self.options.forwards_max))
     }
 
-    /// Like [`Admission::forward`], for a call in a namespace. One namespace gets at most half of the slots, because its
-    /// calls may wait for their quota.
+    /// Like [`Admission::forward`], for a call in a namespace. One namespace gets at most half of the slots, because its calls
+    /// may be held up by its quota.
     pub(crate) fn forward_in(&self, tenants: &Tenants, id: NamespaceId) -> Result<ForwardPlace, Retry> {
         let half = self.options.forwards_max.div_ceil(2);
         let own = tenants.is_used().then(|| tenants.join(id, Crowd::Forwarded, half));

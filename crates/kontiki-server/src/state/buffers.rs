@@ -1,7 +1,8 @@
 //! Counts the bytes of large requests and responses that a node with a memory budget holds for its callers.
 //!
-//! Each pool has a size, and one account (a connection or a namespace) may take three quarters of it. A single message may
-//! be larger than that, so that every valid call can succeed. The other accounts keep their quarter even then.
+//! Each pool has a size, and one account (a connection or a namespace) may take three quarters of it. A single message may be
+//! larger than that, so that every valid call can succeed. Even then, the remaining quarter stays available to the other
+//! accounts.
 //!
 //! **Invariant:** a caller that has stopped sending or reading does not lock others out. When a pool is short of room, it
 //! aborts the transfers that have stalled.
@@ -18,10 +19,10 @@ use tokio::time::Instant;
 /// A request up to this size is not counted. The limits on the number of calls bound such requests, and they must get
 /// through while large ones fill the pool.
 pub(crate) const SMALL_REQUEST_BYTES_MAX: usize = 4096;
-/// A transfer that has made no progress for this long is aborted when another account needs the room.
+/// A transfer that has made no progress for this long is aborted when another account (connection or namespace) needs its memory.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
-/// The longer limit that applies when the transfer's own account needs the room. The transfers of one slow connection take
-/// turns, and must not abort each other.
+/// The longer stall timeout that applies when the transfer's own account needs the memory. The transfers of one slow connection
+/// make progress alternately, and must not abort each other.
 const OWN_STALLED_AFTER: Duration = Duration::from_secs(10);
 /// The shortest interval between two searches for stalled transfers.
 const SEARCH_EVERY: Duration = Duration::from_millis(100);
@@ -31,19 +32,19 @@ const RETRY_AFTER_MS: u64 = 50;
 /// Identifies a connection or a namespace within one pool.
 pub(crate) type Account = usize;
 
-/// The pools of a node.
+/// The memory pools of a node.
 pub(crate) struct Buffers {
-    /// Reads and writes, from their first byte until they are answered.
+    /// The pool for read and write requests, which are counted from their first byte until they are answered.
     pub(crate) requests: Arc<Pool>,
-    /// Lease, watch and administrative calls. They have their own pool, so that they get through while writes fill
-    /// `requests`.
+    /// The pool for lease, watch and administrative calls. It is separate, so that they get through while writes fill `requests`.
     pub(crate) control: Arc<Pool>,
-    /// The write requests that this node routes for its callers. This smaller pool leaves room in `requests` for the writes
-    /// that other nodes forward. Otherwise two full nodes would wait for each other.
+    /// The pool for write requests that this node forwards for its callers. It is smaller than `requests`, which leaves room
+    /// there for the writes that other nodes forward to this one. Otherwise two full nodes would wait for each other.
     pub(crate) forwarded: Arc<Pool>,
-    /// Responses, until the connection has taken them.
+    /// The pool for responses, which are counted until the connection has taken them.
     pub(crate) responses: Arc<Pool>,
-    /// The bytes that a connection may send ahead. HTTP/2 holds them before any pool can count or reject them.
+    /// The HTTP/2 flow control window: the bytes that a connection may send ahead. HTTP/2 buffers them before any pool can count
+    /// or reject them.
     pub(crate) window_bytes: usize,
 }
 
@@ -59,7 +60,7 @@ impl Buffers {
     }
 }
 
-/// A request or a response that moves at its caller's pace.
+/// A request or response body whose progress depends on the caller sending or reading.
 pub(crate) trait Transfer: Send + Sync {
     /// Aborts the transfer and drops its [`Hold`] if it has waited this long for its caller. Must not block, because this
     /// transfer may itself be the one that needs room.
@@ -76,7 +77,7 @@ pub(crate) struct Pool {
 
 #[derive(Default)]
 struct State {
-    /// The sum of the accounts, each up to its limit.
+    /// The total bytes of all accounts, with each account capped at the per-account limit.
     bytes: usize,
     accounts: BTreeMap<Account, usize>,
     transfers: BTreeMap<u64, (Account, Weak<dyn Transfer>)>,
@@ -136,7 +137,7 @@ impl Pool {
         }
     }
 
-    /// The error for a call that finds no room.
+    /// The error for a call that does not fit into the pool.
     pub(crate) fn full(&self) -> Retry {
         Retry::Overloaded { what: self.what.to_owned(), limit: self.bytes_max as u64, retry_after_ms: RETRY_AFTER_MS }
     }

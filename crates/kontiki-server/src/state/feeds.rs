@@ -20,8 +20,8 @@ use tokio::time::Instant;
 pub(crate) use self::taps::Tap;
 use self::taps::{Hits, Taps};
 
-/// The maximum number of watches without a route. Other nodes may send each of them up to its credit, which is then
-/// buffered here.
+/// The maximum number of watches without a route, which this node runs through its own client. Other nodes may send each watch as
+/// much data as its flow control credit allows, and that data is buffered here.
 const UNROUTED_MAX: usize = 16 * 1024;
 /// The maximum number of history pages that are read concurrently.
 const PAGES_MAX: usize = 4;
@@ -32,8 +32,8 @@ pub(crate) struct Feeds {
     places: Arc<Semaphore>,
     unrouted: Arc<Semaphore>,
     pub(crate) pages: Semaphore,
-    /// The node's own runtime. An embedded watcher's runtime may be paused, and other watchers share the tasks that it
-    /// starts.
+    /// The node's own runtime, for tasks that watchers share. An embedded watcher's runtime may be paused, so the tasks must not
+    /// run there.
     pub(crate) runtime: Handle,
     /// How long old versions are kept.
     pub(crate) retention: Duration,
@@ -55,12 +55,12 @@ impl Feeds {
         }
     }
 
-    /// Takes slots for watches that this node's replicas serve.
+    /// Takes admission slots for watches that this node's replicas serve.
     pub(crate) fn admit(&self, places: usize) -> Result<OwnedSemaphorePermit, Retry> {
         take(&self.places, places, "the number of watches of this node", WATCHES_MAX)
     }
 
-    /// Takes slots for watches without a route, which this node runs on behalf of its callers.
+    /// Takes admission slots for watches that name no partition (have no route), which this node runs on behalf of its callers.
     pub(crate) fn admit_unrouted(&self, places: usize) -> Result<OwnedSemaphorePermit, Retry> {
         take(&self.unrouted, places, "the number of this node's watches without a route", UNROUTED_MAX)
     }
@@ -71,7 +71,7 @@ fn take(of: &Arc<Semaphore>, places: usize, what: &str, limit: usize) -> Result<
     of.clone().try_acquire_many_owned(u32::try_from(places).unwrap_or(u32::MAX)).map_err(full)
 }
 
-/// The state of one watched replica, for one range epoch.
+/// The state of one watched replica. It is valid for one range epoch, that is, until the next split or merge.
 pub(crate) struct Feed {
     pub(crate) reader: MachineReader,
     pub(crate) bounds: u64,
@@ -88,9 +88,9 @@ struct State {
 /// A feed's progress.
 #[derive(Clone, Default)]
 pub(crate) struct Now {
-    /// The subscriptions account for every row up to this closed version.
+    /// The closed version, at or below which no further write can appear. The subscriptions have recorded every write up to it.
     pub(crate) closed: Version,
-    /// An instant and a closed version, such that every write acknowledged before the instant is at or below the version.
+    /// A freshness guarantee: every write that was acknowledged before this instant has at most this (closed) version.
     pub(crate) vouched: Option<(Instant, Version)>,
     /// Incremented when every watcher should be sent its resume token.
     pub(crate) ticks: u64,
@@ -123,7 +123,7 @@ impl Feed {
         if state.taps.is_empty() { state.idle_since.elapsed() } else { Duration::ZERO }
     }
 
-    /// Returns the feed's progress, and what a subscription has recorded up to that point.
+    /// Returns the feed's progress, and the versions at which the subscription's range was written up to that point.
     pub(crate) fn look(&self, tap: &Tap) -> (Now, Hits) {
         let state = self.state.read();
         (state.now.clone(), tap.hits())
@@ -133,7 +133,8 @@ impl Feed {
         self.state.read().now.ended.is_some()
     }
 
-    /// Advances to a closed version, and wakes the watchers that have rows up to it. With `ticks`, it wakes all watchers.
+    /// Advances the feed to version `closed`, and wakes the watchers whose ranges were written up to that version. With `ticks`,
+    /// it wakes all watchers.
     pub(crate) fn advance(&self, closed: Version, vouched: Option<(Instant, Version)>, ticks: bool) {
         let mut state = self.state.write();
         let State { now, taps, .. } = &mut *state;

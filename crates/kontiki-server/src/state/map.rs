@@ -1,6 +1,6 @@
-//! This node's copy of the partition map. It is the last one read from its replica of the system partition, and before that
-//! just the addresses of the founding members. Like every copy it is a hint, and nodes correct callers that route by a
-//! stale one.
+//! This node's copy of the partition map, as last read from its replica of the system partition. Before the first read, it holds
+//! just the addresses of the founding members. Like every copy of the map it is only a hint, and nodes correct callers that route
+//! by a stale map.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,16 +12,16 @@ use tokio::sync::watch;
 
 /// The node's copy of the map, shared by everything that must find a partition or a node.
 pub(crate) struct MapCopy {
-    /// Counts the reasons to fetch the map from the other members.
+    /// Incremented whenever something suggests that the map is stale and should be fetched from the other members.
     suspicions: watch::Sender<u64>,
-    /// The latest such reason, for logging.
+    /// The latest sign that the map is stale, for logging.
     suspected: Mutex<Option<Suspicion>>,
     /// The members' addresses when the cluster was created, followed by their addresses when this node last ran.
     members: Vec<(NodeId, String)>,
     current: watch::Sender<Arc<PartitionMap>>,
     /// Members that were found at a different address, with their address in the map and their actual one.
     found: Mutex<BTreeMap<NodeId, (String, String)>>,
-    /// The merged maps received from other members.
+    /// The maps received from other members, merged into one.
     heard: watch::Sender<Arc<PartitionMap>>,
 }
 
@@ -85,8 +85,8 @@ impl MapCopy {
         })
     }
 
-    /// Overrides a member's address in the map with `addr`, until the map has yet another address for it. Returns whether
-    /// that changed anything.
+    /// Overrides a member's address in the map with `addr`, until a newer map brings a third address for that member. Returns
+    /// whether that changed anything.
     pub(crate) fn note_found(&self, node: NodeId, addr: &str) -> bool {
         self.current.send_if_modified(|current| {
             let Some(known) = current.node(node).filter(|known| known.addr != addr) else { return false };
@@ -96,7 +96,7 @@ impl MapCopy {
         })
     }
 
-    /// Applies the address overrides. An address that the map has received since takes precedence.
+    /// Applies the address overrides to `map`. An override is dropped if the map has received a different address since.
     fn correct(&self, map: &mut PartitionMap) {
         self.found.lock().retain(|id, (was, now)| {
             let known = map.nodes.iter_mut().find(|node| node.id == *id).filter(|node| node.addr == *was || node.addr == *now);
@@ -135,9 +135,9 @@ impl MapCopy {
         known.chain(members).filter(|(id, _)| *id != own).map(|(_, addr)| addr).collect()
     }
 
-    /// Subscribes to suspicions, which are reasons to fetch the map from other members. For example, the cluster mistakes
-    /// this node for another, or expects a replica that this node does not hold. Any process can send a message, so a
-    /// suspicion proves nothing.
+    /// Subscribes to suspicions, which are signs that the map is stale and should be fetched from other members. For example, the
+    /// cluster mistakes this node for another, or expects a replica that this node does not hold. Any process can send a message,
+    /// so a suspicion proves nothing.
     pub(crate) fn suspicions(&self) -> watch::Receiver<u64> {
         self.suspicions.subscribe()
     }

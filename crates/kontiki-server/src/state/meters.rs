@@ -1,5 +1,5 @@
-//! Counts the load of the partitions that this node leads, and keeps their figures. `cluster/measure.rs` creates and reads
-//! the meters.
+//! Counts the load of the partitions that this node leads, and keeps their size and load figures. `cluster/measure.rs` creates
+//! and reads the meters.
 //!
 //! **Invariant:** counting a request takes no lock and allocates nothing, except for roughly a hundred samples per second
 //! on a heavily loaded partition.
@@ -18,14 +18,14 @@ use kontiki_types::txn::TxnStep;
 use kontiki_types::{Bytes, Op, PartitionId, Read, Write};
 use parking_lot::Mutex;
 
-/// The target number of samples per tick. The actual number may be up to twice this.
+/// The target number of key samples per tick. The actual number may be up to twice this.
 const SAMPLES_PER_TICK: u64 = 64;
 /// The maximum number of samples kept per tick, in case the load jumps.
 const SAMPLES_MAX: usize = 512;
-/// A shift so large that no request is ever sampled.
+/// A value of `sample_shift` so large that no request is ever sampled.
 const NO_SAMPLES: u32 = 63;
 
-/// The meters of the partitions that are led here.
+/// The meters of the partitions that this node leads.
 #[derive(Default)]
 pub(crate) struct Meters {
     led: ArcSwap<BTreeMap<PartitionId, Arc<Meter>>>,
@@ -33,10 +33,10 @@ pub(crate) struct Meters {
     pub(crate) capacity: Mutex<Capacity>,
 }
 
-/// A call that a partition is serving, until this is dropped.
+/// Counts a call as in flight on its partition until this value is dropped.
 pub(crate) struct InFlight(#[expect(dead_code, reason = "it is held, not used")] Arc<()>);
 
-/// The counters of one partition, for one leadership and one range epoch.
+/// The load counters of one partition. They are valid until its leader changes, or it is split or merged.
 pub(crate) struct Meter {
     /// The range epoch.
     pub(crate) bounds: u64,
@@ -48,9 +48,9 @@ pub(crate) struct Meter {
     written_bytes: AtomicU64,
     /// Each call in flight holds a clone.
     in_flight: Arc<()>,
-    /// Rises by 3 for a call that finds another in flight, and falls by 1 for any other.
+    /// Measures concurrency. It rises by 3 for a call that starts while another is in flight, and falls by 1 for any other call.
     overlap: AtomicI64,
-    /// A request is sampled each time that it takes `price_ns` past a multiple of 2 to this power.
+    /// A request is sampled each time that its cost takes `price_ns` past a multiple of `1 << sample_shift`.
     sample_shift: AtomicU32,
     samples: Mutex<Vec<Sample>>,
     /// The size figures, once the size has been estimated.
@@ -86,12 +86,12 @@ impl Meters {
         self.led.load().get(&partition).filter(|meter| meter.bounds == bounds)?.figures.lock().clone()
     }
 
-    /// Notes that a read begins. [`Meters::read`] counts its cost.
+    /// Records the start of a read. [`Meters::read`] counts its cost later.
     pub(crate) fn begin_read(&self, partition: PartitionId) -> Option<InFlight> {
         self.led.load().get(&partition).map(|meter| meter.begin())
     }
 
-    /// Counts a write of `bytes` that begins.
+    /// Records the start of a write of `bytes` bytes, and counts its cost.
     pub(crate) fn write(&self, partition: PartitionId, write: &Write<Bytes>, bytes: usize) -> Option<InFlight> {
         self.led.load().get(&partition).map(|meter| {
             meter.write(write.ops.len(), write.conditions.len(), bytes, write.ops.iter());
@@ -99,7 +99,7 @@ impl Meters {
         })
     }
 
-    /// Counts a step of a transaction that begins.
+    /// Records the start of a transaction step, and counts its cost.
     pub(crate) fn step(&self, partition: PartitionId, step: &TxnStep) -> Option<InFlight> {
         let part = step.part()?;
         self.led.load().get(&partition).map(|meter| {
@@ -181,12 +181,12 @@ impl Meter {
         self.written_bytes.load(Relaxed)
     }
 
-    /// The samples since the last call.
+    /// Takes the key samples collected since the last call.
     pub(crate) fn take_samples(&self) -> Vec<Sample> {
         std::mem::take(&mut self.samples.lock())
     }
 
-    /// Sets the sampling rate to suit ticks with this total cost. `None` disables sampling.
+    /// Sets the sampling rate for an expected total request cost per tick. `None` disables sampling.
     pub(crate) fn sample_for(&self, tick_price_ns: Option<u64>) {
         let shift = tick_price_ns.map_or(NO_SAMPLES, |price_ns| (price_ns / SAMPLES_PER_TICK).max(price::read_ns(1)).ilog2());
         self.sample_shift.store(shift, Relaxed);
@@ -201,7 +201,8 @@ impl Meter {
         self.apply_ns.fetch_add(price::apply_ns(count, conditions), Relaxed);
         self.writes.fetch_add(1, Relaxed);
         self.written_bytes.fetch_add(bytes as u64, Relaxed);
-        // A split at an append's slot would separate the slot from the keys that it stands for.
+        // Sample an append by its prefix. A split at its routing key (`slot`) would separate that key from the keys that the
+        // append creates.
         let key = |op: &'a Op<Bytes>| if let Op::Append { slot, .. } = op { append_prefix(slot) } else { op.key() };
         self.count(price::write_ns(count, bytes), ops.map(key));
     }

@@ -116,7 +116,7 @@ impl Metrics {
     pub(crate) fn new(tenants: Arc<Tenants>) -> Self {
         let mut registry = Registry::with_prefix(PREFIX);
         let (operations, grpc) = (Family::default(), Family::default());
-        // 50 us to 26 s: a local read to a call at its deadline.
+        // The buckets span 50 µs (a local read) to 26 s (a call that reaches its deadline).
         let durations =
             Family::new_with_constructor((|| Histogram::new(exponential_buckets(0.000_05, 2.0, 20))) as fn() -> Histogram);
         registry.register("operations", "Operations on the replicas of this node, by outcome", Family::clone(&operations));

@@ -6,19 +6,19 @@ use kontiki_client::Activity;
 use kontiki_types::access::{OnBehalf, Proof};
 use tokio::sync::{Notify, Semaphore};
 
-/// The maximum number of concurrent health and reflection calls on one unauthenticated connection to a closed node. Each
-/// call holds buffers.
+/// The maximum number of concurrent health and reflection calls on one unauthenticated connection, if the cluster requires
+/// authentication. Each call holds buffers.
 const PUBLIC_CALLS_MAX: usize = 16;
 
 /// The other end of an incoming connection.
 pub(crate) struct Link {
-    /// Its address, without the port.
+    /// The peer's address, without the port.
     pub host: String,
     /// The identity that the peer proved in the handshake.
     pub proof: Proof,
     /// Set by the connection's first authorized call. Until then, the connection may be evicted in favour of newer ones.
     pub admitted: OnceLock<()>,
-    /// Counts the connection among its host's open connections without a key.
+    /// Counts this connection among its host's open connections that presented no credentials.
     pub keyless: OnceLock<Arc<()>>,
     /// Notified when the peer's certificate is refused. The node then closes the connection, because the next handshake may
     /// present a better one.
@@ -51,7 +51,7 @@ pub(crate) struct Origin {
     pub link: Option<Arc<Link>>,
     /// The callers on whose behalf the call is made.
     pub on_behalf: Option<Arc<OnBehalf>>,
-    /// Whether this call has already been counted as a would-be refusal in rehearsal mode.
+    /// Whether this call has already been counted as a would-be refusal in rehearsal mode (a dry run of access control).
     pub is_counted: bool,
 }
 
@@ -63,12 +63,12 @@ impl Origin {
         Self { link: Some(link), ..Self::EMBEDDED }
     }
 
-    /// Identifies the connection among those that are open.
+    /// Returns a number that is unique among the open connections, to which this connection's memory is charged.
     pub(crate) fn account(&self) -> usize {
         self.link.as_ref().map_or(0, |link| Arc::as_ptr(link).addr())
     }
 
-    /// Returns this origin with more callers appended to its chain.
+    /// Returns this origin with `callers` appended to the chain of callers on whose behalf the call is made.
     pub(crate) fn naming(&self, mut callers: Arc<OnBehalf>) -> Self {
         if let Some(before) = &self.on_behalf {
             let all = Arc::make_mut(&mut callers);

@@ -14,11 +14,12 @@ use tokio::sync::oneshot;
 /// The streams of one kind whose callers have stopped reading.
 pub(crate) struct PausedStreams {
     max: usize,
-    /// The last number given to a stream, and the streams that are still paused. Dropping a sender evicts one.
+    /// The last sequence number given to a stream, and the streams that are still paused. Dropping a stream's sender evicts that
+    /// stream.
     streams: Mutex<(u64, BTreeMap<u64, oneshot::Sender<()>>)>,
 }
 
-/// Counts a stream as paused until it is dropped.
+/// Counts a stream as paused until this value is dropped.
 struct Paused<'a>(&'a PausedStreams, u64);
 
 impl Drop for Paused<'_> {
@@ -56,7 +57,7 @@ pub(crate) struct InlineBudget {
     taken: Arc<AtomicUsize>,
 }
 
-/// One call's part of an [`InlineBudget`], until it is dropped.
+/// One call's share of an [`InlineBudget`], released on drop.
 pub(crate) struct InlineShare(Option<Arc<AtomicUsize>>, usize);
 
 impl InlineShare {

@@ -23,7 +23,7 @@ pub(crate) struct Observed<'a> {
     pub leaders: BTreeMap<PartitionId, Option<NodeId>>,
 }
 
-/// Numbers of partitions, out of all partitions of the cluster.
+/// Counts of partitions by condition, over the whole cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Redundancy {
     pub under_replicated: usize,
@@ -36,7 +36,7 @@ impl Observed<'_> {
         let at_zone_risk: BTreeSet<_> = self.map.zone_risks().into_values().flatten().collect();
         let mut counts = Redundancy { at_zone_risk: at_zone_risk.len(), ..Redundancy::default() };
         let active = self.map.nodes.iter().filter(|node| node.state == NodeState::Active).count();
-        // Like placement, round down to an odd number: two nodes keep one replica.
+        // Like the placement driver, round down to an odd number: a cluster of two nodes keeps one replica per partition.
         let possible = self.factor.min(active);
         let wanted = possible.saturating_sub(1) | (possible & 1);
         for descriptor in &self.map.partitions {

@@ -1,4 +1,4 @@
-//! Records the calls that this node has refused, and the hosts that call without a key. Both lists are bounded, and evict
+//! Records the calls that this node has refused, and the hosts that call without credentials. Both lists are bounded, and evict
 //! the least recently active entry.
 
 use std::collections::BTreeMap;
@@ -11,16 +11,17 @@ use kontiki_types::{Denial, Denied};
 /// Refusals with the same user, method and reason are logged at most once per this interval.
 const LOG_EVERY_MS: u64 = 60_000;
 
-/// User, method and reason.
+/// The kind of a refusal: user, method and reason.
 type Kind = (String, &'static str, Denial);
 
-/// The bounded lists of refused calls and of hosts that call without a key.
+/// The bounded lists of refused calls and of hosts that call without credentials.
 #[derive(Default)]
 pub(crate) struct RefusalLog {
-    /// By kind and host.
+    /// The refused calls, by kind and host.
     calls: BTreeMap<(Kind, String), Refusal>,
     logged_ms: BTreeMap<Kind, u64>,
-    /// For each host, a reference that its open connections share, and the time of its latest connection.
+    /// For each host that calls without credentials, an `Arc` whose clones count its open connections, and the time of its latest
+    /// connection.
     keyless: BTreeMap<String, (Arc<()>, u64)>,
 }
 
@@ -48,7 +49,7 @@ impl RefusalLog {
         is_due
     }
 
-    /// Counts a connection without a key, until the result is dropped.
+    /// Counts a connection without credentials as open, until the result is dropped.
     pub(crate) fn note_keyless(&mut self, host: &str, now_ms: u64) -> Arc<()> {
         let (open, last_ms) = self.keyless.entry(host.to_owned()).or_default();
         *last_ms = now_ms;
@@ -57,7 +58,7 @@ impl RefusalLog {
         open
     }
 
-    /// Clears the refused calls, so that those from rehearsal mode are not mistaken for real ones.
+    /// Clears the refused calls, so that the would-be refusals of rehearsal mode (a dry run) are not mistaken for real ones.
     pub(crate) fn clear(&mut self) {
         self.calls.clear();
         self.logged_ms.clear();

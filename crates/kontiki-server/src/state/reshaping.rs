@@ -21,7 +21,7 @@ pub(crate) struct Reshaping {
     asked: Arc<Semaphore>,
     /// Held by the split or merge that this node drives.
     pub(crate) one_at_a_time: tokio::sync::Mutex<()>,
-    /// Held while this node pins a namespace.
+    /// Held while this node creates a pinned (etcd-compatible) namespace.
     pub(crate) pinning: tokio::sync::Mutex<()>,
     /// The settings most recently received from the leader of the system partition.
     pub(crate) told: Mutex<PartitionSettings>,

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterRecord {
     /// The cluster's id: the same as in every member's identity.
     pub id: ClusterId,
-    /// Its name.
+    /// The cluster's name.
     pub name: String,
     /// How many replicas each partition should have, as soon as there are nodes for them.
     pub replicas: u32,
@@ -31,9 +31,9 @@ pub(crate) struct Held {
     pub replicas: u32,
     /// The settings and state for splits and merges.
     pub partitioning: Arc<Partitioning>,
-    /// Why the cluster has split at each key.
+    /// For each split key, the reason why the cluster split there.
     pub reasons: Arc<BTreeMap<Bytes, BoundaryReason>>,
-    /// Whether an operator has allowed merges to treat boundaries without a reason like those that have one.
+    /// Whether an operator has allowed merges to treat split keys without a recorded reason like those that have one.
     pub merges_unknown: bool,
 }
 

@@ -34,11 +34,12 @@ use self::shares::{Charge, Entry, Shares};
 const READ_UNIT_BYTES: u64 = 4096;
 /// A write uses one unit of its rate quota per this many bytes.
 const WRITE_UNIT_BYTES: u64 = 1024;
-/// How long a call waits for its turn.
+/// The maximum time that a call waits in its namespace's queue.
 const WAITS_MAX: Duration = Duration::from_millis(250);
-/// The retry delay for a caller that did not get its turn, in ms.
+/// The retry delay for a call that its namespace's queue did not admit, in ms.
 const RETRY_AFTER_MS: u64 = 100;
-/// The maximum number of rows assumed for a page's cost. The actual number is not known before the page is read.
+/// The maximum number of rows assumed when estimating the cost of a scan page. The actual number is not known before the page is
+/// read.
 const PRICED_ROWS_MAX: u32 = 1000;
 
 /// The quotas, fair shares and counters of all namespaces on this node.
@@ -62,18 +63,18 @@ struct Tenant {
     bytes: u64,
     reads: Rate,
     writes: Rate,
-    /// Lets deletes through while `writes` is in debt after a large write.
+    /// A separate token bucket that admits deletes while the `writes` bucket is negative after a large write.
     removals: Rate,
     /// The namespace's demand on this node since the last tick. `asked` is its demand per second in the period before.
     asking: Usage,
     asked: Usage,
     written_at: Option<Instant>,
-    /// Reference counts, indexed by [`Crowd`]. Each of the namespace's calls in that group holds a clone.
+    /// One reference count per [`Crowd`]. Each of the namespace's calls in that category holds a clone.
     crowds: [Arc<()>; 2],
     counts: Counts,
 }
 
-/// A group of calls that is limited per namespace, separately from its fair share.
+/// A category of calls whose concurrency is limited per namespace, separately from the namespace's fair share.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Crowd {
     /// Puts that wait for a new estimate of the namespace's size.
@@ -137,7 +138,7 @@ impl Tenants {
         self.is_used.store(table.is_used(), Ordering::Release);
     }
 
-    /// Admits a call, immediately or when its turn comes. Returns `None` if the namespace is unknown.
+    /// Admits a call, immediately or after waiting in its namespace's queue. Returns `None` if the namespace is unknown.
     pub(crate) async fn admit(&self, id: NamespaceId, demand: Demand) -> Result<Option<Ticket<'_>>, Retry> {
         let arrived = Instant::now();
         let entry = {
@@ -169,8 +170,8 @@ impl Tenants {
         self.state.lock().all.iter().filter(|(_, tenant)| tenant.is_full()).map(|(id, _)| *id).collect()
     }
 
-    /// Takes a slot in a group of calls until the result is dropped. Returns `None` if the namespace already has `most`
-    /// slots.
+    /// Takes one of the namespace's slots for a category of calls, until the result is dropped. Returns `None` if the namespace
+    /// already holds `most` such slots.
     pub(crate) fn join(&self, id: NamespaceId, crowd: Crowd, most: usize) -> Option<Arc<()>> {
         let place = self.with(id, |tenant| tenant.crowds[crowd as usize].clone()).unwrap_or_default();
         (Arc::strong_count(&place) <= most + 1).then_some(place)
@@ -186,12 +187,13 @@ impl Tenants {
         self.with(id, |tenant| tenant.written_at = Some(Instant::now()));
     }
 
-    /// When the last write of a namespace began or ended here.
+    /// When a write to this namespace last began or ended on this node.
     pub(crate) fn written_at(&self, id: NamespaceId) -> Option<Instant> {
         self.with(id, |tenant| tenant.written_at)?
     }
 
-    /// Ends a period of counting calls, and records the namespaces' sizes in the partitions that this node leads.
+    /// Ends a measurement period: converts each namespace's demand to per-second rates, and records its size in the partitions
+    /// that this node leads.
     pub(crate) fn tick(&self, elapsed: Duration, led: &Usages) {
         let per_second = |count: u64| (count as f64 / elapsed.as_secs_f64().max(0.001)).round() as u64;
         for (id, tenant) in &mut self.state.lock().all {
@@ -202,13 +204,13 @@ impl Tenants {
         }
     }
 
-    /// The calls per second of each namespace that has made any.
+    /// Returns the demand per second on this node of each namespace that made calls in the last period.
     pub(crate) fn asked(&self) -> Usages {
         let all = &self.state.lock().all;
         all.iter().filter(|(_, tenant)| tenant.asked != Usage::default()).map(|(id, tenant)| (*id, tenant.asked)).collect()
     }
 
-    /// Takes the total usage of the limited namespaces on all `nodes`, including this one, and derives this node's share of
+    /// Records the total usage of the namespaces with quotas on all `nodes`, including this one, and derives this node's share of
     /// each rate quota.
     pub(crate) fn hear(&self, total: &Usages, nodes: usize) {
         for (id, tenant) in &mut self.state.lock().all {
@@ -235,7 +237,7 @@ impl Tenant {
         self.bytes >= self.quotas.bytes
     }
 
-    /// Counts a call as demand, and charges it to its rate quota.
+    /// Adds a call to the namespace's demand, and charges it to the namespace's rate quota.
     fn take(&mut self, demand: Demand, now: Instant) -> Result<(), Retry> {
         let (rate, asking, unit_bytes, what) = match demand.kind {
             Kind::Write => (&mut self.writes, &mut self.asking.writes, WRITE_UNIT_BYTES, "writes"),
@@ -276,7 +278,7 @@ pub(crate) struct Ticket<'a> {
     demand: Demand,
     charge: Charge,
     arrived: Instant,
-    /// When its turn came.
+    /// When the call was admitted, after any wait in the queue.
     began: Instant,
 }
 

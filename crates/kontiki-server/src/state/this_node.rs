@@ -53,20 +53,20 @@ pub(crate) struct ThisNode {
 
 struct Inner {
     parts: Parts,
-    /// The identity with the cluster's unique id, if this node has learned that since its start.
+    /// The node's identity with the cluster's final, unique id, if the node has learned that id since it started.
     founded: OnceLock<Identity>,
     /// `None` once the node has stopped, so that a client that the application still holds keeps no files open.
     serving: ArcSwapOption<Serving>,
     started: Instant,
     /// Replicas that could not be opened, and why.
     broken: Mutex<BTreeMap<PartitionId, String>>,
-    /// Why this node must not take part.
+    /// Why this node must not take part in the cluster, if it is excluded.
     excluded: Mutex<Option<String>>,
-    /// Set once the node is excluded and the map that says so is published.
+    /// Set once the node is excluded from the cluster and the map that shows this has been published.
     refused: CancellationToken,
-    /// The incarnation's counter, which grows while the node runs.
+    /// The current value of the incarnation's start counter, which also grows while the node runs.
     counted: AtomicU64,
-    /// Set when the data directory has been lost.
+    /// Set when the data directory has been deleted, moved or replaced.
     lost: CancellationToken,
     /// Why the other members do not use the address of this node.
     unannounced: Mutex<Option<String>>,
@@ -91,18 +91,18 @@ struct Serving {
 
 /// The parts that a node is made of.
 pub(crate) struct Parts {
-    /// The owner of the data directory.
+    /// The cluster and node that the data directory belongs to.
     pub identity: Identity,
-    /// The address at which others reach it.
+    /// The address at which others reach the node.
     pub addr: String,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub zone: String,
-    /// This incarnation and its ancestors.
+    /// The node's current incarnation (start), and the earlier starts that led to it.
     pub lineage: Lineage,
     /// The cluster level, which determines the features that may be used.
     pub level: ClusterLevel,
-    /// A leader reports its partition's voters only if a quorum has confirmed it within this time. Other nodes use that
-    /// report to decide which nodes may be removed.
+    /// A leader reports its partition's voters only if a quorum has confirmed its leadership within this time. Other nodes use
+    /// that report to decide which nodes may be removed.
     pub led_within: Duration,
     /// Opens outgoing connections.
     pub dial: Arc<dyn Dial>,
@@ -110,17 +110,17 @@ pub(crate) struct Parts {
     pub exec: Arc<dyn Exec>,
     /// The node's copy of the map.
     pub map: Arc<MapCopy>,
-    /// The node's TLS guard and its copy of the access rules.
+    /// The node's TLS layer and its copy of the access rules.
     pub access: Arc<Access>,
     /// The wall clock, in ms since the Unix epoch.
     pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// Ticks when this node's replica of the system partition, or a descriptor, has changed.
+    /// Notified when this node's replica of the system partition, or a partition's descriptor, has changed.
     pub changes: watch::Receiver<u64>,
     /// The queue of audit rows (user and text) for changes outside the system partition.
     pub audit: mpsc::Sender<(String, String)>,
     /// Admission control.
     pub admission: Arc<Admission>,
-    /// `None` without a memory budget.
+    /// The memory pools for requests and responses, or `None` without a memory budget.
     pub buffers: Option<Arc<Buffers>>,
     /// The watched replicas.
     pub feeds: Feeds,
@@ -128,7 +128,7 @@ pub(crate) struct Parts {
     pub metrics: Metrics,
     /// Set when the node begins to stop and accepts no new work.
     pub stopping: CancellationToken,
-    /// Set when the remaining work is aborted.
+    /// Set when the stopping node aborts its remaining work.
     pub cut: CancellationToken,
 }
 
@@ -165,13 +165,13 @@ impl ThisNode {
         self.inner.parts.identity.node
     }
 
-    /// The owner of the data directory.
+    /// The cluster and node that the data directory belongs to.
     pub(crate) fn identity(&self) -> &Identity {
         self.inner.founded.get().unwrap_or(&self.inner.parts.identity)
     }
 
-    /// Returns whether the cluster's id may still change, because it is the derived one and this node has neither stored
-    /// nor received anything under it.
+    /// Returns whether the cluster's id may still change. That is so while it is the id derived from the options, and this node
+    /// has neither stored nor received anything under it.
     pub(crate) fn is_id_provisional(&self) -> bool {
         is_derived(self.identity().cluster)
             && self.level().now() == Level::FIRST
@@ -206,7 +206,8 @@ impl ThisNode {
         &self.inner.transactions
     }
 
-    /// Returns the client with which this node sends steps to other nodes, with the given timeout.
+    /// Returns the client with which this node sends internal requests, such as transaction steps, to other nodes, with the given
+    /// timeout.
     pub(crate) fn client(&self, within: Duration) -> Result<Client, CallError> {
         let client = self.transactions().client.load().as_ref().map(|client| client.with_timeout(within));
         client.ok_or_else(|| CallError::unavailable(format!("{} has stopped", self.node())))
@@ -267,8 +268,8 @@ impl ThisNode {
         remote(self.dial(), addr, Some(self.identity().cluster), &ClientOptions::default())
     }
 
-    /// Returns a client for polling individual nodes once. A call times out after `silence`, or later while a response is
-    /// still arriving.
+    /// Returns a client for polling individual nodes once. A call times out after `silence`, unless its response is still
+    /// arriving.
     pub(crate) fn poller(&self, silence: Duration) -> Result<Client, CallError> {
         Ok(self.client(QUESTION_TIME_MAX)?.with_attempts_of(silence))
     }
@@ -278,13 +279,13 @@ impl ThisNode {
         Incarnation { starts: self.inner.counted.load(Ordering::Relaxed), ..self.inner.parts.lineage.newest() }
     }
 
-    /// Whether this directory is an older copy of the one whose incarnation the cluster knows.
+    /// Whether this data directory is an older copy of the directory that the cluster has registered with incarnation `known`.
     pub(crate) fn is_older_copy_of(&self, known: Incarnation) -> bool {
         self.inner.parts.lineage.is_older_copy_of(known)
     }
 
-    /// Returns this incarnation's ancestors, if the cluster has not registered it yet and the cluster level allows
-    /// reporting them.
+    /// Returns the earlier starts that led to this incarnation, if the cluster has not registered the incarnation yet and the
+    /// cluster level allows reporting them.
     fn earlier_starts(&self) -> Vec<Incarnation> {
         let map = self.map_copy().current();
         let is_registered = map.node(self.node()).is_some_and(|known| known.incarnation.nonce == self.incarnation().nonce);
@@ -295,8 +296,9 @@ impl ThisNode {
         self.inner.parts.lineage.starts().filter(|start| start.nonce != newest).collect()
     }
 
-    /// Returns whether this directory belongs to a founding member and has never held a replica, while the cluster lists
-    /// that member with another store. It has then promised nothing, and can be given a different id. Blocking.
+    /// Returns whether this directory belongs to a founding member and has never held a replica, while the cluster lists that
+    /// member with another data directory. This directory has then cast no votes and acknowledged nothing, and can be given a
+    /// different node id. Blocking.
     pub(crate) fn is_new_after_all(&self) -> bool {
         let (identity, map, serving) = (self.identity(), self.map_copy().current(), self.inner.serving.load());
         let (Some(known), Some(serving)) = (map.node(identity.node), serving.as_ref()) else { return false };
@@ -305,7 +307,7 @@ impl ThisNode {
         held_nothing && !identity.joined && known.store != Some(identity.store)
     }
 
-    /// Records the incarnation's counter.
+    /// Records the new value of the incarnation's start counter.
     pub(crate) fn note_counted(&self, now: Incarnation) {
         self.inner.counted.store(now.starts, Ordering::Relaxed);
     }
@@ -325,8 +327,8 @@ impl ThisNode {
         self.inner.serving.load().as_ref().map(|serving| serving.groups.clone())
     }
 
-    /// Returns the map for callers, with at least the cluster level that this node has reached. After a power cut, the
-    /// system partition's state can be older than that level, and clients would refuse calls that the cluster supports.
+    /// Returns the map for callers, with at least the cluster level that this node has reached. After a power cut, the system
+    /// partition's state can show a lower level, and clients would then refuse calls that the cluster supports.
     pub(crate) fn advertised_map(&self) -> Arc<PartitionMap> {
         let (mut map, reached) = (self.map_copy().current(), self.level().now());
         if map.level < reached {
@@ -368,8 +370,8 @@ impl ThisNode {
         blocking(self.inner.parts.exec.as_ref(), work).await
     }
 
-    /// Runs a caller's read of the engine. Unlike [`ThisNode::blocking`], it fails if the disk hangs, and callers that
-    /// retry cannot use up the threads.
+    /// Runs a read of the engine for a caller. Unlike [`ThisNode::blocking`], it fails if the disk hangs, so callers that retry
+    /// cannot use up the blocking threads.
     pub(crate) async fn read_blocking<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
@@ -404,7 +406,7 @@ impl ThisNode {
         &self.inner.parts.map
     }
 
-    /// The node's TLS guard and its copy of the access rules.
+    /// The node's TLS layer and its copy of the access rules.
     pub(crate) fn access(&self) -> &Arc<Access> {
         &self.inner.parts.access
     }
@@ -427,7 +429,7 @@ impl ThisNode {
         &self.inner.parts.admission
     }
 
-    /// The bytes of calls in memory, if the node has a memory budget.
+    /// The memory pools for requests and responses, if the node has a memory budget.
     pub(crate) fn buffers(&self) -> Option<&Arc<Buffers>> {
         self.inner.parts.buffers.as_ref()
     }
@@ -442,12 +444,12 @@ impl ThisNode {
         &self.inner.parts.stopping
     }
 
-    /// Set when the remaining work is aborted.
+    /// Set when the stopping node aborts its remaining work.
     pub(crate) fn cut(&self) -> &CancellationToken {
         &self.inner.parts.cut
     }
 
-    /// Records why a replica could not be opened, or with `None` that it has been opened after all.
+    /// Records why a replica could not be opened. `None` records that it has now been opened.
     pub(crate) fn note_broken(&self, partition: PartitionId, why: Option<String>) {
         let mut broken = self.inner.broken.lock();
         let Some(why) = why else { return drop(broken.remove(&partition)) };
@@ -457,7 +459,7 @@ impl ThisNode {
         }
     }
 
-    /// Forgets the faults of replicas that a split has since created or a merge has removed.
+    /// Forgets the open failures of replicas that a split has since created or a merge has removed.
     pub(crate) fn forget_broken_unless(&self, is_missing: impl Fn(PartitionId) -> bool) {
         self.inner.broken.lock().retain(|partition, _| is_missing(*partition));
     }
@@ -517,7 +519,7 @@ impl ThisNode {
         self.inner.refused.cancelled().await;
     }
 
-    /// Whether this node must not take part.
+    /// Whether this node must not take part in the cluster.
     pub(crate) fn is_excluded(&self) -> bool {
         self.inner.excluded.lock().is_some()
     }
@@ -533,7 +535,7 @@ impl ThisNode {
         }
     }
 
-    /// The leaders that are known here.
+    /// The leader of each partition, as far as this node's replicas know it.
     pub(crate) fn leaders(&self) -> BTreeMap<PartitionId, NodeId> {
         self.replicas().iter().filter_map(|group| Some((group.partition(), group.leader()?))).collect()
     }

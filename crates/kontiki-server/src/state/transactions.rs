@@ -1,4 +1,4 @@
-//! The state that a node's coordinators share with its transaction resolver (`txn/keeper.rs`). None of it survives a
+//! The state that a node's transaction coordinators share with its transaction resolver (`txn/keeper.rs`). None of it survives a
 //! restart, and none needs to.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,13 +13,14 @@ use tokio::time::Instant;
 /// The node's in-memory transaction state.
 #[derive(Default)]
 pub(crate) struct Transactions {
-    /// Sends steps while the node runs. It has its own connections, so that forwarded calls that wait for a lock cannot
-    /// delay the step that releases it.
+    /// The client that sends transaction steps while the node runs. It has its own connections, so that forwarded calls that wait
+    /// for a lock cannot delay the step that releases the lock.
     pub(crate) client: ArcSwapOption<Client>,
-    /// Commits that all participants have resolved, whose decisions the resolver can delete.
+    /// Committed transactions that all participants have resolved. The resolver can delete their commit decisions.
     pub(crate) resolved: Mutex<BTreeSet<TxnId>>,
-    /// Large transactions whose coordinators here are waiting for votes. Their locks are old, but not abandoned.
+    /// Large transactions whose coordinators on this node are waiting for the participants' votes. Their locks may be old, but
+    /// are not abandoned.
     pub(crate) preparing: Mutex<Vec<TxnId>>,
-    /// When the resolver first saw each lock and decision on this node's replicas.
+    /// When the resolver first saw each transaction's lock or commit decision on this node's replicas.
     pub(crate) seen: Mutex<BTreeMap<(PartitionId, TxnId), Instant>>,
 }

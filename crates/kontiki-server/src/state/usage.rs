@@ -11,11 +11,12 @@ use tokio::time::Instant;
 /// The local size estimates of namespaces, and the other nodes' latest usage reports.
 #[derive(Default)]
 pub(crate) struct UsageBook {
-    /// Keyed by partition, range epoch and namespace.
+    /// The size estimates, keyed by partition, range epoch and namespace.
     pub(crate) estimates: Mutex<BTreeMap<(PartitionId, u64, NamespaceId), Estimate>>,
-    /// The usage of the limited namespaces on each other node, and when it was asked.
+    /// For each other node, when it was last polled and the usage that it reported for the namespaces with quotas.
     pub(crate) heard: Mutex<BTreeMap<NodeId, (Instant, Usages)>>,
-    /// When the last measurement of the full namespaces began, and when the next may begin. Locked during a measurement.
+    /// When the last measurement of the namespaces at their byte quota began, and when the next may begin. Locked during a
+    /// measurement.
     pub(crate) remeasured: tokio::sync::Mutex<Option<(Instant, Instant)>>,
 }
 

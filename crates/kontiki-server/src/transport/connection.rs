@@ -21,7 +21,7 @@ pub(crate) struct Connection {
     link: Arc<Link>,
     cut: BoxFuture<'static, ()>,
     is_cut: bool,
-    /// The connection's slot, released when it ends.
+    /// The connection's slot in its port's connection limit, released when the connection ends.
     _place: Option<OwnedSemaphorePermit>,
 }
 
@@ -57,7 +57,8 @@ impl Connected for Connection {
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        // Report end of file, as if the peer had closed. The reader is always waiting here, so it gets woken.
+        // Report end of file, as if the peer had closed the connection. A read is always pending here, so the reader is woken
+        // when `cut` completes.
         if self.poll_cut(cx) {
             return Poll::Ready(Ok(()));
         }

@@ -26,8 +26,8 @@ use crate::base::env::Accepted;
 use crate::state::access::Access;
 use crate::state::origin::Link;
 
-/// The time allowed from accepting a connection to the end of its handshake, or to its first byte of plaintext. A client
-/// may pause at that stage too.
+/// The time allowed from accepting a connection to the end of its TLS handshake, or to its first byte of plaintext. It equals the
+/// limit on a client's silence, because a client may pause at that stage too.
 const HANDSHAKE_WITHIN: Duration = Duration::from_millis(kontiki_types::limits::CLIENT_SILENCE_MS_MAX);
 /// The minimum interval between warnings of one kind. Unauthenticated callers can trigger them, and clients retry many
 /// times a second.
@@ -36,7 +36,7 @@ const WARN_EVERY: Duration = Duration::from_secs(600);
 /// How long a caller without TLS has to read its refusal.
 const REFUSAL_WITHIN: Duration = Duration::from_secs(1);
 
-/// Tells a caller without TLS why it is refused, in a form that clients of HTTP and of Kontiki both show.
+/// Tells a caller without TLS why it is refused, in a form that both HTTP clients and Kontiki clients display.
 async fn refuse_plaintext(mut io: Box<dyn Io>) -> io::Result<u64> {
     io.write_all(b"HTTP/1.1 400 This port takes only TLS\r\nConnection: close\r\nContent-Length: 0\r\n\r\n").await?;
     io.flush().await?;
@@ -50,11 +50,11 @@ pub(crate) struct Acceptor {
     /// Returns the members' current addresses.
     pub members: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// Whether it refuses plaintext.
+    /// Whether the port refuses plaintext.
     pub is_tls_only: bool,
-    /// When it last warned of a node whose expired certificate is in its grace period.
+    /// When a warning was last logged about a node whose certificate has expired but is in its grace period.
     pub warned_of_grace: Mutex<Option<Instant>>,
-    /// When it last warned of a refused connection.
+    /// When a warning was last logged about a refused connection.
     pub warned_of_refusal: Mutex<Option<Instant>>,
 }
 
@@ -119,7 +119,7 @@ impl Acceptor {
     }
 }
 
-/// Wraps `dial` with the node's TLS guard, if it has one. All of a node's calls and messages use the result.
+/// Wraps `dial` with TLS, if the node has credentials. All of a node's calls and messages use the result.
 pub(crate) fn secured(dial: &Arc<dyn Dial>, access: &Arc<Access>, is_tls_only: bool) -> Arc<dyn Dial> {
     match access.guard.clone() {
         Some(guard) => {
@@ -134,7 +134,7 @@ struct Secured {
     dial: Arc<dyn Dial>,
     guard: Arc<dyn Guard>,
     access: Arc<Access>,
-    /// Whether it never falls back to plaintext.
+    /// Whether falling back to plaintext is forbidden.
     is_tls_only: bool,
     /// For each address, the token that closes the plaintext connections to it.
     plain: Arc<Mutex<BTreeMap<String, CancellationToken>>>,

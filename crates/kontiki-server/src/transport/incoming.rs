@@ -31,19 +31,20 @@ use crate::state::origin::{Link, Origin};
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// The minimum interval between warnings about refused or delayed connections, which recur for as long as the cause lasts.
 const TELL_EVERY: Duration = Duration::from_secs(60);
-/// A connection must make an authorized call before this many newer ones arrive. That bounds the memory of handshakes.
+/// A connection is evicted unless it makes an authorized call before this many newer connections arrive. That bounds the memory
+/// used by handshakes.
 const NEWCOMERS_MAX: usize = 4096;
-/// When all slots are taken, a connection has this long to make an authorized call.
+/// When all connection slots are taken, a connection is evicted unless it makes an authorized call within this time.
 const NEWCOMER_TIME: Duration = Duration::from_millis(250);
 /// A connection whose certificate was refused stays open for this long, so that the refusal reaches the caller.
 const REFUSED_TIME: Duration = Duration::from_secs(2);
-/// The gRPC port may use the descriptor limit divided by this. If etcd is served, its port takes half of that share.
+/// The gRPC port may use the file descriptor limit divided by this. If etcd is served, its port takes half of that share.
 pub(crate) const GRPC_SHARE: u64 = 2;
-/// The HTTP port may use the descriptor limit divided by this. The engine's tables get a quarter.
+/// The HTTP port may use the file descriptor limit divided by this. The storage engine's table files get a quarter of the limit.
 pub(crate) const HTTP_SHARE: u64 = 16;
 
-/// Closes every incoming connection immediately while this node cannot serve. The caller thus learns that there is nothing
-/// to wait for. It may be in the same state, and the two would otherwise wait for each other.
+/// Closes every incoming connection immediately while this node cannot serve, so that the caller does not wait for it. The caller
+/// may be another node in the same state, and the two would otherwise wait for each other.
 pub(crate) async fn turn_away(listener: &mut dyn Listener) -> Infallible {
     loop {
         if listener.accept().await.is_err() {
@@ -90,7 +91,7 @@ impl Incoming {
 struct Newcomer {
     since: Instant,
     cut: CancellationToken,
-    /// Dropped when the connection ends, and empty during the handshake.
+    /// The connection's link. The cell is empty during the handshake, and is dropped when the connection ends.
     link: Weak<OnceLock<Arc<Link>>>,
 }
 
@@ -122,7 +123,7 @@ impl Port {
         Connection::new(io, Link::new(&peer.addr, Proof::PLAIN), self.cut.child_token().cancelled_owned(), place)
     }
 
-    /// Waits for a connection, and returns its handshake.
+    /// Accepts a connection, and returns the future that performs its TLS handshake.
     async fn next_guarded(&mut self, acceptor: Arc<Acceptor>) -> impl Future<Output = Option<Connection>> + use<> {
         let (accepted, place) = self.accept().await;
         let (cut, slot) = (self.cut.child_token(), Arc::new(OnceLock::new()));

@@ -135,7 +135,7 @@ async fn run(to: NodeId, mut client: PeerClient<Channel>, calls: mpsc::Receiver<
 
 fn hand_out(to: NodeId, message: v1::PeerAnswers, state: &Mutex<State>) {
     for v1::PeerAnswer { number, outcome } in message.answers {
-        // A caller that is missing has given up.
+        // If the call is no longer registered, its caller has given up.
         let Some(caller) = state.lock().under_way.remove(&number) else { continue };
         let _ = caller.send(match outcome {
             Some(Outcome::Message(message)) => from_wire(message),
@@ -168,7 +168,7 @@ impl Stream for Outgoing {
             if ready!(self.calls.poll_recv_many(cx, &mut calls, PACKED_MAX)) == 0 {
                 return Poll::Ready(None);
             }
-            // A vote whose caller has given up must not arrive late.
+            // Drop the calls whose callers have given up, so that a vote request does not arrive late.
             let state = self.state.lock();
             calls.retain(|call| state.under_way.contains_key(&call.number));
             if !calls.is_empty() {

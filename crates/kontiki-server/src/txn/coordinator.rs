@@ -1,6 +1,6 @@
-//! Drives one transaction through its attempts. It is normal for one request to have two coordinators, after a retry or a
-//! change of leader. Every step is idempotent, and the first decision of the anchor (the partition that decides the
-//! outcome) is final.
+//! Drives one transaction through its attempts. It is normal for one request to have two coordinators, after a retry or a change
+//! of leader. Every step is idempotent, and the first decision of the anchor (the partition of the smallest written key, which
+//! decides the outcome) is final.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,10 +21,10 @@ use crate::state::this_node::ThisNode;
 /// A coordinator counts as a write of at least this size, so that admission control also bounds the number of coordinator
 /// tasks.
 const ADMITTED_BYTES_MIN: usize = 16 * 1024;
-/// The size from which a transaction is large. On a slow link, sending its parts may take longer than the lock timeout, so
-/// they get the whole time of the caller's attempt.
+/// A transaction of at least this size counts as large. On a slow link, sending its parts may take longer than the lock timeout,
+/// so the whole timeout of the caller's attempt applies instead.
 const LARGE_BYTES_MIN: usize = 16 * 1024;
-/// The maximum running time of a coordinator. It outlives its caller, whose timeout may be unbounded.
+/// The maximum running time of a coordinator. A coordinator outlives its caller, whose timeout may be unbounded.
 const WITHIN_MAX: Duration = Duration::from_secs(3600);
 
 type Answer = Result<(Branch, WriteReply), CallError>;
@@ -61,9 +61,9 @@ pub(crate) async fn commit(
 
 struct Coordinator {
     this: ThisNode,
-    /// The anchor's partition.
+    /// The partition that decides the outcome. It holds the anchor, the smallest key that the transaction writes.
     home: PartitionId,
-    /// The participants that the caller's token will name, or empty if the caller did not supply them.
+    /// The participants that the caller will record in its read token, or empty if the caller did not supply them.
     expected: Vec<PartitionId>,
     /// The participant on which an attempt most recently ran into a lock.
     contended: Option<PartitionId>,
@@ -81,7 +81,7 @@ struct Coordinator {
 #[derive(Default)]
 struct Votes {
     merged: Vote,
-    /// The first refusal of each branch.
+    /// The first rejection of each branch (then and else).
     refusals: BranchRefusals,
     /// The participants that may hold locks.
     holders: Vec<KeyRange>,
@@ -122,7 +122,7 @@ impl Votes {
     }
 }
 
-/// An attempt that the anchor has decided.
+/// An attempt whose outcome the anchor's partition has decided.
 struct Ended {
     decision: Option<Decision>,
     outcome: Outcome,
@@ -134,7 +134,7 @@ struct Ended {
     is_in_doubt: bool,
 }
 
-/// Protects an attempt from the transaction resolvers until it is dropped.
+/// Keeps the transaction resolvers from aborting an attempt, until this value is dropped.
 struct Preparing<'n>(&'n ThisNode, TxnId);
 
 impl<'n> Preparing<'n> {
@@ -206,8 +206,7 @@ impl Coordinator {
         }
     }
 
-    /// Runs one attempt. After an error, the anchor's decision is unknown, and any locks are left to the transaction
-    /// resolvers.
+    /// Runs one attempt. After an error, the attempt's outcome is unknown, and any locks are left to the transaction resolvers.
     async fn attempt(&mut self) -> Result<Ended, CallError> {
         let steps = Steps::of(&self.this, self.within + PATIENCE)?;
         let checks_leases = self.this.level().allows(Level::HARDENING);
@@ -220,7 +219,8 @@ impl Coordinator {
             .await?;
         let (part, own_leases) = (parts.remove(&home).unwrap_or_default(), leases.remove(&home).unwrap_or_default());
         let unexpected = self.unexpected(parts.keys().map(|at| &map.partitions[*at]));
-        // A lease's home partition takes part even if it has none of the written keys. The caller's token does not name it.
+        // The partition that stores a lease takes part even if it has none of the written keys. The caller's read token does not
+        // name it.
         for at in leases.keys() {
             parts.entry(*at).or_insert_with(|| Part { has_else: self.txn.otherwise.is_some(), ..Part::default() });
         }
@@ -239,7 +239,8 @@ impl Coordinator {
         };
         let parts: Vec<_> = parts.into_iter().map(prepare).collect();
         let votes = self.prepare(parts).await;
-        // Only the participants' votes prove that this node's map is right about them and the caller's is not.
+        // Reject the caller's list of participants only if all participants have voted. Only that proves that this node's map is
+        // right and the caller's is stale.
         let unexpected = unexpected.filter(|_| !votes.is_incomplete());
         let is_incomplete = votes.is_incomplete() || unexpected.is_some();
         let Votes { merged: mut vote, refusals, holders, locked, mut error } = votes;
@@ -252,7 +253,7 @@ impl Coordinator {
             let commit = if is_page { TxnStep::CommitPage(commit) } else { commit_step(commit, own_leases, refusals) };
             match steps.decide(map.partitions[home].route(), &commit).await {
                 Ok(decided) => verdict = Some(decided),
-                // The caller gets this error only after the anchor has confirmed that the attempt is aborted.
+                // The caller gets this error only after the anchor's partition has confirmed that the attempt is aborted.
                 Err(failed @ (CallError::Ambiguous(_) | CallError::Fault(_))) => {
                     tracing::debug!(txn = %self.id, %failed, "the commit is in doubt");
                     error = Some(CallError::unavailable("the partition that decides has not answered in time"));
@@ -269,13 +270,13 @@ impl Coordinator {
                 Err(failed) => return Err(CallError::ambiguous(failed.to_string())),
             },
         };
-        // After a stale epoch, the next attempt divides the transaction by the router's updated map.
+        // `StaleEpoch` is not final: the next attempt divides the transaction according to the client's updated map.
         let error = error.filter(|error| !matches!(error, CallError::Reject(Reject::StaleEpoch { .. }))).or(unexpected);
         Ok(Ended { decision, outcome, ranges: if decision.is_some() { others } else { holders }, error, is_in_doubt })
     }
 
-    /// Returns the rejection for a caller that expects different participants. Its token would lack a partition that has
-    /// the write, or name a version that another partition never reaches.
+    /// Returns the rejection for a caller that expects different participants. Its read token would otherwise lack a partition
+    /// that has the write, or name a version that another partition never reaches.
     fn unexpected<'a>(&self, participants: impl ExactSizeIterator<Item = &'a Descriptor> + Clone) -> Option<CallError> {
         let is_expected =
             participants.len() == self.expected.len() && participants.clone().all(|other| self.expected.contains(&other.id));
@@ -283,12 +284,13 @@ impl Coordinator {
             .then(|| Reject::StaleEpoch { partition: self.home, descriptors: participants.cloned().collect() }.into())
     }
 
-    /// Sends `Prepare` to the participants and collects their votes. Only a transaction that holds no locks waits for
-    /// others, so there is no deadlock. After a conflict, the contended part is prepared first and alone, so that
-    /// transactions competing for the same keys queue there instead of aborting each other.
+    /// Sends `Prepare` to the participants and collects their votes. Only a transaction that holds no locks waits for other
+    /// transactions, so there is no deadlock. After a conflict, the contended participant is prepared first, before all others,
+    /// so that transactions competing for the same keys queue there instead of aborting each other.
     async fn prepare(&self, mut parts: Vec<(&Descriptor, TxnStep)>) -> Votes {
         let mut votes = Votes::default();
-        // Reserve the last quarter of the time for the anchor. Stop waiting for a participant before the locks time out.
+        // Reserve the last quarter of the timeout for the commit at the anchor's partition. Stop waiting for a participant before
+        // the locks time out.
         let left = || (self.within * 3 / 4).saturating_sub(self.started.elapsed());
         let is_large = self.txn.size_bytes() >= LARGE_BYTES_MIN;
         let _preparing = is_large.then(|| Preparing::begin(&self.this, self.id));

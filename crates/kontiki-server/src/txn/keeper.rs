@@ -20,25 +20,26 @@ use crate::state::this_node::ThisNode;
 
 /// How often the resolver scans the replicas.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// A coordinator gets this long to resolve its own commit.
+/// The resolver leaves a committed transaction to its coordinator for this long.
 const RESOLVED_WITHIN: Duration = Duration::from_millis(200);
 /// The maximum number of concurrent jobs. A dead node leaves behind as many transactions as it had callers.
 const JOBS_MAX: usize = 1024;
-/// The maximum number of decisions that one step deletes.
+/// The maximum number of commit decisions that one `Forget` step deletes.
 const FORGOTTEN_MAX: usize = 16 * 1024;
-/// The maximum number of transactions in a list. Together with the limit on each anchor key, it keeps the list within one
-/// message.
+/// The maximum number of transactions that `list` returns. Together with the length limit on each listed key, it keeps the list
+/// within one message.
 const LISTED_MAX: usize = 4096;
 const LISTED_KEY_BYTES_MAX: usize = 256;
 
 type Place = (PartitionId, TxnId);
 
 enum Job {
-    /// Asks the partition of this anchor key for the outcome, aborting if there is none, and resolves the local locks.
+    /// Asks the partition of this key (the transaction's anchor) for the outcome, aborting the transaction if it is undecided,
+    /// and resolves the local locks.
     Release(Bytes),
     /// Sends a commit decision to the participants.
     Resolve(Arc<Decided>),
-    /// Removes decisions.
+    /// Deletes the commit decisions of these transactions.
     Forget(Vec<TxnId>),
 }
 

@@ -6,7 +6,8 @@
 //!   steps         sends steps to the leaders of partitions
 //! ```
 //!
-//! **Invariant:** a lock is released only according to the anchor's decision.
+//! **Invariant:** a lock is released only according to the decision of the anchor's partition. The anchor is the smallest key
+//! that the transaction writes.
 
 pub(crate) mod coordinator;
 pub(crate) mod keeper;

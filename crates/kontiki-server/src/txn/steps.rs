@@ -16,13 +16,14 @@ use crate::state::this_node::ThisNode;
 /// After this time a lock counts as abandoned.
 pub(super) const PATIENCE: Duration = Duration::from_millis(LOCK_PATIENCE_MS);
 
-/// The maximum number of splits and merges that one step follows. After more, the transaction resolvers take over.
+/// The maximum number of times that one step is resent because of splits and merges. After that, the transaction resolvers take
+/// over.
 const RESHAPES_MAX: usize = 3;
 
-/// The anchor's decision on an attempt, as in `StepReply::Decided`.
+/// The outcome of an attempt as decided by the anchor's partition, as in `StepReply::Decided`.
 pub(super) type Verdict = (Option<Decision>, Outcome);
 
-/// Sends steps through the node's client, until a deadline.
+/// Sends transaction steps through the node's client, until a deadline.
 pub(super) struct Steps<'n> {
     this: &'n ThisNode,
     pub(super) client: Client,
@@ -34,7 +35,7 @@ impl<'n> Steps<'n> {
         Ok(Self { this, client: this.client(within)?, until: Instant::now() + within })
     }
 
-    /// Looks something up in the map, and refreshes the map if it has a gap there.
+    /// Looks something up in the client's partition map, and refreshes the map if the lookup finds nothing.
     pub(super) async fn locate<T>(&self, find: impl Fn(&PartitionMap) -> Option<T>) -> Result<(Arc<PartitionMap>, T), CallError> {
         let map = self.client.map();
         if let Some(found) = find(&map) {
@@ -46,8 +47,8 @@ impl<'n> Steps<'n> {
         Ok((map, found))
     }
 
-    /// Sends one step. It follows the leader known to this node's replica, if there is one, because waiting for a dead
-    /// leader's response would hold locks for seconds.
+    /// Sends one step. If this node has a replica of the partition, the step follows the leader that the replica knows, because
+    /// waiting for a dead leader's response would hold locks for seconds.
     pub(super) async fn send(&self, route: Route, step: &TxnStep, waits: bool) -> Result<StepReply, CallError> {
         let mut leadership = self.this.replica(route.partition).map(|group| group.leadership());
         loop {
@@ -59,8 +60,8 @@ impl<'n> Steps<'n> {
             tokio::select! {
                 biased;
                 reply = client.step(route, step, waits) => return reply,
-                // Do not restart a `Commit`. A single call must see all its transmissions to know whether one may have been
-                // applied.
+                // Do not restart a `Commit` when the leader changes. One client call must make all its retries, so that it knows
+                // whether one of them may have been applied.
                 Some(()) = changed, if !step.is_commit() => {}
             }
         }

@@ -1,4 +1,4 @@
-//! The dispatcher, which advances the feed of one replica for as long as it is watched.
+//! The dispatcher: a task that advances one replica's `Feed` and wakes its watchers, for as long as the replica is watched.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::state::this_node::ThisNode;
 const TICK: Duration = Duration::from_millis(500);
 /// How long a feed outlives its last watch. Lock waiters come and go, and a client may be reconnecting.
 const LINGERS: Duration = Duration::from_secs(10);
-/// A watched partition's clock is at most as old as the retention period divided by this.
+/// The clock of an idle watched partition is advanced once it is older than the retention period divided by this.
 const MOVES_PER_RETENTION: u32 = 8;
 
 /// Subscribes to a replica's feed, and starts the feed if there is none for this range epoch.
@@ -40,13 +40,14 @@ pub(super) fn tap(this: &ThisNode, group: &Group, bounds: u64, asked: &Subscript
     (feed, tap)
 }
 
-/// An instant at which the replica was up to date, and its clock. The feed publishes it as `vouched` once that version is
-/// closed.
+/// An instant at which the replica was up to date, and its clock at that time. The feed publishes the pair as `vouched` once that
+/// version is closed, meaning that no further write can appear at or below it.
 #[derive(Clone, Copy)]
 struct Sample {
     at: Instant,
     clock: Version,
-    /// Whether transactions held locks. They may already have been acknowledged, at a version above the clock.
+    /// Whether transactions held locks when the sample was taken. Their commits may already have been acknowledged, at a version
+    /// above `clock`.
     has_locks: bool,
 }
 
@@ -55,7 +56,7 @@ struct Pump {
     group: Group,
     feed: Arc<Feed>,
     sample: Option<Sample>,
-    /// The clock, and when it was first seen at that value or last asked to advance.
+    /// The partition's clock, and when it was first seen at that value or last asked to advance.
     moved: Option<(Version, Instant)>,
 }
 
@@ -146,7 +147,7 @@ impl Pump {
         }
     }
 
-    /// Returns the first internal key of a range that accepts writes.
+    /// Returns the first internal key in `range` that can be written, that is, whose namespace is not deleted.
     fn first_key_in_use(&self, range: &KeyRange) -> Option<Bytes> {
         let policy = self.this.access().policy();
         let first = policy.namespaces().within(range).find(|namespace| namespace.gone_at_ms.is_none())?;

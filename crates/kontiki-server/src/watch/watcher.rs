@@ -18,12 +18,12 @@ use super::pump;
 use crate::state::feeds::{Feed, Now, Tap};
 use crate::state::this_node::ThisNode;
 
-/// The maximum number of pieces in a frontier. A resume token has a few for each partition that it has covered, and
-/// catching up each piece takes a separate message.
+/// The maximum number of pieces (key ranges with their own version) in a watch's position. A resume token has a few pieces for
+/// each partition that it has covered, and catching up each piece takes a separate message.
 const PIECES_MAX: usize = 4096;
-/// The memory overhead of a piece, in addition to its key.
+/// The memory overhead of one piece of a resume token, in addition to its key.
 const PIECE_BYTES: usize = 64;
-/// A watch takes one more of the node's slots per this many bytes of its resume token.
+/// A watch takes one more admission slot for every this many bytes of its resume token.
 const PLACE_BYTES: usize = 1024;
 
 static NO_EVENTS: LazyLock<Arc<Vec<Event>>> = LazyLock::new(Arc::default);
@@ -112,8 +112,8 @@ impl Watcher {
         }
     }
 
-    /// Returns what to read next, up to version `upto`, if anything. An uneven frontier is levelled first, so that it does
-    /// not fragment further.
+    /// Returns what to read next, up to version `upto`, if anything. If parts of the range are at different versions, the lagging
+    /// parts catch up first, so that the position does not fragment further.
     fn missing(&self, mut upto: Version) -> Option<Between> {
         if self.at.as_even().is_none() {
             upto = upto.min(self.at.highest());
@@ -122,7 +122,7 @@ impl Watcher {
         Some(Between { range, after, upto, filters: self.tap.filters })
     }
 
-    /// Reads one page, and advances the frontier past it. The first delivery never waits for the disk.
+    /// Reads one page, and advances the watch's position past it. The first delivery never waits for the disk.
     async fn read(&mut self, missing: Between) -> Result<Arc<Vec<Event>>, CallError> {
         if let Some(events) = self.take_shared() {
             return Ok(events);

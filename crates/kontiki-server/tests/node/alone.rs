@@ -31,7 +31,7 @@ async fn serves_at_once_stops_quickly_and_remembers_everything() {
     let node = Node::start(options(&root)).await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let client = node.client();
-    // One in each partition, so that the scan crosses all of them.
+    // One key in each partition, so that the scan crosses all of them.
     for key in ["\u{1}a", "Zebra", "\u{7fff}b"] {
         client.put(key.to_owned(), "1").await.expect("put");
     }
@@ -169,7 +169,7 @@ async fn a_raft_message_that_cannot_be_read_is_refused_by_name() {
     node.stop().await;
 }
 
-/// Decoded, each message would take a thousand times the two bytes that it has on the wire.
+/// If the batch were decoded, each message would take a thousand times the two bytes that it has on the wire.
 #[tokio::test]
 async fn more_raft_messages_at_once_than_a_node_sends_are_refused_unread() {
     let root = tempfile::tempdir().expect("a directory");

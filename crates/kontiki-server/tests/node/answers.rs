@@ -62,7 +62,7 @@ async fn every_answer_fits_a_client_that_was_told_nothing_of_sizes() {
     let client = node.client();
     let mut kv = KvClient::new(channel(node.addr()).await);
 
-    // Rows of many shapes, and of each as many as just fit: 0 to 4096 keys, in one partition and in two.
+    // For several key and value sizes, request as many rows as just fit: 0 to 4096 keys, in one partition and in two.
     for (key_bytes, value_bytes) in
         [(2, VALUE_BYTES_MAX), (4, VALUE_BYTES_MAX - 10), (KEY_BYTES_MAX, VALUE_BYTES_MAX), (9, 70_000), (700, 330)]
     {

@@ -22,7 +22,7 @@ pub(crate) struct Simulated {
     root: SimulatedDisk,
     pub(crate) log: SimulatedDisk,
     pub(crate) engine: Arc<MemoryEngine>,
-    /// The gate that the engine's disk calls go through.
+    /// The gate at which a test can block the engine's disk calls.
     pub(crate) gate: Arc<Gate>,
 }
 

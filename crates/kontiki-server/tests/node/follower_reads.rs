@@ -27,8 +27,8 @@ fn served(node: &Node) -> u64 {
     metrics.lines().find_map(|line| line.strip_prefix("kontiki_follower_reads_total ")?.parse().ok()).expect("the counter")
 }
 
-/// Repeats a write and a read on one node after the other, until followers on two nodes have served the read. A follower
-/// may redirect a read on a busy machine, and leadership may move.
+/// Repeats a write and a read on each node in rotation, until followers on two nodes have served the read. A follower may
+/// redirect a read on a busy machine, and leadership may move.
 async fn until_followers_serve(what: &str, nodes: &[Node], mut write_and_read: impl AsyncFnMut(&Node, String)) {
     let (before, mut number) = (nodes.iter().map(served).collect::<Vec<_>>(), 0);
     eventually(what, async || {
@@ -72,7 +72,7 @@ async fn followers_serve_embedded_and_plain_callers_the_latest_write() {
     stop(nodes).await;
 }
 
-/// A client of an older version takes the node that answers its linearizable read for the leader.
+/// A client of an older version assumes that the node that answers its linearizable read is the leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_serves_a_routed_read_only_if_the_caller_allows_it() {
     let root = tempfile::tempdir().expect("a folder");

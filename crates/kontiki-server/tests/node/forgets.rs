@@ -13,7 +13,7 @@ use crate::{PATIENCE, eventually, free_addrs};
 const KEYS: u64 = 20;
 const VALUE_BYTES: usize = 16 * 1024;
 const ROUNDS: u64 = 60;
-/// What the newest values take on disk, with room for what RocksDB keeps beside them.
+/// An upper bound on the disk space of the newest values, including RocksDB's overhead.
 const BYTES_MAX: u64 = 4 * KEYS * VALUE_BYTES as u64;
 
 fn forgetful(options: NodeOptions) -> NodeOptions {
@@ -38,7 +38,7 @@ fn name(key: u64) -> String {
     format!("key/{key:03}")
 }
 
-/// Writes every key again and again, and deletes as many others. Returns an early version.
+/// Overwrites every key repeatedly, and deletes the same number of other keys. Returns an early version.
 async fn overwrite(client: &Client) -> Version {
     let mut early = None;
     for round in 0..ROUNDS {
@@ -78,7 +78,7 @@ async fn all_is_there(client: &Client) {
     assert_eq!(rows.len() as u64, KEYS);
 }
 
-/// Bytes of the tables of the storage engine.
+/// Returns the total size of the storage engine's table files.
 fn tables(data_dir: &Path) -> u64 {
     let mut bytes = 0;
     let mut folders = vec![data_dir.to_owned()];

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use crate::disks::{Simulated, options};
 use crate::{PATIENCE, eventually};
 
-/// Calls wait here while it is closed.
+/// A barrier that blocks disk calls while it is closed.
 #[derive(Default)]
 pub(crate) struct Gate {
     is_closed: Mutex<bool>,

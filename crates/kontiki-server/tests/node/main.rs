@@ -37,7 +37,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
-/// Longer than anything takes on a machine that is busy with other things.
+/// A timeout that is longer than any operation takes, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Returns free addresses. Their ports are below the kernel's ephemeral range, so that a restarted node finds its port
@@ -47,7 +47,8 @@ fn free_addrs(count: usize) -> Vec<String> {
     let begin = (std::process::id() % 200) as u16 * 10;
     let addrs = std::iter::repeat_with(|| {
         let port = 30_000 + (begin + NEXT.fetch_add(1, Ordering::Relaxed)) % 2_000;
-        // The UDP port of the same number stays bound, which keeps tests in other processes away while the node is down.
+        // Keep the UDP port of the same number bound, so that tests in other processes do not take the TCP port while the node is
+        // down.
         std::mem::forget(std::net::UdpSocket::bind(("127.0.0.1", port)).ok()?);
         TcpListener::bind(("127.0.0.1", port)).is_ok().then(|| format!("127.0.0.1:{port}"))
     });

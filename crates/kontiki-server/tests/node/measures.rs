@@ -15,7 +15,7 @@ fn key(number: u64) -> String {
     format!("users/{number:04}")
 }
 
-/// The reports of the leaders of user partitions that have figures.
+/// Returns the reports of those leaders of user partitions that have measured their size and load.
 async fn measured(client: &Client) -> Vec<(ReplicaReport, Figures)> {
     let reports = client.replica_reports().await.expect("reported").into_iter();
     let of_users = reports.filter(|report| report.descriptor.id != PartitionId::SYSTEM);
@@ -54,7 +54,7 @@ async fn a_cluster_without_cuts_splits_by_size_and_spreads_the_leaders() {
             && reports.iter().filter_map(|report| report.figures.as_ref()).all(is_stored)
     })
     .await;
-    // An embedded client may read a follower, which is no load for the leader.
+    // Use a remote client, because an embedded client may read from a follower, which puts no load on the leader.
     let remote = Client::connect([nodes[0].addr()]).await.expect("connected");
     eventually("reads count as the load of their partition alone", async || {
         try_join_all((0..200).map(|_| remote.get(key(0)))).await.expect("read");

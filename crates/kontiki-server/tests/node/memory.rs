@@ -38,7 +38,7 @@ fn large_put() -> v1::PutRequest {
     v1::PutRequest { key: "large".into(), value: vec![7; VALUE_BYTES_MAX].into(), ..Default::default() }
 }
 
-/// Whether a call has succeeded. The only other outcome that is accepted is `Overloaded`, with a cause that names `what`.
+/// Returns whether a call has succeeded. Any error other than `Overloaded` with a cause that names `what` fails the test.
 fn has_room<T>(result: Result<T, Status>, what: &str) -> bool {
     match result.map_err(|status| error::from_status(&status, true)) {
         Ok(_) => true,
@@ -59,7 +59,8 @@ impl http_body::Body for Stalled {
     }
 }
 
-/// Announces a put of `bytes` on a connection of its own. The task returns the status with which the node ends it.
+/// Starts a put on its own connection that announces a length of `bytes` and then stalls. The task returns the status with which
+/// the node ends the call.
 async fn stalled_put(node: &Node, bytes: u32) -> JoinHandle<Status> {
     let (mut channel, mut prefix) = (channel(node.addr()).await, vec![0]);
     prefix.put_u32(bytes);

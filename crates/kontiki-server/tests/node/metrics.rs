@@ -30,7 +30,7 @@ const FORBIDDEN: [&str; 17] = [
 ];
 const OLD: &str = "Old name of ";
 
-/// One metric: its type, its help, and its rows.
+/// One metric: its type, its help text, and its samples.
 #[derive(Debug, Default)]
 struct Metric {
     kind: String,
@@ -63,7 +63,7 @@ fn parse(text: &str) -> BTreeMap<String, Metric> {
     metrics
 }
 
-/// Splits a row into its name and its labels, and fails on labels that Prometheus would refuse.
+/// Splits a sample into its name and its labels, and fails on labels that Prometheus would refuse.
 fn labels_of(row: &str) -> (&str, BTreeMap<&str, &str>) {
     let Some((name, rest)) = row.split_once('{') else { return (row, BTreeMap::new()) };
     let (mut labels, rest) = (BTreeMap::new(), rest.strip_suffix('}').expect("a closing brace"));
@@ -132,7 +132,7 @@ async fn all_metrics_hold_the_conventions_and_old_names_say_what_they_are_called
     let client = kontiki_client::Client::connect([node.addr()]).await.expect("connects");
     client.put("k", "v").await.expect("written");
     client.batch_get(vec!["k".into()], ReadLevel::Linearizable).await.expect("read");
-    // Namespaces have samples only once one was created.
+    // The namespace metrics have samples only after a namespace has been created.
     let team = client.with_timeout(PATIENCE).create_namespace("team", QuotaChange::default()).await.expect("created");
     team.put("k", "v").await.expect("written");
 

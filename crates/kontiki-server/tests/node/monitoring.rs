@@ -1,4 +1,5 @@
-//! The metrics show dead nodes, and the alerting rules and the dashboard in `deploy` fit the metrics and the manual.
+//! Tests that the metrics show dead nodes, and that the alerting rules and the dashboard in `deploy` match the metrics and the
+//! manual.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -27,7 +28,7 @@ async fn start(options: &[NodeOptions]) -> Vec<Node> {
     try_join_all(options.iter().cloned().map(Node::start)).await.expect("all start")
 }
 
-/// Waits until each of `beginnings`, with the common prefix, begins a sample of one scrape.
+/// Waits until one scrape has, for each of `beginnings`, a sample that starts with it after the common metric prefix.
 async fn exports(node: &Node, beginnings: &[&str]) {
     let until = Instant::now() + PATIENCE;
     loop {

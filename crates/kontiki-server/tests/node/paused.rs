@@ -1,4 +1,4 @@
-//! Callers that stop reading hold no admission slot, and calls that take long hold no thread of the runtime.
+//! Tests that callers that stop reading hold no admission slot, and that slow calls block no thread of the runtime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -100,7 +100,7 @@ async fn a_stream_of_calls_that_is_not_read_gives_its_slots_back() {
     let mut unread = narrow(&node).await.stream(requests).await.expect("a stream").into_inner();
     let mut answered = unread.message().await.expect("taken").expect("answers").answers.len();
 
-    // These calls begin together, so they get no refusal only if all slots are free.
+    // These calls start together, so all of them are admitted only if all slots are free.
     let client = node.endpoint();
     let map = client.map(PATIENCE).await.expect("the map");
     let route = map.partitions.last().map(|of| kontiki_types::command::Route { partition: of.id, epoch: of.epoch }).expect("one");
@@ -185,7 +185,7 @@ impl Exec for HeldApplies {
     }
 }
 
-/// The runtime has one thread. An apply that takes long on a healthy disk, as a large range delete does, is no hang.
+/// The runtime has one thread. A slow apply on a healthy disk, such as a large range delete, must not count as a disk hang.
 #[tokio::test]
 async fn a_long_apply_leaves_the_node_ready_and_reading() {
     let root = tempfile::tempdir().expect("a folder");

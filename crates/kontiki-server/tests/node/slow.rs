@@ -15,8 +15,8 @@ use tokio::time::sleep;
 
 use crate::{PATIENCE, leading, stop, three_options};
 
-/// The one-way delay of a slow link. A round trip takes twice as long, which is far above the floor below which no node
-/// counts as slow.
+/// The one-way delay of a slow link. A round trip takes twice as long, which is far above the minimum latency at which a node can
+/// count as slow.
 const DELAY: Duration = Duration::from_millis(30);
 
 /// Makes connections that are slow while the flag is set.

@@ -76,7 +76,7 @@ async fn leaders_spread_and_go_where_they_are_sent() {
     leading("no node leads more than two of five", &nodes, |led| led.iter().all(|count| *count <= 2)).await;
     stop(nodes).await;
 
-    // Without the balancer, so that nothing moves by itself.
+    // Disable the balancer, so that nothing moves by itself.
     let options: Vec<_> = options.into_iter().map(|options| NodeOptions { balance: false, ..options }).collect();
     let nodes = start(&options).await;
     let client = nodes[0].client();
@@ -246,7 +246,7 @@ async fn a_node_that_was_away_for_long_is_caught_up_by_a_snapshot() {
     for number in 0..300_u32 {
         client.put(format!("away {number}"), vec![7; 200]).await.expect("two are enough");
     }
-    // Wait until no node has the log entries that it missed.
+    // Wait until the running nodes have trimmed the log entries that the stopped node missed.
     eventually("the logs are short", async || {
         let mut short = true;
         for node in &nodes {
@@ -313,7 +313,7 @@ async fn a_member_that_answers_behind_another_name_stays_where_it_is() {
     let nodes = start(&options).await;
     let map = async || nodes[1].client().refresh_map().await.expect("it is known");
     eventually("the map has both", async || map().await.nodes.len() == 2).await;
-    // Ignore the connections by which it joined, and any probe that started before it had the map.
+    // Ignore the connections by which the node joined, and any probe that started before it had the map.
     while looks.try_recv().is_ok() {}
     for _ in 0..2 {
         timeout(PATIENCE, looks.recv()).await.expect("it looks there again and again");

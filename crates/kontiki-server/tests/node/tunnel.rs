@@ -1,4 +1,4 @@
-//! Three nodes, and a client that reaches one of them, through a tunnel whose connections break.
+//! Three nodes, and a client that can reach only one of them, through a tunnel whose connections break.
 
 use std::io;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ async fn one_tunnel_to_one_node_is_enough_and_writes_are_applied_once() {
     let client = Client::connect_by(Arc::new(tunnel.clone()), [TUNNEL], ClientOptions::default()).await.expect("connects");
 
     let since = Instant::now();
-    // One for each partition.
+    // One first key byte for each partition.
     let firsts = [0x10, 0x50, 0x90, 0xd0];
     try_join_all(firsts.map(|first| write_each_once(&client, &tunnel, first))).await.expect("all are written, each once");
     assert!(since.elapsed() < PATIENCE, "{:?}", since.elapsed());

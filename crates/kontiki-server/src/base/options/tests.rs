@@ -1,4 +1,4 @@
-//! Every check of the options, each with the value that trips it and the words that must be in its message.
+//! Tests each validation of the options with a value that fails it, and checks the wording of the error.
 
 use super::*;
 

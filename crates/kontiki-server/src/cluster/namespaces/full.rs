@@ -1,9 +1,9 @@
 //! Decides which writes a namespace still accepts when it has reached its byte quota, so that it can always be drained.
 //!
-//! The decision is based on the branch that the write's conditions currently select. That branch is accepted if it puts
-//! nothing, or if it replaces and deletes more bytes than it puts. The lock and the queue of `docs/recipes.md` get two
-//! allowances, because the program that drains the namespace may depend on them: their small leased keys do not count, and
-//! a write that finishes a job may add a little.
+//! The decision is based on the branch (then or else) that the write's conditions currently select. That branch is accepted if it
+//! puts nothing, or if it replaces and deletes more bytes than it puts. There are two exceptions for the lock and the queue of
+//! `docs/recipes.md`, because the program that drains the namespace may depend on them: their small leased keys do not count, and
+//! a write that finishes a job may add a few bytes.
 //!
 //! The keys are read before the write enters the log, and may change in between. Quotas are estimates, so that is good
 //! enough, and applying a put still reads nothing.
@@ -26,13 +26,13 @@ use crate::state::this_node::ThisNode;
 const FRAMING_BYTES: usize = 18;
 /// The maximum number of concurrent reads for one write.
 const READS_AT_ONCE: usize = 8;
-/// The substrings that identify the keys of a lock's candidates, a queue's workers and a queue's jobs. A recipe's name may
-/// not contain them.
+/// The substrings that identify the keys of a lock's candidates, a queue's workers and a queue's jobs. The name of a lock or
+/// queue may not contain them.
 const LOCK: &[u8] = b"/.lock/";
 const CREW: &[u8] = b"/.queue/crew/";
 const JOBS: &[u8] = b"/.queue/jobs/";
 
-/// Whether a full namespace accepts a write.
+/// Returns whether a namespace that has reached its byte quota accepts a write.
 pub(crate) async fn accepts(this: &ThisNode, txn: &Txn, within: Duration) -> Result<bool, CallError> {
     let (then, otherwise) = (&txn.write.ops[..], txn.otherwise.as_deref().unwrap_or_default());
     if added_bytes(then) + added_bytes(otherwise) == 0 {
@@ -105,7 +105,8 @@ async fn makes_room(client: &Client, ops: &[Op<Bytes>]) -> Result<bool, Error> {
     }
     for op in ops {
         let Op::DeleteRange { start, end } = op else { continue };
-        // The range of a whole namespace ends at the start of the next one, whose user key is empty too.
+        // A range over a whole namespace ends at the start of the next namespace, so its end becomes an empty user key, like its
+        // start.
         let mut rows = client.scan(ScanOptions::range(user_key(start), user_key(end)).limit(DELETE_RANGE_KEYS_MAX as u64));
         while let Some(row) = rows.try_next().await? {
             if is_enough_with(row) {

@@ -1,5 +1,5 @@
-//! Creates pinned namespaces, on the leader of the system partition, and drops their compacted history, on their own
-//! leaders.
+//! Creates pinned namespaces (etcd-compatible, in a single partition) and drops their compacted history. Creation runs on the
+//! leader of the system partition, and history is dropped by the leader of the namespace's partition.
 //!
 //! ```text
 //!   reserve the name ── split its keys off, as a pinned partition ── open it to callers
@@ -8,8 +8,8 @@
 //! **Invariant:** no caller writes to a namespace before it is pinned, because its revision counter must not start below
 //! the versions of existing rows. An interrupted step leaves the namespace reserved, and the next call resumes from there.
 //!
-//! Only the child of a split can be pinned. If other splits have cut the reserved keys off already, the reservation is
-//! released, and the next call reserves the name with a new id.
+//! Only the new partition (child) that a split creates can be pinned. If other splits have already separated the reserved key
+//! range, the reservation is released, and the next call reserves the name with a new namespace id.
 
 use kontiki_raft::Group;
 use kontiki_types::access::Need;

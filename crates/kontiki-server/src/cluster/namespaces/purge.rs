@@ -1,4 +1,4 @@
-//! Deletes the keys, leases and deadlines of namespaces that are gone, in the partitions that this node leads.
+//! Deletes the keys, leases and TTL deadlines of permanently removed namespaces, in the partitions that this node leads.
 //!
 //! Completion is not recorded. Instead, each new leader checks once. A purge therefore survives crashes, splits and merges,
 //! and also finds data that a node with stale rules has written meanwhile.
@@ -17,8 +17,8 @@ use tokio::time::sleep;
 use super::pinning;
 use crate::state::this_node::ThisNode;
 
-/// The number of ticks between rounds. A namespace is purged one round after it is first seen to be gone, by which time
-/// writes in flight have finished.
+/// The number of ticks between rounds. A namespace is purged one round after its removal is first noticed, by which time writes
+/// in flight have finished.
 const ROUND_TICKS: u32 = 5;
 /// The pause after each page, which leaves most of the partition's capacity to its other namespaces.
 const PAGE_PAUSE: Duration = Duration::from_millis(50);
@@ -70,7 +70,7 @@ async fn delete(this: &ThisNode, group: &Group, mut left: KeyRange) -> Result<()
     Ok(())
 }
 
-/// Drops the leases and deadlines of a range whose keys have been deleted. Until they expired, they would otherwise use up
+/// Drops the leases and TTL deadlines of a range whose keys have been deleted. Otherwise they would, until they expire, use up
 /// capacity that the partition's other namespaces need.
 async fn drop_expiry_records(this: &ThisNode, group: &Group, range: &KeyRange) -> Result<(), CallError> {
     let mut unread = range.clone();
@@ -96,7 +96,7 @@ async fn drop_expiry_records(this: &ThisNode, group: &Group, range: &KeyRange) -
     Ok(())
 }
 
-/// Deletes the keys of a pinned partition, and compacts it. The partition stays.
+/// Deletes the keys of a pinned partition and compacts its history. The partition itself remains.
 async fn empty(group: &Group) -> Result<(), CallError> {
     let change = async |change| group.change_pinned(PinnedStep { request: None, change }).await;
     change(Change::Import(Import::Finish)).await?;

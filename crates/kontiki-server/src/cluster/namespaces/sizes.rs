@@ -20,10 +20,10 @@ const REST_TIMES: u64 = 25;
 /// A write is assumed to be in the engine this long after this node last saw it. The delay exists because a transaction is
 /// resolved after its response is sent.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
-/// Without writes, a namespace shrinks only when keys expire. Estimates reflect that after this long.
+/// Without writes, a namespace shrinks only when keys expire. Size estimates reflect expired keys after this long.
 const ENDS_SHOW_AFTER: Duration = Duration::from_secs(10);
 
-/// The keys of one namespace in one partition that is led here.
+/// The keys of one namespace in one partition that this node leads.
 struct Piece {
     group: Group,
     name: (PartitionId, u64, NamespaceId),
@@ -86,7 +86,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
         let led: BTreeSet<_> = due.iter().map(|piece| piece.name).collect();
         this.usage().estimates.lock().retain(|name, _| led.contains(name));
         due.retain(|piece| piece.is_due(this));
-        // Oldest first. A namespace without a quota can wait longer.
+        // Refresh the oldest estimates first. A namespace without a quota can wait longer.
         let waited = |piece: &Piece| piece.last(this).map(|last| if piece.has_quota { last.at } else { last.at + 30 * tick });
         due.sort_by_cached_key(waited);
         let mut rest = Duration::ZERO;

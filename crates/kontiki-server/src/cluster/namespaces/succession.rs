@@ -1,4 +1,5 @@
-//! Uses a version, `Namespace::named_at`, to separate a namespace from the former owner of its name.
+//! When a namespace takes over the name of another namespace (the former owner), the version `Namespace::named_at` keeps the
+//! versions of the two apart.
 //!
 //! ```text
 //!   a name changes its owner ── named_at, above the former owner's clocks ──> the table ──> every node
@@ -6,8 +7,8 @@
 //!       a request by name is refused if its version or session is older
 //! ```
 //!
-//! A leader raises its clock only once it has the new namespace table, which also makes it refuse the former owner. So the
-//! two namespaces have no version in common, even if they share a partition.
+//! A leader raises its clock only once it has the new namespace table, which also makes it refuse calls to the former owner. So
+//! the two namespaces have no version in common, even if they share a partition.
 
 use std::time::Duration;
 
@@ -19,21 +20,22 @@ use tokio::time::{sleep, timeout};
 
 use crate::state::this_node::ThisNode;
 
-/// The margin above this node's wall clock. The former owner accepts writes until its leaders have the new table, and their
-/// wall clocks may be ahead of this one.
+/// How far `named_at` is set ahead of this node's wall clock. The namespace that had the name before accepts writes until its
+/// leaders have the new namespace table, and their wall clocks may be ahead of this one.
 const WALL_MARGIN_MS: u64 = 2000;
-/// The margin above the former owner's clocks. A clock that is ahead of the wall clock advances only by counting, with
-/// 65,536 versions per millisecond. The margin is small because it accumulates if a name changes its owner often.
+/// How far `named_at` is set ahead of the partition clocks of the namespace that had the name before. A partition clock that is
+/// ahead of the wall clock advances only by its logical counter, and one millisecond holds 65,536 versions. The margin is small
+/// because it accumulates if a name is reassigned often.
 const CLOCK_MARGIN_MS: u64 = 10;
-/// The timeout for reading the former owner's clocks. Its partitions may have no leader, which must not prevent its
-/// replacement.
+/// The timeout for reading the partition clocks of the namespace that had the name before. Its partitions may have no leader,
+/// which must not prevent the namespace from being replaced.
 const CLOCKS_WITHIN: Duration = Duration::from_secs(1);
 /// How long a call waits for the clock of its partition to be raised.
 const RAISE_WITHIN: Duration = Duration::from_millis(400);
 
-/// Completes a change to namespace `id` that has turned the table `before` into `after`. Sets its `named_at` if it has
-/// taken over a name and `has_versions` is true (it is false for a pinned namespace). Returns the operation that records
-/// freed names, if any.
+/// Completes a change to namespace `id` that has turned the namespace table `before` into `after`. Sets the namespace's
+/// `named_at` if it has taken over another namespace's name and `has_versions` is true (it is false for a pinned namespace).
+/// Returns the operation that records the names that are no longer in use, if any.
 pub(crate) async fn note(
     this: &ThisNode,
     system: &Group,
@@ -77,7 +79,8 @@ pub(crate) fn due(this: &ThisNode, group: &Group) -> Option<Version> {
     lacking(this, group).filter(|_| group.is_leader())
 }
 
-/// Returns the version that this replica's clock must reach before it serves a linearizable read, if it has not yet.
+/// Returns the version that this replica's clock must reach before it serves a linearizable read, or `None` if the clock is high
+/// enough.
 #[inline]
 pub(crate) fn lacking(this: &ThisNode, group: &Group) -> Option<Version> {
     if !this.tenants().is_used() {
@@ -92,12 +95,12 @@ pub(crate) fn lacking(this: &ThisNode, group: &Group) -> Option<Version> {
     Some(version)
 }
 
-/// Raises a clock. A failure is ignored, because the partition may still be readable and the next call tries again.
+/// Raises a partition's clock. A failure is ignored, because the partition may still be readable and the next call tries again.
 pub(crate) async fn raise(group: &Group, to: Version) {
     let _ = timeout(RAISE_WITHIN, group.advance_clock(to)).await;
 }
 
-/// Raises the clocks of idle partitions, whose followers serve stale reads. Never returns.
+/// Periodically raises the clocks of idle partitions to `named_at`, because their followers serve stale reads. Never returns.
 pub(super) async fn run(this: &ThisNode, every: Duration) {
     loop {
         sleep(every).await;

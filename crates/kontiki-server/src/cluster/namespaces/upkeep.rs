@@ -59,7 +59,8 @@ async fn expire(this: &ThisNode) -> Result<(), CallError> {
     Ok(())
 }
 
-/// Removes the records of manual splits inside namespaces that are gone. They would keep the empty partitions from merging.
+/// Removes the records of manual splits inside permanently removed namespaces. The records would keep the empty partitions from
+/// merging.
 async fn forget_cuts(this: &ThisNode, system: &Group) -> Result<(), CallError> {
     if this.access().policy().namespaces().gone().next().is_none() {
         return Ok(());

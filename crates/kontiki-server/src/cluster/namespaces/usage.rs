@@ -13,17 +13,17 @@ use crate::state::this_node::ThisNode;
 
 /// The timeout of a usage request to one node.
 const ANSWER_WITHIN: Duration = Duration::from_millis(500);
-/// How long the last report of an unresponsive node still counts. By then, other nodes lead its partitions.
+/// How long the last usage report of an unresponsive node still counts. After that, other nodes lead its partitions.
 const REPORT_HOLDS: Duration = Duration::from_secs(5);
-/// How long a write to a full namespace waits for a new measurement.
+/// How long a write to a namespace at its byte quota waits for the namespace's size to be measured again.
 const REMEASURE_WITHIN: Duration = Duration::from_secs(1);
 /// The maximum number of puts per namespace that wait for a new measurement. Each keeps its values in memory.
 const REMEASURE_PUTS_MAX: usize = 16;
-/// The minimum pause between two such measurements. The pause is also at least three times the duration of the last
-/// measurement.
+/// The minimum pause between two size measurements of full namespaces. The pause is also at least three times the duration of the
+/// last measurement.
 const REMEASURE_PAUSE: Duration = Duration::from_millis(50);
 
-/// Returns the usage on this node.
+/// Returns the namespaces' usage on this node.
 pub(crate) async fn own(this: &ThisNode, query: &UsageQuery) -> Usages {
     if !query.fresh.is_empty() {
         sizes::refresh(this, &query.fresh).await;
@@ -33,7 +33,7 @@ pub(crate) async fn own(this: &ThisNode, query: &UsageQuery) -> Usages {
     usages
 }
 
-/// Returns the total usage on all nodes that respond.
+/// Returns the namespaces' usage, summed over all nodes that respond.
 pub(crate) async fn total(this: &ThisNode) -> Usages {
     let query = UsageQuery::default();
     let (own, others) = tokio::join!(own(this, &query), of_others(this, &query));
@@ -92,7 +92,7 @@ pub(crate) async fn check_room(this: &ThisNode, id: NamespaceId) -> Result<(), C
             *last = Some((began, Instant::now() + REMEASURE_PAUSE.max(3 * began.elapsed())));
         }
     };
-    // If too many puts are waiting, or the measurement times out, the latest figures decide.
+    // If too many puts are waiting, or the measurement times out, the last known size decides.
     if let Some(_place) = this.tenants().join(id, Crowd::Measuring, REMEASURE_PUTS_MAX) {
         let _ = timeout(REMEASURE_WITHIN, again).await;
     }

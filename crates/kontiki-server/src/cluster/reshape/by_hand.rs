@@ -19,11 +19,12 @@ use crate::state::this_node::ThisNode;
 const SETTLES_WITHIN: Duration = Duration::from_millis(500);
 /// The interval at which the replicas are polled meanwhile.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// At or above this load, in µs per second, a parent whose writes go to the end of its range keeps the right half.
-/// Otherwise it keeps the left half.
+/// The load, in µs of CPU time per second, from which a partition that is being appended to keeps the right half when it is
+/// split. Otherwise it keeps the left half.
 const BUSY_US: u64 = 50_000;
 
-/// Splits or merges at a key. It runs in its own task, so that a cancelled caller cannot leave a partition sealed.
+/// Splits or merges at a key. It runs in its own task, so that a cancelled caller cannot leave a partition sealed (frozen for a
+/// merge).
 pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Bytes) -> Result<Reshaped, CallError> {
     if bound == Bound::Add { limits::check_split_key(&at) } else { limits::check_key(&at) }?;
     this.level().check(Level::SPLITS)?;
@@ -41,13 +42,14 @@ pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Byt
     ended.unwrap_or_else(|| Err(CallError::unavailable(format!("{} was stopped meanwhile", this.node()))))
 }
 
-/// Changes the settings, and returns all of them.
+/// Changes the split and merge settings, and returns the complete new settings.
 pub(crate) async fn change_settings(this: &ThisNode, user: &str, change: SettingsChange) -> Result<PartitionSettings, CallError> {
     let system = access_change::newest(this).await?;
     let Held { partitioning: held, merges_unknown, .. } = this.held(&system).await?;
     let now = held.settings.unwrap_or_default();
     let settings = change.applied_to(now)?;
-    // A change that names other settings too may come from a script or a recovery that only repeats the former settings.
+    // Only a change that does nothing but enable merging allows merges across split keys of unknown origin. A change with other
+    // settings may come from a script or a recovery that merely repeats the former settings.
     let is_only_merge = change == SettingsChange::default().merge(true);
     let allows_unknown = is_only_merge && !merges_unknown && this.level().allows(Level::FEW_PARTITIONS);
     if settings != now || allows_unknown {
@@ -97,8 +99,8 @@ impl Reshaper<'_> {
         })
     }
 
-    /// Gives the keys of a reserved namespace a pinned partition, unless they have one. Returns `false` if no split can
-    /// produce that partition, because other splits have cut within the keys or at both of their ends.
+    /// Splits the key range of a reserved namespace off as a pinned partition, unless it is one already. Returns `false` if no
+    /// split can produce that partition, because there are already splits inside the range or at both of its ends.
     pub(crate) async fn pin(&self, keys: &KeyRange) -> Result<bool, CallError> {
         let (Around { own, .. }, _) = self.settled(&key::successor(&keys.start), Bound::Add).await?;
         if own.is_pinned() {
@@ -125,12 +127,13 @@ impl Reshaper<'_> {
         if self.this.held(self.system).await?.partitioning.cuts.contains(&at) {
             return Ok(reshaped);
         }
-        // An automatic merge across an existing boundary may be in progress, and past its check for requested split keys.
+        // If the boundary already existed, an automatic merge across it may be in progress and already past its check for
+        // user-requested split keys. Wait for that merge.
         let turn = if reshaped.changed { None } else { Some(self.turn(&[]).await?) };
         let change = format!("split at `{}`", key::display_internal(&at));
         audit::write(self.this, self.system, (user, &change), Vec::new(), vec![put_cut(&at)]).await?;
         drop(turn);
-        // No such merge can begin any more. If one has removed the boundary, split again.
+        // No automatic merge across this key can begin any more. If one has just removed the boundary, split again.
         if reshaped.changed { Ok(reshaped) } else { self.cut(&at, BoundaryReason::Manual).await }
     }
 
@@ -149,8 +152,8 @@ impl Reshaper<'_> {
         Ok(reshaped)
     }
 
-    /// Returns the partitions around a key, once the map is up to date for them and they are ready for the change, if one
-    /// is needed.
+    /// Returns the partitions around a key. It first waits until the map is up to date for them and, if a split or merge is
+    /// needed, until they are ready for it.
     async fn settled(&self, at: &[u8], bound: Bound) -> Result<(Around, Vec<ReplicaReport>), CallError> {
         let until = Instant::now() + SETTLES_WITHIN;
         loop {
@@ -182,8 +185,8 @@ impl Reshaper<'_> {
         }
     }
 
-    /// Chooses the node that should lead a child. Children that the placement driver has not seen yet count as led by their
-    /// first voters.
+    /// Chooses the node that should lead the new partition of a split. New partitions that the placement driver has not seen yet
+    /// count as led by their first voters.
     async fn first_leader(&self, parent: &Descriptor, reports: &[ReplicaReport]) -> Result<NodeId, CallError> {
         let mut view = self.this.view().unwrap_or_default();
         view.map = PartitionMap::clone(&*self.this.held(self.system).await?.map);

@@ -1,7 +1,7 @@
 //! Copies the partitions' current descriptors into the map.
 //!
-//! **Invariant:** after every write, the map covers the key space without gaps or overlaps. A split parent enters it only
-//! together with its child.
+//! **Invariant:** after every write, the map covers the key space without gaps or overlaps. The two halves of a split enter the
+//! map in the same write.
 
 use std::collections::BTreeMap;
 

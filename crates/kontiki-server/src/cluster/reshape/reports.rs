@@ -31,7 +31,7 @@ pub(crate) fn own(this: &ThisNode) -> Vec<ReplicaReport> {
     this.replicas().iter().filter(|group| group.fault().is_none()).map(report).collect()
 }
 
-/// Adds the reason for each boundary to the report on the system partition, if this node leads it. If the disk hangs, the
+/// Adds the reason for each split key to the system partition's report, if this node leads that partition. If the disk hangs, the
 /// reports are sent without the reasons.
 pub(crate) async fn add_boundaries(this: &ThisNode, reports: &mut [ReplicaReport]) {
     let report = reports.iter_mut().find(|report| report.descriptor.id == PartitionId::SYSTEM);
@@ -51,7 +51,8 @@ pub(crate) async fn add_boundaries(this: &ThisNode, reports: &mut [ReplicaReport
     }
 }
 
-/// Truncates keys to the maximum length of a split key, and drops split keys that then fall outside the range.
+/// Truncates the keys in `figures` to the maximum length of a split key, and drops proposed split keys that then fall outside the
+/// range.
 fn with_usable_cuts(mut figures: Figures, range: &KeyRange) -> Figures {
     let short = |key: Bytes| key.slice(..key.len().min(NAMESPACE_PREFIX_BYTES + SPLIT_KEY_BYTES_MAX));
     let is_inside = |at: &Bytes| *at != range.start && range.contains(at);
@@ -76,9 +77,9 @@ pub(crate) async fn gather(
     join_all(nodes.map(|node| client.reports_of(node, settings))).await.into_iter().flatten().flatten().collect()
 }
 
-/// Returns the partitions that must not be split or merged now, because on one of their nodes the replica that holds the
-/// keys has a different range epoch, no state, or a seal. If splits followed each other faster than replicas apply them,
-/// snapshots would pile up.
+/// Returns the partitions that must not be split or merged now, because one of their replicas has a different range epoch than
+/// the map, has no data yet, or is sealed for a merge. If splits followed each other faster than replicas apply them, snapshots
+/// would pile up.
 pub(crate) fn unsettled(map: &PartitionMap, reports: &[ReplicaReport]) -> BTreeSet<PartitionId> {
     let mut unsettled = BTreeSet::new();
     for ReplicaReport { node, descriptor, has_state, seal, .. } in reports {

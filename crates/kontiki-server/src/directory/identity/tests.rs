@@ -197,7 +197,7 @@ fn a_start_names_those_that_it_descends_from_until_it_is_registered() {
     small_file::write(&copy.disk, STARTS_FILE, &first).expect("copied");
     let (second, third) = (next(&dir, 2), next(&dir, 3));
     assert_eq!(third.starts().collect::<Vec<_>>(), [first, second.newest(), third.newest()]);
-    // Each start of the copy ends before it has contacted another node.
+    // The copy is started repeatedly, and stops each time before it has contacted another node.
     for seed in 10..20 {
         assert!(next(&copy, seed).is_older_copy_of(third.newest()));
     }

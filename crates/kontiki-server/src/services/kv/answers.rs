@@ -6,8 +6,8 @@
 //!                  │ while there is room                 │ no timer: all responses that are ready
 //! ```
 //!
-//! The loop runs in its own task and does not wait for the connection. A call may hold something that other calls wait for,
-//! such as a sequence number in one of this node's sessions, so it must finish even if its caller does not read. No new
+//! The loop runs in its own task and does not wait for the connection. A call may hold something that other calls wait for, such
+//! as a sequence number in one of this node's sessions, so it must finish even if its caller does not read the responses. No new
 //! calls are started for such a caller.
 //!
 //! **Invariant:** every call that was taken from a message gets a response before this node ends the stream with a status.
@@ -40,17 +40,17 @@ use super::{KvService, refused};
 use crate::services::metered::{Arrival, Calls};
 use crate::services::time_within;
 
-/// The maximum size of one response: that of a message, less the framing.
+/// The maximum size of one response: the maximum message size minus the framing.
 const CARRIED_BYTES_MAX: usize = ANSWER_BYTES_MAX - 64;
 
-/// After this much uninterrupted work, the loop yields to other tasks. Tokio's own budget counts steps, and would yield
-/// after 128 responses, however small they were.
+/// After this much uninterrupted work, the loop yields to other tasks. Tokio's cooperative budget counts operations instead of
+/// time, and would yield after 128 responses, however small they were.
 const TURN: Duration = Duration::from_millis(1);
 
 /// How long calls in flight are paused for a caller that has too many unread responses. They then resume, so that they
 /// release their admission slots, and large responses are replaced by errors.
 const UNREAD_WITHIN: Duration = Duration::from_secs(2);
-/// A response up to this size is never replaced by an error.
+/// A response up to this size is never replaced by an error to save memory.
 const SMALL_BYTES_MAX: usize = 4096;
 
 type Message = Result<v1::StreamResponse, Status>;
@@ -80,7 +80,7 @@ impl Stream for Answers {
     }
 }
 
-/// The loop of one stream.
+/// The state of the loop that serves one multiplexed stream.
 struct Work {
     service: Arc<KvService>,
     requests: Calls,
@@ -96,7 +96,7 @@ struct Work {
     /// The responses that have not been sent yet, each with its size. `ready_bytes` is the total.
     ready: VecDeque<(v1::StreamAnswer, usize)>,
     ready_bytes: usize,
-    /// The timer that runs while calls in flight are paused for the caller to read.
+    /// The timer that runs while calls in flight are paused until the caller reads its responses.
     unread: Option<Pin<Box<Sleep>>>,
     messages: PollSender<Message>,
 }
@@ -178,7 +178,8 @@ impl Work {
         let v1::StreamCall { id, timeout_ms, request, on_behalf } = call;
         let counted = match admitted {
             Ok(counted) => counted,
-            // An error under the id of a call in flight would claim that this other call was not applied.
+            // If the id belongs to another call in flight, report the error under id 0. Otherwise the caller would conclude that
+            // the other call was not applied.
             Err(error) => return self.keep(if self.numbers.contains(&id) { 0 } else { id }, Err(error::to_status(&error))),
         };
         if id == 0 {
@@ -298,7 +299,7 @@ fn dropped(answer: &Answer) -> Option<CallError> {
         Answer::Get(_) | Answer::BatchGet(_) => {
             Some(Retry::Overloaded { what, limit: STREAM_BYTES_MAX as u64, retry_after_ms: 50 }.into())
         }
-        // It may be the response to a write.
+        // The dropped response may belong to a write, so the outcome is ambiguous.
         Answer::Pinned(_) => Some(CallError::ambiguous(format!("the answer was dropped: over {STREAM_BYTES_MAX} {what}"))),
         _ => None,
     }

@@ -30,7 +30,7 @@ fn op_result(result: OpResult) -> v1::OpResult {
     v1::OpResult { result: Some(outcome) }
 }
 
-/// The positions of the adds in each branch of a write. A reply does not say which of its results belong to adds.
+/// The positions of the `Add` operations in each branch of a write. A reply does not say which of its results belong to them.
 struct Adds([Vec<usize>; 2]);
 
 impl Adds {
@@ -39,7 +39,7 @@ impl Adds {
         Self(branches.map(|ops| (0..ops.len()).filter(|at| matches!(ops[*at], Op::Add { .. })).collect()))
     }
 
-    /// Replaces the converted results of the adds with `AddResult`s.
+    /// Replaces the converted results of the `Add` operations with `AddResult`s.
     fn fill(&self, branch: Branch, results: &[OpResult], converted: &mut [v1::OpResult]) {
         for at in &self.0[branch as usize] {
             if let Some((value, slot)) = results.get(*at).and_then(OpResult::number).zip(converted.get_mut(*at)) {
@@ -49,8 +49,8 @@ impl Adds {
     }
 }
 
-/// Reads keys, each with the clock of its partition. The token has these clocks, but it can be matched to the keys only if
-/// their partitions have kept their ranges during the read. After a split or merge, the keys are read again.
+/// Reads keys, and returns each row with the clock of its partition. The read token has these clocks, but they can be matched to
+/// the keys only if the partitions' ranges did not change during the read. After a split or merge, the keys are read again.
 async fn lookups(
     client: &Client,
     namespace: NamespaceId,
@@ -74,7 +74,7 @@ async fn lookups(
 }
 
 impl KvService {
-    /// Returns the endpoint for a routed get if its caller allows a follower to serve it, and this node is not the leader.
+    /// Returns the endpoint that serves a routed get as a follower, if the caller allows that and this node is not the leader.
     fn follower_for(&self, route: Route, level: Option<&v1::ReadLevel>) -> Option<Local> {
         let Some(v1::read_level::Level::Linearizable(v1::Linearizable { allow_follower: true })) = level?.level else {
             return None;
@@ -220,7 +220,8 @@ impl KvService {
 
     pub(super) async fn answer_step(&self, request: v1::StepRequest, time: Duration) -> Result<v1::StepResponse, Status> {
         self.count("Kv/Step", async {
-            // Any user may open a stream, so authorize the caller before decoding the step.
+            // Any user may open a stream, but only nodes may send transaction steps, so authorize the caller before decoding the
+            // step.
             self.local.this().judge(self.local.origin(), "Kv/Step", Need::Node).map_err(failed)?;
             let step = encoding::decode(&request.step)
                 .map_err(|error| refused(Reject::invalid(format!("the step cannot be read: {error}"))))?;

@@ -1,4 +1,4 @@
-//! Streams the pages of a scan, or of changes, that this node routes for its caller.
+//! Streams the pages of a scan or of a read of changes, which this node fetches from the right nodes on behalf of its caller.
 //!
 //! **Invariant:** a caller that stops reading holds no admission slot. The pages are read by a task that finishes each page
 //! it starts, and that holds its forwarding slot only while it reads.
@@ -16,7 +16,8 @@ use super::failed;
 use crate::state::admission::ForwardPlace;
 use crate::state::this_node::ThisNode;
 
-/// The pause between attempts to reacquire a slot. Overload delays a scan that has started instead of rejecting it.
+/// The pause between attempts to reacquire an admission slot. Under overload, a scan that has already started is delayed rather
+/// than rejected.
 const AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 /// Streams `pages` at the pace at which the connection takes them. `place` is the slot that the call was admitted with.

@@ -32,7 +32,7 @@ use crate::state::buffers::{Account, Hold, Pool, SMALL_REQUEST_BYTES_MAX};
 const CALLS_FIELD: u64 = 1;
 const ID_FIELD: u64 = 1;
 const STEP_FIELD: u64 = 10;
-/// The start of a large call that is read before it is admitted. It holds the id, the timeout and the request's header.
+/// How many bytes of a large call are read before it is admitted. They hold the id, the timeout and the request's header.
 const HEAD_BYTES: usize = 32;
 /// The initial size of the buffer. A few typical calls fit.
 const BUFFER_BYTES: usize = 1024;
@@ -54,7 +54,7 @@ impl Undecoded {
 pub(crate) struct Arrival {
     /// If the call was not admitted, only its id is set.
     pub(crate) call: StreamCall,
-    /// The reservation of a large call, or the error with which the call must be answered.
+    /// The memory reservation of a large call, or the error with which the call must be answered.
     pub(crate) admitted: Result<Option<Hold>, CallError>,
 }
 
@@ -72,17 +72,17 @@ impl Arrival {
 /// The reader of one stream.
 pub(crate) struct Calls {
     body: Body,
-    /// The pool and account for large calls, if the node has a budget.
+    /// The memory pool and the account to which large calls are charged, if the node has a memory budget.
     budget: Option<(Arc<Pool>, Account)>,
-    /// Whether the caller's transaction steps are exempt from the budget. Their coordinator has already been admitted, and
+    /// Whether the caller's transaction steps are exempt from the memory budget. Their coordinator has already been admitted, and
     /// must be able to finish.
     exempts_steps: bool,
     /// The bytes that have arrived and are not parsed yet: at most one frame and one small call.
     buffer: BytesMut,
     read_at: Instant,
-    /// The bytes of the current message after its current field.
+    /// The number of bytes of the current message that follow its current field.
     message_left: usize,
-    /// Whether the current message has had no call so far.
+    /// Whether no call has been found in the current message so far.
     lacks_call: bool,
     /// The bytes of an unknown field that remain to be skipped.
     unknown_left: usize,
@@ -207,11 +207,11 @@ fn is_step(mut head: &[u8]) -> bool {
     false
 }
 
-/// A large call while it arrives.
+/// A large call that is still being received.
 struct Large {
-    /// The call's id, once it has arrived. It may be any of the fields.
+    /// The call's id, once it has arrived. The id field may be at any position in the call.
     id: u64,
-    /// The bytes that have not arrived: of the call, and of its current field.
+    /// The number of bytes of the call that have not arrived yet. `field_left` counts those of its current field.
     left: usize,
     field_left: usize,
     upload: Option<Arc<Upload>>,

@@ -1,7 +1,7 @@
-//! Counts the body of one large response until its connection has taken it.
+//! Counts the body of one large response against the memory budget until the connection has taken it.
 //!
-//! HTTP libraries buffer whatever they are given, out of the node's reach. So a large response is handed over in small
-//! copies, and the rest stays here, where it can be dropped if its caller stops reading.
+//! HTTP libraries buffer whatever they are given, and the node cannot free that memory. So a large response is handed over as
+//! copies of small pieces, and the rest stays here, where it can be dropped if the caller stops reading.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use tonic::body::Body;
 
 use crate::state::buffers::{Account, Hold, Pool, Transfer};
 
-/// The size of the copies. A response whose frames are no larger is not counted.
+/// The size of the pieces that are handed to the connection. A response whose frames are no larger is not counted.
 const PIECE_BYTES: usize = 64 * 1024;
 
 type Polled = Poll<Option<Result<Frame<Bytes>, Status>>>;
 
-/// What happens to a large response for which there is no room.
+/// What happens to a large response that does not fit into the memory budget.
 pub(crate) enum WhenFull {
     /// Replace it with the gRPC status for `Overloaded`, unless part of it has been sent. Only for reads.
     Refuse,
@@ -40,7 +40,7 @@ struct Unsent {
     data: Bytes,
     /// The frames after it.
     body: Body,
-    /// The reservation. It stays as large as the largest frame, so that an admitted scan keeps its memory.
+    /// The memory reservation. It stays as large as the largest frame so far, so that an admitted scan keeps its memory.
     hold: Hold,
     /// When the connection last took data. `None` while the connection is waiting for the node.
     waiting_since: Option<Instant>,
@@ -81,7 +81,7 @@ impl Transfer for Download {
 }
 
 struct Counted {
-    /// Moves into `download` at the first large frame.
+    /// The body, which is moved into `download` at the first large frame.
     body: Body,
     pool: Arc<Pool>,
     account: Account,

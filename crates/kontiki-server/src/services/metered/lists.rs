@@ -1,5 +1,5 @@
-//! Counts the list items of a large request before it is decoded. A request with too many is rejected, and the others are
-//! charged for the memory that their items will take.
+//! Counts the list items (elements of repeated fields) of a large request before it is decoded. A request with too many items is
+//! rejected. Any other is charged for the memory that its decoded items will take.
 
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
@@ -26,7 +26,7 @@ pub(super) fn admit(lists: Lists<'_>, message: &[u8], upload: Option<&Arc<Upload
     upload.map_or(Ok(()), |upload| upload.charge(message.len() + items * ITEM_BYTES))
 }
 
-/// Returns the size of the message that starts `bytes`, including its prefix, if the prefix is complete.
+/// Returns the size of the gRPC message at the start of `bytes`, including its length prefix, if the prefix is complete.
 fn announced(bytes: &[u8]) -> Option<usize> {
     Some(PREFIX_BYTES.saturating_add(bytes.get(1..PREFIX_BYTES)?.get_u32() as usize))
 }
@@ -48,7 +48,7 @@ impl Checked {
     fn take(&mut self) -> Result<Option<Bytes>, CallError> {
         let Some(size) = announced(&self.buffer) else { return Ok(None) };
         if size > PREFIX_BYTES + MESSAGE_BYTES_MAX {
-            // The decoder rejects it by its prefix.
+            // The decoder rejects the oversized message because of its length prefix.
             return Ok(Some(std::mem::take(&mut self.buffer).freeze()));
         }
         if self.buffer.len() < size {

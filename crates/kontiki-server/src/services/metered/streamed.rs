@@ -1,7 +1,7 @@
-//! Counts the requests of a long-lived stream, such as a watch stream.
+//! Counts the requests of a long-lived stream, such as a watch stream, against the memory budget.
 //!
-//! The decoder's buffer stays as large as the largest message so far, and so does the reservation. Once that message has
-//! arrived, the stream counts as stalled: it ends if another caller needs the room, and its client opens a new one.
+//! The decoder's buffer stays as large as the largest message so far, and so does the memory reservation. Once that message has
+//! arrived, the stream counts as stalled: it is ended if another caller needs the memory, and its client opens a new stream.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,24 +16,24 @@ use tonic::body::Body;
 
 use super::{PREFIX_BYTES, Upload};
 
-/// A message up to this size is not counted. A watch of a range with the longest keys fits.
+/// A message up to this size is not counted. That is enough for a watch request whose range has keys of the maximum length.
 const UNCOUNTED_BYTES_MAX: usize = 64 * 1024;
 
 impl Upload {
-    /// Wraps the body of a stream so that it is counted. If it does not fit, it ends with the `status` for `Overloaded`.
-    /// Without gRPC's framing, the reader must call [`Upload::charge_stream`].
+    /// Wraps the body of a stream so that it is counted against the memory budget. If it does not fit, it ends with the `status`
+    /// for `Overloaded`. If the body does not use gRPC framing, its reader must call [`Upload::charge_stream`].
     pub(crate) fn count_stream(self: &Arc<Self>, body: Body, is_grpc: bool, status: fn(CallError) -> Status) -> Body {
         Body::new(Streamed { body, upload: self.clone(), framing: is_grpc.then(Framing::default), status })
     }
 
-    /// Records progress in a message of `bytes`.
+    /// Records that more of a message of size `bytes` has arrived, and reserves memory for it.
     pub(crate) fn charge_stream(self: &Arc<Self>, bytes: usize) -> Result<(), CallError> {
         // The decoder refuses a message above the limit, and its error tells the caller not to retry.
         if bytes <= UNCOUNTED_BYTES_MAX || bytes > MESSAGE_BYTES_MAX {
             return Ok(());
         }
         self.charge(bytes)?;
-        // A stream whose caller does not read is not polled again, so its wait must begin here.
+        // A stream whose caller does not read is not polled again, so its stall timer must start here.
         self.wait(Waker::noop())
     }
 }
@@ -43,13 +43,13 @@ impl Upload {
 struct Framing {
     prefix: [u8; PREFIX_BYTES],
     prefix_filled: usize,
-    /// The length of the current message, and how much of it has not arrived.
+    /// The length of the current message. `left` is how many of its bytes have not arrived.
     length: usize,
     left: usize,
 }
 
 impl Framing {
-    /// Advances over `data`. Returns the length of the largest message whose prefix it completes, or that it continues.
+    /// Advances over `data`. Returns the length of the largest message that `data` touches and whose length prefix is complete.
     fn advance(&mut self, mut data: &[u8]) -> usize {
         let mut largest = 0;
         while !data.is_empty() {
@@ -108,7 +108,7 @@ mod tests {
     fn each_piece_is_attributed_to_its_messages() {
         for seed in 0..500 {
             let mut random = SmallRng::seed_from_u64(seed);
-            // For each byte, the length of its message, if that is known by then.
+            // For each byte of the body, the length of its message, if the length prefix is complete by that byte.
             let (mut body, mut lengths) = (Vec::<u8>::new(), Vec::<usize>::new());
             for _ in 0..5 {
                 let length: usize = if random.random() { random.random_range(0..3) } else { random.random_range(0..600) };

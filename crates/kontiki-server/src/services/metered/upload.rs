@@ -1,4 +1,4 @@
-//! Counts the body of one request while it arrives.
+//! Counts the body of one request against the memory budget while it arrives.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ impl Upload {
         Arc::new(Self { pool, account, state: Mutex::default() })
     }
 
-    /// Wraps a body so that it is counted. If it does not fit, it ends with the `status` for `Overloaded`.
+    /// Wraps a body so that it is counted against the memory budget. If it does not fit, it ends with the `status` for
+    /// `Overloaded`.
     pub(crate) fn count(self: &Arc<Self>, body: Body, is_grpc: bool, status: fn(CallError) -> Status) -> Body {
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
         Body::new(Counted { body, upload: self.clone(), is_grpc, status, announced, received: 0, is_refused: false })
@@ -61,7 +62,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Records that the request is waiting for its caller. Fails if it has been aborted.
+    /// Records that the request is waiting for more bytes from its caller. Fails if it has been aborted.
     pub(super) fn wait(&self, waker: &Waker) -> Result<(), CallError> {
         let mut state = self.state.lock();
         if state.hold.is_some() {
@@ -99,7 +100,7 @@ struct Counted {
 }
 
 impl Counted {
-    /// Counts the next bytes. Returns `false` if there is no room.
+    /// Reserves memory for the next bytes. Returns `false` if the pool has no room.
     fn receive(&mut self, data: &[u8]) -> bool {
         if self.is_grpc
             && self.received == 0
@@ -133,7 +134,7 @@ impl HttpBody for Counted {
                     if this.receive(frame.data_ref().map_or(&[], |data| data)) {
                         return Poll::Ready(Some(Ok(frame)));
                     }
-                    // The decoder holds the earlier bytes until it gets the error.
+                    // The decoder holds the earlier bytes until it gets the error, so return the error immediately.
                     if !is_first {
                         return this.overloaded();
                     }
@@ -145,8 +146,8 @@ impl HttpBody for Counted {
                 }
             }
         }
-        // The rest is read and discarded. HTTP/1 closes a connection with an unread body, and HTTP/2 one that has
-        // received data for many streams that it has reset; either would fail the caller's other calls.
+        // Read and discard the rest of the body. HTTP/1 closes a connection that has an unread body, and HTTP/2 closes a
+        // connection that receives data for many reset streams. Either would fail the caller's other calls.
         while this.received <= PREFIX_BYTES + MESSAGE_BYTES_MAX
             && let Some(Ok(frame)) = ready!(Pin::new(&mut this.body).poll_frame(cx))
         {

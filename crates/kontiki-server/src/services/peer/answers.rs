@@ -32,8 +32,8 @@ pub(super) struct Answers<Calls = Streaming<v1::PeerCalls>> {
     calls: Calls,
     /// Whether there may be more to read.
     reading: bool,
-    /// The calls in flight, exempt from Tokio's budget. Tokio gives a task 128 steps per poll and then wakes every future
-    /// that wants another step. Here that would be all of them, over and over.
+    /// The calls in flight, exempt from Tokio's cooperative budget. Tokio allows a task 128 operations per poll, and then wakes
+    /// every future that attempts another one. Here that would wake all calls, over and over.
     under_way: FuturesUnordered<Unconstrained<BoxFuture<'static, v1::PeerAnswer>>>,
 }
 

@@ -1,4 +1,5 @@
-//! The source of one watch's updates: this node's replica if the watch has a route, and otherwise the node's own client.
+//! The source of one watch's updates: this node's replica if the watch names a partition (has a route), and otherwise the node's
+//! own client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +21,9 @@ use crate::watch::Turns;
 
 /// The timeout for starting a watch at a replica.
 const BEGINS_WITHIN: Duration = Duration::from_secs(2);
-/// The number of slots for unrouted watches that one ordered watch takes, because it may buffer 16 MiB.
+/// An ordered watch takes this many of the admission slots for watches without a route, because it may buffer 16 MiB.
 const ORDERED_PLACES: usize = 256;
-/// An unrouted watch takes one more slot per this many bytes of its resume token.
+/// A watch without a route takes one more admission slot for every this many bytes of its resume token.
 const PLACE_BYTES: usize = 16 * 1024;
 
 /// One update of one watch.

@@ -1,5 +1,5 @@
-//! One multiplexed stream of watches. It runs only while its connection takes messages, and polls a watch only while the
-//! watch has credit. So a slow reader delays neither apply nor the other watches of its stream.
+//! One multiplexed stream of watches. It runs only while its connection accepts messages, and polls a watch only while the watch
+//! has flow control credit. So a slow reader delays neither the applying of writes nor the other watches of its stream.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,21 +20,21 @@ use super::source::{Source, Sources, Told};
 
 /// How long a stream batches updates after it has sent events. One message costs as much as dozens of events.
 const GATHERS_FOR: Duration = Duration::from_millis(5);
-/// The credit that a message costs in addition to its events and resume token, so that a paused reader is not sent resume
-/// tokens forever.
+/// The flow control credit that a message costs in addition to its events and resume token, so that a paused reader is not sent
+/// resume tokens forever.
 const MESSAGE_COST: u64 = 256;
-/// A round ends after this many bytes of distinct events.
+/// One round of collecting updates ends after this many bytes of distinct events.
 const ROUND_BYTES_MAX: usize = 2 * UPDATE_BYTES_MAX;
 
 type Pulled = (u64, Source, Result<Told, Status>);
 
 /// One running watch.
 struct Slot {
-    /// The remaining credit, or `None` if it is unlimited.
+    /// The remaining flow control credit, or `None` if it is unlimited.
     credit: Option<i64>,
     /// Cancels the wait for the next update.
     abort: Option<AbortHandle>,
-    /// The watch's source, while it has no credit.
+    /// The watch's source, parked here while the watch has no credit.
     parked: Option<Source>,
 }
 
@@ -46,7 +46,7 @@ struct Watches {
     pulling: FuturesUnordered<Abortable<BoxFuture<'static, Pulled>>>,
     ready: VecDeque<v1::WatchResponse>,
     gathers_until: Option<Instant>,
-    /// The caller's latest timestamp, and when it arrived.
+    /// The latest `stamp_ms` (a reading of the caller's clock) that the caller has sent, and when it arrived.
     stamp: (u64, Instant),
 }
 

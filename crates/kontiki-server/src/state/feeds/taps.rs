@@ -1,5 +1,6 @@
-//! The subscriptions of one feed. A range is indexed by the common prefix of its two bounds (its stem), with which every
-//! key in it starts. So a row costs one lookup per stem length in use, however many keys and prefixes are watched.
+//! The subscriptions of one watched replica. A range is indexed by its stem: the common prefix of its two bounds, with which
+//! every key in the range starts. So matching a written row costs one lookup per distinct stem length, however many keys and
+//! prefixes are watched.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -9,7 +10,7 @@ use kontiki_types::{Bytes, KeyRange, Version};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// When a range was last written, as far as its feed has advanced.
+/// The versions at which a watched range was last written, up to the version that its feed has reached.
 #[derive(Clone, Copy)]
 pub(crate) struct Hits {
     /// The range has no row with a version strictly between this one and `first`.
@@ -31,7 +32,7 @@ impl Hits {
     }
 }
 
-/// A page that a watcher has read, available while it is being delivered.
+/// A page of events that one watcher has read. Identical watches can reuse it while it is being delivered.
 struct Shared {
     from: Frontier,
     events: Weak<Vec<Event>>,
@@ -53,8 +54,8 @@ impl Tap {
         *self.hits.lock()
     }
 
-    /// Records rows with versions from `first` to `last`, in the round that started above version `round`. Returns whether
-    /// they are this subscription's first rows in that round.
+    /// Records that the range was written at versions from `first` to `last`. `round` is the feed's version before its current
+    /// advance. Returns whether these are the subscription's first rows in that advance.
     pub(super) fn hit(&self, round: Version, first: Version, last: Version) -> bool {
         let mut hits = self.hits.lock();
         let is_first = hits.last <= round;
@@ -75,7 +76,7 @@ impl Tap {
     }
 }
 
-/// The subscriptions of one feed, indexed by stem.
+/// The subscriptions of one feed, indexed by stem (the common prefix of a range's bounds).
 #[derive(Default)]
 pub(super) struct Taps {
     /// The subscriptions, each with its number of watches.
@@ -93,7 +94,7 @@ impl Taps {
         self.by_stem.is_empty()
     }
 
-    /// Adds a watch to an identical subscription, or creates one. A new subscription knows nothing about the rows up to
+    /// Adds a watch to an identical subscription, or creates a subscription. A new one has no record of the writes up to version
     /// `closed`.
     pub(super) fn add(&mut self, asked: &Subscription, closed: Version) -> Arc<Tap> {
         let (Subscription { range, filters, until, .. }, stem) = (asked.clone(), stem(&asked.range));

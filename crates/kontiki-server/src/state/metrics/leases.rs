@@ -27,7 +27,7 @@ pub(crate) struct LeaseMetrics {
 impl Default for LeaseMetrics {
     fn default() -> Self {
         let (leases, renewals, stood, ended, keys_expired) = Default::default();
-        // 50 ms to 6 s.
+        // The buckets span 50 ms to 6 s.
         Self { leases, renewals, stood, ended, keys_expired, late: Histogram::new(exponential_buckets(0.05, 2.0, 8)) }
     }
 }

@@ -11,7 +11,7 @@ use prometheus_client::registry::Unit;
 
 use crate::state::tenants::{Counts, Kind, Limit, Tenants};
 
-/// How many of the busiest namespaces get their own histogram. Each histogram has 23 rows.
+/// How many of the busiest namespaces get their own latency histogram. Each histogram has 23 time series.
 const TIMED_MAX: usize = 64;
 /// The label for all other namespaces. It is not a valid namespace name.
 const OTHERS: &str = "(other)";

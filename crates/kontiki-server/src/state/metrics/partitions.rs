@@ -1,4 +1,4 @@
-//! The metrics of splits and merges, and of the figures that drive them.
+//! The metrics of splits and merges, and of the partition sizes and loads that trigger them.
 
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -44,7 +44,7 @@ impl Default for PartitionMetrics {
             hot_without_cut: Family::default(),
             splits: Family::default(),
             merges: Family::default(),
-            // 0.5 ms to 16 s.
+            // The buckets span 0.5 ms to 16 s.
             births: Histogram::new(exponential_buckets(0.000_5, 2.0, 16)),
             births_waiting: Gauge::default(),
         }
@@ -82,14 +82,14 @@ impl PartitionMetrics {
         self.merges.get_or_create(&MergeLabels { end }).inc();
     }
 
-    /// Records how long the children created since the last call took to get a leader, and how many are still waiting to be
-    /// opened.
+    /// Records how long the partitions that splits have created since the last call took to get a leader, and how many are still
+    /// waiting to be opened.
     pub(crate) fn births(&self, took: &[Duration], waiting: usize) {
         took.iter().for_each(|took| self.births.observe(took.as_secs_f64()));
         self.births_waiting.set(waiting as u64);
     }
 
-    /// Records the figures of a partition, or removes them if `figures` is `None`.
+    /// Records the size and load of a partition, or removes them if `figures` is `None`.
     pub(crate) fn figures(&self, partition: PartitionId, figures: Option<&Figures>) {
         let labels = PartitionLabels { partition: partition.0 };
         let Some(figures) = figures else {

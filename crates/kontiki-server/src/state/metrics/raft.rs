@@ -76,7 +76,7 @@ const COUNTS: [Count; 8] = [
     },
 ];
 
-/// The figures of all groups of a node.
+/// The metrics of all Raft groups of a node.
 #[derive(Default)]
 pub(super) struct RaftMetrics {
     resting: NodeGauge,

@@ -42,7 +42,7 @@ impl Form {
     }
 }
 
-/// The weight of one range of an `Accept` header; 1 if it states none.
+/// Returns the quality (`q`) of one media range in an `Accept` header, or 1 if it states none.
 fn quality_of(range: &str) -> f32 {
     let stated = range.split(';').skip(1).find_map(|parameter| {
         let (name, value) = parameter.split_once('=')?;

@@ -30,7 +30,7 @@ pub(crate) struct WatchMetrics {
 impl Default for WatchMetrics {
     fn default() -> Self {
         let (watches, events, pages, ended, tail_bytes, closed_behind) = Default::default();
-        // 1 ms to a minute.
+        // The buckets span 1 ms to a minute.
         Self { watches, events, pages, lag: Histogram::new(exponential_buckets(0.001, 4.0, 9)), ended, tail_bytes, closed_behind }
     }
 }

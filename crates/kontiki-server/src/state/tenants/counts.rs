@@ -36,11 +36,11 @@ impl Limit {
 /// One namespace's counters since the node started.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Counts {
-    /// By [`Kind`].
+    /// The number of calls, indexed by [`Kind`].
     pub(crate) calls: [u64; 3],
-    /// By [`Kind`].
+    /// The bytes read or written, indexed by [`Kind`].
     pub(crate) bytes: [u64; 3],
-    /// By [`Limit`].
+    /// The number of refused calls, indexed by [`Limit`].
     pub(crate) refusals: [u64; 3],
     /// The namespace's size in the partitions that this node leads.
     pub(crate) led_bytes: u64,
@@ -58,7 +58,7 @@ impl Counts {
         self.by_time[(bucket as usize).min(BUCKETS - 1)] += 1;
     }
 
-    /// The calls that were timed.
+    /// Returns the number of calls whose duration was recorded.
     pub(crate) fn timed(&self) -> u64 {
         self.by_time.iter().sum()
     }

@@ -5,8 +5,7 @@ use std::time::Duration;
 use kontiki_types::namespace::Quotas;
 use tokio::time::Instant;
 
-/// Each node is assumed to have an extra demand of an even share divided by this, so that the first calls at an idle node
-/// are admitted.
+/// Each node's demand is padded by an even share of the quota divided by this, so that an idle node can admit its first calls.
 const RESERVE_PARTS: f64 = 10.0;
 /// The shortest and the longest retry delay in a refusal, in seconds.
 const WAITS: (f64, f64) = (0.02, 1.0);
@@ -17,7 +16,7 @@ pub(super) struct Rate {
     quota: u64,
     /// This node's fraction of the quota.
     fraction: f64,
-    /// The available units. At most one second's worth, and negative after a large call.
+    /// The available tokens (credit): at most one second's worth, and negative after a large call.
     credit: f64,
     filled: Option<Instant>,
 }
@@ -33,7 +32,7 @@ impl Rate {
         self.quota
     }
 
-    /// Sets the quota. A change clears any debt.
+    /// Sets the quota. Changing it clears any negative balance.
     pub(super) fn set_quota(&mut self, quota: u64) {
         if quota != self.quota {
             (self.quota, self.filled) = (quota, None);
@@ -46,8 +45,8 @@ impl Rate {
         self.fraction = (own as f64 + reserves / nodes) / (total.max(own) as f64 + reserves);
     }
 
-    /// Takes units if there is any credit, so even a call larger than one second's worth is admitted. Otherwise it returns
-    /// the retry delay.
+    /// Takes `units` if the balance is positive, so that even a call larger than one second's worth is admitted. Otherwise it
+    /// returns the retry delay.
     pub(super) fn take(&mut self, units: u64, now: Instant) -> Result<(), Duration> {
         if self.quota == Quotas::UNLIMITED {
             return Ok(());
@@ -62,13 +61,13 @@ impl Rate {
         Ok(())
     }
 
-    /// The whole seconds until there is credit again, as of the last call.
+    /// The whole seconds until the balance is positive again, as of the last call.
     pub(super) fn debt_s(&self) -> u64 {
         // Avoid dividing by zero, although validation rejects a rate quota of 0.
         if self.quota == 0 { 0 } else { (-self.credit / (self.quota as f64 * self.fraction)) as u64 }
     }
 
-    /// Takes units, with or without credit.
+    /// Takes `units`, even if that makes the balance negative.
     pub(super) fn owe(&mut self, units: u64) {
         self.credit -= units as f64;
     }

@@ -1,9 +1,9 @@
 //! Shares a node fairly among the namespaces that call it, by the cost of their calls in flight.
 //!
-//! Ten times a second, the concurrency window of each kind of call is divided by need. A namespace that needs less than its
-//! share gets all it needs, and the rest goes to the others by weight. A call beyond the share waits for another call of
-//! its namespace to finish. Waiting costs the node nothing and applies backpressure, whereas a refusal costs nearly as much
-//! as a response.
+//! Ten times a second, the concurrency window (the total cost allowed in flight) of each kind of call is divided among the
+//! namespaces by need. A namespace that needs less than its share gets all it needs, and the rest goes to the others by weight. A
+//! call beyond the share waits for another call of its namespace to finish. Waiting costs the node nothing and applies
+//! backpressure, whereas a refusal costs nearly as much as a response.
 //!
 //! **Invariant:** a namespace never waits if it is the only active one, or has no call of that kind in flight.
 
@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use super::Kind;
 use super::window::Window;
 
-/// The length of a round, after which the windows are divided again. A call counts for at most two rounds, so that one that
-/// hangs does not block its namespace.
+/// The length of a round, after which the concurrency windows are divided again. A call counts as in flight for at most two
+/// rounds, so that a call that hangs does not block its namespace.
 const TURN_EVERY: Duration = Duration::from_millis(100);
 /// A namespace counts as active for this long after a call.
 const ACTIVE_FOR: Duration = Duration::from_secs(2);
@@ -31,7 +31,8 @@ const QUEUED_NS_MAX: u64 = 100_000_000;
 pub(super) struct Shares {
     active: BTreeMap<NamespaceId, Active>,
     windows: [Window; 3],
-    /// For each kind, the share per unit of weight, or `None` if the window has room for all calls.
+    /// For each kind of call, a namespace's share of the concurrency window per unit of weight, or `None` if the window has room
+    /// for all calls.
     levels_ns: [Option<u64>; 3],
     turn: u64,
     turned: Option<Instant>,
@@ -131,7 +132,8 @@ impl Shares {
     }
 }
 
-/// Divides a window among weighted needs, and returns the share per unit of weight. Returns `None` if all needs fit.
+/// Divides a concurrency window among namespaces, given as `(need, weight)`, and returns the share per unit of weight. Returns
+/// `None` if all needs fit.
 fn level_ns(window_ns: u64, mut needs: Vec<(u64, u64)>) -> Option<u64> {
     needs.sort_by_key(|(need_ns, weight)| need_ns / weight);
     let (mut left_ns, mut weights) = (window_ns, needs.iter().map(|(_, weight)| weight).sum::<u64>());
@@ -193,8 +195,8 @@ mod tests {
 
     const PRICE_NS: u64 = FLOOR_NS / 100;
 
-    /// Simulates namespaces, each given as `(weight, callers)`, whose calls take longer the more are in flight. Returns the
-    /// number of concurrent calls of each after three seconds.
+    /// Simulates namespaces, each given as `(weight, callers)`, on a node whose latency grows with the number of calls in flight.
+    /// Returns the number of concurrent calls of each namespace after three seconds.
     fn running(namespaces: &[(u32, usize)]) -> Vec<usize> {
         let (mut shares, mut now) = (Shares::default(), Instant::now());
         let mut calls: Vec<(Vec<Charge>, Vec<oneshot::Receiver<Charge>>)> =

@@ -1,14 +1,15 @@
 //! The concurrency window: how much work of one kind a node keeps in flight while namespaces compete. It is as large as
 //! possible without making calls slower.
 //!
-//! The latency at the smallest window is the baseline. If calls wait for the network, more concurrency does not slow them
-//! down, and the window grows. If they wait for processors or a disk, it does, and the window shrinks again.
+//! The latency at the smallest window is the baseline. If calls wait for the network, more concurrency does not slow them down,
+//! and the window grows. If they wait for the CPU or a disk, more concurrency does slow them down, and the window shrinks again.
 
 use std::time::Duration;
 
-/// The smallest window, in units of the cost model. It equals about 64 small puts, which share their fsyncs well.
+/// The smallest window, in ns of CPU time according to the cost model. It equals about 64 small puts, enough to batch their
+/// fsyncs well.
 pub(super) const FLOOR_NS: u64 = 1_000_000;
-/// The window shrinks when latency exceeds the baseline by more than the baseline divided by this.
+/// The window shrinks when latency exceeds `baseline + baseline / SLOWER_PARTS`.
 const SLOWER_PARTS: u32 = 5;
 /// The window shrinks by its size divided by this.
 const SHRINK_PARTS: u64 = 4;

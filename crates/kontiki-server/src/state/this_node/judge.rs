@@ -17,7 +17,7 @@ use super::ThisNode;
 use crate::base::security::RULES_CURRENT_WITHIN;
 use crate::state::origin::{Link, Origin};
 
-/// How long a forwarded call waits for this node to fetch the forwarding node's rules.
+/// How long a forwarded call waits for this node to fetch access rules as new as the forwarding node's.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
 
 impl Facts for ThisNode {
@@ -47,7 +47,8 @@ struct Forbidden<'p> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Heed {
     All,
-    /// Only callers that act as a user. In an open cluster, all others have all permissions.
+    /// Only callers that restrict themselves to a user's permissions (`Caller::ActingAs`). In an open cluster, all others have
+    /// all permissions.
     Acting,
 }
 
@@ -57,7 +58,8 @@ impl ThisNode {
         self.judge_counting(origin, method, need).map(drop)
     }
 
-    /// Like [`ThisNode::judge`]. Returns whether rehearsal mode has counted the call as a would-be refusal.
+    /// Like [`ThisNode::judge`]. Returns whether rehearsal mode (a dry run of access control) has counted the call as a would-be
+    /// refusal.
     #[inline]
     pub(crate) fn judge_counting(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<bool, CallError> {
         if self.is_exempt(origin) { Ok(false) } else { self.judge_by_rules(origin, method, need) }
@@ -82,7 +84,7 @@ impl ThisNode {
         if policy.rules().head.mode == Mode::Rehearsing
             && !origin.is_counted
             && let Err(forbidden) = self.decide(&policy, origin, Heed::All, need)
-            // The first node has already counted an unauthenticated caller, together with its host.
+            // The node that first received the call has already counted an unauthenticated caller, together with its host.
             && (origin.on_behalf.is_none() || forbidden.denied.reason != Denial::Unauthenticated)
         {
             self.count(origin, method, &forbidden, false);
@@ -114,7 +116,7 @@ impl ThisNode {
         check(subject, need)
     }
 
-    /// Builds the error for a forbidden call. A client does not retry after `Denied`, so a node that is unsure of its rules
+    /// Builds the error for a forbidden call. A client does not retry after `Denied`, so a node whose rules may be out of date
     /// returns `Unavailable`.
     fn refusal(&self, policy: &Policy, origin: &Origin, Forbidden { denied, by_forwarder, .. }: Forbidden<'_>) -> CallError {
         let is_keyless = origin.link.as_ref().is_some_and(|link| link.proof.caller == Caller::Anonymous);
@@ -162,7 +164,7 @@ impl ThisNode {
         self.decide(&policy, origin, enforced(&policy), need).is_ok()
     }
 
-    /// Returns the caller's name if a closed cluster would allow the call, and otherwise the refusal.
+    /// Returns the caller's name if the call would be allowed with authentication required, and otherwise the refusal.
     pub(crate) fn as_if_closed(&self, origin: &Origin, need: Need<'_>) -> Result<String, Denied> {
         let policy = self.access().policy();
         self.decide(&policy, origin, Heed::All, need)
@@ -199,7 +201,7 @@ impl ThisNode {
             && self.may(&Origin { on_behalf: None, ..origin.clone() }, Need::Admin)
     }
 
-    /// Fetches the rules of the node that has forwarded a call.
+    /// Fetches access rules at least as new as those of the node that forwarded the call.
     pub(crate) async fn catch_up(&self, origin: &Origin) -> Result<(), CallError> {
         let version = origin.on_behalf.as_ref().map_or(0, |named| named.rules_version);
         let reached = timeout(CATCH_UP_WITHIN, self.access().reach(version)).await;
@@ -208,8 +210,8 @@ impl ThisNode {
         })
     }
 
-    /// Returns how long ago the rules were last known to be current. The leader of the system partition knows this
-    /// directly, and pings pass it on.
+    /// Returns how long ago the access rules were last known to be current. The leader of the system partition knows this
+    /// directly, and other nodes learn it from pings.
     pub(crate) fn rules_age(&self) -> Option<Duration> {
         let led_within = self.inner.parts.led_within;
         if let Some(system) = self.replica(PartitionId::SYSTEM).filter(|system| system.has_led_within(led_within))
@@ -259,7 +261,7 @@ fn check<'p>(subject: Result<Subject<'p>, Denied>, need: Need<'_>) -> Result<Sub
     subject.check(need).map(|()| subject).map_err(|denied| Forbidden { user: subject.name(), denied, by_forwarder: false })
 }
 
-/// Prefers the certificate's flaw as the reason, which is more informative than an unknown key.
+/// If the peer's certificate has a defect, reports that as the reason, because it is more informative than "unknown key".
 fn with_flaw(link: &Link, denied: Denied) -> Denied {
     link.proof.flaw.as_ref().map_or(denied, |flaw| Denial::Unauthenticated.because(flaw))
 }

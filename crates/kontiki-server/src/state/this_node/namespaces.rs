@@ -13,7 +13,7 @@ use crate::state::tenants::Tenants;
 use crate::state::usage::UsageBook;
 
 impl ThisNode {
-    /// The namespaces' quotas and use of this node.
+    /// The namespaces' quotas, and their usage of this node.
     #[inline]
     pub(crate) fn tenants(&self) -> &Tenants {
         &self.access().tenants
@@ -24,8 +24,8 @@ impl ThisNode {
         &self.inner.usage
     }
 
-    /// Looks up a namespace by name. It must be in use and visible to the caller, and the error does not reveal which of
-    /// the two failed.
+    /// Looks up a namespace by name. It must exist, not be deleted, and be visible to the caller. A namespace that the caller may
+    /// not see gives the same error as one that does not exist.
     pub(crate) fn namespace_called(&self, origin: &Origin, name: &str) -> Result<NamespaceId, CallError> {
         check_name(name)?;
         if name == DEFAULT_NAME {
@@ -45,7 +45,7 @@ impl ThisNode {
         if id < self.access().policy().namespaces().next() {
             return Ok(());
         }
-        // The caller may have got the id from the leader just before this node learns of it.
+        // The caller may have got the id from the system partition's leader just before this node learns of the namespace.
         self.access().behind.notify_one();
         Err(CallError::unavailable(format!(
             "{} knows no namespace {id} yet; `kontiki namespace list` shows the ids",
@@ -53,7 +53,7 @@ impl ThisNode {
         )))
     }
 
-    /// Checks that a namespace is in use.
+    /// Checks that a namespace exists and is not deleted.
     #[inline]
     pub(crate) fn check_namespace(&self, id: NamespaceId) -> Result<(), CallError> {
         if id <= NamespaceId::DEFAULT { Ok(()) } else { self.check_created(id) }
@@ -77,8 +77,8 @@ impl ThisNode {
         }
     }
 
-    /// Builds the error for a missing namespace. A client does not retry after `NoNamespace`, so a node that is unsure of
-    /// its rules returns `Unavailable`.
+    /// Builds the error for a missing namespace. A client does not retry after `NoNamespace`, so a node whose namespace table may
+    /// be out of date returns `Unavailable`.
     fn no_namespace(&self, why: String) -> CallError {
         if self.rules_age().is_some_and(|age| age <= RULES_CURRENT_WITHIN) {
             return Denial::NoNamespace.because(why).into();
@@ -103,9 +103,8 @@ impl ThisNode {
         !self.tenants().is_used() || !(self.hides(origin, &range.start) || self.hides(origin, &range.end))
     }
 
-    /// Returns the map as a caller may see it. Partition bounds are keys, so those in namespaces that the caller cannot see
-    /// are replaced by numbers. All partitions stay in the map, because a client would assume that a missing one was
-    /// merged.
+    /// Returns the map as a caller may see it. Partition bounds reveal keys, so bounds in namespaces that the caller cannot see
+    /// are replaced by numbers. All partitions stay in the map, because a client would assume that a missing one was merged.
     pub(crate) fn map_for(&self, origin: &Origin, mut map: Arc<PartitionMap>) -> Arc<PartitionMap> {
         // Never mask the map for a node. A removed node has no permissions, but still merges other nodes' maps into its
         // own.

@@ -20,7 +20,7 @@ impl ThisNode {
         log.or_else(|| self.inner.excluded.lock().clone())
     }
 
-    /// Like [`ThisNode::fault`], but also reports a hanging disk. Placement gives such a node neither leaderships nor
+    /// Like [`ThisNode::fault`], but also reports a hanging disk. The placement driver gives such a node neither leaderships nor
     /// replicas.
     fn fault_or_hang(&self) -> Option<String> {
         self.fault().or_else(|| self.disk_hang().map(|hang| hang.to_string()))
@@ -38,8 +38,8 @@ impl ThisNode {
         *self.inner.catching_up.lock() = missing;
     }
 
-    /// Whether the node serves everything it should: its replicas have caught up once since its start, and neither it
-    /// nor one of them has a fault.
+    /// Whether the node is ready: its replicas have caught up at least once since it started, and neither the node nor any
+    /// replica has a fault.
     pub(crate) fn is_ready(&self) -> bool {
         self.not_ready().is_none()
     }
@@ -67,7 +67,8 @@ impl ThisNode {
         let fault = map.partitions.iter().filter(votes).find_map(|descriptor| {
             let partition = descriptor.id;
             let Some(group) = self.replica(partition) else {
-                // Lagging behind a split affects readiness no more than lagging behind any other entry.
+                // Ignore a replica that is missing only because a split has not been applied here yet. That is ordinary
+                // replication lag.
                 let why = self.inner.broken.lock().get(&partition).cloned();
                 let why = why.filter(|_| !self.is_overlapped(descriptor))?;
                 return Some(format!("the replica of {partition} is not open: {why}"));

@@ -1,4 +1,4 @@
-//! The reader finds the calls that the decoder would find, and reserves memory before it buffers them.
+//! Tests that the reader finds the same calls as the protobuf decoder, and reserves memory before it buffers them.
 
 use std::time::Duration;
 
@@ -93,7 +93,8 @@ async fn a_damaged_message_yields_the_calls_of_the_decoder_or_an_error() {
 async fn a_refused_call_is_identified_even_if_its_id_comes_last() {
     let mut call = put(0, 5000).encode_to_vec();
     call.extend(StreamCall { id: 300, ..Default::default() }.encode_to_vec());
-    // The keys of a batch get have the field number and wire type of a stream's calls. The namespace is an unknown field.
+    // A `BatchGetRequest` passes for a stream message, because its keys have the same field number and wire type as a stream's
+    // calls. Its namespace is then an unknown field.
     let message = v1::BatchGetRequest { keys: vec![call.into()], namespace: "unknown".to_owned(), ..Default::default() };
     let (body, pool) = (framed(&message), pool());
     let _full = fill(&pool);
