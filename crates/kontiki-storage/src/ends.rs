@@ -35,7 +35,8 @@ use crate::schema::{self, Key};
 #[derive(Clone, Debug)]
 pub struct Ends(Arc<Mutex<Table>>);
 
-/// The state of the lease clock. Stored as is, followed by a byte 1 if the partition tracks grants.
+/// The state of the lease clock. It is stored as is, followed by the byte 1 if the partition records the versions of lease
+/// grants.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Led {
     /// The highest lease clock timestamp applied so far.
@@ -44,15 +45,16 @@ struct Led {
     latest: u64,
 }
 
-/// Stored as `(at, ttl_ms, deadline)`, followed by `granted_at` unless that is zero.
+/// A local or remote lease, with its home key in `at`. Stored as `(at, ttl_ms, deadline)`, followed by `granted_at` unless that
+/// is zero.
 #[derive(Clone, Debug)]
 struct Lease {
     at: Bytes,
-    /// 0 for a remote lease.
+    /// The TTL, or 0 for a remote lease (one whose home key is in another partition, or that has expired or been revoked).
     ttl_ms: u64,
     deadline: u64,
-    /// The version of the write that granted the lease. Zero for a remote lease, or if the partition did not track grants
-    /// at the time.
+    /// The version of the write that granted the lease. Zero for a remote lease, or if the partition did not yet record such
+    /// versions.
     granted_at: Version,
     keys: BTreeSet<Bytes>,
 }
@@ -62,9 +64,9 @@ struct Lease {
 pub struct Table {
     partition: PartitionId,
     range: KeyRange,
-    /// `None` until the partition gets its first lease or key with a TTL.
+    /// The lease clock. `None` until the partition gets its first lease or key with a TTL.
     led: Option<Led>,
-    /// The index of the last entry that carried a lease clock timestamp. Not stored.
+    /// The index of the last log entry that carried a lease clock timestamp. Not persisted.
     read_at_index: u64,
     leases: BTreeMap<LeaseId, Lease>,
     by_deadline: BTreeSet<(u64, LeaseId)>,
@@ -77,7 +79,8 @@ pub struct Table {
     soon: Option<Soon>,
     /// Whether new leases record the version of their grant.
     tracks_grants: bool,
-    /// Whether a lease of this partition may have keys that are older than its grant. Not stored.
+    /// Whether a lease may still have keys that were written before its grant, under an earlier lease with the same id. Not
+    /// persisted.
     may_have_older_keys: bool,
 }
 
@@ -116,7 +119,7 @@ impl Ends {
         Self(Arc::new(Mutex::new(Table { partition: of.id, range: of.range.clone(), ..Table::default() })))
     }
 
-    /// Loads the table from the engine, which holds the state after entry `index`.
+    /// Loads the table from the engine, which holds the state after log entry `index`.
     pub(crate) fn load(engine: &dyn Engine, of: &Descriptor, index: u64) -> Result<Self, Fault> {
         let ends = Self::new(of);
         let mut table = ends.lock();
@@ -148,7 +151,7 @@ impl Ends {
         Ok(ends)
     }
 
-    /// Locks the table. Apply blocks while the lock is held.
+    /// Locks the table. Applying log entries blocks while the lock is held.
     pub fn lock(&self) -> MutexGuard<'_, Table> {
         self.0.lock()
     }
@@ -176,7 +179,7 @@ impl Table {
         !self.by_deadline.is_empty() || self.led.is_some_and(|led| led.ms < led.latest)
     }
 
-    /// Returns the number of local leases.
+    /// Returns the number of local leases, which are those with a home key in this partition.
     pub fn lease_count(&self) -> usize {
         self.by_deadline.len()
     }
@@ -208,7 +211,8 @@ impl Table {
         self.leases.iter().filter(move |(_, lease)| lease.ttl_ms > 0 && range.contains(&lease.at)).map(|(id, _)| *id)
     }
 
-    /// Returns the remote leases.
+    /// Returns the remote leases. They have keys here, but their home key is in another partition, or they have expired or been
+    /// revoked.
     pub fn guests(&self) -> impl Iterator<Item = LeaseRef> {
         self.guests.iter().filter_map(|id| Some(LeaseRef { id: *id, at: self.place_of(*id)?.clone() }))
     }
@@ -220,7 +224,7 @@ impl Table {
             let mut status = LeaseStatus::new(*id, lease.at.clone());
             (status.ttl_ms, status.key_count) = (lease.ttl_ms, lease.keys.len() as u64);
             // The time left can exceed the TTL if the lease was granted again with a shorter TTL. An imported lease has no
-            // deadline until it is started.
+            // deadline until `start_all` starts its TTL.
             let left_ms = lease.deadline.saturating_sub(led_ms.max(self.led_ms()));
             status.left_ms = if lease.deadline == u64::MAX { lease.ttl_ms } else { left_ms };
             status
@@ -232,7 +236,7 @@ impl Table {
         self.leased.get(key).copied()
     }
 
-    /// Returns whether a lease is local and its deadline has passed.
+    /// Returns whether a lease has its home key in this partition and its deadline has passed.
     pub(crate) fn is_over(&self, lease: LeaseId) -> bool {
         self.leases.get(&lease).is_some_and(|known| known.ttl_ms > 0 && known.deadline <= self.led_ms())
     }
@@ -243,14 +247,14 @@ impl Table {
     }
 }
 
-/// Changes made by apply.
+/// The changes that are made while log entries are applied.
 impl Table {
     /// Records a change of the partition's range.
     pub(crate) fn set_range(&mut self, range: &KeyRange) {
         self.range = range.clone();
     }
 
-    /// Advances the lease clock to the timestamp carried by entry `index`.
+    /// Advances the lease clock to the timestamp carried by log entry `index`.
     pub(crate) fn read(&mut self, led_ms: u64, index: u64, batch: &mut Batch) {
         self.read_at_index = index;
         self.change_led(batch, |led| led.ms = led.ms.max(led_ms));
@@ -302,7 +306,7 @@ impl Table {
         }
     }
 
-    /// Returns whether the table of a pinned partition has no room for another lease or leased key.
+    /// Returns whether the table of a pinned (etcd-compatible) partition has no room for another lease or leased key.
     pub(crate) fn is_full(&self) -> bool {
         self.leases.len() + self.leased.len() >= PINNED_LEASED_MAX || self.bytes >= PINNED_LEASED_BYTES_MAX
     }
@@ -341,8 +345,8 @@ impl Table {
         }
     }
 
-    /// Stores a lease in memory and in the engine. It must not be in the table. A remote lease without keys is deleted
-    /// instead.
+    /// Stores a lease in memory and in the engine. The lease must not be in the table already. A remote lease without keys is
+    /// deleted instead.
     fn store(&mut self, id: LeaseId, lease: Lease, batch: &mut Batch) {
         let key = Key::<&[u8]>::Lease { partition: self.partition, lease: id }.encode();
         if lease.ttl_ms == 0 && lease.keys.is_empty() {

@@ -17,7 +17,7 @@ use crate::ends::Deeds;
 use crate::engine::{Batch, Engine};
 use crate::schema::{self, Key};
 
-/// The rows that a transaction writes; `None` deletes the key.
+/// The rows that a transaction writes. A value of `None` deletes the key.
 pub type Rows = BTreeMap<Bytes, Option<Bytes>>;
 
 /// The locks and pending writes that a transaction holds from `Prepare` to `Resolve`. Stored as
@@ -28,11 +28,11 @@ pub struct Prepared {
     pub anchor: Bytes,
     /// The reply to `Prepare`, which includes the version of the locks.
     pub vote: Vote,
-    /// The rows of each branch.
+    /// The rows that the transaction writes in its then branch and in its else branch.
     pub rows: [Rows; 2],
     /// Read locks. Other requests may read these keys, but not write them.
     pub reads: Spans,
-    /// The side effects of each branch.
+    /// The side effects (TTLs, lease changes and appends) of the then branch and of the else branch.
     pub deeds: [Deeds; 2],
     /// Write intents on the keys of `rows` and `deeds`. Other requests may neither read nor write them.
     pub intents: Spans,
@@ -45,7 +45,8 @@ pub struct Prepared {
 pub(crate) struct Terms {
     /// Leases that can neither expire nor be revoked until the transaction is resolved.
     pub(crate) leases: LeaseUses,
-    /// Whether a branch was rejected. If so, the stored vote alone is not a complete answer for a coordinator.
+    /// Whether the operations of a branch were rejected. The rejection is not stored, so the stored vote cannot answer a repeated
+    /// prepare.
     pub(crate) has_refusal: bool,
 }
 
@@ -96,10 +97,10 @@ impl Prepared {
     }
 }
 
-/// A commit decision, kept from `Commit` to `Forget`. Stored as the tuple of its fields.
+/// A transaction's commit decision, kept from its `Commit` step to its `Forget` step. Stored as the tuple of its fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decided {
-    /// The anchor key. In a split or merge, the decision follows this key.
+    /// The key whose partition holds the decision. In a split or merge, the decision moves with this key.
     pub anchor: Bytes,
     /// The commit version and the chosen branch.
     pub decision: Decision,
@@ -161,8 +162,8 @@ impl Locks {
         self.iter().map(|(_, prepared)| prepared.size_bytes).sum()
     }
 
-    /// Returns whether a read of `keys` at version `at` must wait, because an intent at or below `at` may still commit at
-    /// or below it.
+    /// Returns whether a read of `keys` at version `at` must wait. It must if one of them has a write intent at or below `at`,
+    /// because that transaction may still commit at or below `at`.
     pub fn hide(&self, keys: &Spans, at: Version) -> bool {
         self.iter().any(|(_, held)| held.vote.version <= at && held.intents.overlaps(keys))
     }
@@ -230,7 +231,7 @@ impl Locks {
         Arc::make_mut(&mut self.0).insert(txn, Prepared::new(stored, record.len()));
     }
 
-    /// Divides all locks at the split key, and returns the child's locks.
+    /// Divides all locks between the two halves of a split, and returns the child's locks.
     pub(crate) fn split(&mut self, parent: &Descriptor, child: &Descriptor, batch: &mut Batch) -> Self {
         let mut born = Self::default();
         for (txn, held) in self.clone().iter() {
@@ -246,7 +247,7 @@ impl Locks {
         born
     }
 
-    /// Releases locks.
+    /// Releases a transaction's locks, and returns them.
     pub(crate) fn remove(&mut self, partition: PartitionId, txn: TxnId, batch: &mut Batch) -> Option<Arc<Prepared>> {
         let prepared = Arc::make_mut(&mut self.0).remove(&txn)?;
         batch.delete(&Key::<&[u8]>::Prepared { partition, txn }.encode());
@@ -281,7 +282,7 @@ impl Decisions {
         born
     }
 
-    /// Takes over the decisions of an absorbed partition.
+    /// Takes over the commit decisions of a partition that was absorbed by a merge.
     pub(crate) fn unite(&self, partition: PartitionId, other: &Self, batch: &mut Batch) {
         other.all().into_iter().for_each(|(txn, decided)| self.insert(partition, txn, Decided::clone(&decided), batch));
     }

@@ -21,7 +21,8 @@ use crate::schema;
 
 /// The current format byte of records.
 pub const RECORD_FORMAT: u8 = 1;
-/// The size of a record's header. Without a TTL, a lease or a pinned namespace's fields, the value follows directly.
+/// The size of a record's header, in bytes. The value follows directly, unless the record has a TTL, a lease or the etcd fields
+/// of a pinned namespace.
 pub const HEADER_BYTES: usize = 3;
 
 const PUT: u8 = 1;
@@ -31,7 +32,8 @@ const TIMED: u8 = 1;
 const LEASED: u8 = 2;
 const EXPIRED: u8 = 4;
 const PINNED: u8 = 8;
-/// The size of the numbers that follow the header of a put in a pinned namespace.
+/// The size of the three etcd fields (creation revision, version and lease) that follow the header of a put in a pinned
+/// namespace.
 const PINNED_BYTES: usize = 24;
 /// The size of the TTL or lease id that follows the header of a put that has one.
 const LIFETIME_BYTES: usize = 8;
@@ -39,7 +41,7 @@ const LIFETIME_BYTES: usize = 8;
 /// The expiry information of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flags {
-    /// The record has none.
+    /// The record has no expiry information.
     None,
     /// A put with a TTL or a lease.
     Ends(Lifetime),
@@ -85,7 +87,8 @@ pub fn record_into(value: Option<&[u8]>, flags: Flags, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends the record of a pair, or of its delete. The pair's key and `modified` are stored in the engine key.
+/// Appends the record of an etcd key-value pair, or a tombstone if the pair is deleted. The pair's key and its `modified`
+/// revision are stored in the engine key instead.
 pub(crate) fn pair_into(pair: &Pair, out: &mut Vec<u8>) {
     if pair.is_deleted() {
         return delete_into(out);
@@ -95,7 +98,8 @@ pub(crate) fn pair_into(pair: &Pair, out: &mut Vec<u8>) {
     out.extend_from_slice(&pair.value);
 }
 
-/// Decodes the pair from a put in a pinned namespace that [`kind`] accepts. Returns `None` for any other record.
+/// Decodes an etcd key-value pair from a record that [`kind`] accepts. Returns `None` unless the record is a put in a pinned
+/// (etcd-compatible) namespace.
 pub fn pair<'a>(key: &'a [u8], modified: Version, record: &'a [u8]) -> Option<Pair<&'a [u8]>> {
     let (numbers, value) = record.strip_prefix(&[RECORD_FORMAT, PUT, PINNED])?.split_at_checked(PINNED_BYTES)?;
     let &[created, version, lease] = numbers.as_chunks().0 else { return None };

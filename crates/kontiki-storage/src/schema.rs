@@ -25,9 +25,9 @@
 //! version is inverted, so that the newest sorts first. The namespace has a fixed length and needs no escaping, which saves
 //! three bytes on most keys. A data key without its version is called its *key prefix* (often `part` in the code).
 //!
-//! The last three kinds are indexed by key, so a split moves none of them. All other kinds carry the id of the partition
-//! that *owns* them. Per-partition kinds that were added in later cluster levels lie at the end of the sessions' range, so
-//! that snapshots need no new range for them.
+//! The last three kinds are indexed by key, so a split moves none of them. All other kinds carry the id of the partition that
+//! *owns* them. Per-partition kinds that were added in later cluster levels sort directly after the partition's sessions, within
+//! the same key range, so that snapshots need no new range for them.
 
 use bytes::Bytes;
 use kontiki_types::key::{KeyRange, NAMESPACE_PREFIX_BYTES};
@@ -56,7 +56,8 @@ const DATA: u8 = 0x10;
 const TIMED: u8 = 0x11;
 const LEASED: u8 = 0x12;
 
-/// Takes the place of a session's partition id in the records that follow the sessions. No partition has this id.
+/// The records that sort after a partition's sessions have this value where a session key has the session's partition id. No
+/// partition has this id.
 const NO_SESSION: [u8; 8] = [0xff; 8];
 
 /// Follows every `00` inside a user key.
@@ -100,14 +101,14 @@ pub enum Key<B> {
     Prepared {
         /// The partition that keeps it.
         partition: PartitionId,
-        /// The attempt.
+        /// The transaction attempt.
         txn: TxnId,
     },
     /// A transaction's commit decision, in its anchor partition: see `locks`.
     Decided {
         /// The partition that keeps it.
         partition: PartitionId,
-        /// The attempt.
+        /// The transaction attempt.
         txn: TxnId,
     },
     /// Marks a partition that waits to be absorbed by a merge: `encode(seal)`.
@@ -122,18 +123,18 @@ pub enum Key<B> {
     },
     /// One version of one key: see `record`.
     Data {
-        /// The internal key, at least as long as a namespace.
+        /// The internal key: a namespace prefix followed by the user key.
         key: B,
         /// The version.
         version: Version,
     },
-    /// A partition's lease clock, stored once it has had a lease or a key with a TTL. See `ends` for this kind and the next
-    /// four.
+    /// A partition's lease clock. It is stored once the partition has had a lease or a key with a TTL. See `ends` for this kind
+    /// and the next four.
     Led {
         /// The partition.
         partition: PartitionId,
     },
-    /// A local or remote lease.
+    /// A lease that has its home key or any attached keys in the partition.
     Lease {
         /// The partition.
         partition: PartitionId,
@@ -155,12 +156,12 @@ pub enum Key<B> {
         /// The internal key.
         key: B,
     },
-    /// The metadata of a pinned partition. See `pinned` for this kind and the next.
+    /// The metadata of a pinned (etcd-compatible) partition. See `pinned` for this kind and the next.
     Pinned {
         /// The partition.
         partition: PartitionId,
     },
-    /// Keys that one revision has changed, in order.
+    /// The keys that one revision of a pinned (etcd-compatible) partition has changed, in order.
     History {
         /// The partition.
         partition: PartitionId,
@@ -305,39 +306,39 @@ pub fn place(bytes: &[u8]) -> String {
     format!("record `{}`", kontiki_types::key::display(bytes))
 }
 
-/// Every replica record of the node: `[from, to)`.
+/// Returns the engine range `[from, to)` that holds the `Replica` records of all partitions.
 pub fn replicas() -> (Vec<u8>, Vec<u8>) {
     (vec![REPLICA], vec![REPLICA + 1])
 }
 
-/// Every session that a partition keeps, and the records that follow them: `[from, to)`.
+/// Returns the engine range `[from, to)` that holds a partition's sessions and the metadata records that sort after them.
 pub fn sessions(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
     let mut from = Vec::with_capacity(9);
     put_partition(&mut from, SESSION, partition);
     let mut to = from.clone();
-    // Longer than any session key, and before the next partition's first.
+    // This bound is longer than any session key, so it sorts after all of them, but before the next partition's first key.
     to.extend([0xff; 17]);
     (from, to)
 }
 
-/// Every transaction record that a partition keeps: `[from, to)`.
+/// Returns the engine range `[from, to)` that holds a partition's transaction records.
 pub fn transactions(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
     let (mut from, _) = sessions(partition);
     from.extend(NO_SESSION);
     (from, Key::<&[u8]>::Seal { partition }.encode())
 }
 
-/// The lease clock, the leases and the shifts of a partition: `[from, to)`.
+/// Returns the engine range `[from, to)` that holds a partition's lease clock, its leases and its deadline offsets from merges.
 pub fn ends(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
     (Key::<&[u8]>::Led { partition }.encode(), Key::<&[u8]>::Pinned { partition }.encode())
 }
 
-/// The deadlines of the keys in `range`: `[from, to)`.
+/// Returns the engine range `[from, to)` that holds the deadlines of the keys in `range`.
 pub fn timed(range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
     by_key(TIMED, range)
 }
 
-/// The leases of the keys in `range`: `[from, to)`.
+/// Returns the engine range `[from, to)` that records the lease of each key in `range`.
 pub fn leased(range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
     by_key(LEASED, range)
 }
@@ -349,12 +350,13 @@ fn by_key(kind: u8, range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
 /// A function that returns the engine range holding one kind of record for the keys in a range.
 pub type ByKey = fn(&KeyRange) -> (Vec<u8>, Vec<u8>);
 
-/// Returns the kinds of records that are indexed by key, in order. Without `has_ends`, that is only the data.
+/// Returns one range function for each kind of record that is indexed by key, in sort order. That is only the data, unless
+/// `has_ends` says that the partition has had leases or TTLs.
 pub fn kinds_by_key(has_ends: bool) -> &'static [ByKey] {
     if has_ends { &[data, timed, leased] } else { &[data] }
 }
 
-/// Every data record of the keys in `range`: `[from, to)`.
+/// Returns the engine range `[from, to)` that holds all data records of the keys in `range`.
 pub fn data(range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
     let to = if range.end.is_empty() { vec![DATA + 1] } else { data_bound(&range.end) };
     (data_bound(&range.start), to)
@@ -387,7 +389,8 @@ pub(crate) fn past(part: &[u8]) -> Vec<u8> {
     [part, &[0xff; VERSION_BYTES + 1]].concat()
 }
 
-/// Where the records of keys at or after `key` begin. `key` may be shorter than a namespace.
+/// Returns the engine key at which the data records of the keys at or after `key` begin. `key` may be shorter than a namespace
+/// prefix.
 fn data_bound(key: &[u8]) -> Vec<u8> {
     if key.len() < NAMESPACE_PREFIX_BYTES {
         let mut out = vec![DATA];
@@ -397,8 +400,9 @@ fn data_bound(key: &[u8]) -> Vec<u8> {
     data_prefix_of(key)
 }
 
-/// Returns the key prefix of a data key, or `None` for any other key. The prefix is found by its terminator, so the prefix
-/// of a prefix is itself, as RocksDB requires. It is called for every key that is written, and never panics.
+/// Returns the key prefix of a data key (the key without its version), or `None` for any other key. The prefix is found by its
+/// terminator, so applying this function to a prefix returns it unchanged, as RocksDB requires. This is called for every key that
+/// is written, and never panics.
 pub fn data_prefix(encoded: &[u8]) -> Option<&[u8]> {
     if encoded.first() != Some(&DATA) {
         return None;

@@ -8,8 +8,8 @@
 //!                                         sample a run in each 16th: live bytes per disk byte   about 2 MiB are read
 //! ```
 //!
-//! The sampled runs account for compression, old versions and tombstones at once. Sizes on disk come from the tables'
-//! indexes, so a table that extends beyond the range counts only in part.
+//! A *run* is a sample of consecutive records. The runs account for compression, old versions and tombstones all at once. Sizes
+//! on disk come from the tables' indexes, so a table that extends beyond the range counts only in part.
 
 use bytes::Bytes;
 use kontiki_types::{Fault, KeyRange, Version};
@@ -18,31 +18,32 @@ use crate::engine::{Cursor, Engine};
 use crate::mvcc::{self, Kind};
 use crate::schema;
 
-/// A range with at most this many bytes in table files is read completely, unless that takes more than
+/// A range with at most this many bytes in table files is read completely, unless that means reading more than
 /// [`WHOLE_READ_BYTES_MAX`].
 const WHOLE_TABLE_BYTES_MAX: u64 = 2 * 1024 * 1024;
 const WHOLE_READ_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// A slice holds at most `1 / SLICES` of the range's bytes on disk, which bounds the error of the middle key.
+/// The range is bisected until each slice holds at most `1 / SLICES` of its bytes on disk. This bounds the error of the middle
+/// key.
 const SLICES: u64 = 48;
 /// The maximum number of bisections. Without a limit, keys that branch off a common prefix one by one would take one
 /// bisection each.
 const HALVINGS_MAX: usize = 512;
-/// The maximum number of sampled runs.
+/// The maximum number of runs of consecutive records that are sampled.
 const RUNS: u64 = 16;
-/// The length of a sampled run: 16 blocks, because sizes on disk are known only in whole blocks.
+/// The bytes in a sampled run of records. This is 16 blocks, because sizes on disk are known only in whole blocks.
 const RUN_BYTES: u64 = 128 * 1024;
-/// A run that has found only memtable records continues up to this length.
+/// A sampled run that has found only memtable records is extended up to this many bytes.
 const RUN_BYTES_MAX: u64 = 8 * RUN_BYTES;
-/// Older versions that are stepped over before a seek skips the rest.
+/// The number of a key's versions that are stepped over before a seek skips the rest.
 const STEPS_BEFORE_SEEK: usize = 8;
-/// The maximum number of stretches that a tally keeps.
+/// The maximum number of histogram buckets (`Stretch`) that one scan keeps.
 const STRETCHES_MAX: usize = 128;
 /// The maximum number of attempts, if flushes and compactions change the table files during an estimate.
 const ATTEMPTS: usize = 3;
-/// A middle key longer than this is shortened as far as it still separates the same keys, because it goes into every copy
-/// of the partition map.
+/// A middle key longer than this many bytes is shortened as much as possible without changing which keys it separates. As a split
+/// key, it goes into every copy of the partition map.
 const MIDDLE_BYTES: usize = 64;
-/// How many of a range's last keys must be new for the range to count as growing at its end.
+/// A range counts as growing at its end if this many of its last keys are new.
 const END_KEYS: usize = 8;
 /// The fixed cost of reading a record, expressed as the number of bytes that take as long to read.
 const RECORD_EFFORT_BYTES: u64 = 256;
@@ -53,17 +54,17 @@ const RECORD_EFFORT_BYTES: u64 = 256;
 pub struct Size {
     /// The bytes of the keys and values of the newest versions, with about 18 bytes of framing each.
     pub live_bytes: u64,
-    /// The bytes in table files, which include old versions but are compressed, or the live bytes if those are more.
+    /// The larger of the live bytes and the bytes in table files. The latter include old versions, but are compressed.
     pub stored_bytes: u64,
     /// An internal key with about half of the live bytes before it. `None` if the range has fewer than two keys.
     pub middle: Option<Bytes>,
-    /// An internal key with about half of the stored bytes before it. `None` unless at least a fifth of them lies on each side,
-    /// because no split divides the versions of one key.
+    /// An internal key with about half of the stored bytes before it. `None` if no key leaves at least a fifth of those bytes on
+    /// each side, which can happen because a split cannot divide the versions of one key.
     pub stored_middle: Option<Bytes>,
-    /// When the range last grew at its end: the oldest among the current versions of its last keys. `None` unless that is
-    /// newer than the first key's version.
+    /// When the range last grew at its end, measured as the oldest current version among its last keys. `None` unless that
+    /// version is newer than the version of the range's first key.
     pub end_written: Option<Version>,
-    /// The cost of the estimate, in bytes read. Each takes roughly a nanosecond.
+    /// The cost of computing the estimate, in bytes read. Each byte takes roughly a nanosecond.
     pub effort_bytes: u64,
 }
 
@@ -92,7 +93,7 @@ pub fn estimate(engine: &dyn Engine, range: &KeyRange) -> Result<Size, Fault> {
     Ok(size)
 }
 
-/// The bytes of consecutive records, starting at a key prefix.
+/// A histogram bucket: the bytes of the consecutive records that start at the key prefix `from`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Stretch {
     from: Vec<u8>,
@@ -114,7 +115,7 @@ struct Tally {
     read_bytes: u64,
     records: u64,
     stretches: Vec<Stretch>,
-    /// A new stretch begins once the current one holds this many bytes.
+    /// A new histogram bucket begins once the current one holds this many bytes.
     stretch_bytes: u64,
 }
 
@@ -179,7 +180,7 @@ struct Survey<'a> {
 }
 
 impl Survey<'_> {
-    /// Returns the distribution of the live bytes, as stretches in key order.
+    /// Returns the distribution of the live bytes, as histogram buckets in key order.
     fn stretches(&mut self, from: &[u8], to: &[u8], table_bytes: u64) -> Result<Vec<Stretch>, Fault> {
         if table_bytes <= WHOLE_TABLE_BYTES_MAX {
             let mut whole = Tally::default();
@@ -216,8 +217,8 @@ impl Survey<'_> {
         Ok(tally)
     }
 
-    /// Estimates the live bytes of the keys that are only in table files, for consecutive slices, by sampling a run at
-    /// their start.
+    /// Estimates, for consecutive slices of the range, the live bytes of the keys that are only in table files. It extrapolates
+    /// from a run of records at the start of the first slice.
     fn in_tables(&mut self, slices: &[Slice]) -> Result<Vec<Stretch>, Fault> {
         let table_bytes: u64 = slices.iter().map(|slice| slice.table_bytes).sum();
         let (Some(first), Some(last), 1..) = (slices.first(), slices.last(), table_bytes) else { return Ok(Vec::new()) };
@@ -311,7 +312,7 @@ impl Survey<'_> {
     }
 }
 
-/// Returns the start of the stretch that comes closest to having half of the bytes before it.
+/// Returns the start of the histogram bucket that comes closest to having half of the bytes before it.
 fn middle_of(stretches: &[Stretch], live_bytes: u64) -> Option<&[u8]> {
     let first = &stretches.first()?.from;
     let before = stretches.iter().scan(0, |sum, stretch| Some((std::mem::replace(sum, *sum + stretch.bytes), &stretch.from)));

@@ -42,12 +42,12 @@ pub fn cluster_key() -> Bytes {
     key::internal(NamespaceId::SYSTEM, CLUSTER)
 }
 
-/// The key of a partition's descriptor in the map.
+/// The key of a partition's descriptor in the partition map.
 pub fn map_key(partition: PartitionId) -> Bytes {
     numbered(MAP, partition.0)
 }
 
-/// The key of a node.
+/// The key of a node's record.
 pub fn node_key(node: NodeId) -> Bytes {
     numbered(NODE, node.0)
 }
@@ -80,27 +80,27 @@ fn prefixed(prefix: &[u8]) -> KeyRange {
     KeyRange::new(start, end)
 }
 
-/// The value of a map key.
+/// Encodes a descriptor as the value of its key in the partition map.
 pub fn encode_descriptor(descriptor: &Descriptor) -> Bytes {
     encoding::encode(descriptor).into()
 }
 
-/// Reads the value of a map key.
+/// Decodes a descriptor from its row in the partition map.
 pub fn decode_descriptor(row: &Row) -> Result<Descriptor, Fault> {
     decode(row)
 }
 
-/// The value of a node key.
+/// Encodes a node's record.
 pub fn encode_node(node: &NodeInfo) -> Bytes {
     encoding::encode(node).into()
 }
 
-/// Reads the value of a node key.
+/// Decodes a node's record.
 pub fn decode_node(row: &Row) -> Result<NodeInfo, Fault> {
     decode(row)
 }
 
-/// The value of the cluster level's key.
+/// Encodes the cluster level as the value of its key.
 pub fn encode_level(level: Level) -> Bytes {
     encoding::encode(&level).into()
 }

@@ -119,7 +119,7 @@ proptest! {
         let lost = memory.crash(coin);
         let index = recover(engine, &history, &sessions);
         prop_assert!(lost <= unflushed);
-        // The lost batches may include those of a compaction's tombstone sweep, in addition to those of entries.
+        // Not every lost batch is a log entry. Some may be the batches in which a compaction deleted tombstones.
         let (lost_entries, swept) = (history.commands.len() - index, flushed.iter().any(|index| index % 2 == 0));
         prop_assert!(if swept { lost_entries <= lost } else { lost_entries == lost }, "{lost_entries} entries of {lost} batches");
     }
@@ -140,8 +140,8 @@ proptest! {
     }
 }
 
-/// With tiny memtables, RocksDB flushes in the background at unpredictable times. More then survives, but never part of an
-/// entry.
+/// With tiny memtables, RocksDB flushes in the background at unpredictable times. More entries then survive a power failure, but
+/// never part of an entry.
 #[test]
 fn rocks_that_flushes_by_itself_keeps_whole_entries() {
     let value = Bytes::from(vec![b'v'; 4096]);
@@ -167,7 +167,8 @@ fn rocks_that_flushes_by_itself_keeps_whole_entries() {
         let machine = Machine::open(engine, descriptor().id).expect("opens").expect("is there");
         let survived = machine.applied_index();
         let clock = machine.reader().clock();
-        // Entry n wrote 8 keys at ms n: the newest 8 rows are those of the last entry that survived, and none is newer.
+        // Entry n wrote 8 keys at millisecond n. So the newest 8 rows are those of the last entry that survived, and no row is
+        // newer.
         let newest = rows(&machine).iter().filter(|row| row.version == clock).count();
         assert_eq!((newest, clock.ms()), (if survived == 0 { 0 } else { 8 }, survived));
         assert!(rows(&machine).iter().all(|row| row.version <= clock));
@@ -176,7 +177,7 @@ fn rocks_that_flushes_by_itself_keeps_whole_entries() {
     assert!(survivors.iter().any(|survived| *survived > 0), "background flushes happened: {survivors:?}");
 }
 
-/// A fault of the engine stops the machine; nothing of that apply is visible, and the disk is as it was.
+/// An engine fault stops the machine. None of the entries in the failed batch is visible, and the disk is unchanged.
 #[test]
 fn a_failed_write_stops_the_machine_and_changes_nothing() {
     let history = history(&[Plan::Open { stamp_ms: 5 }, Plan::Open { stamp_ms: 6 }]);

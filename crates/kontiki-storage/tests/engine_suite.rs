@@ -135,12 +135,12 @@ proptest! {
     }
 }
 
-/// An event that affects the versions of a few keys. Versions only increase, as with all data.
+/// An event that changes the stored versions of a few keys. As in production, each new version is higher than the earlier ones.
 #[derive(Clone, Debug)]
 enum Event {
-    /// Each of these keys has a new version.
+    /// Writes a new version of each of these keys.
     Write(Vec<u8>),
-    /// The older half of a key's records is deleted, as in a tombstone sweep.
+    /// Deletes the older half of a key's records, as the removal of a tombstone does.
     Sweep(u8),
     /// A snapshot replaces the contents of a range with two versions of each key.
     Install(u8, u8),

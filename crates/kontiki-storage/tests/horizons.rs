@@ -1,5 +1,5 @@
-//! Tests horizons, compaction and views together, on both engines. The space of overwritten versions is reclaimed, and no
-//! permitted read misses a record.
+//! Tests GC horizons, compaction and engine snapshots (views) together, on both engines. The space of overwritten versions is
+//! reclaimed, and no read at or above the horizon misses a record.
 
 use std::sync::Arc;
 
@@ -89,7 +89,7 @@ fn a_view_keeps_what_it_may_be_asked_for() {
         let export = Machine::export(engine.view(), machine.partition()).expect("exports").expect("is there");
         horizon(&mut machine, 10);
         engine.compact(b"", b"").expect("compacts");
-        // The view's horizon retains versions 4 to 10 of three keys.
+        // The horizon that the view has pinned keeps versions 4 to 10 of three keys.
         let seen = |export: &kontiki_storage::machine::Export| {
             let (mut from, mut rows) = (Bytes::new(), 0);
             while let Some(chunk) = export.chunk(&from, 100).expect("reads") {

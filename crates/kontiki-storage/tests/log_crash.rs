@@ -17,7 +17,8 @@ struct Run {
     disk: SimulatedDisk,
     options: LogOptions,
     random: Random,
-    /// The states that the log may hold: one after each write begun, or after each record if a write spans several frames.
+    /// The states that the log may hold after a crash: one after each write that was started, or after each record if a write
+    /// spans several frames.
     prefixes: Vec<Model>,
     /// The index of the earliest of `prefixes` that may be recovered: the last one synced.
     synced: usize,
@@ -110,7 +111,8 @@ impl Run {
 
 const STEPS: u64 = 60;
 
-/// Cuts the power at every call of a workload, cuts it again somewhere in the recovery, and then continues the workload.
+/// For each disk call of a workload, cuts the power at that call, cuts it again during the recovery, and then continues the
+/// workload.
 fn cut_everywhere(seed: u64) -> u64 {
     let mut complete = Run::new(seed);
     complete.whole(STEPS).expect("nothing fails without faults");
@@ -240,7 +242,7 @@ fn a_flipped_bit_is_found_or_harms_nothing() {
             run.sync(&mut log).expect("syncs");
             run.write(&mut log).expect("writes");
             run.sync(&mut log).expect("syncs");
-            // The frame before the last is proven durable by the last one.
+            // The last frame proves that the one before it was durable, so only the last write may be lost.
             run.synced = run.prefixes.len() - 2;
             run
         };
@@ -307,7 +309,7 @@ fn the_log_works_on_real_files() {
     }
 }
 
-/// The log's own syncs queue behind earlier writes to the device, so a spare must not be written all at once.
+/// The log's own syncs queue behind earlier writes to the device, so a spare segment must not be preallocated all at once.
 #[test]
 fn a_spare_is_synced_a_piece_at_a_time() {
     const MIB: usize = 1024 * 1024;
@@ -342,8 +344,8 @@ fn a_spare_is_made_while_the_log_needs_it() {
     assert!(ready_after.is_some_and(|kib| (400..=512).contains(&kib)), "after {ready_after:?} KiB");
 }
 
-/// Another thread prepares spares while the log is written, and readers read continuously, even from segments that are
-/// being recycled.
+/// Another thread preallocates spare segments while the log is written, and readers read continuously, even from segments that
+/// are being recycled.
 #[test]
 #[allow(clippy::disallowed_methods, reason = "a test of threads needs threads")]
 fn readers_and_the_preparing_thread_do_not_disturb_the_writer() {

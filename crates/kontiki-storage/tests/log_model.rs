@@ -9,14 +9,14 @@ use crate::log_reference::{Model, Random, open};
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Writes records drawn from a seed.
+    /// Writes random records generated from this seed.
     Write(u64),
     Sync,
     Prepare,
     Kill,
     /// Loses what was not synced.
     Crash,
-    /// Reads a part: group, start, length, byte limit.
+    /// Reads a range of entries, given as group, first index, number of entries and byte limit.
     Read(u64, u64, u64, usize),
 }
 
@@ -75,8 +75,8 @@ proptest! {
                         prop_assert!(model.equals(&log.reader(), &recovered), "{recovered:#?}");
                         synced = model.clone();
                     } else {
-                        // A segment roll made more data durable than was promised. log_crash.rs checks that the result is a
-                        // prefix, so end this case here.
+                        // Rolling to a new segment made more data durable than the last sync guaranteed. `log_crash.rs` checks
+                        // that the result is a prefix of the writes, so end this case here.
                         return Ok(());
                     }
                 }

@@ -1,5 +1,6 @@
-//! Checks the state machine against a simple model, on both engines. Both must give the same replies to the same commands,
-//! however these are grouped into applies, and the same rows at every version, page by page in both directions.
+//! Checks the state machine against a simple model, on both engines. The machine and the model must give the same replies to the
+//! same commands, however the commands are batched. They must also return the same rows at every version, page by page in both
+//! directions.
 
 use bytes::Bytes;
 use kontiki_storage::machine::{Entry, Machine, MachineReader};
@@ -10,7 +11,7 @@ use proptest::prelude::*;
 use crate::common::model::{Model, Plan, any_plans, descriptor};
 use crate::common::{BOTH, Place};
 
-/// Applies commands that start at `index` as one call.
+/// Applies commands in one call, as the log entries that start at `index`.
 fn apply(machine: &mut Machine, index: u64, commands: &[Option<Command<Bytes>>]) -> Vec<Reply> {
     let encoded: Vec<_> = commands.iter().map(|command| command.as_ref().map(encoding::encode)).collect();
     let entries: Vec<Entry<'_>> = (index..)

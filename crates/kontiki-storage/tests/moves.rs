@@ -75,7 +75,7 @@ fn import(export: &Export, engine: &dyn Engine, bytes_max: usize) -> Import {
     import
 }
 
-/// A replica with sessions and data that were in part overwritten and deleted.
+/// Creates a replica with sessions and data, some of which was overwritten or deleted.
 fn filled(engine: &Arc<dyn Engine>) -> Machine {
     let mut machine = Machine::create(engine.clone(), descriptor(), ReplicaId(1)).expect("creates");
     apply(&mut machine, &Command::OpenSession { stamp_ms: 9 });
@@ -84,7 +84,7 @@ fn filled(engine: &Arc<dyn Engine>) -> Machine {
     machine
 }
 
-/// The same partition, with other data, on the node that will receive.
+/// Creates a replica of the same partition with different data, on the node that will receive the snapshot.
 fn stale(engine: &Arc<dyn Engine>) -> Machine {
     let wide = Descriptor { range: KeyRange::in_namespace(NamespaceId::DEFAULT, b"a", b"z"), ..descriptor() };
     let mut machine = Machine::create(engine.clone(), wide, ReplicaId(5)).expect("creates");
@@ -304,7 +304,7 @@ fn a_destroyed_replica_is_gone_and_never_comes_back() {
         let wide = Descriptor { range: KeyRange::in_namespace(NamespaceId::DEFAULT, b"b", b"zz"), ..descriptor() };
         let error = Machine::create(engine.clone(), wide, ReplicaId(6)).expect_err("refused").to_string();
         assert!(error.contains("overlaps that of p3"), "{error}");
-        // A newer replica starts empty. When it is destroyed too, the tombstone advances to its id.
+        // A newer replica starts empty. When it is destroyed too, its id is recorded as the newest removed replica.
         let machine = Machine::create(engine.clone(), descriptor(), ReplicaId(6)).expect("creates");
         assert_eq!((rows_at(&machine, None), machine.floor(), machine.sessions().len()), (vec![], None, 0));
         Machine::destroy(&*engine, PartitionId(2)).expect("destroys");

@@ -1,4 +1,4 @@
-//! Checks a pinned partition against a list of its events, across restarts and snapshots.
+//! Checks a pinned (etcd-compatible) partition against a list of its events, across restarts and snapshots.
 #![allow(clippy::unwrap_used, reason = "a test: proptest reports the panic with its case")]
 
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
-//! Splits and merges change no result. Partitions that are split and merged at random must answer writes, retries and reads
-//! at every version exactly like a single partition that never is. `ends` runs similar random walks with expiring keys and
-//! watchers, and `adoption` with sessions that write to many partitions.
+//! Splits and merges change no result. Partitions that are split and merged at random must answer writes, retries and reads at
+//! every version exactly like a single partition that is never split. `ends` runs similar random walks with expiring keys and
+//! watchers, and `adoption` runs them with sessions that write to many partitions.
 
 use std::collections::BTreeMap;
 
@@ -66,8 +66,8 @@ struct Pair {
     parts: Node,
     sessions: Vec<SessionId>,
     sent: Vec<Write<Bytes>>,
-    /// The expected clock of each partition. Before a command it is advanced to the clock of the unsplit partition, as a
-    /// client's token would advance it.
+    /// The expected clock of each partition. Before a command, the partition's clock is advanced to that of the unsplit
+    /// partition, as a client's read token would advance it.
     clocks: BTreeMap<PartitionId, Version>,
     versions: Vec<Version>,
 }
@@ -96,7 +96,7 @@ impl Pair {
         }
     }
 
-    /// Skips a write that spans partitions, because that would be a transaction.
+    /// Applies a write, unless it spans partitions, because that would need a transaction.
     fn write(&mut self, stamp_ms: u64, write: Write<Bytes>) {
         let txn = Txn::from(write.clone());
         let home = self.parts.holder(txn.anchor()).descriptor();

@@ -131,7 +131,8 @@ struct Walk {
     flying: Vec<Message>,
     /// The delivered messages, any of which may be delivered again.
     sent: Vec<Message>,
-    /// The seals so far. An absorb may be attempted with any of them at any time, even after its merge was abandoned.
+    /// All seals so far, each of which froze a partition for a merge. The merge may be attempted with any of them at any time,
+    /// even after it was abandoned.
     seals: Vec<(PartitionId, Seal)>,
 }
 
@@ -187,13 +188,13 @@ impl Walk {
         self.maps.last().unwrap()
     }
 
-    /// Usually returns the current map, and otherwise one of the two before it.
+    /// Usually returns the current partition map, and otherwise one of the two before it.
     fn some_map(&mut self) -> PartitionMap {
         let back = self.below(8).saturating_sub(5);
         self.maps[self.maps.len().saturating_sub(1 + back)].clone()
     }
 
-    /// Applies a step. Returns `None` if the partition has a different range, is sealed or is gone.
+    /// Applies a step. Returns `None` if the partition has a different range, is sealed (frozen for a merge) or is gone.
     fn apply(&mut self, partition: PartitionId, step: Step<Bytes>) -> Option<StepReply> {
         let stamp_ms = if self.below(3) == 0 { self.judge.fixed.iter().max().unwrap().ms() + 1 } else { 0 };
         self.node.machines.get(&partition)?;
@@ -306,7 +307,7 @@ impl Walk {
 
     fn hand_in(&mut self) {
         let txn = self.draw();
-        // With a stale map, the client may pick a session that the anchor's partition has inherited or does not know.
+        // With a stale partition map, the client may pick a session that the deciding partition has inherited or does not know.
         let known = self.some_map().lookup(txn.anchor()).and_then(|home| self.sessions.get(&home.id).copied());
         let home = self.node.holder(txn.anchor()).partition();
         if known.is_none() {
@@ -436,7 +437,8 @@ impl Walk {
             self.event();
             self.read_all();
         }
-        // Abandon merges from left to right, because a sealed partition cannot be fenced.
+        // Abandon merges from left to right. Abandoning a merge increments the left partition's epoch, which fails while that
+        // partition is itself sealed for a merge.
         self.node.map().partitions.iter().for_each(|right| self.node.give_up(right.id));
         self.maps.push(self.node.map());
         for _ in 0..4 {

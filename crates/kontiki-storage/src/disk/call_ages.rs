@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use parking_lot::Mutex;
 
-/// Tracks the calls of one kind that are in progress.
+/// Tracks how long each disk call of one kind has been in progress, measured in watchdog checks.
 #[derive(Debug, Default)]
 pub struct CallAges {
     /// A slot holds 0 between calls. During a call it holds 1 plus the number of checks since the call began. Slots are

@@ -19,8 +19,8 @@ pub fn create_dir(path: &Path) -> io::Result<()> {
     let parent = path.parent().map(|parent| if parent.as_os_str().is_empty() { Path::new(".") } else { parent });
     let is_there = path.is_dir();
     if !is_there {
-        // Create and sync one level at a time. Of the directories that an interrupted call leaves behind, only the last can
-        // then be not yet durable.
+        // Create and sync one level at a time. If this call is interrupted, at most the deepest directory that it created is not
+        // durable.
         parent.map_or(Ok(()), create_dir)?;
         match fs::create_dir(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
@@ -31,7 +31,7 @@ pub fn create_dir(path: &Path) -> io::Result<()> {
     match synced {
         // Some file systems do not support fsync on directories.
         Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
-        // This process may lack permission to open the parent.
+        // This process may lack permission to open the parent of a directory that already existed.
         Err(error) if is_there && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         synced => synced,
     }

@@ -67,11 +67,12 @@ enum Change {
 struct File {
     live: Vec<u8>,
     durable: Vec<u8>,
-    /// For each sector written since the last sync, its intermediate contents: those between the durable and the live one.
+    /// For each sector written since the last sync, the contents that it had after the durable version and before the current
+    /// one.
     unsynced: BTreeMap<usize, Vec<Sector>>,
     /// Sectors that were ever written.
     allocated: BTreeSet<usize>,
-    /// A file without handles and names is freed.
+    /// Tracks the open handles. A file is freed once it has neither a handle nor a name.
     handles: Weak<()>,
 }
 
@@ -161,7 +162,7 @@ impl SimulatedDisk {
         self.state.lock().read_failures += 1;
     }
 
-    /// Sets whether reads come from an observer. An observer's reads do not trigger injected failures.
+    /// Sets whether reads come from an observer outside the simulation. Such reads do not trigger injected failures.
     pub fn observed(&self, observed: bool) {
         self.state.lock().observed = observed;
     }
@@ -204,7 +205,7 @@ impl SimulatedDisk {
         state.restart();
     }
 
-    /// A disk with these files, all of them durable.
+    /// Returns a new disk with the files in `names`, all of them durable. `content` selects the bytes of each file.
     fn holding(state: &State, names: &BTreeMap<String, u64>, content: fn(&File) -> &Vec<u8>) -> Self {
         let copy = |(name, number): (&String, &u64)| {
             let durable = state.files.get(number).map(|file| content(file).clone()).unwrap_or_default();
@@ -258,7 +259,7 @@ impl SimulatedDisk {
 }
 
 impl State {
-    /// Each unsynced change survives with a probability of `bias` eighths.
+    /// Simulates a crash in which each unsynced change survives with a probability of `bias / 8`.
     fn crash(&mut self, bias: u64) {
         for file in self.files.values_mut() {
             file.crash(&mut self.random, bias);

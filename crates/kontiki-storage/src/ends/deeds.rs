@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use super::Table;
 
-/// A row to append. Its key depends on the version of the write, so it is not known in advance.
+/// A row that an append operation will create. Its key depends on the version of the write, so it is not known in advance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Appended {
-    /// The `slot` of the append operation.
+    /// The routing key of the append operation, which is derived from the prefix to which it appends.
     pub slot: Bytes,
-    /// The index of that operation within its write.
+    /// The index of the append operation within its write.
     pub index: u16,
     /// The value.
     pub value: Bytes,
@@ -25,7 +25,8 @@ pub struct Appended {
     pub life: Option<Life<Bytes>>,
 }
 
-/// The side effects of a write: lease grants, expiry of rows, appends and revocations. They are applied in field order.
+/// The side effects of a write: lease grants, the TTLs and leases of rows, appends and lease revocations. They are applied in
+/// field order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deeds {
     /// Leases to grant, with their home keys and TTLs.
@@ -60,7 +61,7 @@ impl Deeds {
         inside
     }
 
-    /// Returns the keys that are attached to a lease, each with the lease's id and home key.
+    /// Returns the keys that the write attaches to a lease, each with the lease's id and home key.
     pub(crate) fn leased(&self) -> impl Iterator<Item = (&Bytes, LeaseId, &Bytes)> {
         let appended = self.appends.iter().filter_map(|row| Some((&row.slot, row.life.as_ref()?)));
         self.lives.iter().chain(appended).filter_map(|(key, life)| match life {
@@ -71,8 +72,8 @@ impl Deeds {
 }
 
 impl Table {
-    /// Checks that the side effects name each lease by its own home key, and that the table has room for them. The limits
-    /// are part of the format, because all replicas must reject the same writes.
+    /// Checks that the side effects give the correct home key for each lease, and that the table has room for them. The limits
+    /// are part of the replicated format, because all replicas must reject the same writes.
     pub(crate) fn check(&self, deeds: &Deeds) -> Result<(), Reject> {
         let granted = deeds.grants.iter().map(|(id, (at, _))| (*id, at));
         let (mut places, mut bytes) = (BTreeMap::new(), 0);

@@ -1,8 +1,8 @@
 //! Distinguishes a lease from an earlier lease with the same id and home key.
 //!
-//! When a lease expires or is revoked, its keys in other partitions are deleted slightly later. If the id is granted again
-//! in between, the new lease must not inherit those keys. A lease therefore records the version of its grant. Its home
-//! partition takes part in every write under the lease, so none of its own keys is older than that version.
+//! When a lease expires or is revoked, its keys in other partitions are deleted slightly later. If the id is granted again in
+//! between, the new lease must not inherit those keys. A lease therefore records the version of its grant. The partition with its
+//! home key takes part in every write that attaches a key to it, so none of the lease's own keys is older than that version.
 
 use bytes::Bytes;
 use kontiki_types::Version;
@@ -34,8 +34,8 @@ impl Table {
         self.keys_of(lease).filter(move |key| self.lease_of(key).is_some_and(|(_, own)| own <= version))
     }
 
-    /// Returns the local leases that hold keys of an earlier lease with the same id, for example after a merge. Scans all
-    /// leased keys only after a change that could have caused this.
+    /// Returns the local leases that hold keys of an earlier lease with the same id, for example after a merge. This scans all
+    /// leased keys, so it does so only after a change that could have left such keys.
     pub fn leases_with_older_keys(&mut self) -> Vec<LeaseRef> {
         if !self.may_have_older_keys {
             return Vec::new();

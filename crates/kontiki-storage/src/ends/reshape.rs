@@ -1,6 +1,6 @@
-//! Splits and merges the expiry table. In a split, a lease follows its home key. The other half keeps it as a remote lease
-//! if it holds any of the lease's keys. The child starts with its parent's lease clock. A merge keeps the left partition's
-//! lease clock and shifts the right partition's deadlines to match.
+//! Splits and merges the expiry table. In a split, a lease goes to the half that contains its home key. If the other half holds
+//! any of the lease's keys, it keeps the lease as a remote lease. The child starts with its parent's lease clock. A merge keeps
+//! the left partition's lease clock and shifts the right partition's deadlines to match.
 
 use bytes::Bytes;
 use kontiki_types::limits::{LEASE_KEYS_MAX, LEASED_BYTES_MAX, LEASED_KEYS_MAX, LEASES_MAX, at_most};
@@ -11,8 +11,8 @@ use super::{Ends, Lease, Table};
 use crate::engine::Batch;
 
 impl Ends {
-    /// Checks that a merge with a neighbour leaves enough room. Half of each per-partition limit must stay free, and no
-    /// lease may exceed its limit of keys in one partition.
+    /// Checks that the expiry table would have enough room after a merge with a neighbour. Half of each per-partition limit must
+    /// stay free, and no lease may have more keys than one partition allows.
     pub fn check_room_to_merge(&self, neighbour: &Self) -> Result<(), Reject> {
         let (theirs, their_keys, their_bytes) = {
             let table = neighbour.lock();
@@ -28,13 +28,15 @@ impl Ends {
         at_most("keys of one lease", largest.unwrap_or(0), LEASE_KEYS_MAX)
     }
 
-    /// Returns the use of the fullest of the limits on leases, leased keys and their bytes, in percent.
+    /// Returns the highest utilization, in percent, among the limits on the number of leases, the number of leased keys and their
+    /// bytes.
     pub fn fullest_percent(&self) -> u64 {
         self.lock().percents().into_iter().max().unwrap_or(0) as u64
     }
 
-    /// Returns a split key that divides what counts towards the fullest limit. Returns `None` if no key leaves a quarter on
-    /// each side, as when most leases have the same home key. Takes time in proportion to the size of the table.
+    /// Returns a split key that most evenly divides whatever is closest to its limit: leases, leased keys or their bytes. Returns
+    /// `None` if no key leaves at least a quarter on each side, as when most leases have the same home key. Takes time in
+    /// proportion to the size of the table.
     pub fn middle(&self) -> Option<Bytes> {
         let mut weighted: Vec<(Bytes, usize)> = {
             let table = self.lock();
@@ -63,13 +65,13 @@ impl Ends {
 }
 
 impl Table {
-    /// Returns the use of the limits on leases, on leased keys and on their bytes, in percent.
+    /// Returns the utilization, in percent, of the limits on the number of leases, the number of leased keys and their bytes.
     fn percents(&self) -> [usize; 3] {
         [(self.leases.len(), LEASES_MAX), (self.leased.len(), LEASED_KEYS_MAX), (self.bytes, LEASED_BYTES_MAX)]
             .map(|(used, limit)| used.saturating_mul(100) / limit)
     }
 
-    /// Moves the child's share out of this table, and returns the child's table.
+    /// Moves the leases and keys that belong to the child of a split out of this table, and returns the child's table.
     pub(crate) fn split(&mut self, parent: &Descriptor, child: &Descriptor, batch: &mut Batch) -> Ends {
         let ends = Ends::new(child);
         (self.range, self.soon) = (parent.range.clone(), None);
@@ -98,7 +100,7 @@ impl Table {
     }
 
     /// Merges in the table of an absorbed partition whose version clock was at `clock`. The leader must have recorded this
-    /// partition's lease clock timestamp after the other's. Otherwise deadlines would be shifted to too early a time.
+    /// partition's lease clock timestamp after the absorbed partition's. Otherwise the shifted deadlines would be too early.
     pub(crate) fn unite(&mut self, other: Self, clock: Version, batch: &mut Batch) {
         (self.soon, self.may_have_older_keys) = (None, true);
         let Some(theirs) = other.led else { return };

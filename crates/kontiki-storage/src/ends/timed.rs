@@ -20,7 +20,7 @@ use crate::schema::{self, Key};
 const SOON_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The memory overhead of each such key, in bytes.
 const SOON_KEY_BYTES: usize = 128;
-/// How long a shift is kept after the last deadline that it affects, in milliseconds. All its keys are gone by then.
+/// How long a `Shift` is kept after the last deadline that it affects, in milliseconds. All the affected keys are gone by then.
 const SHIFT_KEPT_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// An offset that converts the deadlines of an absorbed partition to this partition's lease clock, so that a merge need not
@@ -28,7 +28,7 @@ const SHIFT_KEPT_MS: u64 = 24 * 60 * 60 * 1000;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Shift {
     pub(super) range: KeyRange,
-    /// The shift applies only to records up to this version.
+    /// The offset applies only to deadline records with a version at or below this one.
     pub(super) upto: Version,
     pub(super) by_ms: i64,
     /// An upper bound on the shifted deadlines.
@@ -75,19 +75,19 @@ impl Table {
             && self.soon.as_ref().is_none_or(|soon| soon.until < upto_ms && soon.bytes <= SOON_BYTES_MAX / 2)
     }
 
-    /// From now on, keeps keys that expire by `until_ms` in memory. The caller must scan for keys that were written
+    /// From now on, keeps in memory each written key that expires by `until_ms`. The caller must scan for keys that were written
     /// earlier.
     pub fn keep_soon(&mut self, until_ms: u64) {
         self.soon.get_or_insert_default().until = until_ms;
     }
 
-    /// Stops keeping keys that expire soon in memory.
+    /// Drops the in-memory set of keys that expire soon, and stops maintaining it.
     pub fn forget_soon(&mut self) {
         self.soon = None;
     }
 
-    /// Returns the keys in memory that have expired by the lease clock timestamp `led_ms`, with their deadlines, earliest
-    /// first.
+    /// Returns the keys of the in-memory set that have expired as of the lease clock timestamp `led_ms`, with their deadlines,
+    /// earliest first.
     pub fn timed_over(&self, led_ms: u64) -> impl Iterator<Item = &(u64, Bytes)> {
         self.soon.iter().flat_map(|soon| &soon.by_deadline).take_while(move |(deadline, _)| *deadline <= led_ms)
     }
@@ -103,8 +103,8 @@ impl Table {
         (version, deadline)
     }
 
-    /// Passes the deadline of a key's `old` record on to a new version, and returns the new record. Shifts do not apply to
-    /// new versions, so they are added in.
+    /// Carries the deadline of a key's `old` record over to a new version, and returns the new record. The offsets from earlier
+    /// merges (`Shift`) do not apply to new versions, so they are added to the stored deadline.
     pub(crate) fn keep_deadline(&self, key: &[u8], old: (Version, u64), version: Version, batch: &mut Batch) -> (Version, u64) {
         let record = (version, self.deadline_of(key, old));
         batch.put(&Key::Timed { key }.encode(), &encoding::encode(&record));
@@ -120,7 +120,7 @@ impl Table {
         }
     }
 
-    /// Returns the deadline of a record on this partition's lease clock, with all shifts applied.
+    /// Converts a record's deadline to this partition's lease clock, by adding the offsets from earlier merges.
     pub(crate) fn deadline_of(&self, key: &[u8], (version, deadline): (Version, u64)) -> u64 {
         let shifts = self.shifts.iter().filter(|shift| version <= shift.upto && shift.range.contains(key));
         deadline.saturating_add_signed(shifts.fold(0, |sum, shift| shift.by_ms.saturating_add(sum)))
@@ -160,8 +160,8 @@ impl Ends {
         Ok(keys)
     }
 
-    /// Reads one page of deadline records starting at `from`, and keeps the keys that expire soon in memory. Returns the
-    /// start of the next page.
+    /// Reads one page of deadline records starting at `from`, and adds the keys that expire soon to the in-memory set. Returns
+    /// the start of the next page.
     pub(crate) fn walk_timed(&self, engine: &dyn Engine, from: &Bytes) -> Result<Option<Bytes>, Fault> {
         let range = self.lock().range.intersect(&KeyRange::new(from.clone(), Bytes::new()));
         let (mut left, mut resume) = (SCAN_ROWS_MAX, None);
@@ -172,7 +172,7 @@ impl Ends {
                 return Ok(false);
             }
             let (record, mut table) = (decode(on_disk, record)?, self.lock());
-            // A deadline that apply has put in memory is newer than what this cursor sees.
+            // If the key is already in memory, an applied write put it there, with a newer deadline than this cursor sees.
             if table.range.contains(&key) && table.soon.as_ref().is_some_and(|soon| !soon.by_key.contains_key(&key)) {
                 let deadline = table.deadline_of(&key, record);
                 table.note_soon(&key, Some(deadline));

@@ -1,5 +1,5 @@
-//! A write batch: the changes of one apply, in order. All bytes share one buffer, so a batch of a thousand small records
-//! needs only a few allocations.
+//! A write batch: the ordered engine changes that result from applying a group of log entries. All bytes share one buffer, so a
+//! batch of a thousand small records needs only a few allocations.
 
 use std::ops::Range;
 

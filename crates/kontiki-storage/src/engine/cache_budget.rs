@@ -60,8 +60,8 @@ impl CacheBudget {
         caches.push(cache);
     }
 
-    /// Returns a logical time that advances whenever caches must be cleared. A cache used since then has a higher
-    /// `last_use`.
+    /// Returns a logical time that advances in each round of eviction. A cache that was used after the last round has a higher
+    /// `last_use` than the others.
     pub fn now(&self) -> u64 {
         self.now.load(Ordering::Relaxed)
     }
@@ -84,7 +84,7 @@ impl CacheBudget {
         if fits() {
             return;
         }
-        // If another call holds the list, it clears enough for both.
+        // If another thread holds this lock, it is already evicting, and will free enough for both.
         let Some(caches) = self.caches.try_lock() else { return };
         self.now.fetch_add(1, Ordering::Relaxed);
         let mut caches: Vec<(u64, Arc<dyn Cache>)> =
@@ -93,8 +93,8 @@ impl CacheBudget {
         caches.into_iter().take_while(|_| !fits()).for_each(|(_, cache)| cache.clear());
     }
 
-    /// Takes over a cache's discarded contents of `bytes` bytes, to be freed later. Freeing is slow, and would delay the
-    /// waiting caller. If too much is already pending, the contents are freed at once.
+    /// Takes ownership of a cache's discarded contents, of size `bytes`, and frees them later. Freeing is slow, and would delay
+    /// the caller. If too much is already waiting to be freed, the contents are freed at once.
     pub fn discard(&self, old: Box<dyn Any + Send>, bytes: usize) {
         let mut discarded = self.discarded.lock();
         if discarded.1 + bytes <= self.bytes_max.load(Ordering::Relaxed) {
@@ -103,7 +103,7 @@ impl CacheBudget {
         }
     }
 
-    /// Frees what was discarded.
+    /// Frees the cache contents that were passed to `discard`.
     pub fn free_discarded(&self) {
         let old = std::mem::take(&mut *self.discarded.lock());
         drop(old);

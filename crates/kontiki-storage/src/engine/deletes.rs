@@ -1,12 +1,12 @@
-//! Finds the ranges with many tombstones that no scan has met.
+//! Finds the ranges that have many tombstones even if no scan has come across them.
 //!
 //! ```text
 //!   apply ─ one deleted key in 256 ─► DeleteSample ─ the horizon has passed it ─► probe its neighbours ─► TombstoneRanges
 //! ```
 //!
-//! A key is sampled by its hash, so no order of deletes hides a range. When the sample is full, it keeps the keys with the
-//! lowest hashes, and so stays uniform. A *probe* iterates from a sampled key in both directions for as long as tombstones
-//! are dense. Scattered deletes therefore cost a few reads in the background, and no compaction.
+//! Deleted keys are sampled by their hash, so the order of the deletes cannot cause a range to be missed. When the sample is
+//! full, it keeps the keys with the lowest hashes, and so stays uniform. A *probe* iterates from a sampled key in both directions
+//! for as long as tombstones are dense. Scattered deletes therefore cost a few reads in the background, and no compaction.
 
 use std::collections::BTreeMap;
 
@@ -18,20 +18,22 @@ use super::Cursor;
 use super::tombstones::TombstoneRanges;
 use crate::{record, schema};
 
-/// One deleted key in this many is sampled. A range that is worth a sweep then has four sampled keys on average.
+/// One deleted key in this many is sampled. A range with just enough tombstones to be worth removing then has four sampled keys
+/// on average.
 const SAMPLE_ONE_IN: u64 = SWEEP_TOMBSTONES_MIN as u64 / 4;
 /// The maximum size of the sample, which is a few thousand short keys.
 const SAMPLE_BYTES_MAX: usize = 256 * 1024;
-/// The cost of a sampled key or of a record that a probe reads, in addition to its length.
+/// The bytes charged in addition to the length of each sampled key, and of each record that a probe reads.
 const OVERHEAD_BYTES: usize = 64;
-/// The number of live keys that each tombstone allows a probe to pass. With more, the tombstones add too little to the cost
-/// of a scan to be worth a compaction.
+/// A probe (a scan around a sampled deleted key) may step over this many live keys for each tombstone that it finds. Sparser
+/// tombstones add too little to the cost of a scan to be worth a compaction.
 const LIVE_KEYS_PER_TOMBSTONE: usize = 4;
-/// The number of live keys that a probe may pass before it has found a tombstone.
+/// The number of live keys that a probe may step over before it finds its first tombstone.
 const CREDIT_AT_START: usize = 32;
-/// The maximum number of consecutive live keys that a probe passes.
+/// The maximum number of consecutive live keys that a probe steps over.
 const CREDIT_MAX: usize = 1024;
-/// The maximum that a probe reads in each direction: a fraction of a second's work. Other sampled keys cover the rest.
+/// The maximum bytes that a probe reads in each direction: a fraction of a second's work. The probes of other sampled keys cover
+/// the rest of the range.
 pub(super) const PROBE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The cost of a probe's seeks, as the number of bytes that could be read in the same time.
 const SEEKS_BYTES: usize = 64 * 1024;
@@ -39,7 +41,7 @@ const SEEKS_BYTES: usize = 64 * 1024;
 /// The hash and the key prefix of a sampled key.
 pub(super) type Sampled = (u64, Vec<u8>);
 
-/// A sample of the deleted keys that have not been probed yet. It is kept only in memory.
+/// A sample of the deleted keys whose neighbourhood has not been checked for tombstones yet. It is kept only in memory.
 #[derive(Debug, Default)]
 pub(crate) struct DeleteSample(Mutex<Keys>);
 
@@ -64,7 +66,7 @@ impl DeleteSample {
         }
         let sampled = (hash, schema::data_prefix_of(key));
         let (bytes, mut keys) = (size_of_key(&sampled), self.0.lock());
-        // A key of a pinned namespace can be large enough to displace all others.
+        // A key of a pinned (etcd-compatible) namespace can be large enough to displace all other keys from the sample.
         if bytes <= SAMPLE_BYTES_MAX / 8 && keys.versions.insert(sampled, version).is_none() {
             keys.bytes += bytes;
         }
@@ -75,14 +77,14 @@ impl DeleteSample {
         }
     }
 
-    /// Returns the sampled keys whose tombstones the horizon has passed, each with the version of its tombstone.
+    /// Returns the sampled keys whose tombstones are at or below the GC horizon, each with the version of its tombstone.
     pub(super) fn due(&self, horizon_at: impl Fn(&[u8]) -> Version) -> Vec<(Sampled, Version)> {
         let keys = self.0.lock();
         let due = keys.versions.iter().filter(|((_, part), version)| **version <= horizon_at(part));
         due.map(|(sampled, version)| (sampled.clone(), *version)).collect()
     }
 
-    /// Forgets a probed key, unless it has been deleted again.
+    /// Removes a key from the sample after its probe, unless the key has been deleted again since `version`.
     pub(super) fn probed(&self, sampled: &Sampled, version: Version) {
         let mut keys = self.0.lock();
         if keys.versions.get(sampled) == Some(&version) {
@@ -108,15 +110,15 @@ struct Run {
     read_bytes: usize,
 }
 
-/// Counts the keys around a key prefix that were deleted at or below the horizon, and reports their range if there are
-/// many. Returns whether it did, and the cost of the probe in bytes.
+/// Counts the keys around the key prefix `part` that were deleted at or below the GC horizon. If there are many, adds their range
+/// to `ranges`. Returns whether it added the range, and the cost of the probe in bytes.
 pub(super) fn probe(
     cursor: &mut dyn Cursor,
     part: &[u8],
     horizon: Version,
     ranges: &TombstoneRanges,
 ) -> Result<(bool, usize), Fault> {
-    // No record's key is a bare key prefix, so this lands on the previous key.
+    // Every record's key has a version after its key prefix, so this lands on the previous key.
     cursor.seek_for_prev(part)?;
     let before = follow(cursor, horizon, |cursor| cursor.prev())?;
     cursor.seek(part)?;

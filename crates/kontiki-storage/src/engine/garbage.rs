@@ -1,14 +1,14 @@
-//! Estimates how much space a compaction would reclaim, without reading all data and without keeping state. A range is
-//! divided into parts of some tens of MiB. The first few hundred records of each part are checked against the horizons. A
-//! part with many obsolete records is worth compacting.
+//! Estimates how much space a compaction would reclaim, without reading all data and without keeping state. A range is divided
+//! into parts of some tens of MiB. The first few hundred records of each part are checked against the garbage collection
+//! horizons. A part with many obsolete records is worth compacting.
 
 use kontiki_types::Fault;
 
 use super::Cursor;
 use super::horizons::Sieve;
 
-/// A sample ends once it has this many bytes and [`RECORDS_MIN`] records. Without this limit, the samples of large values
-/// would read all data.
+/// A sample ends once it has this many bytes and at least [`RECORDS_MIN`] records. Without this limit, sampling a range of large
+/// values would read all of its data.
 const SAMPLE_BYTES: u64 = 256 * 1024;
 const RECORDS_MIN: usize = 16;
 
@@ -23,7 +23,7 @@ pub struct Part {
     pub bytes: u64,
 }
 
-/// The result of a sample of records.
+/// The result of sampling consecutive records to see how many are obsolete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sample {
     /// The bytes of the sampled keys and values.

@@ -40,7 +40,8 @@ type Table = BTreeMap<Vec<u8>, (Vec<u8>, Version)>;
 #[derive(Debug, Default)]
 pub struct Horizons {
     state: Mutex<State>,
-    /// Held while whole ranges are being replaced, and by calls that must not overlap with a replacement.
+    /// Held while the contents of whole ranges are being replaced by staged rows, and by calls that must not run at the same
+    /// time.
     replacing: Mutex<()>,
     tombstones: TombstoneRanges,
     deletes: DeleteSample,
@@ -48,7 +49,7 @@ pub struct Horizons {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The horizons as announced.
+    /// The horizons that the state machines have announced, whether or not a flush has made them durable.
     told: Table,
     /// The announced horizons that a flush has made durable.
     durable: Arc<Table>,
@@ -58,8 +59,9 @@ struct State {
 }
 
 impl Horizons {
-    /// Announces the horizon of `[from, to)`, which must already be written to the engine. It takes effect after the next
-    /// flush. If the previous horizon was higher or covered a different range, it stops applying at once.
+    /// Sets the GC horizon of `[from, to)`. The record that stores this horizon must already be written to the engine. The
+    /// horizon takes effect after the next flush. If the previous horizon was higher or covered a different range, the previous
+    /// one stops applying at once.
     pub fn announce(&self, from: &[u8], to: &[u8], horizon: Version) {
         let mut state = self.state.lock();
         if state.told.get(from).is_some_and(|(end, known)| end == to && *known <= horizon) {
@@ -163,14 +165,15 @@ impl Horizons {
         !self.due_deletes().is_empty()
     }
 
-    /// Looks for many tombstones around the sampled deletes that the horizons have passed, in the engine that owns these
-    /// horizons. Returns when a range has become due for [`Horizons::due_sweep`], or after a bounded amount of work. Blocks.
+    /// Checks for dense tombstones around the sampled deleted keys that are at or below their horizon. `engine` must be the owner
+    /// of these horizons. Returns once it has found a range for [`Horizons::due_sweep`], or after a bounded amount of work.
+    /// Blocks.
     pub fn probe(&self, engine: &dyn Engine) -> Result<(), Fault> {
         // A view's cursor does not fill the block cache.
         let (due, view, mut cost_bytes) = (self.due_deletes(), engine.view(), 0);
         for (sampled, version) in due {
             let part = sampled.1.as_slice();
-            // A sweep has one horizon, so a probe stays within its partition.
+            // Tombstones are removed under a single horizon, so the search must stay within one partition's range.
             let Some((from, to, horizon)) = self.range_at(part) else { continue };
             let (is_reported, cost) = deletes::probe(&mut *view.cursor(&from, &to)?, part, horizon, &self.tombstones)?;
             self.deletes.probed(&sampled, version);
@@ -214,7 +217,7 @@ impl State {
 /// The horizons that a flush in progress will make durable.
 pub(super) struct Flushing(Table);
 
-/// Pins the horizons while a view lives.
+/// A guard that keeps compactions from using horizons newer than a view, for as long as that view lives.
 pub(super) struct Pin {
     horizons: Arc<Horizons>,
     number: u64,
@@ -232,7 +235,8 @@ enum Verdict {
     Keep,
     /// Drop it: a newer record of its key is visible to every reader.
     Drop,
-    /// Sweep it together with all older records of its key: it is a tombstone that is visible to every reader.
+    /// The record is a tombstone that is visible to every reader. It may be deleted, but only together with all older records of
+    /// its key.
     Sweep,
 }
 
@@ -259,7 +263,8 @@ impl Sieve {
         self.judge(key, record) == Verdict::Sweep
     }
 
-    /// Returns whether a record is obsolete, so that a compaction would drop it or the preceding sweep would delete it.
+    /// Returns whether a record is obsolete: either a compaction would drop it, or the tombstone removal before the compaction
+    /// would delete it.
     pub(super) fn is_dead(&mut self, key: &[u8], record: &[u8]) -> bool {
         self.judge(key, record) != Verdict::Keep
     }
@@ -280,7 +285,7 @@ impl Sieve {
         if matches!(record::kind(key, record), Ok(Kind::Delete)) { Verdict::Sweep } else { Verdict::Keep }
     }
 
-    /// Returns the horizon at a key: the minimum over the durable and all pinned horizons.
+    /// Returns the horizon at a key: the minimum of the durable horizon and those that live views have pinned.
     fn horizon_of(&mut self, key: &[u8]) -> Version {
         let known = key >= self.from.as_slice() && self.to.as_deref().is_none_or(|to| key < to);
         if known && !self.from.is_empty() {

@@ -37,10 +37,10 @@ pub struct MemoryEngine {
     is_cold: AtomicBool,
 }
 
-/// What the engine and its stages share.
+/// The state that the engine shares with its staging areas.
 #[derive(Debug, Default)]
 struct Shared {
-    /// The state that reads see. A write copies it only while a cursor holds it.
+    /// The state that reads see. It is copy-on-write: a write copies it only while a cursor holds it.
     live: RwLock<Arc<Map>>,
     /// The state that survives a crash. Always locked before `live`.
     disk: Mutex<Disk>,
@@ -238,7 +238,8 @@ impl Engine for MemoryEngine {
 /// A snapshot of the map.
 struct MemoryView {
     map: Arc<Map>,
-    /// A copied map does not need pinned horizons. RocksDB's views do, and both engines must drop the same records.
+    /// A copied map is safe from compaction without this pin. RocksDB's views need it, and both engines must drop the same
+    /// records.
     _horizons: Pin,
 }
 
@@ -294,7 +295,7 @@ impl Stage for MemoryStage {
 struct MemoryCursor {
     map: Arc<Map>,
     from: Vec<u8>,
-    /// Empty for no bound.
+    /// The exclusive upper bound, or empty if there is none.
     to: Vec<u8>,
     at: Option<(Bytes, Bytes)>,
 }

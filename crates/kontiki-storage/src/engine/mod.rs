@@ -13,8 +13,8 @@
 //! flushed. A crash may therefore lose the newest batches, but only whole batches: the surviving state reflects some prefix
 //! of the writes. Both engines guarantee this, and `tests/crash.rs` checks it.
 //!
-//! **Invariant:** this trait knows nothing about partitions. About versions it knows only which may be dropped (`horizons`)
-//! and that they increase (`newest`). Only `rocks` refers to RocksDB.
+//! **Invariant:** this trait knows nothing about partitions. All it knows about versions is which of them may be dropped
+//! (`horizons`) and that they increase (`newest`). Only the `rocks` module refers to RocksDB.
 
 mod batch;
 mod cache_budget;
@@ -73,8 +73,8 @@ pub trait Engine: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Frees part of the disk space of compacted table files, and returns whether more can be freed now. Call it
-    /// periodically, with pauses that leave disk bandwidth to the Raft log. Blocks.
+    /// Frees part of the disk space of the table files that compactions have made obsolete, and returns whether more can be freed
+    /// now. Call it periodically, with pauses that leave disk bandwidth to the Raft log. Blocks.
     fn free_obsolete(&self) -> Result<bool, Fault> {
         Ok(false)
     }
@@ -100,8 +100,8 @@ pub trait Engine: Send + Sync + 'static {
         None
     }
 
-    /// Returns a number that changes whenever the engine has written more to disk. Returns `None` unless the engine is
-    /// flushing, or is stalling writes for a compaction or an installation. Blocks.
+    /// Returns a number that changes whenever the engine has written more to disk. Returns `None` unless the engine is flushing,
+    /// or is stalling writes for a compaction or for the ingestion of staged tables. Blocks.
     fn flush_progress(&self) -> Option<u64> {
         None
     }
@@ -121,18 +121,18 @@ pub trait Engine: Send + Sync + 'static {
     /// bound.
     fn cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault>;
 
-    /// Returns a snapshot of the current state, unaffected by later writes, installations and compactions. While it is
-    /// held, overwritten data stays on disk, so drop it as soon as possible.
+    /// Returns a snapshot of the current state, unaffected by later writes, installations of staged rows, and compactions. While
+    /// it is held, overwritten data stays on disk, so drop it as soon as possible.
     fn view(&self) -> Arc<dyn View>;
 
-    /// Creates an empty staging area. It occupies space on the same disk, separate from the data, until it is installed or
-    /// dropped.
+    /// Creates an empty staging area for rows that will replace whole ranges. It occupies space on the same disk, separate from
+    /// the data, until it is installed or dropped.
     fn stage(&self) -> Result<Box<dyn Stage>, Fault>;
 
-    /// Returns the horizons, which determine the versions that a compaction may drop.
+    /// Returns the garbage collection (GC) horizons, which determine the versions that a compaction may drop.
     fn horizons(&self) -> &Horizons;
 
-    /// The memory budget that the caches of its readers share.
+    /// Returns the memory budget that the row caches of all replicas in this engine share.
     fn cache_budget(&self) -> &Arc<CacheBudget>;
 
     /// Divides `[from, to)` into consecutive parts of about `part_bytes` on disk each, for work that must proceed
@@ -143,7 +143,7 @@ pub trait Engine: Send + Sync + 'static {
     /// drop. Reads fewer records if they are large.
     fn sample(&self, from: &[u8], to: &[u8], records_max: usize) -> Result<Sample, Fault>;
 
-    /// Returns the bytes that `[from, to)` occupies in table files, accurate to one block per table. Reads only their
+    /// Returns the bytes that `[from, to)` occupies in table (SST) files, accurate to one block per table. Reads only the tables'
     /// indexes. An empty `to` does not mean unbounded here. Returns 0 for an in-memory engine.
     fn table_bytes(&self, _from: &[u8], _to: &[u8]) -> Result<u64, Fault> {
         Ok(0)
@@ -155,14 +155,14 @@ pub trait Engine: Send + Sync + 'static {
         Ok(self.parts(from, to, u64::MAX)?.iter().map(|part| part.bytes).sum())
     }
 
-    /// Like [`Engine::cursor`], but over only the records that [`Engine::table_bytes`] does not count.
+    /// Like [`Engine::cursor`], but sees only the records that are held in memory, which [`Engine::table_bytes`] does not count.
     fn memory_cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault> {
         self.cursor(from, to)
     }
 
-    /// Flushes, then compacts `[from, to)` to reclaim the space of overwritten and deleted records, as far as the horizons
-    /// allow. No permitted read is affected. Blocks for as long as it takes to rewrite the range, while other calls proceed
-    /// concurrently. An empty bound means unbounded.
+    /// Flushes, then compacts `[from, to)` to reclaim the space of overwritten and deleted records, as far as the GC horizons
+    /// allow. Reads at or above the horizons are unaffected. Blocks for as long as it takes to rewrite the range, while other
+    /// calls proceed concurrently. An empty bound means unbounded.
     fn compact(&self, from: &[u8], to: &[u8]) -> Result<(), Fault>;
 
     /// Returns the engine's statistics. Cheap enough to call every second, but may block while the disk hangs.
@@ -228,7 +228,7 @@ pub trait Cursor {
 pub enum Health {
     /// The engine accepts writes.
     Well,
-    /// The engine rejects writes because its disk is full or failing, with this fault.
+    /// The engine rejects writes with this fault, because its disk is full or failing.
     Ill(Fault),
     /// The engine rejects writes because of this fault, and will not recover by itself although the disk works again. See
     /// [`Engine::reopen`].

@@ -11,7 +11,7 @@ pub struct RocksOptions {
     pub memtable_bytes: usize,
     /// The maximum number of memtables, including the active one. At the limit, writers wait. Default 3.
     pub memtables_max: u32,
-    /// Threads for flush and compaction. One compaction is divided among at most half of them. Default 2.
+    /// The number of threads for flushes and compactions. One compaction uses at most half of them. Default 2.
     pub background_jobs_max: u32,
     /// The maximum number of open table files. Default 1024. Capped at a quarter of the process's open file limit.
     pub open_files_max: u32,

@@ -4,13 +4,13 @@ use kontiki_types::Fault;
 
 use crate::schema;
 
-/// `[from, to)`.
+/// The bounds of a range `[from, to)`.
 pub(super) type Bounds = (Vec<u8>, Vec<u8>);
 
-/// The ranges of a stage, and the position within the last one.
+/// The ranges of a staging area, and the position within the last one.
 #[derive(Debug, Default)]
 pub(super) struct Ranges {
-    /// Adjacent ranges that were begun consecutively are merged into one.
+    /// The ranges begun so far. A range that starts where the previous one ends is merged into it.
     told: Vec<Bounds>,
     /// The last key of the last range; empty if it has none yet.
     last_key: Vec<u8>,

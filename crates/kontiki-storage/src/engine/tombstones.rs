@@ -22,10 +22,11 @@ use parking_lot::Mutex;
 use super::{Batch, Engine};
 use crate::schema;
 
-/// The maximum number of live keys among [`SWEEP_TOMBSTONES_MIN`] tombstones. With more, the tombstones add too little to
+/// The maximum number of live keys that may lie among [`SWEEP_TOMBSTONES_MIN`] tombstones. Sparser tombstones add too little to
 /// the cost of a scan to be worth reporting.
 const LIVE_KEYS_MAX: usize = 4 * SWEEP_TOMBSTONES_MIN;
-/// The number of records that a sweep reads per batch. Writes and installations can proceed between batches.
+/// The number of records that a sweep (a pass that deletes tombstones) reads per batch. Writes and installations of staged rows
+/// can proceed between batches.
 const PAGE_RECORDS: usize = 4096;
 /// The maximum number of records that one sweep deletes: a few seconds of work. Remaining tombstones are reported again.
 const DELETED_MAX: usize = 2 * 1024 * 1024;
@@ -45,7 +46,7 @@ pub struct Sweep {
 struct Reported {
     from: Vec<u8>,
     to: Vec<u8>,
-    /// The horizon at which a sweep becomes worthwhile.
+    /// The GC horizon from which removing this range's tombstones is worthwhile.
     due: Version,
     /// The version of the newest tombstone.
     newest: Version,
@@ -56,7 +57,8 @@ struct Reported {
 pub(crate) struct TombstoneRanges(Mutex<VecDeque<Reported>>);
 
 impl TombstoneRanges {
-    /// Reports tombstones in `[from, to)`. A report of only a few can extend a known range, but does not add a new one.
+    /// Reports tombstones in `[from, to)`. A report of only a few tombstones can extend a known range, but does not add a new
+    /// one.
     pub(crate) fn report(&self, from: &[u8], to: &[u8], newest: Version, tombstones: usize) {
         let due = if tombstones >= SWEEP_TOMBSTONES_MIN { newest } else { Version::MAX };
         let (mut joint, mut ranges) = (Reported { from: from.to_vec(), to: to.to_vec(), due, newest }, self.0.lock());
@@ -77,7 +79,7 @@ impl TombstoneRanges {
         }
     }
 
-    /// Returns the first range whose horizon has passed enough of its tombstones.
+    /// Returns the first range in which enough tombstones are at or below the GC horizon.
     pub(super) fn due(&self, horizon_at: impl Fn(&[u8]) -> Version) -> Option<Sweep> {
         self.0.lock().iter().find_map(|range| {
             let horizon = horizon_at(&range.from);
@@ -85,7 +87,7 @@ impl TombstoneRanges {
         })
     }
 
-    /// Forgets a swept range, unless it has tombstones newer than the sweep's horizon.
+    /// Forgets a range whose tombstones were removed, unless it also has tombstones newer than the horizon that the removal used.
     pub(super) fn swept(&self, sweep: &Sweep) {
         self.0.lock().retain_mut(|range| {
             if range.to <= sweep.from || sweep.to <= range.from {
@@ -173,7 +175,8 @@ pub(super) fn sweep(engine: &dyn Engine, from: &[u8], to: &[u8]) -> Result<bool,
     Ok(deleted > 0)
 }
 
-/// Fills one batch, and returns where the next page begins.
+/// Scans one page of records, and adds the deletions of its obsolete tombstones and their older versions to `batch`. Returns
+/// where the next page begins.
 fn sweep_page(engine: &dyn Engine, from: &[u8], to: &[u8], batch: &mut Batch) -> Result<Option<Vec<u8>>, Fault> {
     // `to` may fall between two versions of a key, and a tombstone must not be deleted without the older versions.
     let end = schema::data_prefix(to).map_or_else(|| to.to_vec(), schema::past);
@@ -195,8 +198,8 @@ fn sweep_page(engine: &dyn Engine, from: &[u8], to: &[u8], batch: &mut Batch) ->
             cursor.next()?;
             hidden += 1;
         }
-        // A tombstone that hides more records than this stays until the next sweep. Meanwhile compaction drops the
-        // remaining records.
+        // A tombstone that hides a whole page of older records or more stays until the next sweep. Meanwhile, compaction drops
+        // the older records that remain.
         if hidden < PAGE_RECORDS {
             batch.delete(&tombstone);
         }

@@ -1,5 +1,6 @@
-//! The header of a segment. It identifies the file, records where the previous segment ends, and holds every group's hard
-//! state as of the start of the segment. So an old segment is never needed for a vote or a purge point.
+//! The header of a segment. It identifies the file, records where the previous segment ends, and holds every Raft group's hard
+//! state as of the start of the segment. So an old segment never has to be kept just for a vote or a purge point (the last purged
+//! index).
 //!
 //! ```text
 //!   offset  bytes
@@ -38,7 +39,7 @@ const FIXED_BYTES: u32 = 88;
 const MAGIC: &[u8; 7] = b"KTKLOG\n";
 /// The bytes up to and including the length field, which tell how much more to read.
 pub(crate) const PREFIX_BYTES: usize = 16;
-/// A greater length means corruption. A header for 1024 groups with the largest hard states is smaller than this.
+/// A longer header is treated as corrupt. A header for 1024 groups with the largest hard states is smaller than this.
 const HEADER_BYTES_MAX: u32 = 64 * 1024 * 1024;
 
 const HAS_VOTE: u8 = 1;

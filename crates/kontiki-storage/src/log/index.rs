@@ -26,14 +26,14 @@ pub(crate) struct Location {
     pub(crate) length: u32,
 }
 
-/// The indexes of a group's live entries.
+/// The range of log indexes of a group's live (not purged or truncated) entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Bounds {
     /// The index of the first live entry, or of the next entry if there is none.
     pub(crate) first: u64,
     /// The index that the next entry must have. `None` until the group has had an entry or a purge.
     pub(crate) next: Option<u64>,
-    /// The purge point.
+    /// The last purged index.
     pub(crate) purged: Option<u64>,
 }
 
@@ -77,12 +77,12 @@ impl Bounds {
 pub(crate) struct HardState {
     pub(crate) vote: Option<Bytes>,
     pub(crate) committed: Option<Bytes>,
-    /// The caller's state for the purge point `bounds.purged`. Empty if there has been no purge.
+    /// The caller's opaque data for the last purged index, `bounds.purged`. Empty if there has been no purge.
     pub(crate) purged_state: Bytes,
     pub(crate) bounds: Bounds,
 }
 
-/// One group in the index.
+/// One Raft group's hard state and the locations of its entries.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GroupIndex {
     pub(crate) hard: HardState,
@@ -96,12 +96,12 @@ impl GroupIndex {
         self.hard.bounds.next.unwrap_or(self.hard.bounds.first)
     }
 
-    /// Returns the index of the first entry that has a location.
+    /// Returns the log index of the first entry whose location on disk is known.
     fn base(&self) -> u64 {
         self.next() - self.entries.len() as u64
     }
 
-    /// The last live entry.
+    /// Returns the log index of the last live entry.
     pub(crate) fn last_index(&self) -> Option<u64> {
         (self.next() > self.hard.bounds.first).then(|| self.next() - 1)
     }
@@ -118,7 +118,7 @@ impl GroupIndex {
         }
     }
 
-    /// Returns the range `[from, to)` of live entries that have no location.
+    /// Returns the log indexes `[from, to)` of the live entries whose location on disk is unknown.
     pub(crate) fn missing(&self) -> Option<(u64, u64)> {
         let from = self.hard.bounds.first;
         (from < self.base()).then(|| (from, self.base()))
@@ -134,7 +134,7 @@ impl GroupIndex {
         Some((self.oldest_segment()?, self.entries.len() as u64, self.bytes))
     }
 
-    /// Returns the lowest index such that the entries from there on total at most `bytes_max` bytes.
+    /// Returns the lowest log index such that the entries from there on total at most `bytes_max` bytes.
     pub(crate) fn tail_start(&self, bytes_max: u64) -> u64 {
         let mut bytes = 0;
         let fits = self.entries.iter().rev().take_while(|location| {
@@ -179,14 +179,14 @@ impl GroupIndex {
     }
 }
 
-/// All groups.
+/// The in-memory index of all Raft groups.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Index {
     pub(crate) groups: BTreeMap<PartitionId, GroupIndex>,
 }
 
 impl Index {
-    /// Builds the index as of the start of a segment. No entry has a location yet.
+    /// Builds the in-memory index from the hard states in a segment's header. No entry's location on disk is known yet.
     pub(crate) fn from_hard_states(states: &[(PartitionId, HardState)]) -> Self {
         let group =
             |(group, hard): &(PartitionId, HardState)| (*group, GroupIndex { hard: hard.clone(), ..GroupIndex::default() });

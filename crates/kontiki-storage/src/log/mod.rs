@@ -60,7 +60,7 @@ pub use preallocation::Preallocation as Spares;
 pub use reader::{Footprint, LogReader};
 pub use record::Record;
 
-/// The bytes of zeros written at once ahead of the frames, in a segment that was not preallocated.
+/// In a segment that was not preallocated, this many bytes of zeros are written at a time, ahead of the frames.
 const FILL_BYTES: u64 = 1024 * 1024;
 
 /// The advice given in errors about corruption.
@@ -111,7 +111,7 @@ pub struct RecoveredGroup {
     pub vote: Option<Bytes>,
     /// The last commit point.
     pub committed: Option<Bytes>,
-    /// The last purged index, and the caller's state for it.
+    /// The last purged index, and the opaque data that the caller stored with that purge.
     pub purged: Option<(u64, Bytes)>,
     /// The index of the first live entry, or of the next entry if there is none.
     pub first_index: u64,
@@ -122,7 +122,7 @@ pub struct RecoveredGroup {
 /// The location of a torn write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
-    /// The segment.
+    /// The name of the segment file.
     pub file: String,
     /// The offset of the first dropped frame.
     pub offset: u64,
@@ -138,11 +138,11 @@ pub struct Log {
     active: Arc<Segment>,
     /// The offset of the next frame.
     tail: u64,
-    /// The active segment has no holes up to this offset.
+    /// The active segment's file has no holes (unallocated blocks) up to this offset.
     filled: u64,
     /// The sequence number of the next frame.
     next_sequence: u64,
-    /// All frames up to this number are durable.
+    /// All frames up to this sequence number are durable.
     synced: u64,
     /// The fault that poisoned this log.
     poison: Option<Fault>,
@@ -150,22 +150,21 @@ pub struct Log {
 
 /// How an attempt to write failed.
 enum Failure {
-    /// The log is unchanged.
+    /// The write failed before it changed the log.
     Before(Fault),
-    /// The state of the disk is unknown.
+    /// The write failed midway, so the state of the disk is unknown.
     Midway(Fault),
 }
 
 impl Log {
-    /// Returns whether the directory holds any log segment. A caller that has data applied from a log must check this
-    /// before [`Log::open`]. Otherwise a missing log would be replaced by an empty one, without its votes and acknowledged
-    /// entries.
+    /// Returns whether the directory holds any log segment. A caller whose engine holds applied entries must check this before
+    /// [`Log::open`]. Otherwise a missing log would be replaced by an empty one, which lacks the votes and acknowledged entries.
     pub fn exists(disk: &dyn Disk) -> Result<bool, Fault> {
         recovery::has_segments(disk)
     }
 
-    /// Opens the log in a directory, or creates a new one. All recovered state is durable. A log that belongs to another
-    /// store is rejected.
+    /// Opens the log in a directory, or creates a new one. All recovered state is durable. A log with a different store id (the
+    /// id of a data directory) is rejected.
     pub fn open(disk: Arc<dyn Disk>, store: StoreId, options: LogOptions) -> Result<(Self, Recovered), Fault> {
         options.check()?;
         let Found { index, segments, active, tail, filled, next_sequence, spares, torn } =
@@ -240,7 +239,7 @@ impl Log {
         Ok(())
     }
 
-    /// Bytes of all segment files, without spares.
+    /// Returns the total bytes of all segment files, excluding preallocated spare files.
     pub fn size_bytes(&self) -> u64 {
         self.reader().size_bytes()
     }
@@ -300,9 +299,9 @@ impl Log {
         Ok(())
     }
 
-    /// Fills holes with zeros up to `to` and some way beyond. Syncing a frame that was written into a hole needs a file
-    /// system journal commit (190 us instead of 130 us, measured on ext4). Filling ahead pays that cost only once per
-    /// megabyte.
+    /// Fills the sparse segment file with zeros up to `to` and some way beyond. Syncing a frame that was written into a hole
+    /// needs a file system journal commit (190 us instead of 130 us, measured on ext4). Filling ahead pays that cost only once
+    /// per megabyte.
     fn fill(&mut self, to: u64) -> Result<(), Failure> {
         let from = self.filled.max(self.tail);
         if from >= to {
@@ -352,7 +351,7 @@ impl Log {
             let keep = state.segments.split_off(&oldest);
             std::mem::replace(&mut state.segments, keep)
         };
-        // Readers get their segments from the map, so the retired segments cannot gain new readers.
+        // Readers get their segments from the segment map, so the segments just removed from it cannot gain new readers.
         let retired: Vec<_> = retired
             .into_values()
             .map(|segment| Retired { id: segment.id, size: segment.size, reuse: Arc::strong_count(&segment) == 1 })

@@ -8,9 +8,9 @@
 //!   oldest segment, not needed ──┘                    └─► none ready: a sparse file, at once; the writer fills it as it goes
 //! ```
 //!
-//! A spare holds no needed data, so its name need not be durable. A crash may undo the renaming of an old segment but keep
-//! the file's later renaming to a new segment, so that one file has two names. Recovery removes both: the old segment
-//! without reading it, and the newest segment after moving its frames.
+//! A spare holds no needed data, so its name need not be durable. A crash may undo the rename from old segment to spare but keep
+//! the later rename from spare to new segment, so that one file has two names. Recovery removes both names: the old segment's
+//! without reading the file, and the newest segment's after copying its frames to a fresh file.
 //!
 //! **Invariant:** a spare that is put to use holds no valid frame of a future segment. While the log runs, a segment
 //! receives frames only after its name is durable, and later ids continue from that name. Recovery, however, writes the
@@ -31,7 +31,7 @@ use crate::disk::{Disk, DiskFile};
 /// half a second (measured).
 const PIECE_BYTES: u64 = 1024 * 1024;
 
-/// The spare files of a log. Cheap to clone, so that another thread can prepare them.
+/// The preallocated spare files that will become a log's next segments. Cheap to clone, so that another thread can prepare them.
 #[derive(Clone)]
 pub struct Preallocation {
     disk: Arc<dyn Disk>,
@@ -42,11 +42,11 @@ pub struct Preallocation {
 
 #[derive(Default)]
 struct State {
-    /// Numbers of the spares that are ready.
+    /// The file numbers of the spare files that are ready for use.
     ready: Vec<u64>,
     next_number: u64,
     preparing: Preparing,
-    /// The bytes of zeros that are due to be written, in proportion to the log's growth.
+    /// The bytes of zeros that should be written to the next spare file now. This grows in proportion to the log.
     due: u64,
 }
 
@@ -55,9 +55,9 @@ struct State {
 enum Preparing {
     #[default]
     None,
-    /// A thread is writing a piece of the spare.
+    /// A thread is writing a chunk of zeros to the spare file.
     Busy,
-    /// The spare is written up to `offset`, and waits for its next piece.
+    /// The spare file is filled with zeros up to `offset`, and waits for the next chunk.
     Begun { number: u64, file: Arc<dyn DiskFile>, offset: u64 },
 }
 
@@ -67,14 +67,14 @@ pub(crate) struct Draft {
     pub(crate) place: String,
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) size: u64,
-    /// The file has no holes up to this offset.
+    /// The file has no holes (unallocated blocks) up to this offset.
     pub(crate) filled: u64,
 }
 
 impl Preallocation {
-    /// Removes the spares that were found, and starts with none. An interrupted recovery may have written valid frames into
-    /// one of them, under the id that the next segment now gets. Beyond the end of that segment's own frames, they would be
-    /// mistaken for part of it.
+    /// Removes the spare files that were found on disk, and starts with none. An interrupted recovery may have written valid
+    /// frames into one of them, under the id that the next segment now gets. If that file were reused, the stale frames after the
+    /// segment's own frames would be mistaken for part of the segment.
     pub(crate) fn open(disk: Arc<dyn Disk>, segment_bytes: u64, keep: usize, found: &[u64]) -> Result<Self, Fault> {
         for number in found {
             let name = FileKind::Spare(*number).name();
@@ -100,16 +100,15 @@ impl Preallocation {
         }
     }
 
-    /// Returns the size of a piece. A segment has at least four pieces, so that small segments are prepared like large
-    /// ones.
+    /// Returns how many bytes of zeros are written at a time. This is at most a quarter of a segment, so that small segments are
+    /// prepared in several steps like large ones.
     fn piece_bytes(&self) -> u64 {
         (self.segment_bytes / 4).clamp(1, PIECE_BYTES)
     }
 
-    /// Does one step of the work: removes a surplus spare, or writes and syncs a MiB of zeros. Returns whether there is
-    /// more to do. Any thread may call it while the log is being written, and pauses between calls disturb the log less. It
-    /// fails if the disk is full or has no room for two more segments. Nothing is lost then, and the log continues without
-    /// a spare.
+    /// Does one step of the work: removes a surplus spare file, or writes and syncs a MiB of zeros. Returns whether there is more
+    /// to do. Any thread may call it while the log is being written. Pausing between calls disturbs the log's writes less. Fails
+    /// if the disk is full or has no room for two more segments. Nothing is lost then, and the log continues without a spare.
     pub fn prepare(&self) -> Result<bool, Fault> {
         let (number, begun) = {
             let mut state = self.state.lock();
@@ -161,8 +160,8 @@ impl Preallocation {
         }
     }
 
-    /// Fails if preallocating the rest of the spare, of which `made` bytes exist, would leave less than one free
-    /// segment for the log.
+    /// Fails if finishing the spare file would leave less than one segment's worth of free disk space. `made` bytes of the file
+    /// exist already.
     fn check_room(&self, made: u64) -> io::Result<()> {
         let (free, wanted) = (self.disk.free_bytes()?, self.segment_bytes.saturating_mul(2).saturating_sub(made));
         if let Some(free) = free.filter(|free| *free < wanted) {
@@ -193,13 +192,13 @@ impl Preallocation {
         }
     }
 
-    /// Removes a draft that did not become a segment.
+    /// Removes a file that was meant to become a segment but did not.
     pub(crate) fn discard(&self, draft: &Draft) {
         // The file may hold anything by now. If removing it fails too, the next recovery removes it.
         let _ = self.disk.remove(&draft.name);
     }
 
-    /// Renames the draft to a segment. When this returns, its name and contents are durable.
+    /// Gives the file its final name as segment `id`. When this returns, its name and contents are durable.
     pub(crate) fn publish(&self, draft: Draft, id: u64) -> Result<Segment, Fault> {
         let name = FileKind::Segment(id).name();
         let place = self.disk.place(&name);
@@ -208,9 +207,9 @@ impl Preallocation {
         Ok(Segment { id, size: draft.size, file: draft.file, place })
     }
 
-    /// Takes over the files of segments that are no longer needed. A file becomes a spare if `reuse` says that no reader
-    /// has it open, and is removed otherwise. Surplus spares are removed later, in [`Preallocation::prepare`], because the
-    /// log waits for this call and removing a file can take a tenth of a second on a disk with `discard`.
+    /// Disposes of the files of segments that are no longer needed. A file becomes a spare if `reuse` says that no reader has it
+    /// open, and is removed otherwise. Surplus spares are removed later, in [`Preallocation::prepare`], because the log waits for
+    /// this call, and removing a file can take a tenth of a second on a file system mounted with `discard`.
     pub(crate) fn recycle(&self, segments: &[Retired]) -> Result<(), Fault> {
         let mut renamed = Vec::new();
         for retired in segments {
@@ -241,7 +240,7 @@ impl Preallocation {
 }
 
 impl State {
-    /// Takes a ready spare. The next one is prepared as the log grows from here.
+    /// Takes a spare file that is ready. The next one is prepared in step with the log's growth from now on.
     fn take_ready(&mut self) -> Option<u64> {
         let ready = self.ready.pop()?;
         self.due = 0;

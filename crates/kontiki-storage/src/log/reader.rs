@@ -15,7 +15,7 @@ use super::record::{ENTRY_HEADER_BYTES, entry_payload};
 use super::segment::Segment;
 use crate::disk::CallAges;
 
-/// Entries at most this far apart are read with one system call. Reading other groups' records in between costs less than
+/// Entries at most this many bytes apart are read with one system call. Reading other groups' records in between costs less than
 /// another call.
 const GAP_BYTES_MAX: u64 = 4 * 1024;
 /// The maximum bytes of one read call, unless a single entry is larger.
@@ -31,7 +31,7 @@ pub(crate) struct Shared {
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) index: Index,
-    /// By id.
+    /// The open segments, by id.
     pub(crate) segments: BTreeMap<u64, Arc<Segment>>,
 }
 
@@ -81,7 +81,8 @@ impl LogReader {
         &self.shared.reads
     }
 
-    /// Looks up the entries' locations and groups them into runs. A run keeps its segment from being recycled.
+    /// Looks up the entries' locations, and groups nearby entries into runs that take one read each. A run keeps its segment from
+    /// being recycled.
     fn plan(&self, group: PartitionId, range: Range<u64>, bytes_max: usize) -> Result<Vec<Run>, Fault> {
         let state = self.shared.state.read();
         let Some(found) = state.index.groups.get(&group) else { return Ok(Vec::new()) };
@@ -134,18 +135,18 @@ impl LogReader {
         Some(Footprint { first: found.hard.bounds.first, entries, bytes, segment })
     }
 
-    /// Returns the lowest index such that the group's entries from there on total at most `bytes_max` bytes.
+    /// Returns the lowest log index such that the group's entries from there on total at most `bytes_max` bytes.
     pub fn tail_start(&self, group: PartitionId, bytes_max: u64) -> Option<u64> {
         Some(self.shared.state.read().index.groups.get(&group)?.tail_start(bytes_max))
     }
 
-    /// The oldest and the newest segment; `None` if there is none.
+    /// Returns the ids of the oldest and the newest segment, or `None` if there is none.
     pub fn segment_range(&self) -> Option<(u64, u64)> {
         let state = self.shared.state.read();
         Some((*state.segments.keys().next()?, *state.segments.keys().next_back()?))
     }
 
-    /// Bytes of all segment files, without spares.
+    /// Returns the total bytes of all segment files, excluding preallocated spare files.
     pub fn size_bytes(&self) -> u64 {
         self.shared.state.read().segments.values().map(|segment| segment.size).sum()
     }

@@ -20,8 +20,8 @@ use kontiki_types::PartitionId;
 /// One record of the log. All byte strings are opaque to the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// A log entry. It must directly follow the group's last entry or its purge point. If the group has neither, the entry
-    /// may have any index.
+    /// A log entry. Its index must directly follow the group's last entry or its last purged index. If the group has neither, the
+    /// entry may have any index.
     Entry {
         /// The group.
         group: PartitionId,
@@ -40,14 +40,14 @@ pub enum Record {
         /// The first index to discard.
         from: u64,
     },
-    /// Discards the group's entries up to and including an index. If the index is beyond the last entry, the group becomes
-    /// empty and continues at `upto + 1`. Does nothing at or below an earlier purge point.
+    /// Discards the group's entries up to and including an index. If the index is beyond the last entry, the group becomes empty
+    /// and continues at `upto + 1`. Does nothing if the index has already been purged.
     Purge {
         /// The group.
         group: PartitionId,
         /// The last index to discard. Less than `u64::MAX`.
         upto: u64,
-        /// The caller's own data about that point, such as its log id.
+        /// The caller's opaque data about the last discarded entry, such as its log id.
         state: Bytes,
     },
     /// Replaces the group's vote.
@@ -71,8 +71,8 @@ pub enum Record {
     },
 }
 
-/// A record without its entry payload: all that the index needs. It is built from a [`Record`] when writing and from bytes
-/// during recovery, so both update the index through the same code.
+/// A record without its entry payload, which is all that the in-memory index needs. It is built from a [`Record`] when writing
+/// and from bytes during recovery, so both update the index through the same code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum View<'a> {
     Entry { group: PartitionId, index: u64, length: u32 },
@@ -190,7 +190,7 @@ pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// A length that the limits keep far below 4 GiB.
+/// Returns a slice's length as a `u32`. The size limits keep it far below 4 GiB.
 fn length(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }

@@ -33,9 +33,9 @@ use crate::disk::Disk;
 
 /// The chunk size when searching for valid frames after an invalid one.
 const SEARCH_BYTES: usize = 64 * 1024;
-/// The alignment of frames, as the step of that search.
+/// The stride of the search for valid frames, which equals the alignment of frames.
 const STEP: usize = FRAME_ALIGN as usize;
-/// Bytes of moved frames that are written at once.
+/// The bytes written at a time when the newest segment's frames are copied to a fresh file.
 const MOVE_BYTES: usize = 1024 * 1024;
 
 /// The recovered state from which the log continues.
@@ -45,15 +45,15 @@ pub(crate) struct Found {
     pub(crate) active: Arc<Segment>,
     /// The offset of the next frame in the active segment.
     pub(crate) tail: u64,
-    /// The active segment has no holes up to this offset.
+    /// The active segment's file has no holes (unallocated blocks) up to this offset.
     pub(crate) filled: u64,
-    /// The number of the next frame. All earlier ones are durable.
+    /// The sequence number of the next frame. All earlier frames are durable.
     pub(crate) next_sequence: u64,
     pub(crate) spares: Preallocation,
     pub(crate) torn: Option<TornTail>,
 }
 
-/// A segment of the chain.
+/// A segment and its header, which names the preceding segment.
 struct Link {
     segment: Segment,
     header: Header,
@@ -100,8 +100,8 @@ pub(crate) fn has_segments(disk: &dyn Disk) -> Result<bool, Fault> {
     Ok(!list(disk)?.0.is_empty())
 }
 
-/// Lists the segment ids and spare numbers. Any other file means that this is the wrong directory, or that something else
-/// uses it too.
+/// Lists the ids of the segments and the numbers of the spare files. Any other file means that this is the wrong directory, or
+/// that something else uses it too.
 fn list(disk: &dyn Disk) -> Result<(BTreeSet<u64>, Vec<u64>), Fault> {
     let names = disk.list().map_err(|error| Fault::io(format!("listing the raft log's directory {}", disk.place("")), error))?;
     let (mut ids, mut spares) = (BTreeSet::new(), Vec::new());
@@ -156,8 +156,8 @@ fn walk(disk: &dyn Disk, ids: &BTreeSet<u64>) -> Result<Vec<Link>, Fault> {
     Ok(chain)
 }
 
-/// Checks that the log belongs to this store. Another store's log holds votes and entries of replicas that this store does
-/// not have.
+/// Checks that the log belongs to this store (data directory). Another store's log holds votes and entries of replicas that this
+/// store does not have.
 fn check_store(chain: &[Link], store: StoreId) -> Result<(), Fault> {
     let Some(link) = chain.iter().find(|link| link.header.store != store) else { return Ok(()) };
     let found = link.header.store;
@@ -168,7 +168,7 @@ fn check_store(chain: &[Link], store: StoreId) -> Result<(), Fault> {
     Err(Fault::corrupt(format!("{} at byte 72", link.segment.place), detail))
 }
 
-/// The first segment of a new log.
+/// Creates the first segment of a new log.
 fn fresh(store: StoreId, spares: Preallocation) -> Result<Found, Fault> {
     let draft = spares.take(0)?;
     let (size, groups) = (draft.size, Vec::new());
@@ -206,10 +206,10 @@ fn frame_at<'w>(window: &'w mut Window<'_>, offset: u64, end: u64) -> Result<Fra
     Ok(FrameAt::Good(header, body))
 }
 
-/// The state of the log up to a point.
+/// The state of the log, as far as it has been replayed.
 struct Replay {
     index: Index,
-    /// The number that the next frame must have.
+    /// The sequence number that the next frame must have.
     sequence: u64,
     /// The end offset of the last segment read.
     end: u64,
@@ -239,7 +239,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Replays a segment up to the end that its successor has recorded.
+    /// Replays a segment other than the newest, up to the end offset that its successor's header records.
     fn sealed(&mut self, link: &Link, end: u64) -> Result<(), Fault> {
         let mut window = Window::new(&link.segment);
         let mut offset = link.first_frame();
@@ -266,8 +266,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Replays the newest segment up to its first invalid frame. Its entries are indexed at the same offsets in segment
-    /// `new_id`, to which they will be moved.
+    /// Replays the newest segment up to its first invalid frame. The index locates its entries at the same offsets in segment
+    /// `new_id`, to which they will be copied.
     fn newest(&mut self, link: &Link, new_id: u64) -> Result<(), Fault> {
         let segment = &link.segment;
         let mut window = Window::new(segment);
@@ -278,8 +278,8 @@ impl Replay {
                     synced = header.synced;
                     offset = self.frame(segment, new_id, offset, header, body)?;
                 }
-                // A log written by an older version may hold, after its end, frames that an interrupted recovery wrote into
-                // the same file under the same id.
+                // In a log written by an older Kontiki version, the last frame may be followed by frames that an interrupted
+                // recovery wrote into the same file under the same segment id.
                 FrameAt::Good(header, _) => break format!("in its place is frame {} of an earlier attempt", header.sequence),
                 FrameAt::Bad(why) => break why,
             }
@@ -316,8 +316,8 @@ impl Replay {
         Ok(any)
     }
 
-    /// Returns the next offset whose bytes could be a later frame of this segment. Stale frames in a recycled segment have
-    /// lower sequence numbers, so checksums need to be computed only for likely frames.
+    /// Returns the next offset at which a later frame of this segment could start. Stale frames in a recycled segment have lower
+    /// sequence numbers, so they are skipped without computing their checksums.
     fn candidate(&self, window: &mut Window<'_>, mut offset: u64) -> Result<Option<(u64, FrameHeader)>, Fault> {
         let (size, zeros) = (window.segment().size, vec![0_u8; SEARCH_BYTES]);
         loop {
@@ -358,7 +358,7 @@ impl Replay {
         Ok(offset + header.total_bytes())
     }
 
-    /// Checks that every live entry has a location.
+    /// Checks that every live entry was found in a segment.
     fn check_complete(&self, disk: &dyn Disk, oldest: u64) -> Result<(), Fault> {
         for (group, index) in &self.index.groups {
             if let Some((from, to)) = index.missing() {
@@ -419,7 +419,7 @@ fn leftovers(ids: &BTreeSet<u64>, keep: &BTreeMap<u64, Arc<Segment>>) -> Vec<Ret
 }
 
 impl Draft {
-    /// Writes a part of the future segment.
+    /// Writes bytes to the file that will become a segment.
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), Fault> {
         self.file.write_at(offset, bytes).map_err(|error| Fault::io(format!("writing {} at byte {offset}", self.place), error))
     }

@@ -46,7 +46,7 @@ pub(crate) struct Segment {
     pub(crate) id: u64,
     pub(crate) size: u64,
     pub(crate) file: Arc<dyn DiskFile>,
-    /// The file's name in messages.
+    /// The name to use for the file in error messages.
     pub(crate) place: String,
 }
 

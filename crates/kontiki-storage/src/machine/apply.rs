@@ -18,11 +18,11 @@ use crate::mvcc::PointReads;
 use crate::pinned::Pending;
 use crate::schema::Key;
 
-/// The memory that a change takes during an apply, in addition to its bytes in the batch.
+/// The memory that one engine change takes while entries are applied, in addition to its bytes in the batch.
 const CHANGE_OVERHEAD_BYTES: usize = 256;
 
-/// The context of one apply: the state that it changes and the batch that it fills. `'e` is the lifetime of the entries,
-/// from which the commands and the overlay borrow.
+/// The context of one apply (one call that applies a slice of log entries): the state that it changes and the batch that it
+/// fills. `'e` is the lifetime of the entries, from which the commands and the overlay of pending writes borrow.
 pub(super) struct ApplyContext<'m, 'e> {
     pub(super) engine: &'m dyn Engine,
     pub(super) point_reads: &'m PointReads<'m>,
@@ -35,7 +35,7 @@ pub(super) struct ApplyContext<'m, 'e> {
     pub(super) changed: Changed,
 }
 
-/// Why a step ends early.
+/// Why a write or another step of a command ends early.
 pub(super) enum Stop {
     Rejected(Reject),
     Locked(TxnId),
@@ -71,21 +71,22 @@ pub(super) struct Changed {
     pub(super) system: bool,
     descriptor: bool,
     pub(super) horizon: bool,
-    /// What was written in a pinned namespace.
+    /// The pending writes to a pinned (etcd-compatible) namespace.
     pub(super) pinned: Pending,
     /// Effects for other replicas of this engine that a split created or a merge absorbed.
     pub(super) replicas: Vec<Effect>,
 }
 
-/// A batch that [`Machine::apply_now`] could not write without blocking. The machine applies nothing else until it is
+/// A batch that [`Machine::apply_now`] could not write without blocking. The machine applies nothing else until the batch is
 /// passed to [`Machine::finish`].
 #[must_use]
 #[derive(Debug)]
 pub struct Held(Done);
 
 impl Held {
-    /// Returns whether [`Machine::finish`] must not run concurrently with an install, create, destroy or another exclusive
-    /// finish on the same engine. This is the case if the batch removes a sealed replica or belongs to one.
+    /// Returns whether [`Machine::finish`] needs exclusive access for this batch. If so, it must not run concurrently with
+    /// `install`, `create`, `destroy` or another exclusive `finish` on the same engine. This is the case if the batch removes a
+    /// replica that is sealed (frozen for a merge), or belongs to such a replica.
     pub fn is_exclusive(&self) -> bool {
         self.0.is_exclusive()
     }
@@ -97,7 +98,8 @@ struct Done {
     batch: Batch,
     replies: Vec<Reply>,
     changed: Changed,
-    /// Whether the replica was already sealed, in which case its left neighbour may remove it at any moment.
+    /// Whether the replica was already sealed (frozen for a merge). If so, its left neighbour may absorb and remove it at any
+    /// moment.
     was_sealed: bool,
 }
 
@@ -136,9 +138,9 @@ impl Machine {
         Self::apply_all(work, None).into_iter().flatten().collect()
     }
 
-    /// Like [`Machine::apply_together`], but first runs one step of each machine's [`Survey`], which visits at most `keys_max`
-    /// keys. If the survey is not over, the machine's result is `None`: it has applied nothing, and must be given the same
-    /// entries again.
+    /// Like [`Machine::apply_together`], but each machine first advances its [`Survey`] by at most `keys_max` keys. A survey
+    /// pre-scans the ranges that the entries will read, so that their tombstones can be skipped. If it is not finished, the
+    /// machine's result is `None`: the machine has applied nothing, and must be given the same entries again.
     pub fn apply_bounded(
         work: &mut [(&mut Self, Vec<Entry<'_>>)],
         keys_max: usize,
@@ -165,7 +167,8 @@ impl Machine {
         work.iter_mut().zip(done).map(|((machine, _), done)| done.map(|done| machine.settle(done?, written.clone()))).collect()
     }
 
-    /// Runs entries, unless a fault has stopped the machine. With `keys_max`, returns `None` until their survey is over.
+    /// Runs entries, unless a fault has stopped the machine. If `keys_max` is set, returns `None` until the pre-scan of their
+    /// ranges for tombstones has finished.
     fn run_next(&mut self, entries: &[Entry<'_>], keys_max: Option<usize>) -> Result<Option<Done>, Fault> {
         if let Some(fault) = &self.fault {
             return Err(fault.clone());
@@ -179,7 +182,8 @@ impl Machine {
         done.unwrap_or_else(panicked).inspect_err(|fault| self.fault = Some(fault.clone()))
     }
 
-    /// Publishes the entries if the engine has accepted their batch, and holds the batch back otherwise.
+    /// If the engine has accepted the batch, publishes its results to readers. Otherwise returns the batch, to be written later
+    /// by `finish`.
     fn settle(&mut self, done: Done, written: Result<bool, Fault>) -> Result<Result<Applied, Held>, Fault> {
         if !done.is_exclusive() && written.inspect_err(|fault| self.fault = Some(fault.clone()))? {
             return Ok(Ok(self.publish(done)));
@@ -190,9 +194,9 @@ impl Machine {
         Ok(Err(Held(done)))
     }
 
-    /// Writes a held batch. Blocks during a write stall.
+    /// Writes a batch that could not be written without blocking. Blocks during a write stall.
     pub fn finish(&mut self, held: Held) -> Result<Applied, Fault> {
-        // An absorbed replica keeps running until its node stops it, and must not write any record meanwhile.
+        // A replica that a merge has absorbed keeps running until its node stops it, and must not write any record meanwhile.
         let own = Key::<&[u8]>::Replica { partition: self.partition() };
         let is_here = if held.0.was_sealed { self.engine.get(&own.encode()).map(|record| record.is_some()) } else { Ok(true) };
         let written = is_here.and_then(|is_here| if is_here { self.engine.write(&held.0.batch) } else { Ok(()) });
@@ -217,14 +221,15 @@ impl Machine {
             return Ok(None);
         }
         let done = self.run(entries, &commands, last)?;
-        // The remaining entries have been surveyed already.
+        // If entries are left over for the next call, their ranges have already been pre-scanned, so an empty survey stands in
+        // for them.
         self.survey = (done.replies.len() < entries.len()).then(Survey::default);
         Ok(Some(done))
     }
 
     /// Updates the in-memory state, and builds the batch that persists the changes.
     fn run(&mut self, entries: &[Entry<'_>], commands: &[Option<Command<&[u8]>>], last: &Entry<'_>) -> Result<Done, Fault> {
-        // Blind writes read nothing, so they need no overlay.
+        // Blind writes read nothing, so they need no overlay of this batch's earlier writes.
         let overlay = Overlay::new(commands.iter().flatten().any(reads));
         let was_sealed = self.state.seal.is_some();
         let descriptor = Arc::clone(&self.state.descriptor);
@@ -252,8 +257,8 @@ impl Machine {
         let ApplyContext { mut batch, changed, .. } = context;
         self.state.gaps.follow(&batch);
         if changed.descriptor || changed.horizon {
-            // After a range change, another replica may write to keys that this one has given up. After a horizon change,
-            // the tombstones below it get swept.
+            // Drop the cached ranges of deleted keys that may become stale. After a range change, another replica may write to
+            // keys that this one has given up. After a change of the GC horizon, the tombstones below it get removed.
             self.state.gaps.forget_upto(if changed.descriptor { Version::MAX } else { self.state.horizon });
         }
         self.state.applied_index = last.index;
@@ -272,13 +277,13 @@ impl Machine {
     /// Publishes a batch to readers after the engine has accepted it.
     fn publish(&self, done: Done) -> Applied {
         let Done { batch, replies, changed, .. } = done;
-        // Publish these before the clock, so that a watcher that sees a revision also finds its events in memory.
+        // Publish the new events before the clock, so that a watcher that sees a revision also finds its events in memory.
         if self.state.pinned.is_some() {
             self.published.recent.write().extend(changed.pinned.revisions);
         }
         if changed.pinned.skips_history {
-            // With the old event buffer, watchers would silently skip the imported pairs. Resetting it makes them find that
-            // their version is compacted.
+            // If the event buffer were kept, watchers would silently skip the imported key-value pairs. Resetting it makes them
+            // find that their version is compacted.
             self.published.replace(&self.state);
         } else {
             self.published.publish(&self.state, &batch);
@@ -286,8 +291,8 @@ impl Machine {
         if let Some(revision) = changed.pinned.copied {
             *self.published.copied.write() = Some(crate::pinned::version_of(revision));
         }
-        // Announce the horizon only after publishing it. New readers must be refused the versions that get dropped, and
-        // readers in progress must be able to detect the change.
+        // Give the new GC horizon to the engine only after publishing it to readers. New reads at the versions that get dropped
+        // must be rejected, and reads in progress must be able to detect the change.
         if changed.horizon || changed.descriptor {
             self.state.announce_horizon(&*self.engine);
         }
@@ -302,8 +307,8 @@ impl Machine {
         Applied { replies, effects }
     }
 
-    /// Checks that entry indexes increase. Applying an entry twice would make this replica diverge permanently. Gaps are
-    /// not checked, because the log never returns entries with a gap.
+    /// Checks that entry indexes increase. Applying an entry twice would make this replica diverge permanently. Skipped indexes
+    /// are not checked for, because the log always returns consecutive entries.
     fn check_order(&self, entries: &[Entry<'_>]) -> Result<(), Fault> {
         let mut last = self.state.position.is_some().then_some(self.state.applied_index);
         for entry in entries {
@@ -340,7 +345,7 @@ fn reads(command: &Command<&[u8]>) -> bool {
     }
 }
 
-/// The reply to `Command::Writes`.
+/// Builds the reply to `Command::Writes` from the replies to its individual writes.
 fn of_writes(replies: Vec<StepReply>) -> Reply {
     if replies.iter().any(|reply| matches!(reply, StepReply::Locked(_))) {
         return Reply::Steps(replies);
@@ -354,7 +359,7 @@ fn of_writes(replies: Vec<StepReply>) -> Reply {
 }
 
 impl<'e> ApplyContext<'_, 'e> {
-    /// Estimates the memory that the entries so far hold until their batch is written.
+    /// Estimates the memory that the entries run so far will occupy until their batch is written.
     fn memory_bytes(&self) -> usize {
         self.batch.size_bytes() + CHANGE_OVERHEAD_BYTES * self.batch.len() + self.changed.pinned.previous_bytes
     }
@@ -411,7 +416,7 @@ impl<'e> ApplyContext<'_, 'e> {
     }
 
     fn open_session(&mut self, index: u64, stamp_ms: u64) -> Reply {
-        // In a pinned partition, only a change to keys may advance the revision.
+        // In a pinned (etcd-compatible) partition, only a change to keys may advance the revision.
         if self.state.pinned.is_some() {
             return Reply::SessionOpened(self.state.sessions.open_at(Version(index), self.state.clock, ClockKind::Counter));
         }
@@ -441,11 +446,11 @@ impl<'e> ApplyContext<'_, 'e> {
         Reply::Clock(self.state.clock)
     }
 
-    /// Advances the horizon, but not beyond the clock, because future writes must be readable. It also stops at the oldest
-    /// lock, whose rows may appear at any version above the lock's.
+    /// Advances the GC horizon, but not beyond the partition's clock, because future writes must be readable. It also stops at
+    /// the version of the oldest lock, because that transaction may commit at any higher version.
     fn advance_horizon(&mut self, to: Version) -> Reply {
         let reached = to.min(self.state.locks.oldest().unwrap_or(self.state.clock));
-        // A pinned partition's horizon is its compacted revision, which only its clients advance.
+        // The horizon of a pinned (etcd-compatible) partition is its compacted revision, which only its clients advance.
         if reached > self.state.horizon && self.state.pinned.is_none() {
             self.state.horizon = reached;
             self.changed.horizon = true;
@@ -458,8 +463,8 @@ impl<'e> ApplyContext<'_, 'e> {
         if new.id != own.id {
             return Reply::Rejected(Reject::invalid(format!("a descriptor of {} was given to {}", new.id, own.id)));
         }
-        // Both counters must only increase. Epochs are ordered by `conf` first, so that comparison alone would let the
-        // range epoch (`bounds`) decrease.
+        // Neither counter of the epoch may decrease. Epochs are ordered by the membership epoch (`conf`) first, so the first
+        // comparison alone would let the range epoch (`bounds`) decrease.
         if new.epoch <= own.epoch || new.epoch.bounds < own.epoch.bounds {
             return Reply::Rejected(self.stale_epoch());
         }

@@ -1,7 +1,8 @@
-//! Reads the newest state during an apply, from the engine and the overlay, and evaluates conditions against it.
+//! Reads the newest state while entries are applied, from the engine and the overlay of pending writes, and evaluates conditions
+//! against it.
 //!
-//! **Invariant:** no result depends on how entries are grouped into applies, nor on tombstones at or below the horizon,
-//! which replicas drop at different times.
+//! **Invariant:** no result depends on how entries are grouped into batches, nor on tombstones at or below the GC horizon, which
+//! replicas drop at different times.
 
 use std::borrow::Cow;
 use std::iter;
@@ -68,7 +69,7 @@ impl ApplyContext<'_, '_> {
         Ok(None)
     }
 
-    /// Returns a key's newest value, including this apply's own writes.
+    /// Returns a key's newest value, including the earlier writes of the current batch.
     pub(super) fn newest(&self, key: &[u8]) -> Result<Option<Newest<'_>>, Fault> {
         if let Some(Pending { version, value, .. }) = self.overlay.get(key) {
             return Ok(value.as_deref().map(|value| (*version, Cow::Borrowed(value))));

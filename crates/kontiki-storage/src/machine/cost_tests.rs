@@ -47,8 +47,8 @@ fn scan(machine: &Machine, reverse: bool) {
     machine.reader().read(&Read::Scan(scan), None).expect("reads");
 }
 
-/// Raises the horizon to the clock, and compacts a range that is due, as the node's background loop does. Returns whether a
-/// range was due.
+/// Raises the GC horizon to the clock, and compacts a range that was reported to have many tombstones, as the node's background
+/// loop does. Returns whether there was such a range.
 fn sweep(machine: &mut Machine) -> bool {
     let to = machine.reader().clock();
     apply(machine, &[Command::AdvanceHorizon { to }]);
@@ -58,7 +58,8 @@ fn sweep(machine: &mut Machine) -> bool {
     true
 }
 
-/// Raises the horizon to the clock, and then probes and compacts until nothing is due. Returns the number of compactions.
+/// Raises the GC horizon to the clock. Then searches for ranges with many tombstones and compacts them, until none is left.
+/// Returns the number of compactions.
 fn probe_and_sweep(machine: &mut Machine) -> usize {
     let (engine, mut sweeps) = (machine.engine.clone(), usize::from(sweep(machine)));
     while engine.horizons().is_probe_due() {
@@ -237,7 +238,7 @@ fn no_step_of_an_apply_passes_many_tombstones() {
     let (_folder, engine) = rocks();
     let mut machine = machine(&engine);
     fill(&mut machine, 3 * KEYS);
-    // There are more runs than `GAPS_MAX`.
+    // This leaves more runs of deleted keys than `GAPS_MAX`.
     apply(&mut machine, &[deletes((0..3 * KEYS).filter(|number| number % 300 != 0))]);
     let now = machine.reader().clock();
     for command in [write(vec![unchanged(0, 3 * KEYS, now)], vec![]), write(vec![], vec![delete_range(0, 3 * KEYS)])] {
@@ -246,7 +247,7 @@ fn no_step_of_an_apply_passes_many_tombstones() {
         assert!(matches!(&replies[0], Reply::Writes(outcomes) if outcomes[0].is_ok()), "{replies:?}");
         assert!(most < 2000, "{most} steps");
     }
-    // The first key that has changed since `stale` is the last of a long run.
+    // The first key that has changed since `stale` is the last of a long run of deleted keys.
     fill(&mut machine, KEYS);
     apply(&mut machine, &[deletes(0..KEYS - 1)]);
     let stale = machine.reader().clock();
@@ -304,7 +305,8 @@ fn an_apply_stops_after_the_entry_that_fills_its_batch_and_surveys_once() {
     assert!(steps(|| drop(apply(&mut machine, &[write(vec![], vec![delete_range(0, KEYS)])]))) < 100, "keys are left");
 }
 
-/// One replica surveys, keeps its gaps and is compacted now and then. The other forgets its gaps before each command.
+/// Compares the replies of two replicas. One pre-scans for tombstones, caches its ranges of deleted keys, and is compacted now
+/// and then. The other clears that cache before each command.
 fn compare_replicas(
     rounds: usize,
     make: impl Fn(Arc<MemoryEngine>) -> Machine,

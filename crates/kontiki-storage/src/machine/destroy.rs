@@ -35,7 +35,7 @@ impl Machine {
         Ok(Some(descriptor))
     }
 
-    /// The newest replica of a partition that was removed from this node.
+    /// Returns the id of the newest replica of a partition that was removed from this node.
     pub fn tombstone(engine: &dyn Engine, partition: PartitionId) -> Result<Option<ReplicaId>, Fault> {
         Ok(header::load_value(&|key| engine.get(key), &Key::Tombstone { partition })?.map(ReplicaId))
     }
@@ -64,7 +64,7 @@ impl Machine {
     }
 }
 
-/// Stages the removal of all of a replica's records except its data, and the writing of its tombstone.
+/// Stages the removal of all of a replica's records except its data, and stages the tombstone that marks its id as removed.
 pub(super) fn stage_removal(stage: &mut dyn Stage, partition: PartitionId, replica: ReplicaId) -> Result<(), Fault> {
     let (from, to) = schema::sessions(partition);
     stage.replace(&from, &to)?;

@@ -16,7 +16,7 @@ use crate::mvcc::Flags;
 use crate::schema::Key;
 
 impl ApplyContext<'_, '_> {
-    /// Runs one step.
+    /// Runs one expiry or renewal step.
     pub(super) fn end_step(&mut self, stamp_ms: u64, epoch: Epoch, step: &EndStep) -> Result<StepReply, Stop> {
         self.check_epoch(epoch)?;
         match step {
@@ -63,8 +63,8 @@ impl ApplyContext<'_, '_> {
         }
     }
 
-    /// Drops leases and deadline records. The leader has already deleted their keys. A lease that still has keys becomes a
-    /// remote lease.
+    /// Drops leases and deadline records. The leader has already deleted their keys. A lease that still has keys remains as a
+    /// remote lease, without a deadline.
     fn purge(&mut self, range: &KeyRange, leases: &[LeaseId], keys: &[Bytes]) -> StepReply {
         let (range, mut table) = (range.intersect(&self.state.descriptor.range), self.state.ends.lock());
         let mut dropped = (0, 0);
@@ -97,8 +97,8 @@ impl ApplyContext<'_, '_> {
         Ok(())
     }
 
-    /// Expires the overdue keys whose expiry a transaction would keep, before it locks them. Otherwise a series of
-    /// transactions would keep a counter alive, because a locked key does not expire.
+    /// Before a transaction locks keys for an add or a TTL-keeping put, expires those that are past their deadline. Otherwise a
+    /// series of transactions would keep a counter alive, because a locked key does not expire.
     pub(super) fn expire_before_update(&mut self, stamp_ms: u64, part: &Part) -> Result<(), Stop> {
         for op in part.ops() {
             let (Op::Add { key, .. } | Op::PutKeepingTtl { key, .. }) = op else { continue };
@@ -114,8 +114,8 @@ impl ApplyContext<'_, '_> {
 
     fn renew(&mut self, lease: LeaseId) -> u64 {
         match self.state.ends.lock().renew(lease, &mut self.batch) {
-            // The grant may be acknowledged but not yet resolved here. Its TTL starts when it is resolved, which is later
-            // than this renewal.
+            // A transaction that grants the lease may be acknowledged but not yet resolved here. The TTL starts when it is
+            // resolved, which is later than this renewal.
             0 => self.state.locks.granting(lease).unwrap_or(0),
             ttl_ms => ttl_ms,
         }

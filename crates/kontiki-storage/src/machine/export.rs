@@ -35,7 +35,7 @@ pub struct Export {
 pub struct Chunk {
     /// Where the sub-range begins.
     pub from: Bytes,
-    /// Where it ends, and the next one begins.
+    /// Where the sub-range ends, and the next one begins.
     pub to: Bytes,
     /// The rows in the sub-range.
     pub rows: Rows,
@@ -72,12 +72,12 @@ impl std::fmt::Debug for Export {
 }
 
 impl Export {
-    /// The state without its rows.
+    /// Returns the replica's metadata: everything in the snapshot except its rows.
     pub fn header(&self) -> &Header {
         &self.header
     }
 
-    /// The view that it is read from.
+    /// Returns the engine snapshot from which the export is read.
     pub fn view(&self) -> &Arc<dyn View> {
         &self.view
     }
@@ -91,7 +91,7 @@ impl Export {
         for (from, to) in ranges(&self.header) {
             let mut cursor = self.view.cursor(&from, &to)?;
             cursor.seek(&from)?;
-            // The last key prefix whose newest record at or below the horizon has been seen.
+            // The key prefix of the last key for which a record at or below the GC horizon has been seen.
             let mut passed = Vec::new();
             while cursor.valid() {
                 let (key, record) = (cursor.key(), cursor.value());

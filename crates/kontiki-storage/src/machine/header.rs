@@ -7,23 +7,23 @@ use serde::de::DeserializeOwned;
 
 use crate::schema::{self, Key};
 
-/// The state of a replica after some entry of its log, without sessions and data.
+/// The metadata of a replica as of some entry of its log. It excludes sessions and data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
     /// The current descriptor.
     pub descriptor: Descriptor,
     /// The index of the last entry applied; 0 before the first (then `position` is `None`).
     pub applied_index: u64,
-    /// The partition's clock.
+    /// The partition's version clock.
     pub clock: Version,
     /// The oldest version that may be read. Of older records, only those visible at this version are kept.
     pub horizon: Version,
-    /// The position of the last entry applied. Opaque here.
+    /// The Raft log position of the last entry applied. Opaque to this crate.
     pub position: Option<Bytes>,
-    /// The last membership applied. Opaque here.
+    /// The last Raft membership applied. Opaque to this crate.
     pub membership: Option<Bytes>,
-    /// Whether the partition has ever had a lease or a key with a TTL. If so, its state has two more ranges, for the
-    /// deadlines and the leases of keys.
+    /// Whether the partition has ever had a lease or a key with a TTL. If so, its state includes two more ranges of engine keys:
+    /// one for the keys' deadlines and one for their leases.
     pub has_ends: bool,
 }
 
@@ -38,14 +38,14 @@ pub(super) fn replica_record(descriptor: &Descriptor, replica: ReplicaId, out: &
     encoding::encode_into(&(descriptor, replica), out);
 }
 
-/// Reads the replica record of a partition; `None` if there is none.
+/// Reads the descriptor and the replica id that this engine stores for a partition. Returns `None` if it has no such replica.
 pub(super) fn load_replica(get: Get<'_>, partition: PartitionId) -> Result<Option<(Descriptor, ReplicaId)>, Fault> {
     let key = Key::<&[u8]>::Replica { partition }.encode();
     let Some(stored) = get(&key)? else { return Ok(None) };
     decode_replica(&key, &stored).map(Some)
 }
 
-/// Reads the value of a replica record.
+/// Decodes the descriptor and the replica id from a `Key::Replica` record.
 pub(super) fn decode_replica(key: &[u8], stored: &[u8]) -> Result<(Descriptor, ReplicaId), Fault> {
     let corrupt = |detail: String| Fault::corrupt(schema::place(key), detail);
     let (descriptor, replica): (Descriptor, ReplicaId) = encoding::decode(stored).map_err(|error| corrupt(error.to_string()))?;
@@ -57,7 +57,7 @@ pub(super) fn decode_replica(key: &[u8], stored: &[u8]) -> Result<(Descriptor, R
     }
 }
 
-/// Reads both records of a replica; `None` if there is no replica.
+/// Reads a replica's `Key::Replica` and `Key::Applied` records. Returns `None` if there is no replica.
 pub(super) fn load(get: Get<'_>, partition: PartitionId) -> Result<Option<(Header, ReplicaId)>, Fault> {
     let Some((descriptor, replica)) = load_replica(get, partition)? else { return Ok(None) };
     let key = Key::<&[u8]>::Applied { partition }.encode();
@@ -83,13 +83,13 @@ pub(super) fn load_value<T: DeserializeOwned>(get: Get<'_>, key: &Key<&[u8]>) ->
 }
 
 impl Header {
-    /// The value of the applied record.
+    /// Returns the fields that are stored in the `Key::Applied` record.
     pub(super) fn applied(&self) -> AppliedRecord<&Bytes> {
         (self.applied_index, self.clock, self.position.as_ref(), self.membership.as_ref(), self.horizon)
     }
 
-    /// Encodes the header for sending. If `has_ends` is set, a byte 1 is appended, which nodes below cluster level 7
-    /// reject.
+    /// Encodes the header for sending. If `has_ends` is set, the byte 1 is appended. Nodes below cluster level 7 reject such a
+    /// header.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = encoding::encode(&(&self.descriptor, self.applied()));
         bytes.extend(self.has_ends.then_some(1));

@@ -7,9 +7,9 @@
 //!                            the replica is untouched                  replaced atomically and durably
 //! ```
 //!
-//! The replica keeps its own id. Its data outside the new range is removed, and so is any neighbour that the partition
-//! absorbed in the entries that the snapshot skips. The *floor* records the snapshot's last index, and the log may lack the
-//! entries up to it. If power fails before the log is purged, the floor still shows that nothing is missing.
+//! The replica keeps its own id. Its data outside the new range is removed, and so is any neighbouring replica that was merged
+//! into the partition by the entries that the snapshot skips. The *floor* records the snapshot's last index, and the log may lack
+//! the entries up to it. If power fails before the log is purged, the floor still shows that those entries are not needed.
 
 use std::sync::Arc;
 
@@ -40,14 +40,14 @@ impl std::fmt::Debug for Import {
 }
 
 impl Import {
-    /// Begins staging a snapshot. The caller must first check that it is wanted: it must be of this partition, be newer
-    /// than the local state, and overlap no other replica. Otherwise [`Machine::install`] rejects it.
+    /// Begins staging a snapshot. The caller must first check that the snapshot is of this partition, is newer than the local
+    /// state, and overlaps no other replica. Otherwise [`Machine::install`] rejects it.
     pub fn begin(engine: &dyn Engine, header: Header) -> Result<Self, Fault> {
         let missing = ranges(&header);
         Ok(Self { stage: engine.stage()?, header, missing, rows: 0, bytes: 0 })
     }
 
-    /// The state without its rows.
+    /// Returns the snapshot's metadata: everything except its rows.
     pub fn header(&self) -> &Header {
         &self.header
     }
@@ -127,9 +127,10 @@ impl Machine {
     /// effects, as `apply` does. The replica keeps its own id. Readers see either the old state or the new one, and get a
     /// transient error during the replacement.
     ///
-    /// Returns `Fault::Invariant` and changes nothing if the import is incomplete, is of another partition, is older than
-    /// the applied state, or overlaps a replica of this engine that is not sealed for a merge into this one. Must not run
-    /// concurrently with another install, create or destroy on the same engine.
+    /// Returns `Fault::Invariant` and changes nothing if the import is incomplete, is of another partition, or is older than the
+    /// applied state. It also does so if the import overlaps another replica of this engine, unless that replica is sealed
+    /// (frozen) for a merge into this one. Must not run concurrently with another `install`, `create` or `destroy` on the same
+    /// engine.
     pub fn install(&mut self, import: Import) -> Result<Vec<Effect>, Fault> {
         if let Some(fault) = &self.fault {
             return Err(fault.clone());
@@ -138,8 +139,8 @@ impl Machine {
         let Import { mut stage, header, .. } = import;
         let old = self.descriptor();
         let before = || absorbed.iter().map(|(other, _)| &other.range).chain([&old.range]);
-        // `has_ends` never reverts to false. If it is set in the old state or an absorbed one, it is set in the new state
-        // too.
+        // `has_ends` never reverts to false. If the old state or an absorbed replica has expiry records, the new state has the
+        // flag set too, so those records are covered.
         for kind in schema::kinds_by_key(header.has_ends) {
             for (from, to) in before().flat_map(|range| beyond(kind(range), kind(&header.descriptor.range))) {
                 stage.replace(&from, &to)?;
@@ -152,7 +153,7 @@ impl Machine {
         {
             // Readers are locked out while their data is replaced.
             let _closed = published.gate.write();
-            // The old horizons do not apply to the new data, because the snapshot may have a different horizon.
+            // The old GC horizons do not apply to the new data, because the snapshot may have a different horizon.
             for range in before().chain([&descriptor.range]) {
                 let (from, to) = schema::data(range);
                 self.engine.horizons().forget(&from, &to);
@@ -175,7 +176,8 @@ impl Machine {
         Ok(effects)
     }
 
-    /// Checks that the import may be installed, and returns the replicas that it absorbs.
+    /// Checks that the import may be installed. Returns the neighbouring replicas that the snapshot shows to have been merged
+    /// into this one.
     fn check_import(&self, import: &Import) -> Result<Vec<(Descriptor, ReplicaId)>, Fault> {
         let (partition, header) = (self.partition(), &import.header);
         let refused = |why: String| {

@@ -1,6 +1,5 @@
-//! The overlay holds the earlier writes of the current apply, which are not in the engine yet. Conditions, deletes and
-//! range deletes consult it first. It borrows from the entries where possible, and stays empty in an apply of only blind
-//! puts.
+//! The overlay holds the writes of the entries being applied, which are not in the engine yet. Conditions, deletes and range
+//! deletes consult it first. It borrows from the entries where possible, and stays empty if they hold only blind puts.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,7 +10,7 @@ use kontiki_types::{KeyRange, Version};
 
 use crate::mvcc::{Flags, Kind};
 
-/// The newest state of a key that this apply wrote.
+/// The newest state of a key that was written in the current batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pending<'e> {
     pub(super) version: Version,
@@ -29,7 +28,7 @@ pub(super) struct Overlay<'e> {
 }
 
 impl<'e> Overlay<'e> {
-    /// Creates an empty overlay. Pass `false` if nothing will read it, and it stores nothing.
+    /// Creates an empty overlay. If nothing will read it, pass `false`, and it will store nothing.
     pub(super) fn new(kept: bool) -> Self {
         Self { keys: BTreeMap::new(), kept }
     }

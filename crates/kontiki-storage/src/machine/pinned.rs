@@ -19,15 +19,16 @@ use crate::record;
 use crate::schema::Key;
 use crate::sessions::{Admission, Outcome};
 
-/// The number of revisions whose history one `Trim` step drops: a few milliseconds of apply time. Part of the format.
+/// The number of revisions whose history one `Trim` step drops, which takes a few milliseconds to apply. Part of the replicated
+/// format.
 const TRIM_REVISIONS: Revision = 4096;
-/// The maximum number of members, which are all stored in one engine record. Part of the format.
+/// The maximum number of etcd member records, which are all stored in one engine record. Part of the replicated format.
 const MEMBERS_MAX: usize = NODES_EVER_MAX / 16;
 
 type Made = Result<Result<Body, Refusal>, Fault>;
 
-/// Returns a 32-bit hash of a change, so that a different change with the same request number is not mistaken for a retry.
-/// Part of the format.
+/// Returns a 32-bit hash of a change, so that a different change with the same request id is not mistaken for a retry. Part of
+/// the replicated format.
 fn fingerprint(change: &Change) -> u32 {
     let mut encoded = Vec::with_capacity(change.size_bytes());
     encoding::encode_into(change, &mut encoded);
@@ -35,7 +36,7 @@ fn fingerprint(change: &Change) -> u32 {
 }
 
 impl ApplyContext<'_, '_> {
-    /// Runs one step.
+    /// Applies one change to the pinned (etcd-compatible) namespace, or answers its retry.
     pub(super) fn pinned_step(&mut self, PinnedStep { request, change }: &PinnedStep) -> Result<StepReply, Stop> {
         if self.state.pinned.is_none() {
             return Err(Reject::invalid(format!("{} holds no pinned namespace", self.state.descriptor.id)).into());
@@ -148,7 +149,8 @@ impl ApplyContext<'_, '_> {
         }))
     }
 
-    /// Records the ranges that a transaction has emptied. Each operation consumes its events from the front of `events`.
+    /// Records the key ranges that a transaction's deletes have emptied. Each operation consumes its events from the front of
+    /// `events`.
     fn note_range_deletes(&mut self, reply: &TxnReply, events: &mut &[Event]) {
         for reply in &reply.replies {
             let count = match reply {
@@ -208,8 +210,8 @@ impl ApplyContext<'_, '_> {
         Ok(())
     }
 
-    /// Builds the events of the next revision. As in a range delete, previous pairs are no longer read once they exceed the
-    /// watchers' event buffer.
+    /// Builds the events of the next revision. As in a range delete, it stops reading the keys' previous values once their total
+    /// size exceeds the capacity of the event buffer.
     fn events_of(&self, pairs: impl Iterator<Item = Pair>) -> Result<Vec<Event>, Fault> {
         let mut bytes = 0;
         let event = |pair: Pair| {
@@ -246,7 +248,7 @@ impl ApplyContext<'_, '_> {
                 table.attach(&key, version, (LeaseId(pair.lease.cast_unsigned()), at), &mut self.batch);
             }
         }
-        // Most keys change once in an apply, and a vector would reserve room for four pairs.
+        // Most keys change only once per batch, and a default vector would reserve room for four pairs.
         self.changed.pinned.keys.entry(pair.key.clone()).or_insert_with(|| Vec::with_capacity(1)).push(pair.clone());
     }
 }

@@ -1,6 +1,6 @@
-//! Plans operations without executing them, and executes the plan later. These are the two halves of a transaction step. A
-//! plain write is also planned if it involves a TTL, a lease, an append or an add, because its last operation can still
-//! cause it to be rejected.
+//! Computes the effects of operations (a *plan*) without executing them, and executes the plan later. A transaction step needs
+//! these two phases. A plain write is also planned if it involves a TTL, a lease, an append or an add, because even its last
+//! operation can cause the whole write to be rejected.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ use crate::mvcc::Flags;
 pub(super) enum LargeRange {
     /// The write is rejected.
     Refuse,
-    /// That many keys are deleted, and the result says where to resume.
+    /// The first `DELETE_RANGE_KEYS_MAX` keys are deleted, and the result says where to resume.
     Stop,
 }
 
@@ -45,7 +45,7 @@ impl Plan {
 }
 
 impl ApplyContext<'_, '_> {
-    /// Plans what the operations would do in the current state, at `version` or a higher one.
+    /// Computes what the operations would do in the current state. They will be executed at `version` or a higher one.
     pub(super) fn plan(&self, ops: &Indexed<Op<Bytes>>, version: Version, large: LargeRange) -> Result<Plan, Stop> {
         let mut plan = Plan::default();
         for (_, op) in ops {
@@ -104,7 +104,8 @@ impl ApplyContext<'_, '_> {
         Ok(OpResult::DeletedRange { count: keys.len() as u64, resume: None })
     }
 
-    /// Chooses the same keys as an unplanned range delete would, taking the write's earlier operations into account.
+    /// Plans a range delete that stops at the key limit. It chooses the same keys as a directly executed range delete would,
+    /// taking the write's earlier operations into account.
     fn plan_delete_page(&self, range: &KeyRange, plan: &mut Plan) -> Result<OpResult, Stop> {
         let planned = || plan.rows.iter().filter(|(key, _)| range.contains(key));
         let mut keys = self.live_keys(range, DELETE_RANGE_KEYS_MAX + 1 + planned().count())?;
@@ -144,8 +145,8 @@ impl ApplyContext<'_, '_> {
         self.state.locks.using(lease).map_or_else(|| self.check_keys_free(keys), |txn| Err(Stop::Locked(txn)))
     }
 
-    /// Checks the existence of leases to which a transaction attaches keys in any partition. Their home keys must be in
-    /// this partition.
+    /// Checks that the given leases exist. A transaction attaches keys to them, possibly in other partitions. Their home keys
+    /// must be in this partition.
     pub(super) fn check_leases_exist(&self, leases: &BTreeSet<(LeaseId, Bytes)>) -> Result<(), Stop> {
         for (id, at) in leases {
             let ttl_ms = self.state.ends.lock().ttl_of(&LeaseRef { id: *id, at: at.clone() });
@@ -185,7 +186,7 @@ impl ApplyContext<'_, '_> {
         Err(Reject::lease_ended(at.clone()).into())
     }
 
-    /// Executes a plan at `version`.
+    /// Writes the planned rows and applies their side effects, at `version`.
     pub(super) fn carry_out(&mut self, rows: &Rows, deeds: &Deeds, version: Version) -> Result<(), Fault> {
         for (id, (at, ttl_ms)) in &deeds.grants {
             self.state.ends.lock().grant(*id, at, *ttl_ms, version, &mut self.batch);

@@ -13,7 +13,8 @@ struct Keys<'a> {
     found: Vec<Vec<u8>>,
 }
 
-/// Returns the engine keys from which each key's newest record is looked up, in command order.
+/// Returns, for each key that the commands may read, the engine key at which to seek for its newest record. The keys are in
+/// command order.
 pub(super) fn of<'c, 'e: 'c>(descriptor: &Descriptor, commands: impl Iterator<Item = &'c Command<&'e [u8]>>) -> Vec<Vec<u8>> {
     let mut keys = Keys { descriptor, found: Vec::new() };
     for command in commands {
@@ -66,7 +67,7 @@ impl Keys<'_> {
             .for_each(|op| self.add(op.key()));
     }
 
-    /// In a pinned namespace a put reads its key, too.
+    /// Adds the keys of an etcd transaction block. In a pinned (etcd-compatible) namespace, a put also reads its key.
     fn block(&mut self, block: &pinned::Block) {
         let of_ops = block.success.iter().chain(&block.failure).filter_map(|op| match op {
             pinned::Op::Put(put) => Some(&put.key),

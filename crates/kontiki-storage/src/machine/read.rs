@@ -1,5 +1,5 @@
-//! Reads that run concurrently with apply and without its lock. A reader loads the published clock once and reads
-//! everything at that version, so each call sees a consistent snapshot.
+//! Reads that run while entries are being applied, without waiting for the state machine's lock. A reader loads the published
+//! clock once and reads everything at that version, so each call sees a consistent snapshot.
 
 mod pinned;
 mod watch;
@@ -29,23 +29,23 @@ pub(super) struct Published {
     /// Each reader holds this lock shared while it reads. A snapshot installation holds it exclusively.
     pub(super) gate: RwLock<Gate>,
     pub(super) cache: Arc<RowCache>,
-    /// The event buffer. It is updated after `view`, so it may be one batch behind. Lock it before `view`.
+    /// The buffer of recent writes for watches. It is updated after `view`, so it may be one batch behind. Lock it before `view`.
     tail: RwLock<Option<Tail>>,
     ends: RwLock<Ends>,
     /// The ids of the known sessions. They are updated after `view`, so they may be one batch behind.
     sessions: RwLock<Arc<BTreeSet<SessionId>>>,
-    /// The recent events of a pinned partition. They may be one batch ahead of `view`.
+    /// The recent events of a pinned (etcd-compatible) partition. They may be one batch ahead of `view`.
     pub(super) recent: RwLock<Recent>,
-    /// The cached key counts of a pinned partition.
+    /// The cached key counts of ranges in a pinned (etcd-compatible) partition.
     counts: Counts,
-    /// For a pinned partition, the version that an import has finished copying, if that happened since the replica was
-    /// opened.
+    /// For a pinned (etcd-compatible) partition, the version whose keys an import has finished copying. Set only if that happened
+    /// since the replica was opened.
     pub(super) copied: RwLock<Option<Version>>,
 }
 
 /// Gives readers access to the engine.
 pub(super) enum Gate {
-    /// The engine is open. Readers hold no other reference to it, however long they live.
+    /// The engine is open. Readers hold no other reference to it, so even a long-lived reader cannot keep it from closing.
     Open(Arc<dyn Engine>),
     /// The engine is being closed. After it reopens, a new reader serves the data.
     Closed,
@@ -88,8 +88,8 @@ impl View {
         }
     }
 
-    /// Checks that this replica serves the keys of a read. A sealed replica does not, because it may already have been
-    /// absorbed.
+    /// Checks that this replica serves the keys of a read. A replica that is sealed (frozen for a merge) does not, because its
+    /// neighbour may already have absorbed it.
     fn check_holds(&self, read: &Read) -> Result<(), Reject> {
         if self.seal.is_none() && holds(&self.descriptor.range, read) {
             return Ok(());
@@ -129,7 +129,7 @@ impl Published {
         }
     }
 
-    /// Publishes a state that does not follow from the previous one by a batch, or that has a different range.
+    /// Publishes a state that is not the result of an ordinary batch, as after a snapshot installation or a change of the range.
     pub(super) fn replace(&self, state: &State) {
         *self.ends.write() = state.ends.clone();
         self.cache.reset(state.clock, || *self.view.write() = View::of(state));
@@ -196,7 +196,7 @@ impl MachineReader {
         self.published.view.read().has_state
     }
 
-    /// Whether the partition has a session in its table.
+    /// Returns whether this session is in the partition's session table.
     pub fn knows_session(&self, session: SessionId) -> bool {
         self.published.sessions.read().contains(&session)
     }
@@ -211,13 +211,15 @@ impl MachineReader {
         self.published.view.read().seal
     }
 
-    /// Returns the range epoch (`bounds`) under which the replica serves requests, or `None` while it is sealed.
+    /// Returns the range epoch (`bounds`) under which the replica serves requests, or `None` while it is sealed (frozen for a
+    /// merge).
     pub fn serving_bounds(&self) -> Option<u64> {
         let view = self.published.view.read();
         view.seal.is_none().then_some(view.descriptor.epoch.bounds)
     }
 
-    /// Returns the initial descriptor of the child of the last split since the replica was opened.
+    /// Returns the initial descriptor of the partition that the most recent split created. Returns `None` if there has been no
+    /// split since the replica was opened, or if a merge has followed it.
     pub fn last_child(&self) -> Option<Arc<Descriptor>> {
         self.published.view.read().child.clone()
     }
@@ -232,8 +234,8 @@ impl MachineReader {
         self.published.view.read().decisions.clone()
     }
 
-    /// Waits for all reads in progress, and rejects all later ones, so that data about to be deleted never looks as if it
-    /// had not been written. Blocks.
+    /// Waits for all reads in progress, and rejects all later ones. Otherwise a read could mistake the data that is about to be
+    /// deleted for data that was never written. Blocks.
     pub fn retire(&self) {
         *self.published.gate.write() = Gate::Removed;
     }
@@ -261,8 +263,8 @@ impl MachineReader {
         self.try_read(read, at)?.map_err(|_| CallError::unavailable("a transaction holds a key; ask again"))
     }
 
-    /// Like [`MachineReader::read`], for a caller that can wait for intents. Reading the newest clock waits for all
-    /// intents, because a transaction may already be acknowledged at a version above the clock.
+    /// Like [`MachineReader::read`], for a caller that can wait for write intents. A read of the newest clock value is blocked by
+    /// any intent, because a transaction may already be acknowledged at a version above the clock.
     pub fn try_read(&self, read: &Read, at: Option<Version>) -> Result<Result<ReadReply, Hidden>, CallError> {
         self.read_in(self.open()?.as_ref(), read, at)
     }
@@ -289,7 +291,7 @@ impl MachineReader {
         limits::check_read(read)?;
         let view = self.published.view();
         view.check_holds(read)?;
-        // A consistency token names the partition that held a key when it was written. After a split or merge, it therefore
+        // A read token names the partition that held a key when the key was written. After a split or merge, the token therefore
         // cannot reveal that this empty replica is missing the write.
         if !view.has_state && view.descriptor.epoch.bounds > 1 {
             return Err(later("caught up").into());
@@ -321,8 +323,8 @@ impl MachineReader {
                 ReadData::Changes { changes, resume }
             }
         };
-        // If the horizon passed the version during the read, or the keys moved to another partition, a compaction may have
-        // removed records that the read needed.
+        // If the GC horizon passed the read version during the read, or the keys moved to another partition, a compaction may
+        // have removed records that the read needed.
         let now = self.published.view.read();
         if now.seal.is_some() || !Arc::ptr_eq(&now.descriptor, &view.descriptor) {
             now.check_holds(read)?;
@@ -375,8 +377,8 @@ impl MachineReader {
         Ok(row)
     }
 
-    /// Returns the rows of the keys. Stops as soon as the reply would be too large, because a few keys can refer to
-    /// gigabytes.
+    /// Returns the rows of the keys. Stops as soon as the reply would be too large, because the values of a short list of keys
+    /// can total gigabytes.
     fn values(&self, engine: &dyn Engine, keys: &[Bytes], at: Version) -> Result<Vec<Option<Row>>, CallError> {
         let mut rows = Vec::with_capacity(keys.len());
         let mut bytes = 0;

@@ -20,7 +20,7 @@ use crate::schema::{self, Key};
 use crate::sessions::Sessions;
 
 impl ApplyContext<'_, '_> {
-    /// Runs the command of the entry `index`.
+    /// Runs the split or merge command of log entry `index`.
     pub(super) fn reshape(&mut self, index: u64, command: &Reshape) -> Result<Reply, Stop> {
         match (command, self.state.seal) {
             (Reshape::Unseal { seal }, _) => Ok(self.unseal(*seal)),
@@ -33,8 +33,8 @@ impl ApplyContext<'_, '_> {
         }
     }
 
-    /// Gives the child the state as of this entry. Replicas group entries into applies differently, so the state at the end
-    /// of the apply would differ between them.
+    /// Splits the partition, and gives the child the state as of this log entry. Replicas batch entries differently, so the state
+    /// at the end of the batch would differ between them.
     fn split(&mut self, split: &Split, pins: bool, position: &Bytes, membership: &Bytes) -> Result<Reply, Stop> {
         let (parent, child) =
             if pins { split.pinned_halves(&self.state.descriptor) } else { split.halves(&self.state.descriptor) }?;
@@ -85,8 +85,8 @@ impl ApplyContext<'_, '_> {
         Ok(Reply::Split(Box::new([parent, child])))
     }
 
-    /// Seals the partition for a merge. Rejects this while there are locks, because the merged partition could otherwise
-    /// hold two lock sets of the same transaction, with different versions.
+    /// Seals (freezes) the partition for a merge. This is rejected while transactions hold locks, because the merged partition
+    /// could otherwise hold two lock sets of the same transaction, with different versions.
     fn seal(&mut self, epoch: Epoch, into: Route, index: u64) -> Result<Reply, Stop> {
         let partition = self.state.descriptor.id;
         check_may_reshape(&self.state.descriptor, epoch)?;
@@ -105,9 +105,9 @@ impl ApplyContext<'_, '_> {
         Reply::Descriptor(Descriptor::clone(&self.state.descriptor))
     }
 
-    /// Absorbs the right neighbour, which is read from this node's engine. It is sealed, so it is identical on all nodes.
-    /// Only the epoch check may reject the command, because after a rejection the seal is lifted, on some nodes before they
-    /// apply this entry.
+    /// Merges the right neighbour into this partition, reading its state from this node's engine. The neighbour is sealed
+    /// (frozen), so its state is identical on all nodes. Only the epoch check may reject the command: after a rejection the
+    /// neighbour is unsealed, and some nodes may unseal it before they apply this entry.
     fn absorb(&mut self, right: PartitionId, seal: Seal) -> Result<Reply, Stop> {
         let left = Arc::clone(&self.state.descriptor);
         check_may_reshape(&left, seal.into.epoch)?;
@@ -121,8 +121,8 @@ impl ApplyContext<'_, '_> {
         };
         let state = &mut *self.state;
         state.clock = state.clock.max(gone.clock);
-        // The new horizon may exceed the version of a lock in this partition. No reader has advanced past that lock, so the
-        // transaction's rows are still new to every reader.
+        // The new GC horizon may exceed the version of a lock in this partition. That is safe: no reader has advanced past that
+        // lock, so the transaction's rows are still new to every reader.
         state.horizon = state.horizon.max(gone.horizon);
         state.sessions.unite(gone.sessions, state.clock);
         state.decisions.unite(left.id, &gone.decisions, &mut self.batch);

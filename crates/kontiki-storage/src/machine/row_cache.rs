@@ -1,9 +1,9 @@
 //! An ordered cache of the newest versions of a replica's recently read rows.
 //!
-//! Old versions are kept for an hour, and a scan of the newest versions has to step over all of them. On frequently written
-//! keys, that is four fifths of the scan's work. (For this reason etcd keeps every key in an in-memory tree, and TiKV has
-//! an in-memory engine for its most-read ranges.) This cache keeps rows that a scan found among many old versions, rows
-//! that point reads request often, and short pages while there is room.
+//! Old versions are kept for an hour, and a scan of the newest versions has to step over all of them. On frequently written keys,
+//! that is four fifths of the scan's work. (For this reason etcd keeps every key in an in-memory tree, and TiKV has an in-memory
+//! engine for its most-read ranges.) This cache keeps the rows that a scan found among many old versions, and the rows that point
+//! reads request often. While there is room, it also keeps the results of short scans.
 //!
 //! ```text
 //!   apply ── batch is in the engine ──► follow(clock, batch) and publish, in one step
@@ -12,8 +12,8 @@
 //!   get   ──► get(key, at) ── miss ── read it from the engine ── cache one in four, if nothing was applied meanwhile
 //! ```
 //!
-//! **Invariant:** the cached rows are those of exactly one version, the clock of the last apply that the cache has
-//! followed, and only reads at that version use them. So the cache never changes a result.
+//! **Invariant:** the cached rows are those of exactly one version, which is the clock after the last batch applied to the cache.
+//! Only reads at that version use them, so the cache never changes a result.
 //!
 //! **Invariant:** between two versions, only this replica's batches change the data in its range. Anything that extends a
 //! partition's range, such as a merge, must raise its clock to at least the highest version in the added range, in the same
@@ -33,18 +33,19 @@ use crate::engine::{Batch, Cache, CacheBudget, Change};
 use crate::mvcc::{self, Kind, Page};
 use crate::schema;
 
-/// A page is cached if reading it took more than this many steps per row.
+/// A page of a scan is cached if reading it took more than this many cursor steps per row.
 const STEPS_FOR_ROW_MIN: usize = 3;
-/// While the budget is ample, a page of up to this many rows is cached regardless of its cost. Longer pages usually belong
-/// to exports, which read each row once.
+/// While more than half of the cache budget is free, a page of up to this many rows is cached however cheap it was to read.
+/// Longer pages usually belong to exports, which read each row once.
 const ROWS_OF_SHORT_PAGE_MAX: usize = 128;
-/// The maximum number of rows cached from one page, because apply waits while they are inserted. The next scan continues
-/// from there.
+/// The maximum number of rows cached from one page, because applying entries waits while the rows are inserted. The next scan
+/// caches the rows that follow.
 const ROWS_OF_PAGE_MAX: usize = 1024;
 /// One in this many cache misses of point reads adds its row to the cache. A frequently read row is soon cached, and a row
 /// that is read once costs little.
 const MISSES_FOR_ROW: u64 = 4;
-/// After this many changes without a read, the cache is cleared, because keeping it up to date is not worthwhile.
+/// After this many engine changes without a read from the cache, the cache is cleared, because keeping it up to date is not
+/// worthwhile.
 const UNREAD_MAX: usize = 64 * 1024;
 /// The approximate overhead of a cached row or range, in bytes: its tree node and the allocator's bookkeeping.
 const ENTRY_BYTES: usize = 220;
@@ -55,7 +56,7 @@ pub(super) struct RowCache {
     budget: Arc<CacheBudget>,
     /// The budget's logical time when the cache was last used.
     last_use: AtomicU64,
-    /// Whether the cache has been used since the last apply.
+    /// Whether the cache has been used since the last batch was applied.
     used: AtomicBool,
     misses: AtomicU64,
 }
@@ -65,7 +66,8 @@ struct Known {
     /// The version at which the contents are valid.
     clock: Version,
     rows: BTreeMap<Bytes, Newest>,
-    /// The fully cached ranges, whose rows are all in `rows`, as start and end. They neither overlap nor touch.
+    /// Maps the start of each fully cached range to its end. All rows of such a range are in `rows`. The ranges neither overlap
+    /// nor touch.
     whole: BTreeMap<Bytes, Bytes>,
     /// The size of the contents, and the size last reported to the budget.
     bytes: usize,
@@ -73,7 +75,7 @@ struct Known {
     /// The page that a reader is currently reading from the engine in order to cache it.
     watched: Option<Watched>,
     watches: u64,
-    /// The number of changes since the cache was last used.
+    /// The number of engine changes applied since the cache was last used.
     unread: usize,
 }
 
@@ -150,7 +152,7 @@ impl RowCache {
         Some(row.map(|Newest { version, value }| Row { key: key.clone(), value: value.clone(), version: *version }))
     }
 
-    /// Offers the cache a row that missed and was then read from the engine at version `at`.
+    /// Offers the cache a row that was read from the engine at version `at` after a cache miss.
     pub(super) fn missed(&self, row: &Row, at: Version) {
         if !self.misses.fetch_add(1, Ordering::Relaxed).is_multiple_of(MISSES_FOR_ROW) {
             return;
@@ -172,9 +174,9 @@ impl RowCache {
         known.look(scan, &scan.range.intersect(&KeyRange::new(scan.range.start.clone(), end.clone())))
     }
 
-    /// Starts tracking writes to a page that is about to be read from the engine, so that it can be cached.
-    /// [`RowCache::keep`] must follow. Returns `None` if the page cannot be cached. That includes the case that another
-    /// page is being tracked, because a reader does not wait for another.
+    /// Starts tracking writes to a page that is about to be read from the engine, so that the page can be cached. The caller must
+    /// then call [`RowCache::keep`]. Returns `None` if the page cannot be cached. Only one page is tracked at a time, and a
+    /// reader does not wait for its turn, so it also gets `None` while another page is being tracked.
     pub(super) fn watch(&self, scan: &Scan, at: Version) -> Option<u64> {
         if scan.reverse || scan.keys_only {
             return None;
@@ -186,11 +188,12 @@ impl RowCache {
         Some(number)
     }
 
-    /// Caches a tracked page if it was costly to read or is short. Pass `None` if the read failed.
+    /// Caches a page that `watch` has been tracking, if the page was costly to read or is short. Pass `None` if the read failed.
     pub(super) fn keep(&self, watch: u64, page: Option<&Page>) {
         let is_short = |page: &Page| page.rows.len() <= ROWS_OF_SHORT_PAGE_MAX && self.budget.is_ample();
         let page = page.filter(|page| is_short(page) || page.steps > STEPS_FOR_ROW_MIN * page.rows.len());
-        // Copy the rows, before taking the lock. A page's rows share one buffer, which any one of them would keep alive.
+        // Copy the rows, and do so before taking the lock. A page's rows share one buffer, which any cached row would otherwise
+        // keep alive.
         let copy = |row: &Row| {
             let newest = Newest { version: row.version, value: Bytes::copy_from_slice(&row.value) };
             (Bytes::copy_from_slice(&row.key), newest)
@@ -199,7 +202,8 @@ impl RowCache {
         let mut known = self.known.write();
         let Some(Watched { mut range, written, .. }) = known.watched.take_if(|watched| watched.number == watch) else { return };
         let Some(page) = page else { return };
-        // The page covers the range up to the start of the next page, and is still valid up to the first key written since.
+        // The page covers the range up to the start of the next page. It is still valid up to the lowest key written since the
+        // read began.
         let beyond = page.rows.get(ROWS_OF_PAGE_MAX).map(|row| Bytes::copy_from_slice(&row.key));
         range.end = [written, page.resume.clone(), beyond].into_iter().flatten().min().unwrap_or(range.end);
         known.add(range, rows);
@@ -258,7 +262,7 @@ impl Drop for RowCache {
 }
 
 impl Known {
-    /// Returns whether writes can affect the cache: it has contents or tracks a page.
+    /// Returns whether writes can affect the cache, because it has contents or a page is being read in order to be cached.
     fn is_at_work(&self) -> bool {
         !self.rows.is_empty() || !self.whole.is_empty() || self.watched.is_some()
     }
@@ -323,7 +327,7 @@ impl Known {
         for (key, newest) in rows.into_iter().take_while(|(key, _)| range.contains(key)) {
             self.insert(key, newest);
         }
-        // Copy the bounds, for the same reason as the rows.
+        // Copy the bounds, because a slice could keep a large buffer alive.
         let [mut start, mut end] = [range.start, range.end].map(|bound| Bytes::copy_from_slice(&bound));
         // Merge the ranges that overlap or touch it.
         while let Some((other, other_end)) = self.last_up_to(&end)

@@ -6,7 +6,8 @@ use super::apply::ApplyContext;
 
 impl ApplyContext<'_, '_> {
     pub(super) fn track_evictions(&mut self, floor: Version) -> Reply {
-        // A counter clock cannot be compared with the version in a session's id, so such a partition adopts no sessions.
+        // A counter clock (one that counts writes) cannot be compared with the version in a session's id. A partition with such a
+        // clock therefore accepts no sessions from other partitions.
         if self.state.descriptor.clock == ClockKind::Hybrid {
             self.state.sessions.track_evictions(floor, self.state.clock);
         }
@@ -24,8 +25,9 @@ impl ApplyContext<'_, '_> {
         match self.next_version(stamp_ms) {
             Err(reject) => Reply::Rejected(reject),
             Ok(version) => {
-                // Every write of a session gets a version above the one in its id. A restored cluster relies on this to
-                // reject, by version alone, the sessions whose writes may be in the backup.
+                // Advance the clock, so that every write of the session gets a version above the one in the session's id. A
+                // restored cluster relies on this: that version alone tells it to reject a session whose writes may be in the
+                // backup.
                 self.state.clock = version.max(session.opened);
                 self.state.sessions.adopt(session, self.state.clock);
                 Reply::SessionOpened(session)

@@ -1,15 +1,15 @@
-//! A survey iterates over the ranges that commands will read, in steps of bounded size, and records the runs of deleted keys
-//! as [gaps](crate::mvcc::Gaps). The apply that follows skips those runs.
+//! A *survey* pre-scans the ranges that commands will read, a bounded number of keys at a time. It caches the runs of deleted
+//! keys that it finds as [gaps](crate::mvcc::Gaps). When the commands are applied, their scans skip those runs.
 //!
-//! An apply cannot itself stop after a fixed number of tombstones, because replicas remove tombstones at different times and
-//! must still compute the same result.
+//! Applying a command cannot simply stop after a fixed number of tombstones, because replicas remove tombstones at different
+//! times and must still compute the same result.
 //!
 //! ```text
 //!   leader          survey step ─ other applies ─ survey step ─ … ─ propose
 //!   every replica   survey step ─ survey step ─ … ─ apply               (on the leader, one step over known gaps)
 //! ```
 //!
-//! On its way, a survey estimates how much memory the apply will need for the live keys that it deletes or returns.
+//! A survey also estimates how much memory the commands will need for the live keys that they delete or return.
 //!
 //! **Invariant:** a survey only fills a cache. It may be cut short, repeated or omitted without changing any result.
 
@@ -26,22 +26,22 @@ use crate::engine::Engine;
 use crate::mvcc::{Forward, Gaps};
 use crate::record::is_tombstone;
 
-/// The number of live keys after which the survey leaves a range that an etcd transaction may not read to its end, or at
-/// all. Without this limit, a branch that is not taken would cost as much as one that is.
+/// The maximum number of live keys pre-scanned in a range that an etcd transaction might read only partly, or not at all. Without
+/// this limit, a branch that is not taken would cost as much as one that is.
 const UNCERTAIN_KEYS_MAX: usize = 4096;
 
-/// The memory that an apply needs for each key that it deletes or returns, apart from copies of the key. It is measured for
-/// an etcd range delete, which needs the most.
+/// The memory that applying a command needs for each key that it deletes or returns, in bytes, apart from copies of the key. This
+/// was measured for an etcd range delete, which needs the most.
 const KEPT_KEY_BYTES: usize = 640;
-/// The number of copies of a deleted key: in its event, the history, the batch, the engine's batch and the memtable.
+/// The number of in-memory copies of a deleted key: in its event, the history, the batch, the engine's batch and the memtable.
 const KEY_COPIES: usize = 5;
 
-/// How far an apply reads a range, and what it keeps in memory.
+/// How far a command reads into a range when it is applied, and what it keeps in memory.
 #[derive(Clone, Copy, Debug, Default)]
 struct Reach {
-    /// The number of live keys after which apply stops.
+    /// The number of live keys after which the command stops reading.
     live_max: usize,
-    /// The number of live keys that apply keeps, because it deletes or returns them.
+    /// The number of live keys that the command keeps in memory, because it deletes or returns them.
     kept_max: usize,
     keeps_values: bool,
 }
@@ -52,35 +52,37 @@ impl Reach {
     }
 }
 
-/// The parts of ranges that remain to be surveyed before some commands are applied.
+/// A pre-scan for tombstones in the ranges that some commands will read. It holds the parts of those ranges that remain to be
+/// scanned.
 #[derive(Clone, Debug, Default)]
 pub struct Survey {
-    /// Each range has a version. Apply stops at the first key that has changed since that version.
+    /// The remaining ranges, as (start, end, version). The command stops reading at the first key that has changed since that
+    /// version.
     ranges: BTreeMap<(Bytes, Bytes, Version), Reach>,
     kept_keys: usize,
     kept_bytes: usize,
 }
 
 impl Survey {
-    /// Returns the survey for a step of this partition, or `None` if the step reads no range.
+    /// Returns the pre-scan of the ranges that a step will read in this partition, or `None` if the step reads no range.
     pub fn of<B: AsRef<[u8]>>(descriptor: &Descriptor, step: &Step<B>) -> Option<Self> {
         let mut survey = Self::default();
         survey.add_step(descriptor, step);
         (!survey.ranges.is_empty()).then_some(survey)
     }
 
-    /// Returns whether all ranges have been surveyed.
+    /// Returns whether all ranges have been pre-scanned.
     pub fn is_over(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// Returns the number of keys found so far that the apply will delete or return. This includes both branches of an etcd
-    /// transaction, and only the first keys of their ranges.
+    /// Returns the number of keys found so far that the commands will delete or return. For an etcd transaction with conditions,
+    /// this counts both branches, but only the first keys of each range.
     pub fn kept_keys(&self) -> usize {
         self.kept_keys
     }
 
-    /// Returns an estimate of the memory that the apply needs for these keys.
+    /// Returns an estimate of the memory needed for the keys that the commands will delete or return, in bytes.
     pub fn kept_bytes(&self) -> usize {
         self.kept_bytes
     }
@@ -129,7 +131,8 @@ impl Survey {
         ops: impl Iterator<Item = &'a Op<B>>,
     ) {
         for condition in conditions {
-            // A transaction has such a condition for each key that it has read. Those are not worth copying.
+            // Skip conditions on a single key. A transaction has one for each key that it has read, and they are not worth
+            // copying.
             if let Condition::Unchanged { start, end, since } = condition
                 && end.as_ref().strip_suffix(&[0]) != Some(start.as_ref())
             {
@@ -158,7 +161,8 @@ impl Survey {
                         match op {
                             pinned::Op::Range(asked) => {
                                 let limit = usize::try_from(asked.limit).ok().filter(|limit| *limit > 0);
-                                // The survey sees only the newest records, and applies no filters.
+                                // The pre-scan sees only the newest records and applies no filters, so it can predict the result
+                                // only of a plain read.
                                 let is_plain = asked.revision <= 0 && [asked.modified, asked.created] == [(0, 0); 2];
                                 let kept_max = if asked.count_only || !is_plain { 0 } else { limit.unwrap_or(usize::MAX) };
                                 add(&asked.range, Reach { live_max, kept_max, keeps_values: !asked.keys_only });
@@ -175,7 +179,8 @@ impl Survey {
         }
     }
 
-    /// Adds a range. The limits of a repeated range add up, because a range delete continues where the previous one stopped.
+    /// Adds a range. If it was added before, the key limits are summed, because a repeated range delete continues where the
+    /// previous one stopped.
     fn add(&mut self, range: KeyRange, since: Version, reach: Reach) {
         if !range.is_empty() && !range.is_one_key() {
             let known = self.ranges.entry((range.start, range.end, since)).or_default();
@@ -185,12 +190,12 @@ impl Survey {
         }
     }
 
-    /// Visits at most `keys_left` keys, and returns whether the survey is complete.
+    /// Scans at most `keys_left` more keys, and returns whether the pre-scan is complete.
     fn advance(&mut self, engine: &dyn Engine, own: &KeyRange, gaps: Option<&Gaps>, mut keys_left: usize) -> Result<bool, Fault> {
         while let Some(((start, end, since), mut left)) = self.ranges.pop_first() {
             let range = KeyRange { start, end };
-            // The commands have not been validated yet, and the partition may have been split. A gap among another
-            // replica's keys would not follow their changes.
+            // The commands have not been validated yet, and the partition may have been split. A cached run of deleted keys in
+            // another replica's range would go stale, because this replica does not see the writes to it.
             if !own.contains_range(&range) {
                 continue;
             }
@@ -223,10 +228,10 @@ impl Survey {
 }
 
 impl Machine {
-    /// Runs one step of a survey, which visits at most `keys_max` keys. Returns whether the survey is over. Blocks.
+    /// Continues a pre-scan for tombstones by at most `keys_max` keys. Returns whether the pre-scan has finished. Blocks.
     pub fn survey(&mut self, survey: &mut Survey, keys_max: usize) -> bool {
         let state = &self.state;
-        // A fault ends the survey. If it concerns what the commands read, their apply reports it.
+        // A fault ends the pre-scan. If the fault affects data that the commands read, it is reported when they are applied.
         let is_over = self.fault.is_some()
             || state.seal.is_some()
             || survey.advance(&*self.engine, &state.descriptor.range, Some(&state.gaps), keys_max.max(1)).unwrap_or(true);
@@ -238,7 +243,7 @@ impl Machine {
 }
 
 impl MachineReader {
-    /// Returns whether the survey would visit at most `keys_max` keys, all of them cached. Does not block.
+    /// Returns whether the pre-scan would visit at most `keys_max` keys, and would not need the disk. Does not block.
     pub fn is_short(&self, survey: &Survey, keys_max: usize) -> bool {
         let own = &self.descriptor().range;
         matches!(self.in_cache(|engine| Ok(survey.clone().advance(engine, own, None, keys_max)?)), Some(Ok(true)))

@@ -11,13 +11,13 @@ use crate::engine::{Batch, Change};
 use crate::mvcc::{self, Flags, Kind};
 use crate::schema;
 
-/// The memory overhead of a row, beyond the size that counts towards limits.
+/// The memory overhead of a buffered row, in bytes, in addition to the row size that counts towards limits.
 const ROW_BYTES: usize = 192;
 
 /// The event buffer of one replica.
 #[derive(Debug)]
 pub(super) struct Tail {
-    /// The rows by version, each version in key order. Keys are internal keys.
+    /// The rows, grouped by version and sorted by key within each version. Keys include their namespace prefix.
     rows: BTreeMap<Version, Vec<Event>>,
     /// The buffer holds every row above this version.
     since: Version,

@@ -189,7 +189,7 @@ fn a_range_delete_stops_at_its_limit_and_says_where() {
     let name = |number: usize| format!("k{number:05}");
     let puts = |numbers: std::ops::Range<usize>| write(vec![], numbers.map(|number| put(name(number), "v")).collect());
     apply(&mut machine, &[puts(0..DELETE_RANGE_KEYS_MAX), write(vec![], vec![Op::Delete { key: user(name(7)) }])]);
-    // The next apply sees some keys in the engine and some only in its overlay. One of the latter is deleted again.
+    // The next batch sees some keys in the engine and some only among its own pending writes. One of the latter is deleted again.
     let more = puts(DELETE_RANGE_KEYS_MAX..DELETE_RANGE_KEYS_MAX + 3);
     let gone = write(vec![], vec![Op::Delete { key: user(name(DELETE_RANGE_KEYS_MAX + 1)) }]);
     let all = |start: &Bytes| write(vec![], vec![Op::DeleteRange { start: start.clone(), end: user("z") }]);
@@ -262,7 +262,7 @@ fn the_map_is_read_as_it_was_written() {
     let mut machine = Machine::create(engine, own.clone(), ReplicaId(1)).expect("creates");
     assert_eq!(system::read_map(&machine.reader()).expect("reads").partitions, []);
     let node = NodeInfo { id: NodeId(1), addr: "one:1".into(), ..NodeInfo::default() };
-    // The bounds are so long that the map is read in several pages.
+    // The range bounds are so long that the partition map is read in several pages.
     let long = |id| Descriptor { range: KeyRange::new(user(format!("{id:08000}")), ""), ..descriptor(id) };
     let partitions: Vec<_> = [own].into_iter().chain((2..300).map(long)).collect();
     let ops = partitions

@@ -1,6 +1,7 @@
 //! Applies the steps of a transaction's two-phase commit.
 //!
-//! **Invariant:** the anchor partition replies without a commit decision only if the attempt can no longer commit.
+//! **Invariant:** the anchor partition (the one that decides the outcome) replies without a commit decision only if the attempt
+//! can no longer commit.
 
 use bytes::Bytes;
 use kontiki_types::txn::{
@@ -16,16 +17,17 @@ use crate::ends::Deeds;
 use crate::locks::{Decided, Rows, Terms};
 use crate::sessions::Admission;
 
-/// What `TxnStep::CommitBranches` checks for the chosen branch; `None` for `TxnStep::Commit`.
+/// The leases that each branch needs and the participants' rejections of each branch. `TxnStep::CommitBranches` checks them for
+/// the chosen branch. `None` for `TxnStep::Commit`.
 type Checks<'a> = Option<(&'a LeaseUses, &'a BranchRefusals)>;
 
 impl ApplyContext<'_, '_> {
-    /// Runs one step.
+    /// Runs one step of a transaction's two-phase commit.
     pub(super) fn txn_step(&mut self, stamp_ms: u64, epoch: Epoch, step: &TxnStep) -> Result<StepReply, Stop> {
         self.check_epoch(epoch)?;
         let partition = self.state.descriptor.id;
-        // A transaction that committed before the namespace was pinned is resolved across its participant's whole former
-        // range. This partition holds no locks, and its revision must not advance.
+        // `Resolve` is sent to a participant's whole former range, so it can reach a pinned (etcd-compatible) partition that was
+        // split off after the transaction committed. Such a partition holds no locks, and its revision must not advance.
         if self.state.pinned.is_some() && matches!(step, TxnStep::Resolve { .. }) {
             return Ok(StepReply::Done);
         }
@@ -70,8 +72,8 @@ impl ApplyContext<'_, '_> {
         self.unmet(part.conditions.iter().map(|(index, condition)| (*index, condition)))
     }
 
-    /// Prepares a participant's part. `leases` is `None` for `TxnStep::Prepare`, which is rejected as a whole if either
-    /// branch cannot be applied.
+    /// Prepares this partition's share of a transaction. `leases` is `None` for `TxnStep::Prepare`, which is rejected as a whole
+    /// if either branch cannot be applied.
     fn prepare(
         &mut self,
         stamp_ms: u64,
@@ -83,11 +85,11 @@ impl ApplyContext<'_, '_> {
     ) -> Result<StepReply, Stop> {
         self.check_shape(part.conditions(), part.ops())?;
         if let Some(known) = self.state.locks.get(&txn) {
-            // Locks taken before a split or merge cover a different part of the transaction than a coordinator derives from
-            // the current ranges.
+            // If the locks were taken before a split or merge, they cover a different share of the transaction than the one that
+            // a coordinator computes from the current ranges.
             let is_same_part = known.vote.version > self.state.sessions.reshaped_at();
-            // Rejections are not stored, because their texts differ between program versions. The next attempt finds them
-            // again.
+            // Rejections are not stored, because their messages differ between Kontiki versions. The next attempt is rejected
+            // again for the same reason.
             let is_repeatable = is_same_part && !known.terms.has_refusal;
             return if is_repeatable { Ok(StepReply::Voted(known.vote.clone())) } else { Err(Stop::Locked(txn)) };
         }
@@ -116,7 +118,8 @@ impl ApplyContext<'_, '_> {
             }
         }
         let has_refusal = terms.has_refusal;
-        // A delete depends on the absence of the keys for which it has no row, so those keys need read locks.
+        // A delete writes no tombstone for an absent key, and relies on that key staying absent. Such keys therefore need read
+        // locks.
         let relies =
             |op: &&Op<Bytes>| matches!(op, Op::DeleteRange { .. }) || !rows.iter().any(|rows| rows.contains_key(op.key()));
         let reads = part.conditions().map(Condition::span).chain(part.ops().filter(relies).map(Op::span)).collect();
@@ -149,7 +152,8 @@ impl ApplyContext<'_, '_> {
         }
         let outcome = match self.decide(stamp_ms, commit, checks, large) {
             Err(Stop::Locked(_)) => Outcome::Aborted(txn.attempt),
-            // The refusal must be final. Otherwise a delayed copy of the request could apply once the counter has changed.
+            // A rejected add must stay rejected. Otherwise a delayed copy of the request could be applied once the counter has
+            // changed.
             Err(Stop::Rejected(reject)) if counter::refused(&reject).is_some() => Outcome::Rejected(reject),
             decided => decided?,
         };
@@ -207,8 +211,8 @@ fn request_of(txn: &TxnId, acknowledged_below: u64) -> RequestId {
     RequestId { session: txn.session, sequence: txn.sequence, acknowledged_below: acknowledged_below.min(txn.sequence) }
 }
 
-/// Returns one result per operation of the caller, in order. For a range delete that spans partitions, the counts are
-/// summed, and it resumes at the lowest key remaining in any of them.
+/// Returns one result for each of the caller's operations, in order. For a range delete that spans partitions, the counts are
+/// summed, and the resume key is the lowest key remaining in any of the partitions.
 fn in_order(mut results: Indexed<OpResult>) -> Vec<OpResult> {
     results.sort_by_key(|(index, _)| *index);
     results.dedup_by(|(index, piece), (first, whole)| {

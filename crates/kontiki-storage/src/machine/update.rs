@@ -16,8 +16,8 @@ use crate::ends::Ends;
 use crate::mvcc::{self, Flags};
 use crate::schema::Key;
 
-/// Marks a row in `Deeds::lives` that keeps the expiry of the row before it. No caller can give a TTL of zero. Part of the
-/// format.
+/// Marks a row in `Deeds::lives` that keeps the expiry of the key's previous version. It is unambiguous, because callers cannot
+/// set a TTL of zero. Part of the replicated format.
 pub(super) const KEPT: Life<Bytes> = Life::Ms(0);
 
 impl ApplyContext<'_, '_> {
@@ -44,10 +44,10 @@ impl ApplyContext<'_, '_> {
         Ok(value)
     }
 
-    /// Writes a row with the expiry of the row before it.
+    /// Writes a new version of a key that keeps the expiry of the previous version.
     ///
-    /// A leased key stays attached at its old version. With a new one, frequent updates would keep the key of an expired
-    /// remote lease alive, or pass it on to a later lease with the same id.
+    /// A key with a lease stays attached under its old version. If it were attached under the new version, frequent updates could
+    /// keep the key alive after its lease has expired in another partition, or pass the key on to a later lease with the same id.
     pub(super) fn put_keeping(&mut self, key: &Bytes, version: Version, value: &Bytes) -> Result<(), Fault> {
         let (_, flags) = self.newest_with_flags(key)?;
         if let Flags::Ends(Lifetime::Timed { .. }) = flags

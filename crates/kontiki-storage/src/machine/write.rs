@@ -17,7 +17,7 @@
 //! **Invariant:** a plain put reads nothing. Only conditions, deletes and the operations of `update` read from the engine.
 //!
 //! Size limits are checked where a request enters the cluster, not here. They may be raised one day, and replicas running
-//! different versions must accept the same writes. This file checks only what the format itself requires.
+//! different Kontiki versions must accept the same writes. This file checks only what the format itself requires.
 
 use std::borrow::Cow;
 
@@ -53,8 +53,8 @@ impl<'e> ApplyContext<'_, 'e> {
             Admission::New | Admission::Known(Outcome::Aborted(_) | Outcome::Pinned(_)) => {}
         }
         let written = self.execute(stamp_ms, write);
-        // Only outcomes that depend on the state are remembered. Other rejections contain texts, which may differ between
-        // program versions.
+        // The session remembers only outcomes that depend on the state. Other rejections contain messages, which may differ
+        // between Kontiki versions.
         match &written {
             Ok(reply) => self.remember(request, fingerprint, Outcome::Applied(reply.clone())),
             Err(Stop::Rejected(failed @ Reject::ConditionFailed { .. })) => {
@@ -69,7 +69,7 @@ impl<'e> ApplyContext<'_, 'e> {
         if epoch.bounds == self.state.descriptor.epoch.bounds { Ok(()) } else { Err(self.stale_epoch()) }
     }
 
-    /// Checks that all keys belong to this partition, and that the write meets the format's requirements. It may come from
+    /// Checks that all keys belong to this partition, and that the write meets the format's requirements. The write may come from
     /// a faulty or newer node.
     pub(super) fn check_shape<'a, B: AsRef<[u8]> + 'a>(
         &self,

@@ -19,8 +19,8 @@ use super::scan::{Forward, key_of};
 use super::{Kind, kind, value};
 use crate::engine::Engine;
 
-/// Returns one page of changes at a version, and where the next page starts. `rows_max` must be at least 1. The caller must
-/// ensure that no tombstone newer than `asked.after` has been dropped.
+/// Returns one page of the changes visible at version `at`, and where the next page starts. `rows_max` must be at least 1. The
+/// caller must ensure that no tombstone newer than `asked.after` has been dropped.
 pub fn changes(engine: &dyn Engine, asked: &Changes, at: Version) -> Result<(Vec<Change>, Option<Bytes>), Fault> {
     let (mut changes, mut bytes) = (Vec::new(), 0);
     if asked.range.is_empty() || asked.after >= at {

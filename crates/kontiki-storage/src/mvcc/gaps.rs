@@ -1,11 +1,13 @@
-//! Gaps are key ranges of a replica in which all keys are deleted. Scans within an apply skip a gap with one seek.
+//! Caches *gaps*: key ranges of a replica in which all keys are deleted. Scans that run while entries are applied skip a gap with
+//! one seek.
 //!
-//! A replica learns its gaps from surveys, and from the ranges that its applies have scanned or emptied. A long run of deleted
-//! keys is stored as a chain of adjacent gaps, each with its own version. A range condition must find the first key that was
-//! deleted after its version, and so iterates over only one gap of the chain.
+//! A replica learns its gaps from pre-scans (`Survey`), and from the ranges that applied commands have scanned or emptied. A long
+//! run of deleted keys is stored as a chain of adjacent gaps, each with the version of its newest tombstone. A condition that a
+//! range is unchanged since some version must find the first key deleted after that version. It therefore has to iterate over
+//! only one gap of the chain.
 //!
-//! **Invariant:** from the version [`Gap::newest`] on, no key of a gap has a value or a change in the engine. So no result
-//! depends on which gaps a replica knows, and any of them may be forgotten.
+//! **Invariant:** no key in a gap has a value at version [`Gap::newest`], or a newer record in the engine. So no result depends
+//! on which gaps a replica knows, and any of them may be forgotten.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,11 +20,13 @@ use parking_lot::Mutex;
 use crate::engine::{Batch, Change};
 use crate::{record, schema};
 
-/// The minimum number of tombstones for a gap to be worth a seek and its bookkeeping.
+/// The minimum number of tombstones for a gap (a range of deleted keys) to be worth a seek and its bookkeeping.
 const TOMBSTONES_MIN: usize = 16;
-/// A gap with this many tombstones is kept however many gaps there are. Its two keys are small beside those tombstones.
+/// A gap with at least this many tombstones is never evicted to save space. Its two bounds take little memory compared with those
+/// tombstones.
 const TOMBSTONES_KEPT: usize = 256;
-/// The number of tombstones at which a gap stops growing: about a millisecond of iteration.
+/// The number of tombstones at which a gap (a range of deleted keys) stops growing. Iterating over them takes about a
+/// millisecond.
 const TOMBSTONES_MAX: usize = 2048;
 
 /// A range `[from, to)` of engine keys in which all keys are deleted. Neither bound falls between two versions of a key.
@@ -37,7 +41,7 @@ pub(crate) struct Gap {
 }
 
 impl Gap {
-    /// Returns a gap without keys, which a scan then extends.
+    /// Returns an empty gap that starts at `bound`. A scan extends it as it passes deleted keys.
     pub(super) fn empty_at(bound: Vec<u8>) -> Self {
         Self { from: bound.clone(), to: bound, newest: Version::ZERO, tombstones: 0 }
     }
@@ -47,20 +51,20 @@ impl Gap {
     }
 }
 
-/// The gaps of one replica.
+/// One replica's cache of gaps: key ranges in which all keys are deleted.
 #[derive(Debug, Default)]
 pub(crate) struct Gaps {
     /// The gaps, indexed by their end keys. They do not overlap.
     known: Mutex<BTreeMap<Vec<u8>, Gap>>,
-    /// The ranges that the running apply has emptied. They become gaps when its batch is written.
+    /// The ranges that the entries being applied have emptied. They become gaps when the batch is written.
     emptied: Vec<Gap>,
-    /// The number of gaps after they were last trimmed.
+    /// The number of gaps that remained after the last check for surplus gaps.
     trimmed_len: usize,
 }
 
 impl Gaps {
-    /// Returns the start of the gap that contains a key prefix, and the end of its chain. Considers only the gaps that have no
-    /// tombstone newer than `upto`.
+    /// Returns the start of the gap that contains the key prefix `part`, and the end of the chain of adjacent gaps that continues
+    /// from there. Considers only the gaps that have no tombstone newer than `upto`.
     pub(super) fn around(&self, part: &[u8], upto: Version) -> Option<(Vec<u8>, Vec<u8>)> {
         let known = self.known.lock();
         let later = known.range::<[u8], _>((Bound::Excluded(part), Bound::Unbounded));
@@ -73,7 +77,7 @@ impl Gaps {
         Some((first.from.clone(), end.clone()))
     }
 
-    /// Remembers a gap that a scan has found in the engine, if it is large enough or continues another gap.
+    /// Caches a run of deleted keys that a scan has found in the engine, if it is long enough or starts where a cached run ends.
     pub(super) fn add(&self, gap: Gap) {
         let mut known = self.known.lock();
         if gap.tombstones >= TOMBSTONES_MIN || known.contains_key(&gap.from) {
@@ -81,14 +85,15 @@ impl Gaps {
         }
     }
 
-    /// Remembers a range that the running apply has emptied.
+    /// Remembers a range that the entries being applied have emptied.
     pub(crate) fn add_emptied(&mut self, gap: Gap) {
         if gap.tombstones >= TOMBSTONES_MIN {
             self.emptied.push(gap);
         }
     }
 
-    /// Updates the gaps with an apply's batch. Call it after the apply's last scan.
+    /// Updates the cached ranges of deleted keys with the writes of a batch. Call it after the last scan that the batch's entries
+    /// make.
     pub(crate) fn follow(&mut self, batch: &Batch) {
         let known = self.known.get_mut();
         self.emptied.drain(..).for_each(|gap| insert(known, gap));
@@ -117,7 +122,7 @@ impl Gaps {
                 known.insert(before.to.clone(), before);
             }
         }
-        // Trimming only after an apply lets that apply use everything that its survey has found.
+        // Evict surplus gaps only after the entries are applied, so that they can use every gap that their pre-scan has found.
         if known.len() > self.trimmed_len.max(GAPS_MAX) {
             trim(known);
         }
@@ -135,7 +140,8 @@ fn holder<'g>(known: &'g mut BTreeMap<Vec<u8>, Gap>, part: &[u8]) -> Option<&'g 
     (gap.from.as_slice() <= part).then_some(gap)
 }
 
-/// Inserts a gap. It replaces the parts of other gaps that it overlaps, because it may know an older version for them.
+/// Inserts a gap. Where it overlaps other gaps it replaces them, because its upper bound on the versions of the tombstones may be
+/// tighter.
 fn insert(known: &mut BTreeMap<Vec<u8>, Gap>, mut gap: Gap) {
     if gap.from >= gap.to {
         return;
@@ -165,7 +171,7 @@ fn insert(known: &mut BTreeMap<Vec<u8>, Gap>, mut gap: Gap) {
     known.insert(gap.to.clone(), gap);
 }
 
-/// Forgets the smallest gaps, until at most `GAPS_MAX` small ones remain.
+/// Evicts the gaps with the fewest tombstones, until at most `GAPS_MAX` gaps with fewer than `TOMBSTONES_KEPT` remain.
 fn trim(known: &mut BTreeMap<Vec<u8>, Gap>) {
     let mut small: Vec<_> = known.values().filter(|gap| gap.tombstones < TOMBSTONES_KEPT).collect();
     small.sort_by_key(|gap| Reverse(gap.tombstones));

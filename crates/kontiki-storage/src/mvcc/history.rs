@@ -1,6 +1,6 @@
-//! Reads the events of a range between two versions, a page at a time. They come either from the engine, key by key, or
-//! from rows in memory, version by version. Each page reports its progress as a frontier, so either source can continue
-//! where the other stopped.
+//! Reads the events of a range between two versions, a page at a time. They come either from the engine, key by key, or from rows
+//! in memory, version by version. Each page reports the version up to which each key is complete (a `Frontier`), so either source
+//! can continue where the other stopped.
 
 use bytes::Bytes;
 use kontiki_types::lease::Lifetimes;
@@ -16,7 +16,7 @@ use crate::schema;
 /// A request for the writes to a range with versions above `after` and up to `upto`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Between {
-    /// The range, in internal keys.
+    /// The range, as internal keys (with their namespace prefix).
     pub range: KeyRange,
     /// The watcher already has all events up to this version.
     pub after: Version,
@@ -29,7 +29,7 @@ pub struct Between {
 /// One page of events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Events {
-    /// The events, with user keys. The events of each key are in version order.
+    /// The events, with keys that lack the namespace prefix. The events of each key are in version order.
     pub events: Vec<Event>,
     /// The version up to which each part of the range is complete after these events.
     pub reached: Frontier,
@@ -37,7 +37,7 @@ pub struct Events {
 
 /// A page that is being filled.
 struct Filling<'a> {
-    /// The engine from which previous rows are read, if they were requested.
+    /// The engine from which each key's previous value is read, if the watcher requested previous values.
     engine: Option<&'a dyn Engine>,
     filters: Filters,
     events: Vec<Event>,
@@ -53,7 +53,7 @@ impl<'a> Filling<'a> {
         self.bytes >= UPDATE_BYTES_MAX
     }
 
-    /// Adds an event, given with an internal key.
+    /// Adds an event whose key still has its namespace prefix.
     fn push(&mut self, event: Event) -> Result<(), Fault> {
         let Some(mut event) = self.filters.apply(event) else { return Ok(()) };
         let before = self.engine.map(|engine| value_at(engine, &event.key, Version(event.version.0 - 1))).transpose()?;
@@ -77,8 +77,8 @@ impl<'a> Filling<'a> {
         self.push(event)
     }
 
-    /// Finishes the page. The keys before `cut` are complete up to `reached`, and `rest` gives the versions of the other
-    /// keys.
+    /// Finishes the page. The events of the keys before `cut` are complete up to version `reached`. For the other keys, `rest`
+    /// gives the version up to which they are complete.
     fn end(self, range: &KeyRange, reached: Version, cut: &Bytes, rest: impl IntoIterator<Item = (KeyRange, Version)>) -> Events {
         let done = (KeyRange::new(range.start.clone(), cut.clone()), reached);
         Events { events: self.events, reached: Frontier::of([done].into_iter().chain(rest)) }
@@ -121,8 +121,9 @@ pub fn history(engine: &dyn Engine, asked: &Between) -> Result<Events, Fault> {
     })
 }
 
-/// Builds one page from `rows`, which must be all rows of the range up to `upto`, with internal keys, sorted by version and
-/// key. A version is split across pages only if it does not fit in one. `engine` is needed for previous rows.
+/// Builds one page from `rows`, which must be all rows of the range up to `upto`, with internal keys, sorted by version and key.
+/// The rows of one version are split across pages only if they do not fit in one. `engine` is needed only to read previous
+/// values.
 pub fn page_of_rows(engine: Option<&dyn Engine>, asked: &Between, rows: Vec<Event>, upto: Version) -> Result<Events, Fault> {
     let mut page = Filling::new(engine, asked.filters);
     for row in rows {
@@ -144,7 +145,7 @@ pub fn page_of_rows(engine: Option<&dyn Engine>, asked: &Between, rows: Vec<Even
     Ok(Events { events: page.events, reached: Frontier::even(upto) })
 }
 
-/// Returns one page of the keys that have a TTL or a lease at a version, as user keys.
+/// Returns one page of the keys that have a TTL or a lease at `version`, without their namespace prefix.
 pub fn lifetimes(engine: &dyn Engine, range: &KeyRange, version: Version) -> Result<Lifetimes, Fault> {
     /// The size of a row in a reply, excluding its key.
     const ROW_BYTES: usize = 32;

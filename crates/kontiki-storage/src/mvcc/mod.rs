@@ -30,7 +30,8 @@ pub(crate) use prefetch::PointReads;
 pub use prefetch::{Prefetch, Prefetcher};
 pub use scan::{Forward, Page, page};
 
-/// The value of an internal key at a version, with the version that set it; `None` if it is absent there.
+/// Returns the value of an internal key as of version `at`, with the version that wrote it. Returns `None` if the key is absent
+/// at `at`.
 pub fn value_at(engine: &dyn Engine, key: &[u8], at: Version) -> Result<Option<(Version, Bytes)>, Fault> {
     value_of(engine.newest(&schema::Key::Data { key, version: at }.encode())?)
 }

@@ -1,6 +1,6 @@
-//! Prefetching for applies. An apply reads the keys of conditions and deletes one after the other, and would wait for the
-//! disk for each one. So on its first cache miss, it has other threads read all those keys in parallel. The threads discard
-//! their results. The apply still reads each key itself, and now finds it in the cache.
+//! Prefetches keys while log entries are applied. An apply reads the keys of conditions and deletes one after the other, and
+//! would wait for the disk for each one. So on its first cache miss, it has other threads read all those keys in parallel. The
+//! threads discard their results. The apply still reads each key itself, and now finds it in the cache.
 //!
 //! An apply of plain puts, or one whose keys are cached, does not even collect the keys.
 
@@ -16,10 +16,11 @@ use crate::engine::Engine;
 /// The number of keys that justifies waking one more thread.
 const KEYS_PER_THREAD: usize = 8;
 
-/// A callback that has other threads call [`Prefetch::run`], or does nothing. An apply calls it, so it must not block.
+/// A callback that has other threads call [`Prefetch::run`], or does nothing. It is called while entries are applied, so it must
+/// not block.
 pub type Prefetcher = Arc<dyn Fn(&Arc<Prefetch>) + Send + Sync>;
 
-/// The reads that one apply is about to make.
+/// The point reads that a slice of log entries is about to make.
 pub struct Prefetch {
     engine: Arc<dyn Engine>,
     /// The arguments for [`Engine::newest`], in the order in which the apply needs them.
@@ -39,10 +40,10 @@ impl Prefetch {
         self.keys.len() / KEYS_PER_THREAD
     }
 
-    /// Reads the keys that no other thread has taken, until the apply ends. Blocks.
+    /// Reads the keys that no other thread has taken, until none is left or the entries have been applied. Blocks.
     pub fn run(&self) {
         while let Some(key) = self.keys.get(self.next.fetch_add(1, Ordering::Relaxed)) {
-            // The apply will hit the same fault and report it.
+            // The applying thread will hit the same fault and report it.
             if self.engine.newest(key).is_err() {
                 return;
             }
@@ -50,7 +51,7 @@ impl Prefetch {
     }
 }
 
-/// The point reads of one apply.
+/// Makes the point reads for one slice of log entries, and starts a prefetch when needed.
 pub(crate) struct PointReads<'a> {
     engine: &'a Arc<dyn Engine>,
     prefetcher: Option<&'a Prefetcher>,

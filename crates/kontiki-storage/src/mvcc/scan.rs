@@ -27,23 +27,24 @@ pub struct Forward<'a> {
     at: Version,
     /// The key prefix of the last key visited.
     part: Vec<u8>,
-    /// The number of steps so far. A seek counts as `STEPS_MAX` steps.
+    /// The number of cursor steps so far. A seek counts as `STEPS_MAX` steps.
     steps: usize,
     tally: Tally<'a>,
     skipping: Option<Skipping<'a>>,
 }
 
-/// The state with which a scan skips and extends its replica's gaps.
+/// The state with which a scan skips its replica's cached ranges of deleted keys (gaps), and adds new ones.
 struct Skipping<'a> {
     gaps: &'a Gaps,
     /// Tombstones at or below this version may be skipped.
     upto: Version,
-    /// The deleted keys that the scan has passed since the last live key or gap.
+    /// The run of deleted keys that the scan has passed since the last live key or cached gap.
     passed: Option<Gap>,
 }
 
 impl Skipping<'_> {
-    /// Records a key whose newest record is a tombstone. Returns the end of the gaps that may be skipped from there.
+    /// Records a key whose newest record is a tombstone. If the key lies in a cached range of deleted keys, returns the engine
+    /// key to which the scan may skip.
     fn deleted(&mut self, part: &[u8], newest: Version) -> Option<&[u8]> {
         if let Some((from, to)) = self.gaps.around(part, self.upto) {
             if let Some(passed) = self.passed.take() {
@@ -82,7 +83,8 @@ impl<'a> Forward<'a> {
         Ok(Self { cursor, at, part: Vec::new(), steps: 0, tally: Tally::new(engine), skipping: None })
     }
 
-    /// Lets the iterator skip keys that were deleted at or below `upto`. Only for applies and surveys.
+    /// Lets the iterator use `gaps` to skip keys that were deleted at or below `upto`. Only for scans that apply entries or
+    /// pre-scan for them.
     pub(crate) fn skipping(mut self, gaps: Option<&'a Gaps>, upto: Version) -> Self {
         let upto = upto.min(self.at);
         self.skipping = gaps.map(|gaps| Skipping { gaps, upto, passed: None });
@@ -212,7 +214,7 @@ impl<'a> Reverse<'a> {
             if let Some(version) = version_here(&*self.cursor, &self.part)? {
                 take(&*self.cursor, &self.part, version)?;
             }
-            // No record's key is a bare key prefix, so this lands just before the key's newest version.
+            // Every record's key has a version after its key prefix, so this lands just before the key's newest version.
             self.cursor.seek_for_prev(&self.part)?;
         }
         Ok(true)
@@ -233,8 +235,7 @@ pub struct Page {
     pub rows: Vec<Row>,
     /// Where the next page starts: see `ReadData::Page::resume`.
     pub resume: Option<Bytes>,
-    /// The cost of a forward scan, in single steps over records, with seeks counted at their equivalent cost. 0 for a
-    /// reverse scan.
+    /// The cost of a forward scan, in cursor steps. A seek counts as the number of steps that take as long. 0 for a reverse scan.
     pub steps: usize,
 }
 
@@ -304,8 +305,8 @@ impl Rows {
         }
         self.ends.push(End { key, value: self.bytes.len(), version });
         if number == 0 {
-            // A page with a limit usually reaches it, with rows similar in size to the first. Reserving now avoids copying
-            // the buffer each time it grows.
+            // A page usually reaches its row limit, with rows similar in size to the first. Reserving now avoids copying the
+            // buffer each time it grows.
             let more = self.bytes.len().saturating_mul(self.rows_max - 1);
             if more <= RESERVED_BYTES_MAX {
                 self.bytes.reserve(more);

@@ -16,7 +16,8 @@ const COUNTS_MAX: usize = 128;
 /// A range with fewer keys is counted again each time.
 const KEYS_MIN: u64 = 64;
 
-/// Returns the net number of keys added to a range after one revision and up to another, if known.
+/// Returns the net number of keys added to a range between two revisions, if known. The first revision is exclusive and the
+/// second inclusive.
 pub(crate) type Growth<'a> = &'a dyn Fn(&KeyRange, Revision, Revision) -> Option<i64>;
 
 #[derive(Clone, Debug)]
@@ -24,7 +25,7 @@ struct Count {
     range: KeyRange,
     revision: Revision,
     keys: u64,
-    /// Whether the range is the remainder after a page. Such a range is requested only once.
+    /// Whether the range is what remains of a paginated read after one page. Such a range is requested only once.
     is_rest: bool,
 }
 
@@ -50,7 +51,7 @@ impl Counts {
         });
         let mut shortened = Range { skips_count: count.is_some(), ..asked.clone() };
         if asked.count_only && count.is_some() {
-            // Only the revision still needs checking, so read an empty range.
+            // The count is cached and only the requested revision still needs validating, so read an empty range.
             shortened.range = KeyRange::new("a", "a");
         }
         let mut ran = run(stage, &Op::Range(shortened).into())?;
@@ -88,7 +89,7 @@ impl Counts {
     }
 }
 
-/// Returns the remainder of the range after a page.
+/// Returns the range that the next page of a paginated read will request, if it can be predicted.
 fn rest(asked: &Range, page: &Page) -> Option<KeyRange> {
     let is_plain =
         asked.sort.0 == Field::Key && asked.sort.1 != Order::Descending && [asked.modified, asked.created] == [(0, 0); 2];

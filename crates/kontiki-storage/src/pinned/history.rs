@@ -1,4 +1,5 @@
-//! The events of a pinned namespace by revision: an index in the engine, and the newest events in memory.
+//! The events of a pinned (etcd-compatible) namespace by revision. The engine holds an index of the keys that each revision
+//! changed, and the newest events are also kept in memory.
 
 use std::collections::VecDeque;
 
@@ -15,8 +16,8 @@ use crate::schema::{self, Key};
 /// The capacity of the in-memory event buffer, in bytes. It holds a second or more of writes, which is enough for a watcher
 /// that keeps up.
 pub(crate) const RECENT_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// A history record ends after this many bytes of keys, because a snapshot sends each record in one message. Part of the
-/// format.
+/// A revision's list of changed keys continues in a new record after this many bytes of keys, because a snapshot sends each
+/// record in one message. Part of the replicated format.
 const PART_BYTES: usize = 256 * 1024;
 /// The maximum number of revisions with events in one page, as in etcd.
 const PAGE_REVISIONS_MAX: usize = 1000;
@@ -32,7 +33,7 @@ fn key_of(partition: PartitionId, revision: Revision, part: u32) -> Key<&'static
     Key::History { partition, revision: version_of(revision), part }
 }
 
-/// Writes the index of one revision.
+/// Writes the history records of one revision, which list the keys that it changed.
 pub(crate) fn write_history(partition: PartitionId, mut events: &[Event], pending: &mut Pending, batch: &mut Batch) {
     for part in 0.. {
         let Some(revision) = events.first().map(|event| event.pair.modified) else { return };
@@ -48,7 +49,7 @@ pub(crate) fn write_history(partition: PartitionId, mut events: &[Event], pendin
     }
 }
 
-/// Drops the index of the revisions `[from, to)`.
+/// Deletes the history records of the revisions `[from, to)`.
 pub(crate) fn trim_history(
     engine: &dyn Engine,
     partition: PartitionId,
@@ -92,9 +93,9 @@ impl Fill {
     }
 }
 
-/// Returns the first revision at or after `from` that changed a range, or a lower one if the range has too many records to
-/// tell. `from` must be above the compacted revision, so that the data records include all such changes. This lets a watch
-/// on a quiet range catch up in time proportional to the range's size, however many revisions other keys have.
+/// Returns the first revision at or after `from` that changed a range. May return a lower revision if the range has too many
+/// records to scan. `from` must be above the compacted revision, so that the data records include all such changes. This lets a
+/// watch on a rarely written range catch up in time proportional to the range's size, however many revisions other keys have.
 fn first_change(pairs: Pairs<'_>, range: &KeyRange, from: Revision, upto: Revision) -> Result<Revision, Fault> {
     let (start, end) = schema::data(&KeyRange::in_namespace(pairs.namespace, &range.start, &range.end));
     let (mut cursor, mut first) = (pairs.engine.cursor(&start, &end)?, upto + 1);
@@ -162,8 +163,8 @@ pub(crate) fn read_history(
     Ok(if reached < from { Err(Refusal::Compacted) } else { Ok((fill.events, reached)) })
 }
 
-/// The events of the newest revisions, without gaps. Compaction does not remove them, so a watcher that keeps up loses
-/// nothing.
+/// The events of the newest revisions, with no revision missing. Compaction does not remove them, so a watcher that keeps up
+/// loses nothing.
 #[derive(Debug, Default)]
 pub(crate) struct Recent {
     revisions: VecDeque<Box<[Event]>>,
@@ -179,7 +180,7 @@ fn size_bytes(events: &[Event]) -> usize {
 }
 
 impl Recent {
-    /// Adds the revisions of an apply.
+    /// Adds the events of newly applied revisions.
     pub(crate) fn extend(&mut self, revisions: Vec<Box<[Event]>>) {
         for events in revisions {
             let is_whole = events.iter().all(|event| !event.previous.as_ref().is_some_and(Pair::is_deleted));

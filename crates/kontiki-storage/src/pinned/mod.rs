@@ -24,23 +24,23 @@ pub(crate) use self::history::{RECENT_BYTES_MAX, Recent, read_history, trim_hist
 pub(crate) use self::pairs::{Pairs, Pending};
 pub(crate) use self::txn::{Ran, Stage, run};
 
-/// The metadata that a pinned partition keeps in addition to its keys and leases. Stored as is.
+/// The metadata that a pinned (etcd-compatible) partition keeps in addition to its keys and leases. Stored as is.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Head {
     /// No history is left below this revision.
     pub(crate) trimmed: Revision,
-    /// The source of the import in progress.
+    /// Identifies the source store of the import in progress, if there is one.
     pub(crate) importing: Option<u64>,
-    /// The members, sorted by id.
+    /// The member records that are shown to etcd clients, sorted by id.
     pub(crate) members: Vec<Member>,
 }
 
-/// The version of the rows of a revision.
+/// Converts an etcd revision to the version under which its rows are stored.
 pub(crate) fn version_of(revision: Revision) -> Version {
     Version(revision.max(0).cast_unsigned())
 }
 
-/// The revision of a version of a pinned partition.
+/// Converts a version of a pinned (etcd-compatible) partition to its etcd revision.
 pub(crate) fn revision_of(version: Version) -> Revision {
     version.0.cast_signed()
 }

@@ -1,5 +1,5 @@
-//! Reads the key-value pairs of a pinned namespace at a revision, from the engine and from the running apply's pending
-//! writes.
+//! Reads the key-value pairs of a pinned (etcd-compatible) namespace at a revision, from the engine and from the pending writes
+//! of the entries being applied.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,30 +14,30 @@ use crate::engine::Engine;
 use crate::mvcc::{self, Forward, Gaps, Kind, PointReads};
 use crate::schema::{self, Key};
 
-/// The writes of the running apply that are not in the engine yet.
+/// The writes of the entries being applied, which are not in the engine yet.
 #[derive(Debug, Default)]
 pub(crate) struct Pending {
     /// The changes of each key, the oldest first.
     pub(crate) keys: BTreeMap<Bytes, Vec<Pair>>,
     /// The events of each new revision.
     pub(crate) revisions: Vec<Box<[Event]>>,
-    /// The size of the previous pairs in these events.
+    /// The total bytes of the previous key-value pairs that these events carry.
     pub(crate) previous_bytes: usize,
     /// The revision and part number of each new history record.
     pub(crate) parts: Vec<(Revision, u32)>,
-    /// Whether an import has moved the revision or changed pairs without events.
+    /// Whether an import has changed the revision or some keys without producing events.
     pub(crate) skips_history: bool,
-    /// The revision that an import has finished copying.
+    /// The revision whose keys an import has finished copying.
     pub(crate) copied: Option<Revision>,
 }
 
-/// A reader of a pinned namespace's pairs that merges the engine's records with the pending writes.
+/// Reads the key-value pairs of a pinned (etcd-compatible) namespace, merging the engine's records with the pending writes.
 #[derive(Clone, Copy)]
 pub(crate) struct Pairs<'a> {
     pub(crate) engine: &'a dyn Engine,
     pub(crate) namespace: NamespaceId,
     pub(crate) pending: &'a Pending,
-    /// `gaps` and `point_reads` are set only during an apply.
+    /// The cached ranges of deleted keys. Like `point_reads`, this is set only while entries are being applied.
     pub(crate) gaps: Option<&'a Gaps>,
     pub(crate) point_reads: Option<&'a PointReads<'a>>,
 }
@@ -52,14 +52,14 @@ fn newest(changes: &[Pair], at: Revision) -> Option<&Pair> {
     changes[..changes.partition_point(|pair| pair.modified <= at)].last()
 }
 
-/// The pair of a record; `None` for a delete.
+/// Decodes the key-value pair in a record. Returns `None` for a tombstone.
 fn stored<'r>(key: &'r [u8], version: Version, on_disk: &[u8], record: &'r [u8]) -> Result<Option<Pair<&'r [u8]>>, Fault> {
     let foreign = || Fault::corrupt(schema::place(on_disk), "it is stored in a pinned namespace, but is not a key-value pair");
     (mvcc::kind(on_disk, record)? == Kind::Put).then(|| mvcc::pair(key, version, record).ok_or_else(foreign)).transpose()
 }
 
 impl Pairs<'_> {
-    /// The pair of a key; `None` if the key is absent.
+    /// Returns a key's key-value pair at revision `at`, or `None` if the key is absent.
     pub(crate) fn get(&self, user: &Bytes, at: Revision) -> Result<Option<Pair>, Fault> {
         if let Some(pair) = self.pending.keys.get(user).and_then(|changes| newest(changes, at)) {
             return Ok((!pair.is_deleted()).then(|| pair.clone()));
@@ -78,8 +78,8 @@ impl Pairs<'_> {
         }))
     }
 
-    /// Calls `take` with the pairs of a range in key order, until it returns `false`. The changes in `above` override all
-    /// others. They must lie in the range and be in key order.
+    /// Calls `take` with the key-value pairs of a range in key order, until it returns `false`. The changes in `above` override
+    /// both the engine and the pending writes. They must lie in the range and be in key order.
     pub(crate) fn each<'p>(
         &'p self,
         range: &'p KeyRange,

@@ -1,5 +1,5 @@
-//! Evaluates a transaction on the pairs of one revision, without changing anything. The caller writes the resulting events.
-//! The same code can therefore answer a read, apply a write, and reproduce the original reply for a retry.
+//! Evaluates an etcd transaction on the key-value pairs of one revision, without changing anything. The caller writes the
+//! resulting events. The same code can therefore answer a read, apply a write, and reproduce the original reply for a retry.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -50,11 +50,11 @@ struct Run<'a> {
     stage: &'a Stage<'a>,
     txn: &'a Txn,
     events: Vec<Event>,
-    /// The positions in `events` by key. Filled lazily, so it may cover only a prefix of `events`.
+    /// Maps each key to its position in `events`. Filled lazily, so it may cover only a prefix of `events`.
     places: BTreeMap<Bytes, usize>,
-    /// Bytes of the pairs that were kept for the reply.
+    /// The bytes of the key-value pairs collected for the reply.
     bytes: usize,
-    /// Bytes of the pairs that were deleted.
+    /// The bytes of the key-value pairs that were deleted.
     deleted_bytes: usize,
 }
 
@@ -211,8 +211,8 @@ impl Run<'_> {
         let buffer_left = RECENT_BYTES_MAX.saturating_sub(self.deleted_bytes);
         self.each(&delete.range, 0, |pair| {
             bytes += pair.size_bytes();
-            // These events will not fit in the event buffer anyway, so watchers will read the previous pairs from the
-            // engine.
+            // Skip the previous values once they exceed the event buffer. The events will not fit in it anyway, so watchers will
+            // read those values from the engine.
             let keeps_value = delete.with_previous || bytes <= buffer_left;
             found.push(if keeps_value { pair.copied() } else { Pair::deleted(Bytes::copy_from_slice(pair.key), 0) });
             !delete.with_previous || bytes <= PINNED_ANSWER_BYTES_MAX

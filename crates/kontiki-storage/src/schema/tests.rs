@@ -108,7 +108,7 @@ proptest! {
     }
 }
 
-/// Bounds of any length, also shorter than a namespace.
+/// Generates range bounds of any length, even shorter than a namespace prefix.
 fn bound() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(prop::sample::select(vec![0u8, 0, 1, 2, b'a', 0xff]), 0..8)
 }

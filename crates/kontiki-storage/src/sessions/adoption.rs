@@ -1,4 +1,4 @@
-//! Adoption: a partition adds a session that another partition opened to its own table, so that a client needs only one
+//! Adoption: a partition adds to its session table a session that another partition opened, so that a client needs only one
 //! session for all its keys.
 //!
 //! An unknown session may also be one that this partition has evicted. Adopting it again would apply its retries a second
@@ -9,8 +9,8 @@
 //! Below cluster level 10, most evictions are not recorded. Tracking therefore starts with a log entry, and assumes that
 //! every session the partition could have known by then may have been evicted.
 //!
-//! **Invariant:** once a partition has forgotten a session's reply for one of its keys, neither it nor a successor adopts
-//! that session.
+//! **Invariant:** once a partition has forgotten a session's reply to a write of one of its keys, that session is never adopted
+//! again, either by this partition or by a successor after a split or merge.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +20,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{Session, Sessions};
 
-/// Upper bounds on the opening versions of the sessions that a partition, or a predecessor, may have evicted. They only
-/// increase.
+/// Upper bounds on the opening versions of the sessions that a partition may have evicted, including evictions before a split or
+/// merge. The bounds only increase.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Watermarks {
-    /// The watermark that applies to the sessions of all openers.
+    /// The upper bound that applies to all sessions, whichever partition opened them.
     floor: Version,
-    /// The watermark of each opener. Each is above `floor`.
+    /// The upper bound for the sessions that each partition has opened. Each is above `floor`.
     by_opener: BTreeMap<PartitionId, Version>,
 }
 
@@ -48,7 +48,7 @@ impl Watermarks {
         true
     }
 
-    /// Merges in the watermarks of the other partition of a merge.
+    /// Combines these eviction bounds with those of the other partition in a merge.
     pub(super) fn include(&mut self, other: Self) {
         self.raise_floor(other.floor);
         for (partition, opened) in other.by_opener {
@@ -72,7 +72,7 @@ impl Sessions {
     /// partition's clock.
     pub(crate) fn track_evictions(&mut self, floor: Version, now: Version) {
         let watermarks = self.watermarks.get_or_insert_with(|| {
-            // Until now, the table has held only its own sessions and those inherited in a split or merge.
+            // Until now, the table has held only this partition's own sessions and those inherited in a split or merge.
             let mut first = Watermarks { floor: self.inheritance.reshaped_at, by_opener: BTreeMap::new() };
             first.cover(SessionId { partition: self.partition, opened: now });
             first
@@ -81,10 +81,11 @@ impl Sessions {
         self.is_inheritance_dirty = true;
     }
 
-    /// Whether an unknown session may be adopted.
+    /// Returns whether an unknown session may be added to the table. Another partition must have opened it, and it must be
+    /// certain that it was never evicted here.
     pub(crate) fn may_adopt(&self, id: SessionId) -> bool {
-        // An unknown session of this partition was either evicted or never opened. The highest partition id is reserved for
-        // other records in the engine.
+        // If this partition opened the session and does not know it, the session was either evicted or never opened. The highest
+        // partition id is reserved for other records in the engine.
         let is_foreign = ![self.partition, PartitionId(0), PartitionId(u64::MAX)].contains(&id.partition);
         is_foreign && self.watermarks.as_ref().is_some_and(|watermarks| !watermarks.covers(id))
     }

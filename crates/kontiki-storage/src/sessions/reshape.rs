@@ -9,12 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{Outcome, Session, Sessions};
 
-/// What the session table remembers about splits and merges. It is stored from the first one on.
+/// What the session table remembers about splits and merges. It is stored once the partition has split or merged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Inheritance {
-    /// The clock at the last split or merge. A session opened later can reach another partition only by adoption.
+    /// The partition's clock at the last split or merge. Another partition can know a session that was opened later only by
+    /// adopting it.
     pub(super) reshaped_at: Version,
-    /// The highest opening version among the sessions that were evicted here and that another partition may still know.
+    /// The highest opening version of any session that was evicted here but may still be known to another partition.
     forgotten_upto: Version,
 }
 
@@ -36,7 +37,8 @@ impl Sessions {
         self.inheritance.reshaped_at
     }
 
-    /// Returns the table for the child of a split at clock `now`. None of it is written to the engine yet.
+    /// Returns the table for the child of a split, at the clock value `now`. None of the child's table is written to the engine
+    /// yet.
     pub(crate) fn split(&mut self, child: PartitionId, now: Version) -> Self {
         (self.inheritance.reshaped_at, self.is_inheritance_dirty) = (now, true);
         Self { partition: child, dirty: self.sessions.keys().copied().collect(), ..self.clone() }
@@ -72,11 +74,11 @@ impl Sessions {
         self.evict(now, ClockKind::Hybrid, None);
     }
 
-    /// Whether a session that only the other side of a merge knows may have been evicted here.
+    /// Returns whether this partition may have evicted a session that only the other partition in a merge knows.
     fn may_have_evicted(&self, id: SessionId, session: &Session) -> bool {
-        // Watermarks also cover sessions that were never here. `forgotten_upto` is more precise, but omits evictions of
-        // sessions that no other partition knew at the time. The other side can have acquired such a session only by
-        // adoption.
+        // The watermarks are imprecise, because they also cover sessions that were never here. `forgotten_upto` is more precise,
+        // but omits evicted sessions that no other partition knew at the time. The other partition can have acquired such a
+        // session only by adopting it.
         let is_covered = self.watermarks.as_ref().is_none_or(|watermarks| watermarks.covers(id));
         is_covered && (session.is_adopted || id.opened <= self.inheritance.forgotten_upto)
     }

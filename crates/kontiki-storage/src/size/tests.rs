@@ -8,7 +8,7 @@ use kontiki_types::{NamespaceId, key};
 use super::*;
 use crate::engine::{Batch, MemoryEngine, RocksEngine, RocksOptions};
 
-/// Rows of about 500 bytes: 12 MB, which is too much to be read whole.
+/// The number of rows. At about 500 bytes each they total 12 MB, which is too much for the estimate to read completely.
 const ROWS: u64 = 24_000;
 
 /// An engine, and the live bytes of each key in it.
@@ -37,7 +37,7 @@ fn shuffled() -> impl Iterator<Item = u64> {
     (0..ROWS).map(|at| at * 7919 % ROWS)
 }
 
-/// 480 bytes, of which `noisy` do not compress.
+/// Returns a 480-byte value, of which `noisy` bytes are incompressible.
 fn value(seed: u64, noisy: usize) -> Vec<u8> {
     let states = std::iter::successors(Some(seed), |state| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1)));
     let mut value: Vec<_> = states.skip(2).take(noisy).map(|state| (state >> 56) as u8).collect();

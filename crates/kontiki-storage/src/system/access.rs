@@ -19,7 +19,7 @@ const FORMER_NAMES: &[u8] = b"former-names";
 const LAST_ROW: &[u8] = b"audit";
 const ROW: &[u8] = b"audit/";
 
-/// Audit rows that are read at once.
+/// The maximum number of audit rows that are read at once.
 const PAGE_ROWS: u64 = 256;
 
 fn system_key(name: &[u8]) -> Bytes {
@@ -46,7 +46,7 @@ pub fn read_policy(reader: &MachineReader, known: u64) -> Result<Option<Policy>,
     Ok(Some(Policy::with(rules, Namespaces::of(next, stored))))
 }
 
-/// Decodes the record of a namespace, to which cluster level 11 may have appended its `named_at`.
+/// Decodes the record of a namespace. From cluster level 11 on, its `named_at` field may be appended to it.
 fn namespace(row: &Row) -> Result<Namespace, Fault> {
     if let Ok(plain) = encoding::decode(&row.value) {
         return Ok(plain);
@@ -56,7 +56,8 @@ fn namespace(row: &Row) -> Result<Namespace, Fault> {
     Ok(namespace)
 }
 
-/// Returns the operations that store or delete one namespace's record according to `table`, and that store the next id.
+/// Returns two operations. The first stores a namespace's record, or deletes it if `table` lacks the namespace. The second stores
+/// the next namespace id.
 pub fn set_namespace(table: &Namespaces, id: NamespaceId) -> [Op<Bytes>; 2] {
     let key = numbered(NAMESPACE, id.0.into());
     let record = match table.get(id) {
@@ -69,29 +70,29 @@ pub fn set_namespace(table: &Namespaces, id: NamespaceId) -> [Op<Bytes>; 2] {
     [record, Op::Put { key: system_key(NEXT_NAMESPACE), value: encoding::encode(&table.next()).into() }]
 }
 
-/// Reads the former names of pinned namespaces that were renamed or deleted, oldest first.
+/// Reads the former names of pinned (etcd-compatible) namespaces that were renamed or deleted, oldest first.
 pub fn read_former_pinned_names(reader: &MachineReader) -> Result<Vec<String>, Fault> {
     Ok(value(reader, system_key(FORMER_PINNED_NAMES), reader.clock())?.unwrap_or_default())
 }
 
-/// Stores the former names of pinned namespaces, keeping only the newest.
+/// Returns the operation that stores the former names of pinned (etcd-compatible) namespaces, keeping only the newest names.
 pub fn put_former_pinned_names(names: &[String]) -> Op<Bytes> {
     let newest = &names[names.len().saturating_sub(FORMER_PINNED_NAMES_MAX)..];
     Op::Put { key: system_key(FORMER_PINNED_NAMES), value: encoding::encode(&newest).into() }
 }
 
-/// The names that were freed by a rename or a deletion, each with its last owner, the oldest first.
+/// Reads the namespace names that a rename or a deletion has freed, oldest first, each with the namespace that last had it.
 pub fn read_former_names(reader: &MachineReader) -> Result<Vec<(String, NamespaceId)>, Fault> {
     Ok(value(reader, system_key(FORMER_NAMES), reader.clock())?.unwrap_or_default())
 }
 
-/// Stores the freed names, keeping only the newest.
+/// Returns the operation that stores the freed namespace names, keeping only the newest names.
 pub fn put_former_names(names: &[(String, NamespaceId)]) -> Op<Bytes> {
     let newest = &names[names.len().saturating_sub(FORMER_NAMES_MAX)..];
     Op::Put { key: system_key(FORMER_NAMES), value: encoding::encode(&newest).into() }
 }
 
-/// Returns a condition that the rules have not changed.
+/// Returns a condition that the access rules have not changed since `head` was read.
 pub fn head_is(head: &RulesHead) -> Condition<Bytes> {
     match head.version {
         ..=Rules::UNWRITTEN => Condition::Absent { key: system_key(HEAD) },
@@ -99,7 +100,8 @@ pub fn head_is(head: &RulesHead) -> Condition<Bytes> {
     }
 }
 
-/// Sets the head of the rules: their version, the mode and the nodes' keys.
+/// Returns the operation that stores the access rules other than the users: their version, the mode and the nodes' certificate
+/// keys.
 pub fn put_head(head: &RulesHead) -> Op<Bytes> {
     Op::Put { key: system_key(HEAD), value: encoding::encode(head).into() }
 }
@@ -126,7 +128,8 @@ pub fn read_audit(reader: &MachineReader, after: u64) -> Result<Vec<AuditRow>, F
     rows(reader, range, reader.clock())?.iter().map(decode).collect()
 }
 
-/// Returns a write that appends an audit row unless its number is taken, and deletes the row that falls out of retention.
+/// Returns a write that appends an audit row unless its number is taken, and deletes the oldest row once the retention limit is
+/// reached.
 pub fn append_audit(row: &AuditRow) -> (Condition<Bytes>, [Op<Bytes>; 3]) {
     let key = numbered(ROW, row.number);
     let ops = [

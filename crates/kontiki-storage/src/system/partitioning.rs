@@ -21,9 +21,9 @@ const MERGE_UNKNOWN: &[u8] = b"merge-unknown";
 pub struct Partitioning {
     /// The id for the child of the next split. `None` before the first split.
     pub next: Option<PartitionId>,
-    /// The settings for splits and merges. `None` in a cluster that was created before level 13 and has not changed them.
+    /// The settings for splits and merges. `None` in a cluster that was created below cluster level 13 and has not changed them.
     pub settings: Option<PartitionSettings>,
-    /// The split keys that users have requested, as internal keys. The planner does not merge across them.
+    /// The split keys that users have requested, as internal keys. Automatic merges do not cross them.
     pub cuts: BTreeSet<Bytes>,
 }
 
@@ -35,7 +35,8 @@ impl Partitioning {
         Ok(Self { next: value(reader, named(NEXT), at)?, settings: value(reader, named(SETTINGS), at)?, cuts: cuts.collect() })
     }
 
-    /// Returns a compare-and-swap that sets the id of the next child if it is unchanged since it was read.
+    /// Returns a compare-and-swap that sets the partition id for the next split's child, if that id is unchanged since it was
+    /// read.
     pub fn put_next(&self, next: PartitionId) -> (Condition<Bytes>, Op<Bytes>) {
         replace(named(NEXT), self.next.map(|known| encoding::encode(&known)), encoding::encode(&next))
     }
@@ -56,7 +57,8 @@ pub fn delete_cut(at: &[u8]) -> Op<Bytes> {
     Op::Delete { key: named(&[CUT, at].concat()) }
 }
 
-/// Reads why the cluster has split at each key. A record may outlive its boundary until the next split.
+/// Reads the reason for each split key that the cluster has chosen. After a merge removes a boundary, its record may remain until
+/// the next split.
 pub fn read_reasons(reader: &MachineReader) -> Result<BTreeMap<Bytes, BoundaryReason>, Fault> {
     let mut reasons = BTreeMap::new();
     for row in rows(reader, prefixed(REASON), reader.clock())? {
@@ -74,12 +76,13 @@ pub fn set_reason(at: &[u8], reason: Option<BoundaryReason>) -> Op<Bytes> {
     }
 }
 
-/// Reads whether an operator has allowed merges to treat boundaries of unknown origin like those that the cluster has made.
+/// Reads whether an operator has allowed merges across partition boundaries of unknown origin, as if the cluster had created them
+/// itself.
 pub fn read_merges_unknown(reader: &MachineReader) -> Result<bool, Fault> {
     Ok(value(reader, named(MERGE_UNKNOWN), reader.clock())?.unwrap_or(false))
 }
 
-/// Records that permission. Needs cluster level 13.
+/// Records that merges may cross partition boundaries of unknown origin. Needs cluster level 13.
 pub fn put_merges_unknown() -> Op<Bytes> {
     Op::Put { key: named(MERGE_UNKNOWN), value: encoding::encode(&true).into() }
 }

@@ -142,7 +142,8 @@ impl Cluster {
                 let Some([left, right]) = map.partitions.windows(2).nth(bound % (map.partitions.len() - 1).max(1)) else {
                     return;
                 };
-                // The left side may start to track evictions in the merge itself.
+                // Only the right partition is told to track session evictions. The left one may start to do so in the merge
+                // itself.
                 self.track(right.id, Version::ZERO);
                 let seal = self.node.seal(left, right).expect("nothing is in the way");
                 let merged = self.node.reshape(left.id, Reshape::Absorb { right: right.id, seal });

@@ -132,7 +132,7 @@ impl EngineRunner {
         Ok(if cursor.valid() { format!("{}={}", text(cursor.key()), text(cursor.value())) } else { "nowhere".to_owned() })
     }
 
-    /// Replays the moves on a fresh cursor, so that the script sees the resulting position.
+    /// Replays the recorded cursor moves on a fresh cursor, so that the script sees the resulting position.
     fn move_cursor(&mut self, command: &Command) -> Output {
         self.moves.push(command.clone());
         let (from, to) = Self::bounds(&self.moves[0]);

@@ -48,14 +48,14 @@ pub(crate) struct MachineRunner {
     place: Place,
     machine: Option<Machine>,
     partition: PartitionId,
-    /// The engine's other replicas that the script has used, each with its next index.
+    /// The engine's other replicas that the script has used, each with its next log index.
     parked: BTreeMap<PartitionId, (Machine, u64)>,
-    /// The last seal that was made.
+    /// The partition that was last sealed (frozen) for a merge, and its seal.
     seal: Option<(PartitionId, Seal)>,
     wall_ms: u64,
     sessions: BTreeMap<String, SessionId>,
     next_index: u64,
-    /// Entries that `apply` will give to the machine; `None` outside of `begin`.
+    /// The entries queued between the script commands `begin` and `apply`. `None` outside of such a block.
     batch: Option<Vec<Queued>>,
     packing: bool,
     echo: bool,
@@ -350,8 +350,8 @@ impl MachineRunner {
         Ok(out)
     }
 
-    /// Closes and reopens the machine, optionally after a power failure. Without one, it must come back with exactly the
-    /// sessions that it had.
+    /// Closes and reopens the machine, optionally after a power failure. Without a power failure, the machine must come back with
+    /// exactly the sessions that it had.
     fn reopen(&mut self, crash: bool) -> Output {
         let before = self.machine.take().map(|machine| machine.sessions().clone());
         self.parked.clear();

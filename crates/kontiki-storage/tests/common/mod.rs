@@ -18,7 +18,7 @@ pub(crate) enum On {
     Rocks,
 }
 
-/// Both, for tests that loop.
+/// Both engines, for tests that loop over them.
 pub(crate) const BOTH: [On; 2] = [On::Memory, On::Rocks];
 
 /// An engine and the storage that outlives it.
@@ -46,7 +46,7 @@ impl Place {
         }
     }
 
-    /// A power cut that loses everything not flushed. No other handle on the engine may be left.
+    /// Simulates a power failure that loses all unflushed writes. All other handles on the engine must have been dropped.
     pub(crate) fn crash(&mut self) {
         match self {
             Self::Memory(engine) => {
@@ -62,7 +62,7 @@ impl Place {
     }
 }
 
-/// Small buffers: tests open many.
+/// Returns options with a small block cache, because tests open many engines.
 pub(crate) fn options() -> RocksOptions {
     RocksOptions { block_cache_bytes: 1024 * 1024, ..RocksOptions::default() }
 }
@@ -92,7 +92,7 @@ pub(crate) fn text(bytes: &[u8]) -> String {
     kontiki_types::key::display(bytes)
 }
 
-/// Bytes from a script, where a quoted `\xNN` is one byte.
+/// Parses bytes from a script, where a quoted `\xNN` is one byte.
 pub(crate) fn bytes(text: &str) -> Vec<u8> {
     let mut out = Vec::new();
     for character in text.chars() {

@@ -11,7 +11,7 @@ use kontiki_types::{
 };
 use proptest::prelude::*;
 
-/// One planned log entry.
+/// A template for one log entry, which becomes a command once the session ids and the current state are known.
 #[derive(Clone, Debug)]
 pub(crate) enum Plan {
     Writes { stamp_ms: u64, writes: Vec<PlannedWrite> },
@@ -45,7 +45,7 @@ pub(crate) struct Model {
     sessions: BTreeMap<SessionId, Session>,
 }
 
-/// The partition that models and machines are made with: user keys from `b` to `y`.
+/// Returns the partition on which both the model and the real machine run: user keys from `b` to `y`.
 pub(crate) fn descriptor() -> Descriptor {
     Descriptor::new(PartitionId(2), KeyRange::in_namespace(NamespaceId::DEFAULT, b"b", b"y"), &[NodeId(1), NodeId(2), NodeId(3)])
 }
@@ -262,7 +262,7 @@ fn any_write() -> impl Strategy<Value = PlannedWrite> {
         .prop_map(|(request, conditions, ops, bounds)| PlannedWrite { request, conditions, ops, bounds })
 }
 
-/// Plans of log entries.
+/// Generates the templates for fewer than `entries_max` log entries.
 pub(crate) fn any_plans(entries_max: usize) -> impl Strategy<Value = Vec<Plan>> {
     let plan = prop_oneof![
         12 => (0..60u64, prop::collection::vec(any_write(), 1..4)).prop_map(|(stamp_ms, writes)| Plan::Writes { stamp_ms, writes }),

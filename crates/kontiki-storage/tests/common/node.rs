@@ -19,7 +19,7 @@ pub(crate) struct Node {
     pub(crate) machines: BTreeMap<PartitionId, Machine>,
     /// The entries of all partitions, in the order in which they were applied.
     log: Vec<(PartitionId, Logged)>,
-    /// The parent and the first content hash of each child.
+    /// For each partition created by a split, its parent and its initial content hash.
     births: BTreeMap<PartitionId, (PartitionId, u64)>,
 }
 
@@ -65,8 +65,8 @@ impl Node {
         applied.replies
     }
 
-    /// Splits the partition that holds a key at that key. Rejected if the key is the partition's start, or if the partition
-    /// is sealed.
+    /// Splits the partition that contains `at`, with `at` as the split key. Rejected if `at` is the partition's start, or if the
+    /// partition is sealed (frozen for a merge).
     pub(crate) fn split(&mut self, at: Bytes, child_is_left: bool) -> Reply {
         let parent = self.holder(&at).descriptor();
         let child = PartitionId(100 + self.log.len() as u64);
@@ -74,7 +74,7 @@ impl Node {
         self.reshape(parent.id, Reshape::Split { split, position: "p".into(), membership: "m".into() })
     }
 
-    /// Seals the right one of two neighbours. Returns `None` if that is rejected.
+    /// Seals (freezes) `right` for a merge into `left`. Returns `None` if that is rejected.
     pub(crate) fn seal(&mut self, left: &Descriptor, right: &Descriptor) -> Option<Seal> {
         match self.reshape(right.id, Reshape::Seal { epoch: right.epoch, into: left.route() }) {
             Reply::Sealed(seal) => Some(seal),
@@ -82,8 +82,8 @@ impl Node {
         }
     }
 
-    /// Abandons a merge: fences the left partition, then lifts the right one's seal. Does nothing if the left partition is
-    /// itself sealed.
+    /// Abandons a merge. Increments the left partition's range epoch so that it can no longer absorb the right one, and then
+    /// unseals the right one. Does nothing if the left partition is itself sealed for a merge.
     pub(crate) fn give_up(&mut self, right: PartitionId) {
         let Some(seal) = self.machines[&right].seal() else { return };
         let left = self.machines.get(&seal.into.partition).map(Machine::descriptor);

@@ -1,4 +1,4 @@
-//! Tests of adds and puts that keep a key's deadline or lease, and of their formats.
+//! Tests the adds and puts that keep a key's deadline or lease, and the stored formats of these operations.
 
 use std::time::Duration;
 
@@ -52,7 +52,8 @@ fn a_deadline_is_kept_through_a_transaction_a_split_a_snapshot_and_a_merge() {
     let StepReply::Voted(vote) = apply(&mut node, 200, prepare(add("w", 9000))) else { panic!("a vote") };
     assert_eq!(vote.results[0][0].1.number(), Some(6));
     let record = node.record(&Key::<&[u8]>::Prepared { partition: descriptor().id, txn: txn(1) }.encode()).expect("stored");
-    // The side effects of both branches end the record. The only one is a TTL of zero for `w`.
+    // The record ends with the side effects of both branches. The only side effect is a TTL of zero for `w`, which means that it
+    // keeps its expiry.
     assert!(hex::encode(&record).ends_with("00010500000001770000000000000000"), "{}", hex::encode(&record));
     node.split(internal("m"), false);
     node.move_by_snapshots();

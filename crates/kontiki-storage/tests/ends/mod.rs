@@ -1,7 +1,7 @@
-//! Seeded random walks that exercise keys with a TTL, leases and watchers on real state machines. They include plain
-//! writes, commits, prepared writes that are resolved late, lease clocks that differ between partitions, splits, merges,
-//! restarts, snapshots, and event buffers of any size. After each event, every replica must agree with `model`. At the end,
-//! a follower that applies in different batches must have the same content.
+//! Seeded random walks that exercise keys with a TTL, leases and watchers on real state machines. They include plain writes,
+//! commits, prepared writes that are resolved late, lease clocks that differ between partitions, splits, merges, restarts,
+//! snapshots, and event buffers of any size. After each event, every replica must agree with `model`. At the end, a follower that
+//! applies the same entries in different batches must have the same content.
 
 mod kept;
 mod model;
@@ -27,7 +27,7 @@ const SEEDS: u64 = 200;
 const EVENTS: usize = 250;
 /// The split keys. The `n`th is also the home key of lease `n`.
 const KEYS: [&[u8]; 6] = [b"c", b"c\x00", b"d", b"e", b"m", b"x"];
-/// Three of these fill a page of events.
+/// The size of a large value. Three such values fill a page of events.
 const LARGE_BYTES: usize = 350_000;
 
 fn key_at(number: usize) -> Bytes {
@@ -51,7 +51,7 @@ struct Walk {
 
 /// Random choices.
 impl Walk {
-    /// SplitMix64.
+    /// Returns a pseudorandom number below `bound`, using SplitMix64.
     fn below(&mut self, bound: usize) -> usize {
         self.drawn += 1;
         let z = (self.seed << 32 | self.drawn).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -94,7 +94,7 @@ impl Walk {
         }
     }
 
-    /// Creates a random watcher that starts at the closed versions.
+    /// Creates a random watcher that starts at each partition's closed version, at or below which no new row can appear.
     fn watcher(&mut self) -> Watcher {
         let (one, other, bits) = (self.below(KEYS.len()), self.below(KEYS.len()), self.below(64));
         let range = if self.chance(2) {
@@ -153,7 +153,8 @@ impl Walk {
         TxnId { session: self.session, sequence, fingerprint: 0, attempt: 0 }
     }
 
-    /// Applies random operations as a plain write, as the anchor's part of a transaction, or as a participant's part.
+    /// Applies random operations in one of three ways: as a plain write, as the commit in a transaction's deciding partition, or
+    /// as a participant's prepare.
     fn write(&mut self, home: &Descriptor) {
         let ops: Vec<_> = (0..=self.below(4)).map(|_| self.op(&home.range)).collect();
         let part = Part { conditions: vec![], ops: [(0..).zip(ops.clone()).collect(), vec![]], has_else: false };
@@ -206,8 +207,8 @@ impl Walk {
         }
     }
 
-    /// Applies an expiry step with random leases and keys, including those of other partitions, so apply must check each
-    /// one itself.
+    /// Applies an expiry step with random leases and keys, including those of other partitions, so that the state machine must
+    /// check each one itself.
     fn end_step(&mut self, home: &Descriptor) {
         let (own, clock) = (&home.range, self.reader(home).clock());
         let leases: Vec<_> = all_leases().filter(|_| self.chance(2)).collect();
@@ -251,7 +252,7 @@ impl Walk {
         assert!(matches!(self.node.reshape(left.id, Reshape::Absorb { right: right.id, seal }), Reply::Descriptor(_)));
     }
 
-    /// Advances the horizon. It must stop where a watcher that is fully caught up can still continue.
+    /// Advances the GC horizon. The horizon must not pass the version from which a fully caught-up watcher continues.
     fn advance_horizon(&mut self, home: &Descriptor) {
         let reader = self.reader(home);
         let (before, to) = (reader.horizon(), Version(reader.clock().0.saturating_sub(self.below(8) as u64)));
@@ -298,7 +299,7 @@ impl Walk {
         }
     }
 
-    /// Compares what a leader and a client see of a replica with the model.
+    /// Checks that a replica agrees with the model in everything that a leader and a client can see.
     fn compare(&self, home: &Descriptor) {
         let (reader, own, model) = (self.reader(home), &home.range, &self.model);
         let ending = model.live(own).filter_map(|(key, _, row)| Some((key.slice(key::NAMESPACE_PREFIX_BYTES..), row.lifetime?)));

@@ -31,7 +31,7 @@ pub(super) enum Refusal {
 /// The effects of a write, fixed when it is first evaluated.
 pub(super) struct Plan {
     ops: Vec<Op<Bytes>>,
-    /// The last put of each key that it touches; `None` deletes the key.
+    /// The last put to each key that the write touches. `None` deletes the key.
     rows: BTreeMap<Bytes, Option<Op<Bytes>>>,
     /// The leases to revoke, with their home keys.
     ends: BTreeMap<LeaseId, Bytes>,
@@ -44,7 +44,7 @@ pub(super) struct Model {
     pub(super) leases: BTreeMap<LeaseId, Lease>,
     /// The version of each key's last put with a TTL, and its remaining time.
     pub(super) timed: BTreeMap<Bytes, (Version, u64)>,
-    /// Prepared transactions by number, with the versions of their votes.
+    /// The prepared transactions by sequence number, each with the version of its locks.
     pub(super) prepared: BTreeMap<u64, (Version, Plan)>,
 }
 
@@ -199,7 +199,8 @@ impl Model {
         is_same && self.expire_all(&[(key.clone(), put_at)], version)
     }
 
-    /// Deletes the keys of a remote lease, unless one is newer than `asked_at`. Returns whether it did.
+    /// Deletes the keys of a lease that is not live in this partition, unless one of them is newer than `asked_at`. Returns
+    /// whether it deleted them.
     pub(super) fn gone(&mut self, id: LeaseId, own: &KeyRange, asked_at: Version, version: Version) -> bool {
         let keys = self.keys_of(id, own);
         let is_guest = self.lease_in(id, own).is_none() && !keys.is_empty();

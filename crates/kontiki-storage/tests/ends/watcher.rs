@@ -1,5 +1,5 @@
-//! A watcher that requests one page at a time from real replicas. After each page, it must have received every version up
-//! to its frontier exactly once.
+//! A watcher that requests one page at a time from real replicas. After each page, it must have received every version of every
+//! key exactly once, up to the position that the page reports for that key.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +14,12 @@ use super::model::Model;
 /// The result of requesting a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Page {
-    /// The watcher already has everything up to the closed version.
+    /// The watcher already has every event that the replica can deliver so far.
     None,
     Whole,
-    /// The page ends between keys, or between the versions of one.
+    /// The page ends early: between two keys, or between two versions of one key.
     Cut,
-    /// The watcher's position is below the horizon.
+    /// The watcher's position is below the GC horizon.
     Refused,
 }
 

@@ -79,7 +79,7 @@ impl Model {
         }
     }
 
-    /// Whether a log recovered exactly this.
+    /// Returns whether the log has recovered exactly the model's state.
     pub(crate) fn equals(&self, reader: &LogReader, recovered: &Recovered) -> bool {
         let expected: BTreeMap<_, _> = self.groups.iter().map(|(id, group)| (*id, group.summary())).collect();
         expected == recovered.groups

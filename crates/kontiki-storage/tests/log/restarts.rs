@@ -11,7 +11,7 @@ use crate::log_reference::open;
 
 const GROUP: PartitionId = PartitionId(7);
 
-/// What a log is filled with.
+/// The kind of record with which a test fills the log.
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     Votes,
@@ -31,7 +31,7 @@ enum Cut {
     Torn,
 }
 
-/// A run, and the number of records that it has written. All records are distinct.
+/// A log that goes through several restarts, and the number of records written to it. All records are distinct.
 struct Lives {
     run: Run,
     kind: Kind,
@@ -60,11 +60,12 @@ impl Lives {
         }
     }
 
-    /// Runs a process until it is killed. Some of its records are durable, and more are only in the page cache.
+    /// Simulates one process until it is killed. It writes `synced` durable records, and `unsynced` more that reach only the page
+    /// cache.
     fn live(&mut self, synced: u64, unsynced: u64, context: &str) {
         let mut log = self.run.reopen(context);
         log.prepare_spare().expect("a spare");
-        // A file system does this by itself every few seconds.
+        // A real file system makes directory changes durable by itself every few seconds.
         self.run.disk.sync_dir().expect("the journal is committed");
         self.write(&mut log, synced);
         self.run.sync(&mut log).expect("syncs");
@@ -99,7 +100,7 @@ impl Lives {
     }
 }
 
-/// Two recoveries after a kill, each interrupted at every possible disk call.
+/// Runs two recoveries after the process is killed, and interrupts each at every possible disk call.
 #[test]
 fn what_interrupted_starts_have_written_never_comes_back() {
     let mut interrupted = 0;
@@ -134,7 +135,7 @@ fn no_record_comes_back_in_many_lives() {
     }
 }
 
-/// An older version may have written a log over the frames of an interrupted recovery, under the same segment id. Such a
+/// An older Kontiki version may have written a log over the frames of an interrupted recovery, under the same segment id. Such a
 /// log opens, and holds what was written last.
 #[test]
 fn frames_of_an_earlier_attempt_behind_the_end_are_left_out() {
@@ -160,13 +161,13 @@ fn frames_of_an_earlier_attempt_behind_the_end_are_left_out() {
     }
 }
 
-/// The newest segment.
+/// Returns the file name of the newest segment.
 fn segment(disk: &SimulatedDisk) -> String {
     let names = disk.list().expect("lists");
     names.into_iter().filter(|name| name.ends_with(".segment")).max().expect("there is one")
 }
 
-/// Extends a file's contents with the bytes that the same file on the other disk holds beyond them.
+/// Appends to a file on `disk` the bytes that the same file on `other` holds beyond its end.
 fn lay_behind(disk: &SimulatedDisk, other: &SimulatedDisk, name: &str) {
     let read = |disk: &SimulatedDisk| {
         let file = disk.open(name, false).expect("opens");

@@ -25,7 +25,7 @@ pub(super) struct Filters {
 /// The filter of one compaction.
 pub(super) struct Filter {
     sieve: Sieve,
-    /// `None` if this compaction is not throttled.
+    /// The state of this compaction's throttle, or `None` if it is not throttled.
     turns: Option<(Turns, Arc<Pace>)>,
 }
 

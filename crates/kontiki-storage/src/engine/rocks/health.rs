@@ -55,7 +55,7 @@ impl Store {
         (!only_waits).then(|| self.fault("writing", refused))
     }
 
-    /// Checks that there is room for a memtable, and writes a test file similar to the database's own files.
+    /// Checks that the disk has room to flush a memtable, and writes a test file similar to the database's own files.
     fn try_disk(&self) -> io::Result<()> {
         let free_bytes = disk::free_bytes(&self.path)?;
         if free_bytes < self.memtable_bytes {

@@ -31,7 +31,7 @@ pub(super) struct InfoLog {
 }
 
 impl InfoLog {
-    /// Takes over the log of the database in `directory`, which will be opened with `options`.
+    /// Configures `options` so that the database in `directory` logs to this buffer instead of writing its `LOG` file itself.
     pub(super) fn attach(directory: &Path, options: &mut Options) -> Self {
         let waiting = Arc::new(Mutex::new(String::new()));
         let lines = Arc::clone(&waiting);

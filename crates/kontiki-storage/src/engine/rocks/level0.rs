@@ -1,8 +1,8 @@
-//! Prevents the installation of staged tables from causing a write stall.
+//! Prevents the ingestion of staged table files from causing a write stall.
 //!
-//! Tables that replace existing data must be placed above it, often in level 0. Many tables in level 0 slow writes down
-//! (see `throttle`) and finally stop them, because they suggest that compaction is not keeping up with flushes. Installed
-//! tables say nothing about the write rate, and do not overlap each other. Both thresholds are therefore raised until
+//! Tables that replace existing data must be placed above it, often in level 0. Many tables in level 0 slow writes down (see
+//! `throttle`) and finally stop them, because they suggest that compaction is not keeping up with flushes. Ingested tables say
+//! nothing about the write rate, and do not overlap each other. The slowdown and stop thresholds are therefore raised until
 //! compaction has moved the tables down.
 //!
 //! **Invariant:** only thresholds change. No data is touched, and a failure costs nothing but speed.
@@ -10,24 +10,25 @@
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::DB;
 
-/// The number of tables at which RocksDB stops writes.
+/// The number of level 0 tables at which RocksDB stops writes.
 pub(super) const STOP_TABLES: u32 = 64;
-/// With fewer tables than this, the default thresholds leave writers enough room.
+/// With fewer level 0 tables than this, the write stall thresholds need not be raised.
 const FEW_TABLES: u64 = 10;
 
-/// The number of tables by which the thresholds are currently raised.
+/// The number of level 0 tables by which the write stall thresholds are currently raised.
 #[derive(Default)]
 pub(super) struct Level0(Mutex<u64>);
 
 impl Level0 {
-    /// Sets the thresholds of a newly opened database. A restart may have interrupted the compaction of installed tables.
+    /// Sets the write stall thresholds of a newly opened database. Level 0 may still hold ingested tables whose compaction a
+    /// restart interrupted.
     pub(super) fn of(db: &DB) -> Self {
         let extra = Some(tables(db)).filter(|tables| *tables >= 2 * FEW_TABLES).inspect(|tables| raise(db, *tables));
         Self(Mutex::new(extra.unwrap_or(0)))
     }
 
-    /// Raises the thresholds by enough for `installed` tables, plus as many flushes while those are compacted. Hold the
-    /// returned guard until the tables are installed.
+    /// Raises the write stall thresholds by twice `installed`: once for the tables to be ingested, and once for the flushes that
+    /// happen while those tables are compacted. Hold the returned guard until the tables are ingested.
     pub(super) fn make_room(&self, db: &DB, installed: usize) -> MutexGuard<'_, u64> {
         let mut extra = self.0.lock();
         if tables(db) + installed as u64 >= FEW_TABLES {
@@ -37,7 +38,7 @@ impl Level0 {
         extra
     }
 
-    /// Returns whether tables are being installed, which blocks all writes.
+    /// Returns whether tables are being ingested, which blocks all writes.
     pub(super) fn is_installing(&self) -> bool {
         self.0.is_locked()
     }
@@ -50,7 +51,7 @@ impl Level0 {
         }
     }
 
-    /// Returns the number of tables by which the thresholds are raised, or `None` during an installation.
+    /// Returns the number of tables by which the write stall thresholds are raised, or `None` while tables are being ingested.
     pub(super) fn extra(&self) -> Option<u64> {
         self.0.try_lock().map(|extra| *extra)
     }

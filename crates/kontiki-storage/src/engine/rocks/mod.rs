@@ -1,8 +1,8 @@
 //! The on-disk engine: RocksDB with one column family and no write-ahead log. No other folder refers to RocksDB.
 //!
-//! - *One column family.* Without a write-ahead log, only a single family recovers from a crash to a prefix of its writes.
-//!   With the applied position in a separate family, 120 of 120 measured recoveries after `kill -9` disagreed with the
-//!   data.
+//! - *One column family.* Without a write-ahead log, only a single column family recovers from a crash to a prefix of its writes.
+//!   When the applied log position was kept in a separate column family, it disagreed with the data in 120 of 120 measured
+//!   recoveries after `kill -9`.
 //! - *No write-ahead log.* The Raft log serves that purpose. It may be purged up to the point that [`RocksEngine::flush`]
 //!   has made durable.
 //! - *A prefix bloom filter.* All versions of a key share one filter entry, so a point read at a version touches one data
@@ -51,8 +51,8 @@ use super::{
     tombstones,
 };
 
-/// The interval and maximum number of polls while waiting for calls to finish on a database that is being closed. A
-/// compaction of one part takes seconds.
+/// How often and how many times to poll for running calls to finish before the database is closed. Compacting one part of a range
+/// takes seconds.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 const LOOKS_MAX: u32 = 1000;
 
@@ -63,7 +63,7 @@ pub struct RocksEngine {
     /// The open database, or the reason why it is closed.
     store: Arc<RwLock<Result<Arc<Store>, Fault>>>,
     horizons: Arc<Horizons>,
-    /// The number of stages created so far.
+    /// The number of staging areas created so far.
     stages: AtomicU64,
     cache_budget: Arc<CacheBudget>,
     disk_reads: CallAges,
@@ -73,7 +73,7 @@ pub struct RocksEngine {
     cached: Option<Box<Self>>,
 }
 
-/// The open database, shared with its views and stages. It is closed when the last reference is dropped.
+/// The open database, shared with its views and staging areas. It is closed when the last reference is dropped.
 struct Store {
     /// Each pooled iterator keeps the database open.
     iterators: IteratorPool,
@@ -89,7 +89,7 @@ struct Store {
     pace: Arc<Pace>,
     /// The write throttle.
     throttle: Throttle,
-    /// Deletes compacted table files gradually.
+    /// Gradually deletes the table files that compactions have made obsolete.
     deletion: ThrottledDeletion,
     info_log: InfoLog,
     level0: Level0,
@@ -219,7 +219,7 @@ impl Store {
         flushed.map_err(|error| Fault::io(format!("syncing {}", self.path.display()), error))
     }
 
-    /// Sets the pace of compactions and of writes from the number of level 0 tables.
+    /// Adjusts the compaction throttle and the write throttle to the number of level 0 tables.
     fn set_pace(&self) {
         let tables = self.property("rocksdb.num-files-at-level0");
         self.pace.set(tables);
@@ -302,7 +302,7 @@ impl Engine for RocksEngine {
     }
 
     fn write_now(&self, batch: &Batch) -> Result<bool, Fault> {
-        // Even this write blocks while a stage is being installed.
+        // Track the call, because even this non-blocking write blocks while staged tables are being ingested.
         let _writing = self.writes.begin();
         self.with(|store| {
             if !store.throttle.try_admit(batch.size_bytes()) {
@@ -310,8 +310,8 @@ impl Engine for RocksEngine {
             }
             match store.write(batch, &store.write_now_options) {
                 Ok(()) => Ok(true),
-                // RocksDB also returns this when a background error has stopped writes. The blocking write then returns that
-                // error.
+                // RocksDB also returns `Incomplete` when a background error has stopped writes. The caller's fallback to the
+                // blocking write then returns that error.
                 Err(error) if error.kind() == ErrorKind::Incomplete => Ok(false),
                 Err(error) => Err(store.fault("writing a batch", error)),
             }
@@ -330,9 +330,10 @@ impl Engine for RocksEngine {
         let closed =
             Fault::io(format!("using the data in {}", self.path.display()), io::Error::other("it is being opened again"));
         self.replace(Err(closed))?;
-        // Some horizons may have been lost with the unflushed writes. Each replica announces its own when it is opened.
+        // Some GC horizons may have been lost with the unflushed writes. Each replica announces its horizon again when it is
+        // opened.
         self.horizons.clear();
-        // If a view or a stage still holds the old database open, opening it a second time fails.
+        // If a view or a staging area still holds the old database open, opening it a second time fails.
         let opened = Store::open(&self.path, &self.options, &self.horizons);
         let failed = opened.as_ref().err().cloned();
         self.replace(opened)?;
@@ -345,11 +346,11 @@ impl Engine for RocksEngine {
             // Compactions also start and finish while nothing is being written.
             store.set_pace();
             store.info_log.write();
-            // Compacted tables remain while an iterator pins them.
+            // Obsolete tables stay on disk while an iterator pins them.
             let are_held = || store.property("rocksdb.total-sst-files-size") > store.property("rocksdb.live-sst-files-size");
             let has_more = store.deletion.step(store.property("rocksdb.num-running-compactions") > 0 || are_held());
-            // Clear the iterators only after that step. RocksDB deletes the tables they pinned asynchronously, and the
-            // extra hard links must exist until then.
+            // Clear the iterators only after `deletion.step`. RocksDB asynchronously deletes the tables that they pinned, and the
+            // extra hard links that throttle the deletion must exist until then.
             store.iterators.clear();
             store.level0.restore(&store.db);
             if let Some(installed) = store.level0.extra() {
@@ -464,7 +465,7 @@ impl Engine for RocksEngine {
         options.set_exclusive_manual_compaction(false);
         let bound = |key: &[u8]| (!key.is_empty()).then(|| key.to_vec());
         self.flush()?;
-        // The sweep leaves RocksDB's own tombstones, which slow scans just as much until a compaction drops them.
+        // Deleting MVCC tombstones leaves RocksDB's own tombstones, which slow scans just as much until a compaction drops them.
         if tombstones::sweep(self, from, to)? {
             self.flush()?;
         }

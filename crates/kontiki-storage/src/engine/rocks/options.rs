@@ -11,7 +11,8 @@ use crate::{open_files, schema};
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// The size of a memtable's bloom filter, as a fraction of the memtable: 50 bits per key with 256-byte values.
 const MEMTABLE_FILTER_RATIO: f64 = 0.02;
-/// The size of a data block, in bytes. It halves the index compared with RocksDB's default, and is still one device read.
+/// The size of a data block, in bytes. Compared with RocksDB's default, this halves the size of the index, and a block is still
+/// one device read.
 const BLOCK_BYTES: usize = 8 * 1024;
 /// The size of one partition of a table's index or filter, in bytes. A cache miss reads this much of each.
 const METADATA_BLOCK_BYTES: usize = 8 * 1024;
@@ -26,8 +27,9 @@ const ZSTD_LEVEL: i32 = 1;
 
 /// Returns the options with which a database is opened.
 pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error> {
-    // This option has no setter. It makes a dropped engine lose exactly its unflushed writes, like a power failure, so that
-    // no test or user can rely on a clean shutdown. It must be set first, because this call does not carry over caches.
+    // This option has no setter. It makes a dropped engine lose exactly its unflushed writes, like a power failure, so that no
+    // test or user can rely on a clean shutdown. It must be set first, because `get_options_from_string` does not carry over
+    // caches that were set earlier.
     let mut rocks = Options::default().get_options_from_string("avoid_flush_during_shutdown=true")?;
     rocks.create_if_missing(true);
     rocks.set_prefix_extractor(SliceTransform::create("kontiki.key", key_part, Some(has_key_part)));
@@ -43,17 +45,16 @@ pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error
     rocks.set_level_zero_slowdown_writes_trigger(int(STOP_TABLES));
     rocks.set_level_zero_stop_writes_trigger(int(STOP_TABLES));
     rocks.set_max_open_files(int(options.open_files_max.max(64).min(open_files::tables_max())));
-    // Upper levels are rewritten often, so they use cheap compression. The last level holds nine tenths of the data, so it
-    // uses dense compression, but at the cheapest level. At the default level, compression takes most of a compaction's
-    // time.
+    // Upper levels are rewritten often, so they use fast LZ4. The last level holds nine tenths of the data, so it uses the denser
+    // zstd, but at a low compression level. At zstd's default level, compression takes most of a compaction's time.
     rocks.set_compression_type(DBCompressionType::Lz4);
     rocks.set_bottommost_compression_type(DBCompressionType::Zstd);
     rocks.set_bottommost_compression_options(ZSTD_WINDOW_BITS, ZSTD_LEVEL, 0, 0, true);
     rocks.set_level_compaction_dynamic_level_bytes(true);
     // Smooths the writes of flush and compaction, so that one of them does not fill the device's queue at once.
     rocks.set_bytes_per_sync(1024 * 1024);
-    // Never list the directory periodically: RocksDB holds its mutex meanwhile, which reads from the cache may need. It
-    // still looks for leftover files when it opens, and after a failed flush or compaction.
+    // Never scan the directory for obsolete files periodically: RocksDB holds its mutex during the scan, and reads from the cache
+    // may need that mutex. RocksDB still looks for leftover files when it opens, and after a failed flush or compaction.
     rocks.set_delete_obsolete_files_period_micros(u64::MAX / 2);
     rocks.set_stats_dump_period_sec(0);
     Ok(rocks)
@@ -81,8 +82,8 @@ fn table_options(options: &RocksOptions) -> BlockBasedOptions {
     table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
     // Filter only on the key prefix. No reader looks up a key by its exact version.
     table.set_whole_key_filtering(false);
-    // Partition the filter and the index, because a table's whole filter or index takes megabytes. Each table records its
-    // layout, so tables of both layouts can be read regardless of this setting.
+    // Partition the filter and the index, because a table's whole filter or index takes megabytes. Each table records its layout,
+    // so both partitioned and unpartitioned tables can be read regardless of this setting.
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
     table.set_metadata_block_size(METADATA_BLOCK_BYTES);

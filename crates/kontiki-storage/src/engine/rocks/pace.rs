@@ -26,16 +26,16 @@ const WRITTEN_BYTES: u64 = 4 * 1024 * 1024;
 pub(super) const TABLES_USUAL: u64 = 4;
 /// How long a compaction works between two sleeps.
 const WORK: Duration = Duration::from_millis(5);
-/// The most work time that counts towards a sleep. Time spent waiting for a CPU must not lengthen the sleep.
+/// The maximum work time from which a sleep is computed. Time spent waiting for a CPU must not lengthen the sleep.
 const WORK_COUNTED_MAX: Duration = Duration::from_millis(10);
 /// The bytes read between two clock checks. Each record counts for `RECORD_BYTES` more than its size.
 const READ_BYTES: usize = 16 * 1024;
 const RECORD_BYTES: usize = 64;
 
-/// Shared by all engines of the process.
+/// The count of urgent compactions, shared by all engines of the process. Throttling is suspended while it is above zero.
 static WAITING: LazyLock<Waiting> = LazyLock::new(Waiting::default);
 
-/// Counts the compactions that something is waiting for.
+/// Counts the urgent compactions: those that wait for a thread, and those for which a caller waits.
 type Waiting = Arc<AtomicU32>;
 
 /// Suspends throttling for all compactions of the process while it is held.
@@ -54,7 +54,7 @@ pub(super) struct Pace {
     /// The ratio of a compaction's sleep time to its work time.
     rests: AtomicU32,
     waiting: Waiting,
-    /// Held while a compaction of this engine waits for a thread.
+    /// Holds a guard that suspends throttling while a compaction of this engine waits for a thread.
     queued: Mutex<Option<Urgent>>,
 }
 

@@ -1,9 +1,9 @@
 //! Keeps level 0 from starving the compactions of the other levels.
 //!
 //! RocksDB compacts the level with the highest score first. The score of level 0 is its number of tables divided by the
-//! compaction trigger, which is 4. Under a bulk load, `throttle` lets about 30 tables wait, so the level below must grow to
-//! many times its target size before it gets a turn. Every compaction of level 0 rewrites that level: random keys overlap
-//! all of it, and so do sorted keys, because each table also holds the applied position.
+//! compaction trigger, which is 4. Under a bulk load, `throttle` lets about 30 tables accumulate, so the level below must grow to
+//! many times its target size before RocksDB picks it. Every compaction of level 0 rewrites all of that level. Random keys
+//! overlap all of it, and so do sorted keys, because each table also holds the record of the applied log position.
 //!
 //! A higher trigger lowers the score. But it would also leave more tables for every read to search, so it applies only from
 //! the moment compaction falls behind until it has nothing left to do.
@@ -16,16 +16,16 @@ use rocksdb::DB;
 use super::pace::TABLES_USUAL;
 use super::throttle::TABLES_MIN;
 
-/// The trigger while compaction is behind. It is near the number of tables at which a bulk load settles.
+/// The level 0 compaction trigger while compaction is behind. It is near the number of tables at which a bulk load settles.
 const TABLES_BEHIND: u64 = 24;
 
-/// Whether the trigger is raised.
+/// Whether the level 0 compaction trigger is raised.
 #[derive(Default)]
 pub(super) struct Priority(Mutex<bool>);
 
 impl Priority {
-    /// Raises or restores the trigger, given the number of flushed tables in level 0. Blocks, because RocksDB writes its
-    /// options file.
+    /// Raises or restores the level 0 compaction trigger, given the number of flushed tables in level 0. Blocks, because RocksDB
+    /// writes its options file.
     pub(super) fn adjust(&self, db: &DB, tables: u64) {
         let is = |name: &str| db.property_int_value(name).ok().flatten().unwrap_or(0) > 0;
         let mut is_raised = self.0.lock();

@@ -31,15 +31,15 @@ const GATHERED_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The maximum bytes of rows in one file. The sender of a snapshot waits while a file is synced, which must take less than
 /// ten seconds even on a slow disk.
 const FILE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The subdirectory of the database that holds the stages. It must be on the same file system, because files are moved into
-/// the database by hard link.
+/// The subdirectory of the database that holds the staged table files. It must be on the same file system, because files are
+/// moved into the database by hard link.
 const DIRECTORY: &str = "staging";
 
 /// The options for writing staged tables. No engine option affects the layout of a table.
 static TABLE_OPTIONS: LazyLock<Result<Options, rocksdb::Error>> =
     LazyLock::new(|| options::database(&RocksOptions::default()).map(|database| options::staged_tables(&database)));
 
-/// The table files of one installation.
+/// A staging area: the table files that will be ingested together.
 pub(super) struct RocksStage {
     store: Arc<Store>,
     directory: PathBuf,
@@ -75,7 +75,7 @@ pub(super) fn directory(path: &Path) -> PathBuf {
     path.join(DIRECTORY)
 }
 
-/// Removes the stages that a crash left behind. No other process may have the database open.
+/// Removes the staged files that a crash left behind. No other process may have the database open.
 #[allow(clippy::disallowed_methods, reason = "this folder is the seam to the disk for the state machine")]
 pub(super) fn clear(path: &Path) -> Result<(), Fault> {
     let directory = directory(path);
@@ -88,7 +88,7 @@ pub(super) fn clear(path: &Path) -> Result<(), Fault> {
 }
 
 impl RocksStage {
-    /// Creates an empty stage. `number` must be unique for the life of the process.
+    /// Creates an empty staging area. `number` must be unique for the life of the process.
     #[allow(clippy::disallowed_methods, reason = "this folder is the seam to the disk for the state machine")]
     pub(super) fn new(store: Arc<Store>, number: u64) -> Result<Self, Fault> {
         let directory = directory(&store.path).join(number.to_string());
@@ -164,7 +164,8 @@ impl Table {
         Ok(())
     }
 
-    /// Makes the file replace everything older in the ranges of these parts, and syncs it.
+    /// Adds a range tombstone for each of `parts`, so that the file replaces all older data in those ranges. Then finishes and
+    /// syncs the file.
     fn finish(mut self, parts: &[Part]) -> Result<(), Fault> {
         let deleted = parts.iter().try_for_each(|part| self.writer.delete_range(&part.from, &part.to));
         deleted.and_then(|()| self.writer.finish()).map_err(|error| write_fault(&self.path, error))
@@ -180,7 +181,7 @@ impl Stage for RocksStage {
         if !self.ranges.begin(from, to)? {
             self.end_part()?;
         }
-        // The start is also unset when a range continues after `seal`.
+        // `part.from` is empty not only for a new range, but also when a range continues after `seal` has written out its rows.
         if self.part.from.is_empty() {
             from.clone_into(&mut self.part.from);
         }

@@ -300,7 +300,7 @@ fn the_text_log_is_not_written_by_the_calls_that_log() {
     assert!(logged().contains("New memtable created"), "{}", logged());
 }
 
-/// The next table files are named pipes, so opening one blocks until it has a reader.
+/// The test creates named pipes in place of the next table files, so RocksDB blocks on opening one until the pipe has a reader.
 #[test]
 #[allow(clippy::disallowed_types, reason = "the test makes the pipes with mkfifo")]
 fn a_compaction_or_an_installation_that_writes_wait_for_is_watched_like_a_flush() {

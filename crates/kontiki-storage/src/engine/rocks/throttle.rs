@@ -16,13 +16,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// The number of level 0 tables from which writes are limited. Compactions no longer pause at this point (see `pace`).
+/// The number of level 0 tables at which the write rate limit begins. By then, compactions no longer sleep (see `pace`).
 pub(super) const TABLES_MIN: u64 = 12;
-/// The limit at that number, for each compaction thread.
+/// The write rate limit at `TABLES_MIN` tables, per compaction thread.
 const FIRST_BYTES_PER_SECOND: f64 = 64.0 * 1024.0 * 1024.0;
-/// The number of further tables that halve the limit.
+/// The write rate limit halves with each increase by this many level 0 tables.
 const TABLES_PER_HALVING: f64 = 6.0;
-/// From this number on, writes make so little progress that a hanging compaction counts as a hanging disk.
+/// With at least this many level 0 tables, writes make so little progress that a hanging compaction counts as a hanging disk.
 const TABLES_SEVERE: u64 = 36;
 /// Writers may run this far ahead of the limit, so that small batches do not each sleep.
 const AHEAD_MAX: Duration = Duration::from_millis(5);
@@ -33,7 +33,7 @@ const DELAY_MAX: Duration = Duration::from_secs(2);
 pub(super) struct Throttle {
     compaction_threads: u32,
     tables: AtomicU64,
-    /// When the batches so far will have been paid for.
+    /// The time by which the rate limit will have allowed all batches admitted so far.
     paid_at: Mutex<Instant>,
 }
 
@@ -47,7 +47,7 @@ impl Throttle {
         self.tables.store(tables, Ordering::Relaxed);
     }
 
-    /// Counts a batch and returns `true`, unless it would have to wait.
+    /// Charges a batch against the rate limit and returns `true`, unless the batch would have to wait.
     pub(super) fn try_admit(&self, bytes: usize) -> bool {
         let is_admitted = !self.is_delaying();
         if is_admitted {
@@ -56,7 +56,7 @@ impl Throttle {
         is_admitted
     }
 
-    /// Counts a batch, and blocks until it is its turn.
+    /// Charges a batch against the rate limit, and blocks until it may be written.
     pub(super) fn admit(&self, bytes: usize) {
         std::thread::sleep(self.charge(bytes));
     }
@@ -76,7 +76,7 @@ impl Throttle {
         Some(FIRST_BYTES_PER_SECOND * f64::from(self.compaction_threads) / (excess as f64 / TABLES_PER_HALVING).exp2())
     }
 
-    /// Counts a batch, and returns how long it has to wait for the earlier ones.
+    /// Charges a batch against the rate limit, and returns how long it has to wait for the earlier batches.
     fn charge(&self, bytes: usize) -> Duration {
         let Some(rate) = self.bytes_per_second() else { return Duration::ZERO };
         let cost = Duration::try_from_secs_f64(bytes as f64 / rate).map_or(DELAY_MAX, |cost| cost.min(DELAY_MAX));

@@ -26,11 +26,11 @@ use std::path::{Path, PathBuf};
 use kontiki_types::Fault;
 use parking_lot::Mutex;
 
-/// A subdirectory of the database, because a hard link cannot cross file systems.
+/// The directory of the extra hard links. It lies inside the database, because a hard link cannot cross file systems.
 const DIRECTORY: &str = "leaving";
 /// The bytes freed at once: a few milliseconds of disk time.
 const PIECE_BYTES: u64 = 8 * 1024 * 1024;
-/// Of the tables that wait for deletion, each step truncates one in this many by one piece.
+/// Each step truncates one in this many of the tables that await deletion, each by `PIECE_BYTES`.
 const TABLES_PER_PIECE: usize = 16;
 /// With less free space than this, everything is freed at once. It is more than the input of one compaction.
 const ROOM_BYTES_MIN: u64 = 4 * 1024 * 1024 * 1024;
@@ -43,7 +43,7 @@ pub(super) struct ThrottledDeletion {
 }
 
 impl ThrottledDeletion {
-    /// Takes over the links that an earlier process left behind.
+    /// Resumes the deletion of the extra hard links that an earlier process left behind.
     pub(super) fn open(tables: &Path) -> Result<Self, Fault> {
         let directory = tables.join(DIRECTORY);
         let names = match names_in(&directory) {
@@ -53,8 +53,8 @@ impl ThrottledDeletion {
         Ok(Self { tables: tables.to_owned(), directory, names: Mutex::new(names) })
     }
 
-    /// Does one step of the work, and returns whether there is more to do now. `compacting` says that tables are about to
-    /// be deleted.
+    /// Does one step of the deletion, and returns whether there is more to do now. `compacting` says that RocksDB is about to
+    /// delete tables.
     pub(super) fn step(&self, compacting: bool) -> Result<bool, Fault> {
         let mut names = self.names.lock();
         if !compacting && names.is_empty() {
@@ -107,7 +107,7 @@ fn names_in(directory: &Path) -> io::Result<BTreeSet<OsString>> {
     names.filter(|name| name.as_ref().map_or(true, is_table)).collect()
 }
 
-/// Truncates a file by one piece, and returns whether this link is now gone. If the file has another link, its contents are
+/// Truncates a file by `PIECE_BYTES`, and returns whether this link is now gone. If the file has another link, its contents are
 /// left intact and only this link is removed.
 fn shorten(path: &Path) -> io::Result<bool> {
     let file = match File::options().write(true).open(path) {
@@ -136,7 +136,7 @@ mod tests {
 
     const MIB: u64 = 1024 * 1024;
 
-    /// Creates two tables of a database during a compaction, and then removes the first.
+    /// Simulates a compaction: creates two table files, and then removes the first as RocksDB would.
     fn compacted() -> (tempfile::TempDir, ThrottledDeletion) {
         let dir = tempfile::tempdir().expect("a directory");
         for (name, bytes) in [("1.sst", 20 * MIB), ("2.sst", MIB), ("CURRENT", 1)] {
@@ -235,7 +235,7 @@ mod tests {
         assert!(names_in(&dir.path().join(DIRECTORY)).map_or(true, |names| names.is_empty()));
     }
 
-    /// The third link may belong to a backup made of hard links.
+    /// A third hard link to a table may belong to a backup, so the file must not be truncated.
     #[test]
     fn a_file_with_a_third_name_is_not_cut() {
         let (dir, deletion) = compacted();

@@ -28,7 +28,7 @@ self_cell!(
 /// A snapshot of the database.
 pub(super) struct RocksView {
     pinned: Pinned,
-    /// Dropped after the snapshot.
+    /// Holds back the GC horizons. Declared last, so that it is dropped after the snapshot.
     _horizons: Pin,
 }
 

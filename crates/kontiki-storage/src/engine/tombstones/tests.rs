@@ -1,4 +1,4 @@
-//! Which tombstones a sweep removes, and when a range is reported and due.
+//! Tests which tombstones a sweep removes, when a range is reported, and when it becomes ready for a sweep.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ fn record_key(user: &str, version: u64) -> Vec<u8> {
     schema::Key::Data { key: key::internal(NamespaceId::DEFAULT, user.as_bytes()), version: Version(version) }.encode()
 }
 
-/// An engine with these records, each a tombstone or not, and a durable horizon.
+/// Returns an engine with a durable GC horizon and these records, each given as (user key, version, is a tombstone).
 fn engine_with(horizon: u64, records: &[(&str, u64, bool)]) -> Arc<MemoryEngine> {
     let (engine, mut batch) = (MemoryEngine::new(), Batch::new());
     for (user, version, is_tombstone) in records {

@@ -1,4 +1,4 @@
-//! Applies the steps that fill a pinned namespace from another store, with that store's revisions.
+//! Applies the steps that import another store's data into a pinned (etcd-compatible) namespace, keeping that store's revisions.
 
 use std::collections::BTreeSet;
 use std::iter;
@@ -11,12 +11,12 @@ use kontiki_types::{Fault, KeyRange};
 use crate::machine::apply::ApplyContext;
 use crate::pinned::version_of;
 
-/// The TTL for a lease that a pair refers to but no step has granted. Such a lease has already expired or been revoked in
-/// the source store.
+/// The TTL given to a lease that an imported key refers to, but that the import has not granted. Such a lease has already expired
+/// or been revoked in the source store.
 const ENDED_TTL_MS: u64 = 1;
 
 impl ApplyContext<'_, '_> {
-    /// Runs one step. A refusal changes nothing.
+    /// Runs one step of an import. A rejected step changes nothing.
     pub(super) fn import(&mut self, step: &Import) -> Result<Result<(), Refusal>, Fault> {
         match step {
             Import::Begin { source, revision } => return Ok(self.begin(*source, *revision)),

@@ -1,4 +1,4 @@
-//! The queries that a replica of a pinned namespace answers without going through the log.
+//! The queries that a replica of a pinned (etcd-compatible) namespace answers without going through the Raft log.
 
 use std::iter;
 
@@ -14,8 +14,8 @@ use crate::schema;
 type Found = Result<Result<Body, Refusal>, Fault>;
 
 impl MachineReader {
-    /// Answers a query from this replica's applied state. `led_ms` is the current lease clock timestamp, on a leader. The
-    /// answer's term is 0, and a status contains only what the engine knows. Blocks.
+    /// Answers a query from this replica's applied state. A leader passes its current lease clock timestamp as `led_ms`. The Raft
+    /// term in the answer is left at 0, and the answer to a status query contains only what the engine knows. Blocks.
     pub fn query(&self, query: &Query, led_ms: Option<u64>) -> Result<Answer, CallError> {
         self.query_in(self.open()?.as_ref(), query, led_ms)
     }
@@ -51,7 +51,7 @@ impl MachineReader {
                 Query::Read(txn) if txn.writes() => return Err(Reject::invalid("the read would change keys").into()),
                 Query::Read(txn) => {
                     let growth = |range: &KeyRange, after, upto| self.growth(range, after, upto);
-                    // Cached counts are not used during an import, which changes pairs without advancing the revision.
+                    // Cached key counts are not used during an import, which changes keys without advancing the revision.
                     let ran = if head.importing.is_some() {
                         pinned::run(&stage, txn)
                     } else {
@@ -99,7 +99,8 @@ impl MachineReader {
     }
 
     fn growth(&self, range: &KeyRange, after: Revision, upto: Revision) -> Option<i64> {
-        // A count at a compacted revision may come from a scan that missed dropped records.
+        // A key count that was cached at a compacted revision may come from a scan that missed dropped records, so it is not
+        // reused.
         (after >= revision_of(self.horizon())).then(|| self.published.recent.read().growth(range, after, upto))?
     }
 

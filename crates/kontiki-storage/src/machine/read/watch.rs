@@ -1,5 +1,6 @@
-//! The reads that watches and the expiry loop make on a replica. The event buffer (`Tail`) and the engine's history answer
-//! the same question: which rows were written after a given version, up to a closed version?
+//! The reads that watches and the expiry loop make on a replica. The event buffer (`Tail`) and the engine's history answer the
+//! same question: which rows were written after a given version and up to a *closed* version, at or below which no new row can
+//! appear?
 
 use std::time::Duration;
 
@@ -46,8 +47,9 @@ impl MachineReader {
         })
     }
 
-    /// Calls `each` with the internal key and version of every row above `after` and up to the closed version `upto`,
-    /// oldest first. Returns `false`, without calling `each`, if the event buffer does not reach back that far.
+    /// Calls `each` with the internal key and version of every row above `after` and up to `upto`, oldest first. `upto` must be
+    /// closed: no new row can appear at or below it. Returns `false`, without calling `each`, if the event buffer does not reach
+    /// back to `after`.
     pub fn tail_keys(&self, after: Version, upto: Version, mut each: impl FnMut(&[u8], Version)) -> bool {
         let tail = self.published.tail.read();
         let Some(versions) = tail.as_ref().and_then(|tail| tail.between(after, upto)) else { return false };
@@ -78,7 +80,8 @@ impl MachineReader {
         })
     }
 
-    /// Returns about a page of whole versions from the event buffer, and the version up to which they are complete.
+    /// Returns about one page of events from the event buffer, and the version up to which they are complete. The events of one
+    /// version are never split.
     fn tail_rows(&self, asked: &Between) -> Option<(Vec<Event>, Version)> {
         let tail = self.published.tail.read();
         let tail = tail.as_ref().filter(|tail| asked.upto <= tail.closed)?;
@@ -97,7 +100,8 @@ impl MachineReader {
         Some((found, asked.upto.max(asked.after)))
     }
 
-    /// Returns one page of the keys that have a TTL or a lease, at a version that a scan has read. Blocks.
+    /// Returns one page of the keys that have a TTL or a lease at version `at`, at which the caller has already scanned the
+    /// range. Blocks.
     pub fn lifetimes(&self, range: &KeyRange, at: Version) -> Result<Lifetimes, CallError> {
         let View { clock, has_ends, .. } = self.published.view();
         if at > clock {
@@ -108,8 +112,8 @@ impl MachineReader {
         })
     }
 
-    /// Returns when a key expires, or `None` if it is absent at `at`, the clock of a read that has just finished. `led_ms` is
-    /// the leader's lease clock. Blocks.
+    /// Returns when a key expires, or `None` if the key is absent at version `at`. `at` is the clock returned by a read that has
+    /// just finished, and `led_ms` is the leader's lease clock timestamp. Blocks.
     pub fn ttl(&self, key: &[u8], at: Version, led_ms: u64) -> Result<Option<Ttl>, CallError> {
         self.read_kept(&KeyRange::of_key(key), at, |engine| {
             Ok(match mvcc::value_and_flags(engine.newest(&Key::Data { key, version: at }.encode())?)? {
@@ -118,7 +122,7 @@ impl MachineReader {
                 (_, Flags::Ends(Lifetime::Timed { .. })) => {
                     let (record, ends) = (Ends::timed(engine, key)?, self.ends());
                     let table = ends.lock();
-                    // The record is missing if the key has expired since the read.
+                    // The deadline record is missing if the key has expired since the read.
                     let deadline = record.map_or(0, |record| table.deadline_of(key, record));
                     Some(Ttl::Remaining(Duration::from_millis(deadline.saturating_sub(led_ms.max(table.led_ms())))))
                 }

@@ -1,5 +1,5 @@
-//! The cache must agree with the engine: after any sequence of steps, concurrently with apply, and after something else has
-//! changed the data.
+//! Tests that the cache agrees with the engine: after any sequence of steps, while entries are being applied, and after something
+//! else has changed the data.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -92,7 +92,7 @@ fn what_was_found_among_old_versions_is_not_looked_for_again() {
 
     assert_eq!((got(&machine, 2), got(&machine, 3)), ((None, 0), (Some("new".into()), 0)), "gets know it, too");
 
-    // Some of the rows that gets miss are cached.
+    // A row is cached after a few point reads have missed it.
     let misses: u64 = (0..10).map(|_| got(&machine, 9).1).sum();
     assert!((1..=MISSES_FOR_ROW).contains(&misses), "{misses}");
     apply(&mut machine, &[write(vec![], vec![put(name(9), "newer")])]);
@@ -100,7 +100,7 @@ fn what_was_found_among_old_versions_is_not_looked_for_again() {
     apply(&mut machine, &[write(vec![], vec![Op::Delete { key: user(name(9)) }])]);
     assert_eq!(got(&machine, 9), (None, 1), "absent, or never looked for");
 
-    // Rows without old versions are cached only while the budget is ample.
+    // Rows without old versions are cached only while more than half of the cache budget is free.
     const HALF_AND_MORE: usize = 40 << 20;
     engine.cache_budget().note(0, HALF_AND_MORE);
     apply(&mut machine, &[write(vec![], (12..20).map(|number| put(name(number), "only")).collect())]);

@@ -1,5 +1,5 @@
-//! The steps of transactions in scripts. Each names its attempt by `by=SESSION seq=N [attempt=N]`, and its anchor by
-//! `[anchor=a]`.
+//! The steps of transactions in scripts. Each step names its attempt by `by=SESSION seq=N [attempt=N]`. `[anchor=a]` names the
+//! key whose partition decides the outcome.
 //!
 //! ```text
 //!   prepare ARGS [else ARGS]                        ARGS as for `write`

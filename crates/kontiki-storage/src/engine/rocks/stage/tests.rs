@@ -1,4 +1,4 @@
-//! Installations of many tables over older data, and crashes at each of their steps. The tables are tiny, so that there are
+//! Tests the ingestion of many staged tables over older data, with a crash at each step. The tables are tiny, so that there are
 //! many.
 #![allow(clippy::disallowed_methods, reason = "the tests copy a database's files as a crash would leave them")]
 
@@ -12,7 +12,7 @@ use crate::machine::{Entry, Import, Machine};
 
 const ROWS: u32 = 600;
 const VALUE_BYTES: usize = 100;
-/// The number of evenly spaced places at which the MANIFEST's growth is cut off.
+/// The number of evenly spaced offsets at which a simulated crash truncates the bytes appended to the MANIFEST.
 const MANIFEST_CUTS: usize = 8;
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -38,7 +38,7 @@ fn content(engine: &RocksEngine) -> Rows {
     found
 }
 
-/// An engine with the old state in level 0, and a stage that makes a table of every ten rows.
+/// Returns an engine with the old state in level 0, and a staging area that starts a new table every ten rows.
 fn begin(path: &Path) -> (Arc<RocksEngine>, Box<RocksStage>) {
     let engine = RocksEngine::open(path, RocksOptions::default()).expect("opens");
     let mut old = Batch::new();
@@ -71,7 +71,7 @@ fn after_crash(path: &Path, check: impl FnOnce(&RocksEngine)) {
     check(&engine);
 }
 
-/// Keeps the files of a database still, so that they can be copied.
+/// Stops compactions from changing a database's files, so that they can be copied.
 fn disable_compactions(engine: &RocksEngine) {
     engine.store().db.set_options(&[("disable_auto_compactions", "true")]).expect("an option of a running database");
 }
@@ -85,7 +85,8 @@ fn files_named(path: &Path, part: &str) -> Vec<PathBuf> {
 /// flushed and the staged tables to its directory, and then appends to the MANIFEST. So each image has all those tables,
 /// the stage, and a prefix of the appended bytes.
 ///
-/// Returns the distinct contents in the order of the crashes. Calls `retry` on the last image that lacks the installation.
+/// Returns the distinct database contents in the order of the crashes. Calls `retry` on the last image that lacks the ingested
+/// tables.
 fn contents_after_crashes(engine: &RocksEngine, install: impl FnOnce(), retry: impl FnOnce(Arc<RocksEngine>)) -> Vec<Rows> {
     let (path, staged) = (engine.store().path.clone(), tempfile::tempdir().expect("a directory"));
     let [manifest] = &files_named(&path, "MANIFEST-")[..] else { panic!("a database has one MANIFEST") };
@@ -187,8 +188,8 @@ fn content_hash(engine: &RocksEngine, partition: PartitionId) -> u64 {
     Machine::export(engine.view(), partition).expect("reads").expect("a replica").content_hash().expect("reads")
 }
 
-/// The rows of a snapshot are sealed before the replica's own records and the removal of its former keys are staged, so
-/// they are in different tables.
+/// A snapshot's rows are written out before the replica's metadata and the removal of its former keys are staged, so they end up
+/// in different tables.
 #[test]
 fn a_crash_during_the_ingestion_leaves_a_whole_replica_and_its_neighbour() {
     let (own, other) = (PartitionId(2), PartitionId(3));
