@@ -11,15 +11,15 @@
 //! ```
 //!
 //! - `apply` decodes and runs entries (with `write`, `txn`, `plan`, `ends`, `conditions`, `reshape`, `pinned`). It sees its
-//!   own earlier writes through `overlay`.
+//!   own earlier writes through `overlay`. Running one slice of entries is called *an apply*.
 //! - `export` and `import` transfer a whole replica to another node, and `destroy` removes one.
 //! - `read` reads at a version. New records are in the engine briefly before they are published, but no reader sees them,
 //!   because readers read at the published clock. So reads need neither an engine snapshot nor apply's lock.
-//! - `survey` finds the deleted keys in the ranges that an apply will read, so that the apply can skip them.
+//! - `survey` pre-scans the ranges that an apply will read, so that the apply can skip their deleted keys.
 //! - `tail` is the event buffer, which keeps the newest rows for watchers.
 //!
-//! **Invariant:** nothing here reads a clock, a random number or a setting. The limits that decide a reply are part of the
-//! format.
+//! **Invariant:** nothing here reads a wall clock, a random number or a setting. The limits that affect a reply are part of the
+//! replicated format, because all replicas must use the same ones.
 //!
 //! **Invariant:** the data is never ahead of or behind the applied record, because both are written in one batch.
 
@@ -72,9 +72,9 @@ pub use survey::Survey;
 pub struct Entry<'a> {
     /// Its index, which must be greater than the previous entry's.
     pub index: u64,
-    /// The caller's log position (term, leader, index), stored in the applied record. Opaque here.
+    /// The entry's Raft log position (term, leader, index), which is stored once the entry is applied. Opaque to this crate.
     pub position: &'a [u8],
-    /// The membership that the entry sets, if it does. Opaque here.
+    /// The Raft membership that the entry sets, if any. Opaque to this crate.
     pub membership: Option<&'a [u8]>,
     /// `encoding::encode` of a `Command`; `None` for blank and membership entries.
     pub command: Option<&'a [u8]>,
@@ -89,7 +89,7 @@ pub struct Applied {
     pub effects: Vec<Effect>,
 }
 
-/// The in-memory state that apply changes.
+/// The in-memory state that applying entries changes.
 #[derive(Debug)]
 struct State {
     descriptor: Arc<Descriptor>,
@@ -105,9 +105,9 @@ struct State {
     locks: Locks,
     decisions: Decisions,
     ends: Ends,
-    /// Whether the expiry table `ends` is in use. If not, a put need not lock it.
+    /// Whether the expiry table `ends` is in use. If not, a put need not lock the table.
     has_ends: bool,
-    /// The metadata of a pinned partition. `None` for other partitions.
+    /// The metadata of a pinned (etcd-compatible) partition. `None` for other partitions.
     pinned: Option<Arc<Head>>,
     /// Set while the partition waits to be absorbed by a merge.
     seal: Option<Seal>,
@@ -132,7 +132,7 @@ pub struct Machine {
     /// The first fault. After it, the in-memory state may be ahead of the engine, so nothing more is applied.
     fault: Option<Fault>,
     prefetcher: Option<Prefetcher>,
-    /// What remains to be surveyed for the entries that [`Machine::apply_bounded`] has postponed.
+    /// The unfinished pre-scan for tombstones, for the entries that [`Machine::apply_bounded`] has postponed.
     survey: Option<Survey>,
     batch_bytes_max: usize,
 }
@@ -256,13 +256,13 @@ impl Machine {
         Self { engine, replica, state, published, fault: None, prefetcher: None, survey: None, batch_bytes_max: usize::MAX }
     }
 
-    /// Sets the prefetcher, which loads the keys of an apply after a cache miss. Without one, an apply reads its keys one
-    /// by one.
+    /// Sets the prefetcher. After the first cache miss in a slice of entries, it reads all the keys that those entries need in
+    /// parallel. Without a prefetcher, the keys are read one by one.
     pub fn set_prefetcher(&mut self, prefetcher: Prefetcher) {
         self.prefetcher = Some(prefetcher);
     }
 
-    /// Lets an apply stop after the entry with which its batch takes this much memory. A few small entries can delete
+    /// Makes an apply stop after the entry that brings its batch to `bytes_max` bytes of memory. A few small entries can delete
     /// millions of keys. [`Applied::replies`] then has fewer replies than there were entries, and the caller must apply the
     /// remaining entries next.
     pub fn limit_batches(&mut self, bytes_max: usize) {
@@ -284,7 +284,7 @@ impl Machine {
         Arc::clone(&self.state.descriptor)
     }
 
-    /// The position of the last entry applied; `None` before the first.
+    /// Returns the Raft log position of the last entry applied, or `None` before the first.
     pub fn position(&self) -> Option<&[u8]> {
         self.state.position.as_deref()
     }
@@ -299,9 +299,9 @@ impl Machine {
         self.state.applied_index
     }
 
-    /// Returns the last index of the most recently installed snapshot, 0 for a replica created by a split, and `None`
-    /// otherwise. The log may lack the entries up to this index, and may even end before it as long as nothing beyond it
-    /// has been applied.
+    /// Returns the last index of the most recently installed snapshot, 0 for a replica created by a split, and `None` otherwise.
+    /// The log may lack the entries up to this index. It may even end before this index, as long as no later entry has been
+    /// applied.
     pub fn floor(&self) -> Option<u64> {
         self.state.floor
     }
@@ -340,7 +340,7 @@ impl State {
         batch.put_with(|out| key.encode_into(out), |out| encoding::encode_into(&record, out));
     }
 
-    /// Announces this partition's horizon to the engine. It takes effect once all writes so far are durable.
+    /// Gives this partition's GC horizon to the engine. It takes effect once all writes so far are durable.
     fn announce_horizon(&self, engine: &dyn Engine) {
         let (from, to) = schema::data(&self.descriptor.range);
         if from < to && self.horizon > Version::ZERO {
