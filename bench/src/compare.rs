@@ -1,7 +1,7 @@
 //! `bench compare`: measures Kontiki and etcd alternately on one machine, and reports each figure with its target.
 //!
 //! ```text
-//!   round 1   Kontiki: start, write the keys, measure the cells, stop │ etcd: the same │ Kontiki embedded: the same
+//!   round 1   Kontiki: start, write the keys, run the matrix, stop    │ etcd: the same │ Kontiki embedded: the same
 //!   round 2   Kontiki ...                                             │ etcd           │ ...
 //!     matrix, cell   the configurations to measure    store           a running cluster of either system
 //!     kill, idle     failover time and idle cost      report, page    the results and the targets

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   get   tonic ── a value from memory ── tonic
-//!   put   tonic ── everything that waits, as one frame ── own file, fdatasync ──────────┬── tonic
+//!   put   tonic ── all the pending puts, as one frame ─── own file, fdatasync ──────────┬── tonic
 //!                                    └── two followers, TCP ── file, fdatasync ── the first that answers
 //! ```
 //!

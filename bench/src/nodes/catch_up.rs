@@ -4,7 +4,7 @@
 //! ```text
 //!   fill ── wipe, under load, at the default rate      the effect on writers, compared with periods without the stream
 //!        ── wipe, no writers, without a rate cap       the speed, and the memory of sender and receiver
-//!             └─ before its directory is removed, its tables are copied over loopback: the machine's limit
+//!             └─ before its directory is removed, its SST files are copied over loopback: the machine's limit
 //! ```
 
 use std::time::Duration;

@@ -8,7 +8,7 @@
 //! let client = Client::connect(["10.0.0.7:7601", "10.0.0.8:7601"]).await?;
 //! client.put("user/7", "Anna").await?;
 //! if let Some(row) = client.get("user/7").await? {
-//!     // Only if the row has not changed since: the classic read, decide, write.
+//!     // Only if the row has not changed since it was read: a compare-and-swap.
 //!     let rename = WriteBatch::new().if_version("user/7", row.version).put("user/7", "Anne").put("user/7/was", row.value);
 //!     client.write(rename).await?;
 //! }

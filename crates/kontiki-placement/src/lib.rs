@@ -145,8 +145,8 @@ impl SplitReason {
 /// 3. Missing or surplus replicas.
 /// 4. Leaving or lost nodes that hold nothing and are not yet marked as gone.
 /// 5. Partitions led by nodes that are leaving or slow.
-/// 6. The sums of the squares of what may be split: sizes above the size limit, leases near their limits, loads, and busy
-///    applies. A merge adds to none of them, because its result is at most half of what may be split.
+/// 6. For each reason to split, the sum of squares over the partitions that it applies to: size above the limit, leases near
+///    their limits, load, and time spent applying. A merge adds to no sum, as its result is at most half of a split threshold.
 /// 7. Boundaries between neighbours that should be merged, then the nodes that hold only one partition of such a pair.
 /// 8. Pairs of replicas of one partition in the same zone.
 /// 9. The sum over nodes of the squared total weight of each node's replicas. A replica's weight grows with its size.

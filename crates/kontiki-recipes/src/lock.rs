@@ -19,11 +19,11 @@ use crate::line::{Line, Place};
 /// use kontiki_recipes::Lock;
 ///
 /// let lock = Lock::new(&client, "reports/daily").acquire().await?;
-/// // Fails with `ConditionFailed` if the lock has ended meanwhile.
+/// // Fails with `ConditionFailed` if the lock has been lost in the meantime.
 /// client.write(WriteBatch::new().guard(&lock).put("reports/latest", "done")).await?;
 /// tokio::select! {
-///     () = upload(lock.number()) => {} // Other systems refuse numbers below the highest that they have seen.
-///     () = lock.lost() => {}           // Told before another holder can begin.
+///     () = upload(lock.number()) => {} // A fencing token: other systems reject any below the highest they have seen.
+///     () = lock.lost() => {}           // Completes before anyone else can acquire the lock.
 /// }
 /// lock.release().await
 /// # }

@@ -2,7 +2,7 @@
 //! order key run in FIFO order. The order keys are hashed into shards, called lanes, which workers claim.
 //!
 //! ```text
-//!   worker   a worker's main loop under one lease: claims lanes, reads them, runs jobs
+//!   worker   a worker's main loop under one lease: claims lanes (shards of the queue), reads them, runs jobs
 //!   crew     the set of workers, their current claims, and the intended assignment of lanes
 //!   run      one attempt at a job, and the write that completes it
 //!   lane     the jobs of one lane in memory, and which of them may run
@@ -41,7 +41,7 @@ use crate::calls::AGAIN_AFTER;
 /// mail.push("customer-7", "Welcome").await?;
 /// mail.work(16, async |job| {
 ///     let receipt = send(&job.body, job.number).await?; // After an error the job runs again.
-///     Ok(WriteBatch::new().put(format!("sent/{}", job.number), receipt)) // Written once, with the end of the job.
+///     Ok(WriteBatch::new().put(format!("sent/{}", job.number), receipt)) // Commits once, with the job's completion.
 /// })
 /// .await
 /// # }

@@ -55,7 +55,7 @@ impl<T> PartialEq for Known<T> {
 /// }
 ///
 /// let mut limits = Watched::or_insert(&client, "config/limits", &Limits { per_minute: 60 }).await?;
-/// println!("{} a minute", limits.get().per_minute); // Memory only.
+/// println!("{} a minute", limits.get().per_minute); // Reads from memory, without a request.
 /// limits.update(|limits| limits.per_minute *= 2).await?;
 /// println!("{} a minute", limits.changed().await?.per_minute);
 /// # Ok(())

@@ -217,8 +217,8 @@ impl Table {
         self.guests.iter().filter_map(|id| Some(LeaseRef { id: *id, at: self.place_of(*id)?.clone() }))
     }
 
-    /// Returns the status at timestamp `led_ms` of the local and remote leases with ids from `from` upwards. Home keys are
-    /// returned as internal keys.
+    /// Returns the status of each local and remote lease whose id is at least `from`, as of the lease clock time `led_ms`. Home
+    /// keys are returned as internal keys (with their namespace prefix).
     pub fn statuses(&self, from: LeaseId, led_ms: u64) -> impl Iterator<Item = LeaseStatus> {
         self.leases.range(from..).map(move |(id, lease)| {
             let mut status = LeaseStatus::new(*id, lease.at.clone());
@@ -280,7 +280,7 @@ impl Table {
         self.store(id, Lease { ttl_ms, deadline, ..known }, batch);
     }
 
-    /// Renews a lease and returns its TTL, or 0 if it is not a local lease.
+    /// Renews a lease and returns its TTL in ms. Returns 0 if the lease is unknown or remote.
     pub(crate) fn renew(&mut self, id: LeaseId, batch: &mut Batch) -> u64 {
         let Some((at, ttl_ms)) =
             self.leases.get(&id).filter(|known| known.ttl_ms > 0).map(|known| (known.at.clone(), known.ttl_ms))

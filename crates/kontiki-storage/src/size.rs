@@ -169,7 +169,7 @@ impl Tally {
     }
 }
 
-/// The cursors of one estimate.
+/// The state of one size estimate: a cursor over all records, a cursor over the memtables only, and the read cost so far.
 struct Survey<'a> {
     engine: &'a dyn Engine,
     all: Box<dyn Cursor + 'a>,

@@ -48,7 +48,7 @@
 //!
 //! ```text
 //!   builder     configures a cluster and runs the test            cluster   the cluster, as the test uses it
-//!   stage       the driver: advances time, and runs the test's orders between steps
+//!   stage       the driver: advances time, and runs the test's closures between steps
 //!   machines    turmoil's hosts: step, kill, revive
 //!     links     network faults between them
 //!     host      what a machine keeps when its process dies: disks, engine, clock

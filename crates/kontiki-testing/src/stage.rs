@@ -2,7 +2,7 @@
 //! *orders*, which are closures that inspect or change machines and links.
 //!
 //! ```text
-//!   step ── every machine runs for 1 ms, also the test's ── orders ── they change machines and links ── step ..
+//!   step ── every machine runs for 1 ms, including the test's ── orders change machines and links ── step ..
 //! ```
 
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //! constraints on each path.
 //!
 //! ```text
-//!   leaf ── intermediates that the peer has sent ── a listed authority ── the listed authorities above it
+//!   leaf ── intermediates that the peer has sent ── a trusted CA ── the trusted CAs above it
 //! ```
 //!
 //! As in OpenSSL, an issuer from the trusted list is preferred to an issuer that the peer sent, and a path continues for as long

@@ -142,7 +142,7 @@ pub enum Op<B> {
     /// Creates a key under a prefix, which sorts after all keys appended to that prefix earlier (see `lease::appended_key`). The
     /// result is the same as a put's.
     Append {
-        /// The routing key, which is the `lease::append_slot` of the prefix.
+        /// The key that selects the partition. `lease::append_slot` derives it from the prefix.
         slot: B,
         /// The value.
         value: B,
@@ -154,7 +154,7 @@ pub enum Op<B> {
     Grant {
         /// The lease id.
         lease: LeaseId,
-        /// The lease's home key. The key itself is not read or written.
+        /// The lease's home key, which selects the partition that stores the lease. The key itself is not read or written.
         at: B,
         /// The lease's TTL.
         ttl_ms: u64,
@@ -166,7 +166,7 @@ pub enum Op<B> {
         /// The lease's home key.
         at: B,
     },
-    /// Adds to a counter. An existing key keeps its deadline or its lease. The result is a [`counter::result`].
+    /// Adds to a counter. An existing key keeps its expiry time or its lease. The result is a [`counter::result`].
     Add {
         /// The key.
         key: B,

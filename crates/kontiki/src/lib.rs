@@ -16,13 +16,13 @@
 //! let first = client.put("user/7", "Anna").await?;
 //! client.put("user/8", "Bo").await?;
 //!
-//! // All of it or nothing, and only if the row has not changed.
+//! // The batch is atomic, and applies only if the row has not changed.
 //! let rename = WriteBatch::new().if_version("user/7", first).put("user/7", "Anne");
 //! client.write(rename.clone()).await?;
 //! let error = client.write(rename).await.unwrap_err();
 //! assert_eq!(error.kind(), ErrorKind::ConditionFailed);
 //!
-//! // One version of all partitions, also while others write.
+//! // A scan reads a consistent snapshot of all partitions, even while other clients write.
 //! let users: Vec<_> = client.scan(ScanOptions::prefix("user/")).try_collect().await?;
 //! let names: Vec<_> = users.iter().map(|row| row.value.as_ref()).collect();
 //! assert_eq!(names, [b"Anne".as_slice(), b"Bo"]);

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   start ── clients ──────────────────────────────────────── stop ── read everything
-//!                 │ warm-up │ faults of nodes:  |==|   |===|  │ heal, serves again
-//!                           │ faults around:   |===|  |==|    │
+//!                 │ warm-up │ node faults:      |==|   |===|  │ heal, recovery
+//!                           │ environment:     |===|  |==|    │ (faults of links and clocks, leader transfers)
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};

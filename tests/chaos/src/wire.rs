@@ -2,9 +2,9 @@
 //! another's, and drops, delays or throttles them according to the rules of the links. Both ends use the kernel's own TCP.
 //!
 //! ```text
-//!   node 1 ── card ─┐                                  ┌─ card ── node 2
+//!   node 1 ── card ─┐                                   ┌─ card ── node 2
 //!                   ├── read ── Link(from, to) ── write ┤
-//!   clients ─ card ─┘             drop, delay, rate    └─ card ── node 3
+//!   clients ─ card ─┘             drop, delay, rate     └─ card ── node 3
 //! ```
 //!
 //! A card is a TUN interface in its own network namespace. One thread reads each interface, and another thread delivers

@@ -4,8 +4,8 @@
 //! | rule | meaning |
 //! |---|---|
 //! | not early | no key is gone until a TTL after its last acknowledged renewal was sent, not counting outages |
-//! | not late | no key remains once the witness has been served for a TTL since the last renewal that may have been applied |
-//! | together | no key outlives its lease, or another key of that lease, by more than the allowance for a remote lease |
+//! | not late | no key remains once the poller has been served for a TTL since the last renewal that may have been applied |
+//! | together | no key outlives its lease, or another key of that lease, by more than the delay allowed for a remote lease |
 //! | put again | a key that was overwritten without an expiry remains |
 
 use std::collections::BTreeMap;

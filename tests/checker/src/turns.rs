@@ -4,10 +4,10 @@
 //! | rule | meaning |
 //! |---|---|
 //! | one holder | holders follow each other in fencing token order, and each learns of its loss before the next begins |
-//! | own place | a waiter that was removed from the wait queue never holds the lock |
-//! | fence | in version order, no guarded write of an earlier holder follows one of a later holder |
+//! | still queued | a waiter that was removed from the wait queue never holds the lock |
+//! | fencing | in version order, no guarded write of an earlier holder follows one of a later holder |
 //! | once | each job that was pushed has exactly one result |
-//! | in turn | the results for one order key are in the order of its jobs |
+//! | in order | the results for one order key are in the order of its jobs |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -5,11 +5,11 @@
 //!   machine ── one Client ── caller   register, counter, set, scan, txn
 //!           ── a Client   ── caller   session: its own client, so that other callers do not advance its token
 //!                         ── caller   retries: one session of its own for all partitions
-//!           ── Clients    ── caller   heirs: targets each split and merge, with stale maps
+//!           ── Clients    ── caller   heirs: accesses the keys that a split or merge moves, with stale maps
 //!                               └── Shared: the history, the phase
-//!           ── callers of the seed's extras: watchers, ends, recipes, etcd ── Ledger; namespaces, tenants, backups
+//!           ── optional workloads: watchers, ends (expiry), recipes, etcd ── Ledger; namespaces, tenants, backups
 //!   node    ── its own Client ── caller   stale, followers, watchers
-//!   operator ── transfers leadership; at the heal writes to every partition; at the end reads every key
+//!   operator ── transfers leadership; after all faults heal, writes to every partition; at the end reads every key
 //!            ── reshape  splits and merges
 //!            ── ends     observes when keys expire
 //!            ── access   with authentication: grants and revokes rights, and tries forbidden calls

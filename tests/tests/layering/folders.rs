@@ -1,7 +1,7 @@
 //! Checks that the folders of a crate form layers, like the crates: a file may use only its own folder and those below it.
 //!
 //! ```text
-//!   crates/NAME/src/log/queue.rs   use crate::node::Groups;     runs up: a violation
+//!   crates/NAME/src/log/queue.rs   use crate::node::Groups;     imports a higher layer: a violation
 //!   crates/NAME/src/lib.rs         pub use node::Groups;        `crate::Groups` counts as `node`
 //! ```
 //!

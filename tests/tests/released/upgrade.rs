@@ -3,9 +3,9 @@
 //!
 //! ```text
 //!   released  released  released     each kind of node leads everything for a while
-//!   present   released  released     the level stays, and every node may go back
-//!   present   present   released ──> back, node by node ──> all present: the level rises
-//!                                                           the released program is refused by name
+//!   current   released  released     the level stays, and every node may roll back
+//!   current   current   released ──> roll back each node ─> all current: the level rises
+//!                                                           the released program refuses to start, and says why
 //! ```
 
 use std::path::{Path, PathBuf};

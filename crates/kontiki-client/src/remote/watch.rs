@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   watch ── create, credit, cancel ──> Line ──> node
-//!         <── its own queue, bounded by its credit ── one task reads all responses, and never waits for a watch
+//!         <── its own queue, bounded by its flow-control credit ── one task reads all responses, and never waits for a watch
 //! ```
 
 use std::collections::BTreeMap;

@@ -2,10 +2,11 @@
 //! a retried write only once.
 //!
 //! ```text
-//!   Sessions -- one per place --> Session { id, book }        opened by the first write, shared by all callers of the client
-//!                                        | begin                  a new number
+//!   Sessions -------------------> Session { id, book }        one per partition and namespace, opened by the first write
+//!                                        |                    and shared by all callers; `book` tracks its sequence numbers
+//!                                        | begin: a new sequence number
 //!                                        v
-//!                                      Ticket --drop--> the number is finished: `acknowledged_below` may pass it
+//!                                      Ticket --drop--> the write is finished: `acknowledged_below` may advance past its number
 //! ```
 //!
 //! **Invariant:** each sequence number is assigned once, and always identifies the same write.

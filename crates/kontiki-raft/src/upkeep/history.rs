@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   periodically
-//!     on the leader   advance the horizon to the retention limit, by a log entry, so that all replicas refuse the same reads
+//!     on the leader   advance the GC horizon to the retention limit, by a log entry, so that all replicas refuse the same reads
 //!     on every node   flush, so that the horizons are durable
 //!                     for each replica, in parts of 64 MiB: sample the records, and compact the part if much of it is garbage
 //! ```

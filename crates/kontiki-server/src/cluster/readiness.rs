@@ -2,7 +2,7 @@
 //! the next node at that moment, so this node must by then count towards every quorum.
 //!
 //! ```text
-//!   the map names this node ── no replica here is joining ── each voter here has caught up ── no partition needs it ── ready
+//!   the map lists this node ── no replica here is joining ── each voter here has caught up ── no more replicas due ── ready
 //! ```
 //!
 //! **Invariant:** the decision is never reversed. If lag or the death of another node made nodes unready, a load balancer would

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   split    allocate an id ── Split on the parent's leader ── both halves into the map
-//!   merge    flush all nodes ── Seal the right ── all nodes have it, durably ── Absorb on the left ── the map
+//!   merge    flush all nodes ── Seal the right partition ── durable on all nodes ── Absorb on the left ── update the map
 //!   abort    raise the left's range epoch ── the right is still in the map ── Unseal
 //! ```
 //!

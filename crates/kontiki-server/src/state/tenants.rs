@@ -3,8 +3,8 @@
 //! ```text
 //!   call ── bytes ── rate ── share ──> Ticket ── dropped with the response ──> counters, and the next waiting call
 //!            │        │       └─ waits in the queue of its namespace; `Overloaded` after a quarter of a second
-//!            │        └─ `Overloaded`, with the time until it has credit
-//!            └─ full: the caller measures again before it refuses
+//!            │        └─ `Overloaded`, with the time until the rate limit admits a call
+//!            └─ storage quota reached: the caller measures the size again before it refuses
 //! ```
 //!
 //! **Invariant:** in a cluster that has never had namespaces or quotas, a call reads one atomic and nothing else.

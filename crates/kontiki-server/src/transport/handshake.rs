@@ -3,7 +3,7 @@
 //! ```text
 //!   accept ─┬─ first byte 0x16: handshake ──> the identity that the peer has proven
 //!           └─ otherwise: plaintext ────────> anonymous, unless the port takes only TLS
-//!   dial ── handshake ── the peer speaks no TLS, and the cluster is not closed ──> plaintext, until either changes
+//!   dial ── handshake ── the peer speaks no TLS, and authentication is not enforced ──> plaintext, until either changes
 //! ```
 
 use std::collections::BTreeMap;

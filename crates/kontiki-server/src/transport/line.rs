@@ -5,7 +5,7 @@
 //! ```text
 //!   groups ── ask ──> waiting ── Outgoing: one message ──> peer
 //!     ^                                                      │
-//!     └────────── under way, by number <── one message ──────┘
+//!     └────────────── in flight, by id <── one message ──────┘
 //! ```
 //!
 //! **Invariant:** every caller gets a response, or an error that the stream has ended. Callers set their own timeouts.

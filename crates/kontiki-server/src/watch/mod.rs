@@ -3,7 +3,7 @@
 //! ```text
 //!   apply ──> event buffer ──> dispatcher (`pump`): one task for each watched replica. Wakes the
 //!                               │                   subscriptions that have rows, and all twice a second
-//!   history ───────────────> watcher: one watch. Reads above its frontier when polled, and queues nothing
+//!   history ───────────────> watcher: one watch. When polled, reads the events after its position; queues nothing
 //! ```
 
 mod pump;

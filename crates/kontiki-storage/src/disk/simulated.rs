@@ -4,7 +4,7 @@
 //!   live      what reads see
 //!     │  write / create / rename / remove      not durable: the versions of each sector since the last sync, each directory change
 //!     ▼  sync_data / sync_dir
-//!   durable   what a crash cannot take
+//!   durable   what survives a crash
 //! ```
 //!
 //! [`SimulatedDisk::crash`] decides at random whether each unsynced 512-byte sector and each unsynced directory change

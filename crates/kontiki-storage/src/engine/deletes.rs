@@ -1,7 +1,7 @@
 //! Finds the ranges that have many tombstones even if no scan has come across them.
 //!
 //! ```text
-//!   apply ─ one deleted key in 256 ─► DeleteSample ─ the horizon has passed it ─► probe its neighbours ─► TombstoneRanges
+//!   apply ─ one deleted key in 256 ─► DeleteSample ─ the GC horizon has passed it ─► probe its neighbours ─► TombstoneRanges
 //! ```
 //!
 //! Deleted keys are sampled by their hash, so the order of the deletes cannot cause a range to be missed. When the sample is

@@ -111,7 +111,8 @@ impl Horizons {
         }
     }
 
-    /// Creates a view, and pins the durable horizons for its lifetime.
+    /// Creates an engine snapshot by calling `view`. Until the `Pin` is dropped, compactions use no GC horizon above those that
+    /// are durable now.
     pub(super) fn pin<V>(self: &Arc<Self>, view: impl FnOnce() -> V) -> (V, Pin) {
         let mut state = self.state.lock();
         let number = state.next_view;
@@ -133,7 +134,7 @@ impl Horizons {
         Sieve { tables, from: Vec::new(), to: None, horizon: Version::ZERO, part: Vec::new(), newest: None }
     }
 
-    /// Returns the lock to hold while ranges are being replaced.
+    /// Takes the lock that is held while staged rows replace whole key ranges, and while a sweep deletes tombstones.
     pub(super) fn replacing(&self) -> MutexGuard<'_, ()> {
         self.replacing.lock()
     }
@@ -143,8 +144,8 @@ impl Horizons {
         &self.tombstones
     }
 
-    /// Returns a range from which a compaction would remove many tombstones once the horizons are flushed. The range stays
-    /// due until it is passed to [`Horizons::swept`].
+    /// Returns a key range from which a compaction would remove many tombstones, once a flush has made the GC horizons durable.
+    /// The range stays due for compaction until it is passed to [`Horizons::swept`].
     pub fn due_sweep(&self) -> Option<Sweep> {
         let state = self.state.lock();
         self.tombstones.due(|key| state.after_flush(key))

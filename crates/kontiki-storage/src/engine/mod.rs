@@ -149,8 +149,8 @@ pub trait Engine: Send + Sync + 'static {
         Ok(0)
     }
 
-    /// Returns the approximate bytes that `[from, to)` occupies on disk, including old versions. `to` must be an actual
-    /// bound.
+    /// Returns the approximate bytes that `[from, to)` occupies on disk, including old versions. An empty `to` does not
+    /// mean unbounded here.
     fn stored_bytes(&self, from: &[u8], to: &[u8]) -> Result<u64, Fault> {
         Ok(self.parts(from, to, u64::MAX)?.iter().map(|part| part.bytes).sum())
     }
@@ -186,8 +186,8 @@ pub trait View: Send + Sync {
 /// Ranges may be added in any order but must not overlap. Within a range, rows must be added in key order. Breaking these
 /// rules is a fault, and after any fault the stage is unusable.
 pub trait Stage: Send {
-    /// Begins the range `[from, to)`. After installation it holds exactly the rows that are put between this call and the
-    /// next. Consecutive ranges may be arbitrarily small.
+    /// Starts staging the key range `[from, to)`. After installation, the range holds exactly the rows that were put between
+    /// this call and the next call of `replace`. Consecutive ranges may be arbitrarily small.
     fn replace(&mut self, from: &[u8], to: &[u8]) -> Result<(), Fault>;
 
     /// Adds a row to the current range.

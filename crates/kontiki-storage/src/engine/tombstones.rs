@@ -3,7 +3,7 @@
 //! ```text
 //!   a range delete ─────────┐
 //!   a probe (`deletes`) ────┤
-//!   a scan that skips many ─┴─► TombstoneRanges ── the horizon has passed them ──► Engine::compact: sweep, then compact
+//!   a scan that skips many ─┴─► TombstoneRanges ── the GC horizon has passed them ──► Engine::compact: sweep, then compact
 //! ```
 //!
 //! Tombstones compress to a few bytes, so their size on disk says nothing about their cost. Reported ranges are kept only

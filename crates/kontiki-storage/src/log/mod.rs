@@ -3,7 +3,7 @@
 //! ```text
 //!   write(records) ─► frame ─► pwrite ─► index                    0000000007.segment   header │ frame │ frame │ ...
 //!   sync()         ─► fdatasync                                   0000000008.segment   header │ frame │ ▁▁▁▁▁▁▁▁  active
-//!   reader.read()  ─► index ─► pread ─► entry CRC                 0000000003.spare     waits
+//!   reader.read()  ─► index ─► pread ─► entry CRC                 0000000003.spare     ready for reuse
 //! ```
 //!
 //! # Rules

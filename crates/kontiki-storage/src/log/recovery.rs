@@ -1,7 +1,7 @@
 //! Recovery rebuilds the index from the log's files, and creates a fresh segment in which the log continues.
 //!
 //! ```text
-//!   list ─► newest header ─► walk back to `oldest` ─► replay forward ─► end of the newest ─► move it ─► remove the rest
+//!   list ─► newest header ─► walk back to `oldest` ─► replay forward ─► end of the newest ─► rewrite it ─► remove the rest
 //! ```
 //!
 //! - The segments form a chain. The newest segment's header names the oldest one still needed, and each header names its

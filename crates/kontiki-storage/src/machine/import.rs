@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   Import::begin(header) ─► add(chunk), add(chunk), ...  ─► complete ─► Machine::install ─► the machine continues
-//!                            staged apart from the data:               data, sessions, applied record and floor are
+//!                            staged apart from the data:               data, sessions, `Applied` and `Floor` records are
 //!                            the replica is untouched                  replaced atomically and durably
 //! ```
 //!

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!   leader          survey step ─ other applies ─ survey step ─ … ─ propose
-//!   every replica   survey step ─ survey step ─ … ─ apply               (on the leader, one step over known gaps)
+//!   every replica   survey step ─ survey step ─ … ─ apply               (on the leader, one step that skips the cached runs)
 //! ```
 //!
 //! A survey also estimates how much memory the commands will need for the live keys that they delete or return.

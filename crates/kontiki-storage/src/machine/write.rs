@@ -1,13 +1,13 @@
 //! Applies one write. It checks routing, the session, locks and conditions, in that order, and then runs the operations.
 //!
 //! ```text
-//!   StaleEpoch ◄─ outdated route?               not remembered: the router resends the same request elsewhere
-//!   Invalid, TooLarge ◄─ malformed?             not remembered: the request's bytes alone decide, so a retry gets the same
-//!   Expired, Conflict ◄─ session                not remembered: there is no session entry to store it in
+//!   StaleEpoch ◄─ outdated route?               reply not cached: the router resends the same request elsewhere
+//!   Invalid, TooLarge ◄─ malformed?             reply not cached: the request's bytes alone decide, so a retry gets the same
+//!   Expired, Conflict ◄─ session                reply not cached: there is no session entry to store it in
 //!   the original reply ◄─ seen before?
-//!   Locked ◄─ locked by a transaction?          not remembered: the leader waits, and proposes it again
+//!   Locked ◄─ locked by a transaction?          reply not cached: the leader waits, and proposes it again
 //!   ConditionFailed ◄─ conditions ─┐
-//!   WriteReply ◄─ operations ──────┴─ remembered, if the write has a request id
+//!   WriteReply ◄─ operations ──────┴─ reply cached in the session, if the write has a request id
 //! ```
 //!
 //! **Versions:** an accepted write gets its own version, which all its operations share. This holds even if it changed

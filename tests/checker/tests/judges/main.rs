@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   histories/*.txt ── golden ──┐
-//!   simulate (seed) ── random ──┼── the judges ── same verdict as `naive`?
+//!   simulate (seed) ── random ──┼── the checkers ── same verdict as `naive`?
 //!                     speed, formats
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "tests read their golden files and take the time")]

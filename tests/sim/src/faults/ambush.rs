@@ -2,7 +2,7 @@
 //! random time rarely hits one.
 //!
 //! ```text
-//!   order ── a leader appends the entry ── [it applies the entry] ── after_ms ── an ordinary fault begins
+//!   split or merge request ── a leader appends the entry ── [it applies the entry] ── after_ms ── an ordinary fault begins
 //! ```
 
 use std::collections::BTreeMap;

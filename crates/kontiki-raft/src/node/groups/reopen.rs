@@ -4,10 +4,10 @@
 //! ```text
 //!   the engine or the log fails a write ──► openraft stops the replica; other nodes take over
 //!   periodically, for all such replicas together, check the engine's health:
-//!     well ─────────────────► one flush ──► reopen the stopped replicas
-//!     ill ──────────────────► the disk is full or still failing: retry later
+//!     Well (writable) ──────► one flush ──► reopen the stopped replicas
+//!     Ill (rejects writes) ─► the disk is full or still failing: retry later
 //!     damaged ──────────────► permanent: replicas that have not stopped keep serving reads
-//!     stuck ────────────────► stop ALL replicas ──► reopen the engine ──► reopen all replicas
+//!     Stuck (must reopen) ──► stop ALL replicas ──► reopen the engine ──► reopen all replicas
 //!     the log had no space ─► once there is space: stop ALL replicas ──► resume the log ──► reopen all replicas
 //! ```
 //!

@@ -2,7 +2,7 @@
 //! versions of the two apart.
 //!
 //! ```text
-//!   a name changes its owner ── named_at, above the former owner's clocks ──> the table ──> every node
+//!   a name changes its owner ── named_at, above the former owner's clocks ──> the namespace table ──> every node
 //!       a leader raises the clock of the successor's partition to named_at before it answers a call
 //!       a request by name is refused if its version or session is older
 //! ```

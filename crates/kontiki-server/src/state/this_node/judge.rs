@@ -3,9 +3,9 @@
 //!
 //! | mode | a call that the rules forbid |
 //! |---|---|
-//! | open | is allowed, unless its caller acts as a user |
-//! | rehearsing | is treated as in open mode, and counted |
-//! | closed | is denied, or gets `Unavailable` if another node might decide differently |
+//! | open (unauthenticated) | is allowed, unless its caller acts as a user |
+//! | rehearsing (dry run) | is treated as in open mode, and counted |
+//! | closed (authenticated) | is denied, or gets `Unavailable` if another node might decide differently |
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! An iterator pool for point reads. Creating an iterator takes longer than finding a record with it.
 //!
 //! ```text
-//!   newest ──► in memtables ──► found: nothing in a table is newer
-//!                   └── not there ──► everywhere
+//!   newest ──► in memtables ──► found: nothing in an SST file is newer
+//!                   └── not there ──► search the SST files too
 //! ```
 //!
 //! Later records of a key have higher versions, so a record in a memtable supersedes all records of that key in table
