@@ -259,7 +259,8 @@ impl Client {
     }
 
     /// Merges another client's read token into this client's. Afterwards, reads at `ReadLevel::AtLeast(client.token())` see
-    /// everything that the other token covers, and this client's writes get higher versions than any in that token.
+    /// everything that the other token covers, and this client's writes get higher versions than any in that token. The
+    /// latter does not hold for a version that is too far in the future for the cluster to adopt.
     ///
     /// Fails with `ErrorKind::HistoryChanged` if the token is from another cluster.
     pub fn merge_token(&self, other: &Token) -> Result<(), Error> {

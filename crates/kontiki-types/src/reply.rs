@@ -34,7 +34,7 @@ pub enum Reply {
     Steps(Vec<StepReply>),
     /// The descriptors of the parent and the child after `Reshape::Split`.
     Split(Box<[Descriptor; 2]>),
-    /// The record that `Reshape::Seal` has frozen the partition for a merge.
+    /// The reply to `Reshape::Seal`, which freezes the partition for a merge. It contains the seal that the partition stored.
     Sealed(Seal),
 }
 

@@ -31,21 +31,21 @@ pub trait Facts {
 pub enum Need<'a> {
     /// The caller must be a known user or node.
     Known,
-    /// Reading the partition map. A removed node may read it too, because that is how it learns of its removal.
+    /// Permission to read the partition map. A removed node has it too, because that is how it learns of its removal.
     Map,
     /// The caller must be a node.
     Node,
-    /// Reading the status of nodes.
+    /// Permission to read the status of nodes.
     Observe,
-    /// Administering the cluster.
+    /// Permission to administer the cluster.
     Admin,
-    /// Making this change to the rules.
+    /// Permission to make the given change to the access rules.
     Change(&'a AccessChange),
-    /// Using a session or the clock of a partition.
+    /// Permission to use a partition's sessions or its clock. Read or write access to any key is enough for a user partition.
     Partition(PartitionId),
-    /// Making this read on a partition.
+    /// Permission to run the given read on the given partition.
     Read(PartitionId, &'a Read),
-    /// Using a partition's sessions or its hybrid logical clock.
+    /// Permission for every operation and condition of the given write.
     Write(&'a Write<Bytes>),
     /// Write access to every key in the range.
     WriteRange(&'a KeyRange),
