@@ -179,7 +179,7 @@ impl Table {
         !self.by_deadline.is_empty() || self.led.is_some_and(|led| led.ms < led.latest)
     }
 
-    /// Returns the number of local leases, which are those with a home key in this partition.
+    /// Returns the number of local leases: those that have their home key in this partition and have not ended.
     pub fn lease_count(&self) -> usize {
         self.by_deadline.len()
     }
@@ -236,7 +236,7 @@ impl Table {
         self.leased.get(key).copied()
     }
 
-    /// Returns whether a lease has its home key in this partition and its deadline has passed.
+    /// Returns whether a lease is local (not remote) and its deadline has passed.
     pub(crate) fn is_over(&self, lease: LeaseId) -> bool {
         self.leases.get(&lease).is_some_and(|known| known.ttl_ms > 0 && known.deadline <= self.led_ms())
     }

@@ -16,7 +16,8 @@ pub trait Exec: Send + Sync + 'static {
     /// Runs work that blocks on the disk. The future completes when the work has finished.
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
 
-    /// Like [`Exec::blocking`], for an engine read that serves a client request. The returned future is always polled.
+    /// Like [`Exec::blocking`], for an engine read that serves a request or prefetches keys. The returned future is always
+    /// polled.
     fn blocking_read(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         self.blocking(work)
     }

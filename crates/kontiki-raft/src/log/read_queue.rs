@@ -22,7 +22,8 @@ use crate::log::exec::Exec;
 
 /// A read that takes longer has probably waited for a device.
 const QUICK_WITHIN: Duration = Duration::from_micros(80);
-/// While reads are quick, another thread is started only when more than this many reads per thread are queued.
+/// While reads are quick, this many may be queued per thread before another thread is started. A queue that seems stuck gets
+/// another thread regardless (`FIRST_WAIT`).
 const QUICK_READS_PER_THREAD: usize = 32;
 /// A slow read adds this much to `slow_score`, and a quick read subtracts 1. The score therefore rises while more than a fifth of
 /// the reads are slow.

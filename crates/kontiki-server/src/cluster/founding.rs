@@ -11,8 +11,9 @@
 //! The check runs only for a directory that has no replica of the system partition yet.
 //!
 //! The members also agree on the cluster's id here (`directory::cluster_ids`). Each starts with an id derived from the options.
-//! The first voter, which must be present for a cluster to be created, chooses the final, unique id. Every other member adopts a
-//! unique id as soon as any member reports one. It keeps the derived id if the first voter has opened its replica under that id.
+//! The first voter, which must be present for a cluster to be created, chooses the final id, which is normally unique. Every
+//! other member adopts a unique id as soon as any member reports one. It keeps the derived id if the first voter has opened its
+//! replica under that id.
 //!
 //! **Invariant:** a node stores the cluster's final id before it opens a replica or accepts a map.
 //!

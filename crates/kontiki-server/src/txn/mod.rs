@@ -7,7 +7,7 @@
 //! ```
 //!
 //! **Invariant:** a lock is released only according to the decision of the anchor's partition. The anchor is the smallest key
-//! that the transaction writes.
+//! that the transaction writes or, if it has no operations, the smallest key that it reads.
 
 pub(crate) mod coordinator;
 pub(crate) mod keeper;

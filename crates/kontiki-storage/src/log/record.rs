@@ -71,8 +71,8 @@ pub enum Record {
     },
 }
 
-/// A record without its entry payload, which is all that the in-memory index needs. It is built from a [`Record`] when writing
-/// and from bytes during recovery, so both update the index through the same code.
+/// A record without its entry payload, which the in-memory index does not need. It is built from a [`Record`] when writing and
+/// from bytes during recovery, so both update the index through the same code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum View<'a> {
     Entry { group: PartitionId, index: u64, length: u32 },

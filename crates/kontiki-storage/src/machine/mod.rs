@@ -18,7 +18,7 @@
 //! - `survey` pre-scans the ranges that an apply will read, so that the apply can skip their deleted keys.
 //! - `tail` is the event buffer, which keeps the newest rows for watchers.
 //!
-//! **Invariant:** nothing here reads a wall clock, a random number or a setting. The limits that affect a reply are part of the
+//! **Invariant:** nothing here reads the time, a random number or a setting. The limits that affect a reply are part of the
 //! replicated format, because all replicas must use the same ones.
 //!
 //! **Invariant:** the data is never ahead of or behind the applied record, because both are written in one batch.

@@ -2,9 +2,9 @@
 //! one seek.
 //!
 //! A replica learns its gaps from pre-scans (`Survey`), and from the ranges that applied commands have scanned or emptied. A long
-//! run of deleted keys is stored as a chain of adjacent gaps, each with the version of its newest tombstone. A condition that a
-//! range is unchanged since some version must find the first key deleted after that version. It therefore has to iterate over
-//! only one gap of the chain.
+//! run of deleted keys is stored as a chain of adjacent gaps, each with an upper bound on its tombstones' versions. A condition
+//! that a range is unchanged since some version must find the first key deleted after that version. It therefore has to iterate
+//! over only one gap of the chain.
 //!
 //! **Invariant:** no key in a gap has a value at version [`Gap::newest`], or a newer record in the engine. So no result depends
 //! on which gaps a replica knows, and any of them may be forgotten.
