@@ -180,7 +180,7 @@ impl Groups {
         let (requests, log, most_bytes) = (queue.counter(), reader.clone(), config.retention.node_bytes);
         let backlog = queue.backlog().clone();
         let log_load =
-            move || LogLoad { requests: requests(), bytes: backlog.appended_bytes(), is_full: log.size_bytes() > most_bytes };
+            move || LogLoad { requests: requests(), bytes: backlog.appended_bytes(), is_full: log.needed_bytes() > most_bytes };
         let groups = Arc::new(Self {
             worker: Worker::start(config.options.tick()),
             links: Arc::new(Links::new(identity.clone(), config.transport.clone())),

@@ -131,17 +131,62 @@ async fn slow_transfer(keeps_log: bool) -> (Cluster, Group, ReplicaId) {
     if keeps_log {
         cluster.groups(0).keep_log_for_catch_up(Duration::from_secs(600));
     }
-    let at = cluster.add_node(2).await;
-    let replica = cluster.join(&leader, at).await;
-    cluster.add_learner(replica, NodeId(2)).await;
-    eventually("the transfer is under way", async || leader.outgoing().floor().is_some()).await;
+    let replica = begin_transfer(&mut cluster, &leader, 2).await;
     (cluster, leader, replica)
+}
+
+/// Adds a learner on a new node, and waits until it has accepted a snapshot.
+async fn begin_transfer(cluster: &mut Cluster, leader: &Group, node: u64) -> ReplicaId {
+    let at = cluster.add_node(node).await;
+    let replica = cluster.join(leader, at).await;
+    cluster.add_learner(replica, NodeId(node)).await;
+    eventually("the transfer is under way", async || leader.outgoing().floor().is_some()).await;
+    replica
+}
+
+/// Fills more than four log segments with writes that are rejected during apply, so that the partition does not grow.
+async fn outgrow_log(leader: &Group) {
+    for _ in 0..12 {
+        let mut rejected = put("k", &"v".repeat(512 * VALUE_BYTES), None);
+        rejected.epoch.bounds += 1;
+        leader.write(rejected).await.expect_err("its epoch is wrong");
+    }
+}
+
+/// Writes a little during a transfer, and checks that the transfer completes without a further attempt.
+async fn assert_transfer_survives_writes(cluster: &Cluster, leader: &Group, replica: ReplicaId) {
+    let failed = cluster.groups(0).snapshot_stats().failed;
+    write(leader, "new", 2).await;
+    cluster.caught_up(replica).await;
+    assert_eq!(
+        (cluster.groups(0).snapshot_stats().failed, cluster.groups(cluster.nodes.len() - 1).snapshot_stats().installed),
+        (failed, 1)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_size_limit_below_one_segment_does_not_abandon_a_transfer() {
+    let (cluster, leader, replica) = slow_transfer(false).await;
+    assert_transfer_survives_writes(&cluster, &leader, replica).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn segments_that_wait_to_be_recycled_do_not_abandon_a_transfer() {
+    // The first transfer keeps the log through a burst of writes. All those segments then become unneeded at once.
+    let (mut cluster, leader, first) = slow_transfer(true).await;
+    outgrow_log(&leader).await;
+    cluster.caught_up(first).await;
+    eventually("the burst is purged", async || cluster.groups(0).log_reader().needed_bytes() <= 1 << 20).await;
+    cluster.groups(0).laggards().lock().away_max = None;
+    let second = begin_transfer(&mut cluster, &leader, 3).await;
+    assert_transfer_survives_writes(&cluster, &leader, second).await;
+    assert!(cluster.groups(0).log_reader().segments() > 4, "the segments were recycled, so this test shows nothing");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_keeps_the_log_that_follows_it() {
     let (cluster, leader, replica) = slow_transfer(true).await;
-    write(&leader, "new", 2).await;
+    outgrow_log(&leader).await;
     eventually("it keeps its log", async || cluster.groups(0).laggards().lock().raised_bytes.is_some()).await;
     let failed = cluster.groups(0).snapshot_stats().failed;
     cluster.caught_up(replica).await;
@@ -151,7 +196,7 @@ async fn a_transfer_keeps_the_log_that_follows_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_whose_log_is_gone_is_not_finished() {
     let (cluster, leader, replica) = slow_transfer(false).await;
-    write(&leader, "new", 2).await;
+    outgrow_log(&leader).await;
     cluster.caught_up(replica).await;
     assert!(cluster.groups(0).snapshot_stats().failed > 0);
     assert_eq!(cluster.groups(1).snapshot_stats().installed, 1, "the outdated snapshot was installed too");

@@ -98,7 +98,7 @@ impl CatchUp {
         let (config, log) = (groups.config(), groups.log_reader());
         let (retention, size) = (&config.retention, log.size_bytes());
         let budget = free.map_or(retention.node_bytes, |free| budget(free, size, config.snapshots.disk_reserve_bytes));
-        if size > budget {
+        if log.needed_bytes() > budget {
             return None;
         }
         let mut floors = BTreeMap::new();

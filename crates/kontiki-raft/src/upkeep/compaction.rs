@@ -43,12 +43,22 @@ const LAG_MAX_PRESSED: u64 = 1024;
 /// Without them, the snapshot would be useless.
 const TRANSFER_PATIENCE: u64 = 4;
 
-/// How full the node's log is.
+/// How full the node's log is. Segments that only wait to be recycled do not count, because trimming cannot free them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Pressure {
     size_bytes: u64,
     /// The oldest and the newest segment.
     segments: (u64, u64),
+}
+
+impl Pressure {
+    /// Returns whether the entries that follow a snapshot in transit may be kept. The log shrinks only by whole segments, so a
+    /// size limit below one segment counts as one segment. Otherwise even an empty log could be too large, and a single write
+    /// during each transfer would keep a replica from ever catching up.
+    fn has_room_for_transfer(self, retention: &LogRetention) -> bool {
+        let (oldest, newest) = self.segments;
+        self.size_bytes <= retention.node_bytes.saturating_mul(TRANSFER_PATIENCE) || newest - oldest < TRANSFER_PATIENCE
+    }
 }
 
 /// A group's entries in the log.
@@ -114,7 +124,9 @@ async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp) {
 /// index on.
 fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTreeMap<PartitionId, u64>) -> Vec<Trim> {
     let log = groups.log_reader();
-    let pressure = Pressure { size_bytes: log.size_bytes(), segments: log.segment_range().unwrap_or_default() };
+    let (_, newest) = log.segment_range().unwrap_or_default();
+    let oldest = logs.iter().map(|kept| kept.footprint.segment).fold(newest, u64::min);
+    let pressure = Pressure { size_bytes: log.needed_bytes(), segments: (oldest, newest) };
     let mut due = Vec::new();
     for Kept { group, footprint: kept, old } in logs {
         let partition = group.partition();
@@ -181,7 +193,7 @@ fn wanted(retention: &LogRetention, pressure: Pressure, kept: &Footprint, old: u
 fn needed_from(group: &Group, retention: &LogRetention, pressure: Pressure, transfer: Option<u64>) -> u64 {
     let applied_next = group.progress().applied().0.map_or(0, |id| id.index + 1);
     let mut needed = applied_next;
-    if pressure.size_bytes <= retention.node_bytes.saturating_mul(TRANSFER_PATIENCE) {
+    if pressure.has_room_for_transfer(retention) {
         needed = needed.min(transfer.unwrap_or(u64::MAX));
     }
     let pressed = pressure.size_bytes > retention.node_bytes;

@@ -40,7 +40,7 @@ fn act(groups: &Groups, hang: Option<DiskHang>) {
     let config = groups.config();
     // If only the engine hangs, the log still works and may be needed for a majority. The log cannot be trimmed though, so
     // appends are refused once it is too large.
-    let piles_up = |hang: DiskHang| hang.is_of_log() || groups.log_reader().size_bytes() > groups.log_bytes_max();
+    let piles_up = |hang: DiskHang| hang.is_of_log() || groups.log_reader().needed_bytes() > groups.log_bytes_max();
     groups.disk_watch().refuse_appends(hang.is_some_and(|hang| hang.lasted() >= REFUSES_AFTER && piles_up(hang)));
     for group in groups.all() {
         group.bypass().set(hang.is_some() && !group.is_leader());

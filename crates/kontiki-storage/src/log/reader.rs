@@ -151,6 +151,16 @@ impl LogReader {
         self.shared.state.read().segments.values().map(|segment| segment.size).sum()
     }
 
+    /// Returns the total bytes of the segments that are still needed: the active one, and those from the oldest live entry on.
+    ///
+    /// Compare this, not [`Self::size_bytes`], with a limit that purging should restore. Older segments are recycled only when
+    /// the active one is full, which can take days if few writes arrive.
+    pub fn needed_bytes(&self) -> u64 {
+        let state = self.shared.state.read();
+        let oldest = state.index.oldest().map(|(_, segment)| segment).or(state.segments.keys().next_back().copied());
+        state.segments.range(oldest.unwrap_or_default()..).map(|(_, segment)| segment.size).sum()
+    }
+
     /// Returns the number of segments.
     pub fn segments(&self) -> usize {
         self.shared.state.read().segments.len()
