@@ -21,7 +21,7 @@ pub(super) enum Claim {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Seat {
     pub(super) claim: Claim,
-    /// Whether this worker should own the lane, whoever has claimed it now.
+    /// Whether this worker should own the lane, regardless of which worker holds it.
     pub(super) is_due: bool,
 }
 
