@@ -22,8 +22,8 @@ use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
-    CallError, ClusterId, KeyRange, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply, SessionId,
-    Version, Write, WriteReply, pinned,
+    CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply,
+    SessionId, Version, Write, WriteReply, pinned,
 };
 use tokio::time::Instant;
 
@@ -268,6 +268,12 @@ pub trait Endpoint: Send + Sync + 'static {
 
     /// Returns the node's cluster id, if it is known without a request.
     fn cluster(&self) -> Option<ClusterId> {
+        None
+    }
+
+    /// Returns the cluster level that the node has adopted, if it is known without a request.
+    #[doc(hidden)]
+    fn cluster_level(&self) -> Option<Level> {
         None
     }
 

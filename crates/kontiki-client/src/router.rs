@@ -210,7 +210,7 @@ impl Router {
         place: impl Fn(&PartitionMap) -> Place<R>,
     ) -> Result<(Target, R), Failure> {
         loop {
-            let view = self.map.view();
+            let view = self.view();
             let (at, asked) = match place(&view.map) {
                 Place::At(at, asked) => (at, asked),
                 Place::Across(reject) => return Err(Failure::Across(reject)),

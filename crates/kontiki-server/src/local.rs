@@ -38,8 +38,8 @@ use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
-    Bytes, CallError, ClusterId, KeyRange, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject,
-    Reply, Retry, SessionId, Version, Write, WriteReply, limits,
+    Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply,
+    Reject, Reply, Retry, SessionId, Version, Write, WriteReply, limits,
 };
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -413,6 +413,10 @@ impl Endpoint for Local {
 
     fn cluster(&self) -> Option<ClusterId> {
         (!self.this.is_id_provisional()).then(|| self.this.identity().cluster)
+    }
+
+    fn cluster_level(&self) -> Option<Level> {
+        Some(self.this.level().now())
     }
 
     fn contact(&self) -> Contact {

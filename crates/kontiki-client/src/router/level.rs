@@ -1,12 +1,29 @@
-//! Waits briefly for a new cluster to reach the cluster level (cluster version) that a feature needs. Older nodes do not support
-//! the calls that a level introduces.
+//! Follows the cluster level (cluster version), and waits briefly for a new cluster to reach the level that a feature needs.
+//! Older nodes do not support the calls that a level introduces.
+
+use std::sync::Arc;
 
 use kontiki_types::{CallError, Level};
 
+use super::map_cache::View;
 use super::txn::LEVEL_RISES_WITHIN;
 use super::{Call, Router};
 
 impl Router {
+    /// Returns the cached map, with a cluster level that is no lower than the embedded node's. An embedded client refreshes its
+    /// map only after errors, so it would otherwise never use the optional features of a level that is reached later.
+    #[inline]
+    pub(crate) fn view(&self) -> Arc<View> {
+        let view = self.map.view();
+        if view.map.level < Level::NEWEST
+            && let Some(level) = self.peers.local_level().filter(|level| *level > view.map.level)
+        {
+            self.map.raise_level(level);
+            return self.map.view();
+        }
+        view
+    }
+
     /// Waits until the cluster is at `level`. `what` names the feature for the error message, in the plural.
     pub(crate) async fn await_level(&self, level: Level, what: &str, call: &mut Call) -> Result<(), CallError> {
         loop {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use kontiki_types::{Descriptor, NodeId, PartitionId, PartitionMap};
+use kontiki_types::{Descriptor, Level, NodeId, PartitionId, PartitionMap};
 use parking_lot::{Mutex, RwLock};
 
 /// An immutable snapshot of the cached partition map, with its generation number.
@@ -62,6 +62,15 @@ impl MapCache {
         self.set(fetched, &mut ids);
     }
 
+    /// Raises the cached cluster level. The generation stays, because the descriptors are no newer than before.
+    #[cold]
+    pub(crate) fn raise_level(&self, level: Level) {
+        let _changing = self.change.lock();
+        let View { map, generation, gone } = &*self.view();
+        let map = Arc::new(PartitionMap { level: level.max(map.level), ..PartitionMap::clone(map) });
+        self.view.store(Arc::new(View { map, generation: *generation, gone: gone.clone() }));
+    }
+
     /// Adds descriptors from a `StaleEpoch` reply. Returns whether one was new.
     pub(crate) fn learn(&self, descriptors: &[Descriptor]) -> bool {
         let known = self.view.load();
@@ -99,7 +108,7 @@ impl MapCache {
 #[cfg(test)]
 mod tests {
     use kontiki_types::partition::initial_partitions;
-    use kontiki_types::{Bytes, KeyRange, Level, NamespaceId, key};
+    use kontiki_types::{Bytes, KeyRange, NamespaceId, key};
 
     use super::*;
 

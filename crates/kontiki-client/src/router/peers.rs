@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kontiki_types::command::Route;
-use kontiki_types::{ClusterId, NodeId, NodeState, PartitionMap, Read, ReadLevel};
+use kontiki_types::{ClusterId, Level, NodeId, NodeState, PartitionMap, Read, ReadLevel};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -53,6 +53,11 @@ impl Peers {
     /// The node inside this process, if there is one.
     pub(crate) fn local(&self) -> Option<NodeId> {
         self.local.as_ref().map(|(node, _)| *node)
+    }
+
+    /// The cluster level that the node inside this process has adopted.
+    pub(crate) fn local_level(&self) -> Option<Level> {
+        self.local.as_ref()?.1.cluster_level()
     }
 
     /// Whether this client is embedded in a node that has stopped.

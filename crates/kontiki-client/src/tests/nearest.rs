@@ -31,7 +31,10 @@ async fn an_embedded_client_reads_its_own_replica_once_the_cluster_level_allows_
         assert_eq!(asked(&cluster, &cluster.embedded(node, options())).await, [node]);
     }
     cluster.state().level = Level::COUNTERS;
-    assert_eq!(asked(&cluster, &cluster.embedded(2, options())).await, [1]);
+    let client = cluster.embedded(2, options());
+    assert_eq!(asked(&cluster, &client).await, [1]);
+    cluster.state().level = Level::FEW_PARTITIONS;
+    assert_eq!(asked(&cluster, &client).await, [2], "no error has made the client refresh its map");
 }
 
 #[tokio::test(start_paused = true)]

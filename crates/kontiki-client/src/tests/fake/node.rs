@@ -105,6 +105,10 @@ impl Endpoint for Node {
         }
     }
 
+    fn cluster_level(&self) -> Option<Level> {
+        Some(self.cluster.state().level)
+    }
+
     fn as_follower(&self) -> Option<Arc<dyn Endpoint>> {
         Some(Arc::new(Self { is_follower: true, ..self.cluster.node(self.id) }))
     }
