@@ -1,5 +1,7 @@
 //! Tests trimming logs that are in use, on nodes that crash.
 
+use std::sync::atomic::Ordering;
+
 use kontiki_types::limits::APPENDS_UNANSWERED_MAX;
 use kontiki_types::read::ReadData;
 use kontiki_types::reshape::Split;
@@ -178,6 +180,22 @@ async fn all_replicas_of_a_child_vote_for_its_first_without_any_message() {
         let first = LeaderId { term: 2, node_id: group.descriptor().replicas[0].id.0 };
         eventually("it votes", async || group.log().vote().is_some_and(|vote| vote.leader_id == first)).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_child_that_the_map_announces_first_opens_without_a_flush() {
+    let cluster = Cluster::start_patient().await;
+    let leader = cluster.leader().await;
+    let (child, epoch, at) = (PartitionId(3), leader.descriptor().epoch, cluster.place_of(&leader));
+    let groups = cluster.groups(at);
+    let unopened = groups.hold_opening(child).await;
+    // Queue for the lock ahead of the split's own task.
+    let mut creating = Box::pin(groups.create_empty(Descriptor::new(child, KeyRange::default(), &[]), leader.replica()));
+    assert!(futures::poll!(&mut creating).is_pending());
+    leader.split(Split { epoch, at: user("m"), child_is_left: false, child, first: leader.node() }).await.expect("splits");
+    cluster.nodes[at].unflushable.store(true, Ordering::SeqCst);
+    drop(unopened);
+    assert_eq!(creating.await.expect("opens").descriptor().range.start, user("m"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

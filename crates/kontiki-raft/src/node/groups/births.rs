@@ -37,6 +37,8 @@ const STANDS_FOR: Duration = Duration::from_secs(3);
 const VOTE_WAITS: Duration = Duration::from_millis(100);
 /// The maximum number of messages that may wait at the same time for a split to create their replica.
 const VOTES_WAITING_MAX: usize = 64;
+/// How long others wait for a split's own task to open the new replica.
+const OPENS_WITHIN: Duration = Duration::from_secs(1);
 /// The pause before a retry after a disk fault.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
@@ -130,6 +132,19 @@ impl Groups {
         }
         let Some(machine) = self.open_machine(child).await? else { return Ok(None) };
         self.start(machine).await.map(Some)
+    }
+
+    /// Takes the lock for creating a partition's replica. If a split has just created that replica, lets the split's own task open
+    /// it first. Any other way of opening it flushes the engine, and its keys would be unavailable meanwhile.
+    pub(super) async fn lock_after_split(&self, partition: PartitionId) -> impl Sized {
+        let lock = self.creating.lock(partition).await;
+        let is_parent = |parent: &Group| parent.reader().last_child().is_some_and(|child| child.id == partition);
+        if self.get(partition).is_some() || !self.all().iter().any(is_parent) {
+            return lock;
+        }
+        drop(lock);
+        self.await_open(partition, OPENS_WITHIN).await;
+        self.creating.lock(partition).await
     }
 
     /// Keeps a partition's replica from being opened, until the returned guard is dropped.

@@ -44,7 +44,7 @@ impl Groups {
     /// node ([`Groups::destroy`]), or if the range overlaps that of another partition on this node.
     pub async fn create_empty(&self, descriptor: Descriptor, replica: ReplicaId) -> Result<Group, Fault> {
         let partition = descriptor.id;
-        let _one_at_a_time = self.creating.lock(partition).await;
+        let _one_at_a_time = self.lock_after_split(partition).await;
         if let Some(group) = self.get(partition) {
             return self.same_replica(group.replica(), replica, partition).map(|()| group);
         }
