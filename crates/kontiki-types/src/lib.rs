@@ -13,6 +13,7 @@
 //!   counter                                           atomic adds
 //!   watch                                             events and resume tokens
 //!   read                                              reads, which bypass the log
+//!   report                                            where a call has spent its time
 //!   error ── limits ── encoding                       errors, size limits and serialisation
 //!   level                                             the commands and formats that all nodes support
 //!   access ── namespace                               callers, users, permissions and namespaces
@@ -41,6 +42,7 @@ pub mod partitioning;
 pub mod pinned;
 pub mod read;
 pub mod reply;
+pub mod report;
 pub mod reshape;
 pub mod session;
 pub mod txn;

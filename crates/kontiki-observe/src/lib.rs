@@ -1,0 +1,20 @@
+//! Finds out where a call spends its time, and passes that on to whoever asked.
+//!
+//! ```text
+//!   stopwatch   the code that waits names its stage; the node that serves the call adds up the times
+//!   explain     collects the reports of all calls that a future makes, on any node
+//!   trace       carries the context of a trace from one process to the next
+//! ```
+//!
+//! All three keep their context in thread-local variables, which are set only while a future is polled. So no function
+//! between the caller and the code that waits needs another argument.
+//!
+//! **Invariant:** a task inherits no context unless its future is wrapped in [`inherit`].
+
+mod explain;
+mod stopwatch;
+mod trace;
+
+pub use explain::{Explanation, collect, explained, inherit, is_explaining};
+pub use stopwatch::{Blocker, Stopwatch, blocked, replicating, waiting};
+pub use trace::{Propagator, TRACE_TARGET, may_trace, request_span, set_propagator, traceparent};
