@@ -134,6 +134,26 @@ async fn listings_have_each_entry_once_across_pages_and_partitions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn slow_calls_are_listed_newest_first_with_their_stages() {
+    let (quick, _folder) = node(|builder| builder.slow_call(Duration::MAX)).await;
+    let empty = page(&Console::new(quick.client()), "?page=slow", 200).await;
+    assert!(empty.contains("No slow call has been recorded") && !empty.contains("<table"), "{empty}");
+
+    let (node, _folder) = node(|builder| builder.slow_call(Duration::ZERO)).await;
+    let client = node.client();
+    client.put("hidden/key", "hidden value").await.unwrap();
+    client.write(WriteBatch::new().if_absent("hidden/key").put("hidden/key", "")).await.unwrap_err();
+    let shown = page(&Console::new(client).without_keys(), "?page=slow", 200).await;
+    assert!(!shown.contains("hidden/") && !shown.contains("hidden value") && !shown.contains("style="), "{shown}");
+    let writes: Vec<_> = shown.split("<tr>").filter(|row| row.contains("<td>write</td><td>p2</td>")).collect();
+    let [refused, written] = writes[..] else { panic!("two writes are listed: {shown}") };
+    assert!(refused.contains("condition_failed") && !written.contains("condition_failed"), "{shown}");
+    for part in ["<th>n1</th>", "<rect class=\"stage commit\"", "(own fsync "] {
+        assert!(written.contains(part), "{part} is missing: {written}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_mounted_console_answers_only_gets_for_its_own_hosts() {
     let (node, _folder) = node(|builder| builder).await;
     let app = Router::new().nest_service("/admin/store", Console::new(node.client()).hosts(["Admin.example:8443"]));
@@ -171,7 +191,7 @@ async fn a_restricted_user_sees_only_what_it_may() {
     client.grant("clerk", [Right::Read.on_prefix("shop/")]).await.unwrap();
 
     let console = Console::new(client.acting_as("clerk"));
-    for name in ["overview", "nodes", "partitions", "keys", "transactions", "audit"] {
+    for name in ["overview", "nodes", "partitions", "slow", "keys", "transactions", "audit"] {
         let denied = page(&console, &format!("?page={name}"), 403).await;
         assert!(!denied.contains("hidden/"), "{denied}");
     }
@@ -194,7 +214,7 @@ async fn the_port_of_a_node_shows_no_keys() {
     client.put("hidden/key", "hidden value").await.unwrap();
     let _held = Lock::new(&client, "hidden/lock").acquire().await.unwrap();
     let server = &cluster.nodes()[0];
-    let shown = ["", "overview", "nodes", "partitions", "namespaces"].map(|name| (name, 200));
+    let shown = ["", "overview", "nodes", "partitions", "slow", "namespaces"].map(|name| (name, 200));
     let absent = ["keys", "value", "download", "leases", "lease", "transactions", "audit"].map(|name| (name, 404));
     for (name, status) in shown.into_iter().chain(absent) {
         let (code, text) = server.http_get(&format!("/?page={name}&key=hidden/key")).await.unwrap();
@@ -248,6 +268,7 @@ async fn a_hanging_node_and_a_lost_majority_are_named_quickly() {
 
     kill(Pid::from_raw(cluster.node(3).pid().expect("it runs") as i32), Signal::SIGSTOP).unwrap();
     comes_to_say("", &["n3 does not respond", "Under-replicated: 3 of 3"]).await;
+    comes_to_say("?page=slow", &["The slow calls of n3 are missing"]).await;
     cluster.node(2).kill().await;
     comes_to_say("", &["No majority: 3 of 3", "n2 does not respond", "n3 does not respond"]).await;
     comes_to_say("?page=audit", &["cannot serve this page", "No majority"]).await;

@@ -6,10 +6,11 @@ use crate::query::{Link, Query};
 use crate::text;
 
 /// The entries of the navigation bar: page name, title, and whether the page reveals stored keys.
-pub(crate) const SECTIONS: [(&str, &str, bool); 8] = [
+pub(crate) const SECTIONS: [(&str, &str, bool); 9] = [
     ("overview", "Overview", false),
     ("nodes", "Nodes", false),
     ("partitions", "Partitions", false),
+    ("slow", "Slow calls", false),
     ("keys", "Keys", true),
     ("leases", "Leases", true),
     ("transactions", "Transactions", true),

@@ -1,5 +1,5 @@
-//! A read-only web console for a Kontiki cluster: problems, nodes, partitions, keys, leases, transactions, namespaces and
-//! the audit log. It is rendered on the server, and has no JavaScript.
+//! A read-only web console for a Kontiki cluster: problems, nodes, partitions, slow calls, keys, leases, transactions,
+//! namespaces and the audit log. It is rendered on the server, and has no JavaScript.
 //!
 //! [`Console`] is a `tower` service over the types of the crate `http`, so it does not depend on the version of a web framework.
 //! It shows whatever its client may see and has no login, so mount it behind your application's authentication.

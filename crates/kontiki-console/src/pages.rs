@@ -8,6 +8,7 @@ mod nodes;
 mod overview;
 mod partitions;
 mod picture;
+mod slow;
 mod transactions;
 mod value;
 
@@ -102,6 +103,7 @@ async fn answer(client: &Client, shows_keys: bool, query: &Query) -> Result<Answ
         "leases" => leases::list(&in_namespace(client, query).await?, query).await?,
         "lease" => return leases::one(&in_namespace(client, query).await?, query).await,
         "transactions" => transactions::page(client).await?,
+        "slow" => slow::page(client).await?,
         "namespaces" => namespaces::page(client, shows_keys).await?,
         "audit" => audit::page(client, query).await?,
         page => {

@@ -1,0 +1,114 @@
+//! The slow calls of all nodes, newest first, each with a bar that divides its duration among its stages.
+
+use std::cmp::Reverse;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use kontiki_client::{CallReport, Client, Error, ErrorKind, Millis, StageTime};
+use maud::{Markup, html};
+
+use crate::layout::{self, Tone};
+use crate::text;
+
+const ROWS_MAX: usize = 200;
+/// The width and the height of a bar, in pixels.
+const WIDTH: f64 = 120.0;
+const HEIGHT: f64 = 10.0;
+
+const NOTHING: &str = "No slow call has been recorded. A call that takes longer than its node's threshold, 250 ms by default, \
+                       appears here with the disk, peer or lock that it waited for.";
+
+pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
+    let answers = client.slow_calls().await?;
+    let has_answer = answers.iter().any(|(_, answer)| answer.is_ok());
+    let (mut all, mut missing) = (Vec::new(), Vec::new());
+    for (node, answer) in answers {
+        match answer {
+            Ok(calls) => all.extend(calls.into_iter().rev().map(|call| (node.id, call))),
+            Err(error) if !has_answer || error.kind() == ErrorKind::Denied => return Err(error),
+            Err(error) => missing.push((format!("The slow calls of {} are missing", node.id), error.to_string())),
+        }
+    }
+    all.sort_by_key(|(_, call)| Reverse(call.ended_ms));
+    let now_ms = now_ms();
+    let rows = html! {
+        @for (node, call) in all.iter().take(ROWS_MAX) {
+            tr {
+                th { (node) }
+                td.number title=(text::time(call.ended_ms)) { (text::duration(now_ms.saturating_sub(call.ended_ms))) }
+                td { (call.operation) }
+                td { @if let Some(partition) = call.partition { (partition) } @else { "–" } }
+                td.number { (Millis::from(call.took)) }
+                td { @if let Some(kind) = &call.error { (layout::pill(Tone::Critical, kind)) } @else { "–" } }
+                td { (bar(call)) }
+                td.wide { @for time in notable(call) { (described(time)) } }
+            }
+        }
+    };
+    Ok(html! {
+        h1 { "Slow calls" small { "where their time went, newest first" } }
+        @for (title, detail) in &missing { (layout::notice(Tone::Warning, title, detail)) }
+        @if all.is_empty() {
+            (layout::empty(NOTHING))
+        } @else {
+            (layout::table(&["Node", ">Age", "Operation", "Partition", ">Duration", "Error", "Shares", "Stages"], rows))
+        }
+        @if all.len() > ROWS_MAX { p.muted { "These are the newest " (ROWS_MAX) " of " (all.len()) " calls." } }
+    })
+}
+
+#[allow(clippy::disallowed_methods, reason = "the console's wall clock, which only displays ages")]
+fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+/// Returns the stages that took at least a hundredth of the call, the longest first.
+fn notable(call: &CallReport) -> impl Iterator<Item = &StageTime> {
+    call.stages.iter().filter(|time| time.took >= call.took / 100)
+}
+
+fn bar(call: &CallReport) -> Markup {
+    let total = notable(call).map(|time| time.took.as_secs_f64()).sum::<f64>();
+    let parts = notable(call).scan(0.0, |end, time| {
+        let (start, width) = (*end, time.took.as_secs_f64() / total * WIDTH);
+        *end += width;
+        Some((time.stage.name(), format!("{start:.1}"), format!("{width:.1}")))
+    });
+    html! {
+        // Screen readers skip the bar, because the next cell says the same in words.
+        svg.shares width=(WIDTH) height=(HEIGHT) role="presentation" {
+            @for (name, x, width) in parts {
+                rect class={ "stage " (name) } x=(x) width=(width) height=(HEIGHT) {}
+            }
+        }
+    }
+}
+
+fn described(time: &StageTime) -> Markup {
+    html! {
+        div {
+            i class={ "stage " (time.stage.name()) } {}
+            (time.stage.name()) " " (Millis::from(time.took))
+            @if !time.cause.is_empty() { " " span.muted { "(" (time.cause) ")" } }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use kontiki_client::Stage;
+
+    use super::*;
+
+    #[test]
+    fn the_notable_stages_fill_the_bar_side_by_side() {
+        let mut call = CallReport::new("write", Duration::from_millis(401));
+        for (stage, ms) in [(Stage::Queue, 100), (Stage::Commit, 300), (Stage::Apply, 1)] {
+            call.add(StageTime::new(stage, Duration::from_millis(ms), ""));
+        }
+        let bar = bar(&call).into_string();
+        assert!(bar.contains(r#"class="stage commit" x="0.0" width="90.0""#), "{bar}");
+        assert!(bar.contains(r#"class="stage queue" x="90.0" width="30.0""#) && !bar.contains("apply"), "{bar}");
+    }
+}
