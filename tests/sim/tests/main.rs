@@ -3,5 +3,6 @@
 mod budgets;
 mod older_copy;
 mod seeds;
+mod slow_calls;
 
 kontiki_testing::deterministic!();

@@ -9,6 +9,7 @@ use kontiki::{
     Bytes, CallError, ChangesOptions, Client, Denial, Error, ErrorKind, KeyRange, NamespaceId, PartitionId, ReadLevel,
     ScanOptions, Version, WatchOptions, key,
 };
+use kontiki_proto::v1::diagnostics_client::DiagnosticsClient;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::v1::leases_client::LeasesClient;
 use kontiki_proto::v1::stream_answer::Response;
@@ -48,6 +49,7 @@ enum Call {
     Lifetimes(&'static str, &'static str),
     Renew(&'static str),
     Ttl(&'static str),
+    SlowCalls,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -114,6 +116,7 @@ const MATRIX: &[(Call, &str)] = &[
     (Call::Write(Part::End, "a"), "UUUPPPPP."),
     (Call::Write(Part::Leased, "b/3"), "UUUPPP..."),
     (Call::Write(Part::Leased, "a"), "UUUPPPPP."),
+    (Call::SlowCalls, "UUUPPPPP."),
 ];
 
 fn internal(user: &str) -> Bytes {
@@ -161,6 +164,7 @@ async fn by_client(client: &Client, call: Call, at: Version) -> char {
         Call::Lifetimes(start, end) => client.lifetimes(start, end, at).await.map(drop),
         Call::Ttl(key) => client.ttl(key).await.map(drop),
         Call::Renew(at) => client.renew_leases(&[LeaseRef { id: LeaseId(4), at: internal(at) }], false).await.map(drop),
+        Call::SlowCalls => client.slow_calls().await.and_then(|all| all.into_iter().try_for_each(|(_, calls)| calls.map(drop))),
     };
     let Some(error) = done.err().filter(|error| !matches!(error.kind(), ErrorKind::ConditionFailed | ErrorKind::LeaseEnded))
     else {
@@ -203,7 +207,7 @@ impl Wire {
     }
 
     async fn streamed(&self, question: Question, on_behalf: Bytes) -> Result<(), Status> {
-        let calls = vec![v1::StreamCall { id: 1, timeout_ms: 0, request: Some(question), on_behalf }];
+        let calls = vec![v1::StreamCall { id: 1, timeout_ms: 0, request: Some(question), on_behalf, ..Default::default() }];
         let mut answers = KvClient::new(self.channel.clone())
             .stream(self.request(stream::iter([v1::StreamRequest { calls }])))
             .await?
@@ -278,6 +282,10 @@ impl Wire {
                     ..Default::default()
                 };
                 return LeasesClient::new(self.channel.clone()).renew(self.request(asked)).await.map(drop);
+            }
+            Call::SlowCalls => {
+                let mut diagnostics = DiagnosticsClient::new(self.channel.clone());
+                return diagnostics.slow_calls(self.request(v1::SlowCallsRequest {})).await.map(drop);
             }
             Call::Session => {
                 return kv

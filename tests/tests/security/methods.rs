@@ -26,6 +26,7 @@ fn expected(service: &str, method: &str) -> &'static str {
         ("Kv" | "Watch" | "Leases" | "Pinned", _) | ("Cluster", "Partitions") | ("Namespaces", "List") => "UU.....",
         // An empty change is rejected as invalid before it is authorized.
         ("Access", "Users" | "Change" | "AwaitRules" | "CheckWrite") => "UU.....",
+        ("Diagnostics", "SlowCalls") => "UUP....",
         // An empty message changes no setting.
         ("Cluster", "Status" | "Nodes") | ("Partitioning", "Settings" | "Report") => "UUP....",
         _ => "UUPP...",

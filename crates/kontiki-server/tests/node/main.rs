@@ -9,6 +9,7 @@
 mod alone;
 mod answers;
 mod disks;
+mod explanations;
 mod follower_reads;
 mod forgets;
 mod gate;
