@@ -6,6 +6,7 @@ mod cert;
 mod cluster;
 mod console;
 mod etcd;
+mod explain;
 mod export;
 mod import;
 mod keys;
@@ -18,8 +19,10 @@ mod namespace;
 mod node;
 mod partition;
 mod recover;
+mod reports;
 mod restore;
 mod server;
+mod slow;
 mod systemd;
 mod txn;
 mod unheeded;
@@ -33,6 +36,7 @@ use kontiki::ErrorKind;
 use kontiki::namespace::DEFAULT_NAME;
 use kontiki_client::{Client, ClientOptions};
 
+use self::explain::Explain;
 use crate::args::access::CertCommand;
 use crate::args::etcd::EtcdCommand;
 use crate::args::{HighArgs, LowArgs, Task};
@@ -42,7 +46,8 @@ use crate::settings::{CredentialSources, Credentials};
 
 /// Runs the requested command.
 pub async fn run(args: HighArgs) -> Result<(), Stop> {
-    let HighArgs { endpoints, credentials, namespace, output, encoding, timeout, task, .. } = args;
+    let HighArgs { endpoints, credentials, namespace, output, encoding, timeout, explain, task, .. } = args;
+    let explain = Explain(explain.then_some(output));
     let output = Output { format: output, encoding };
     let credentials = || CredentialSources::of_client(&credentials)?.load();
     let connect = async || connect(&endpoints, timeout, credentials()?).await;
@@ -63,15 +68,17 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::Etcd(EtcdCommand::Import(asked)) => etcd::import(&connect().await?, namespace, output, asked).await,
         Task::Completions(shell) => completions(shell),
         Task::ManPages(dir) => man_pages::write(&dir),
-        Task::Get { key, raw, level } => keys::get(&with_keys().await?, output, key, raw, level).await,
+        Task::Get { key, raw, level } => explain.run(keys::get(&with_keys().await?, output, key, raw, level)).await,
         Task::Put { key, value, expiry, conditions } => {
-            keys::put(&with_keys().await?, output, key, value, expiry, conditions).await
+            explain.run(keys::put(&with_keys().await?, output, key, value, expiry, conditions)).await
         }
-        Task::Add { key, increment, conditions } => keys::add(&with_keys().await?, output, key, increment, conditions).await,
+        Task::Add { key, increment, conditions } => {
+            explain.run(keys::add(&with_keys().await?, output, key, increment, conditions)).await
+        }
         Task::Ttl(key) => keys::ttl(&with_keys().await?, output, key).await,
-        Task::Delete { key, conditions } => keys::delete(&with_keys().await?, output, key, conditions).await,
-        Task::DeleteRange(span) => keys::delete_range(&with_keys().await?, output, span).await,
-        Task::Scan(scan) => keys::scan(&with_keys().await?, output, scan).await,
+        Task::Delete { key, conditions } => explain.run(keys::delete(&with_keys().await?, output, key, conditions)).await,
+        Task::DeleteRange(span) => explain.run(keys::delete_range(&with_keys().await?, output, span)).await,
+        Task::Scan(scan) => explain.run(keys::scan(&with_keys().await?, output, scan)).await,
         Task::Watch { options, keys_only } => watch::run(&with_keys().await?, output, options, keys_only).await,
         Task::Lock(name, asked) => match lock::parent() {
             None => lock::relay::run().await,
@@ -90,6 +97,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::RestoreInto(asked) => restore::into(&connect().await?, namespace, output, asked).await,
         Task::Recover(asked) => recover::run(output, asked, !credentials()?.is_empty()).await,
         Task::Status => cluster::status(&connect().await?, output).await,
+        Task::Slow => slow::list(&connect().await?, output).await,
         Task::Console(listen) => console::run(with_keys().await?, output, listen).await,
         Task::Partition(task) => partition::run(&with_keys().await?, output, task).await,
         Task::Transactions => txn::list(&connect().await?, output).await,

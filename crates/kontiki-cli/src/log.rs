@@ -1,19 +1,33 @@
 //! Writes to standard error: the filtered log, as text or JSON, and notes to the user. A line that cannot be written is
-//! dropped, and the command continues.
+//! dropped, and the command continues. A server can also export traces.
+//!
+//! ```text
+//!   events, and all other spans ── log filter ──> queue ──> standard error
+//!   the spans of calls ─────────── sampling ────> otlp ───> an OpenTelemetry collector
+//! ```
 
+mod otlp;
+mod propagator;
 mod queue;
+mod sampling;
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use tracing_subscriber::EnvFilter;
+use kontiki::TRACE_TARGET;
+use tracing::Dispatch;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Layer, Registry};
 
 use crate::args::LogFormat;
 use crate::failure::Failure;
+use crate::settings::ServerSettings;
 use crate::text::bare;
 use queue::Queue;
+use sampling::Traces;
 
 /// The queue of the non-blocking log, if that is in use.
 static QUEUE: OnceLock<Queue> = OnceLock::new();
@@ -21,23 +35,46 @@ static QUEUE: OnceLock<Queue> = OnceLock::new();
 const READER_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Starts logging. The filter is a level, or targets with levels: `info,kontiki_raft=debug`. With `never_blocks`, lines go
-/// through a queue, so that a stalled reader of standard error cannot block a server or a lock holder.
-pub fn start(filter: &str, format: LogFormat, never_blocks: bool) -> Result<(), Failure> {
-    let parsed = EnvFilter::builder().parse(directives(filter)).map_err(|error| {
-        Failure::usage(format!("the log filter `{filter}` does not parse ({error}); give a level (error, warn, info, debug, trace) or info,kontiki_raft=debug"))
-    })?;
+/// through a queue, so that a stalled reader of standard error cannot block a server or a lock holder. Also starts the export
+/// of traces, if the settings of a `server` name a collector.
+pub fn start(filter: &str, format: LogFormat, never_blocks: bool, server: Option<&ServerSettings>) -> Result<(), Failure> {
+    let filter = parse(filter)?;
+    let traces = server.map(otlp::start).transpose()?.flatten();
     let queue = if never_blocks { Queue::start(io::stderr(), lost).ok() } else { None };
     let writer = match queue.map(|queue| QUEUE.get_or_init(|| queue)) {
         Some(queue) => BoxMakeWriter::new(move || queue.clone()),
         None => BoxMakeWriter::new(io::stderr),
     };
-    // By default, `tracing_subscriber` would report write errors on standard error too, and panic if that fails.
-    let builder = tracing_subscriber::fmt().log_internal_errors(false).with_env_filter(parsed).with_writer(writer);
-    let started = match format {
-        LogFormat::Text => builder.with_ansi(io::stderr().is_terminal()).try_init(),
-        LogFormat::Json => builder.json().flatten_event(true).try_init(),
-    };
+    let started = subscriber(lines(format, writer, io::stderr().is_terminal()), filter, traces).try_init();
     started.map_err(|error| Failure::internal(format!("logging could not be started: {error}")))
+}
+
+/// Parses a log filter. At no level does it admit the spans of traces, which would otherwise appear as the context of log lines.
+fn parse(filter: &str) -> Result<EnvFilter, Failure> {
+    EnvFilter::builder().parse(format!("{},{TRACE_TARGET}=off", directives(filter))).map_err(|error| {
+        Failure::usage(format!("the log filter `{filter}` does not parse ({error}); give a level (error, warn, info, debug, trace) or info,kontiki_raft=debug"))
+    })
+}
+
+/// The layer that writes log lines.
+type Lines = Box<dyn Layer<Registry> + Send + Sync>;
+
+fn lines(format: LogFormat, writer: BoxMakeWriter, has_colours: bool) -> Lines {
+    // By default, `tracing_subscriber` would report write errors on standard error too, and panic if that fails.
+    let layer = tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(writer);
+    match format {
+        LogFormat::Text => layer.with_ansi(has_colours).boxed(),
+        LogFormat::Json => layer.json().flatten_event(true).boxed(),
+    }
+}
+
+/// Combines the log with the export of traces. Each has its own filter then, so that neither affects the other.
+fn subscriber(lines: Lines, filter: EnvFilter, traces: Option<Traces>) -> Dispatch {
+    let registry = tracing_subscriber::registry();
+    match traces {
+        None => registry.with(lines).with(filter).into(),
+        Some(traces) => registry.with(lines.with_filter(filter)).with(traces.layer()).into(),
+    }
 }
 
 /// Translates log level names that other programs use into those of `tracing`. They would otherwise be parsed as target names,
@@ -68,28 +105,13 @@ pub fn say(text: &str) {
     }
 }
 
-/// Waits a bounded time for queued lines to be written.
+/// Waits a bounded time for queued spans to be exported, and for queued lines to be written.
 pub fn finish() {
+    otlp::finish();
     if let Some(queue) = QUEUE.get() {
         queue.is_written_within(READER_PATIENCE);
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn levels_of_other_programs_are_understood() {
-        for (typed, meant) in [
-            ("info", "info"),
-            (" \"debug\" ", "debug"),
-            ("warning", "warn"),
-            ("info, kontiki_raft=debug,", "info,kontiki_raft=debug"),
-            ("fatal", "error"),
-        ] {
-            assert_eq!(directives(typed), meant, "{typed}");
-            EnvFilter::builder().parse(directives(typed)).expect(typed);
-        }
-    }
-}
+mod tests;

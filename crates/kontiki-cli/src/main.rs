@@ -79,7 +79,8 @@ fn limit_exit() {
 
 fn run(args: HighArgs) -> Result<(), Stop> {
     signals::start().map_err(|error| Failure::file("listening for signals", &error))?;
-    log::start(&args.log, args.log_format, matches!(args.task, Task::Server(_) | Task::Lock(..)))?;
+    let server = if let Task::Server(settings) = &args.task { Some(&**settings) } else { None };
+    log::start(&args.log, args.log_format, matches!(args.task, Task::Server(_) | Task::Lock(..)), server)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::file("starting the runtime", &error))?;
     let result = runtime.block_on(commands::run(args));

@@ -7,6 +7,7 @@
 //! ```
 
 mod credentials;
+mod diagnostics;
 mod file;
 mod given;
 
@@ -20,6 +21,7 @@ use clap::ValueEnum as _;
 use kontiki::{EtcdOptions, Level, NodeId, RaftOptions, limits};
 
 pub use credentials::{CredentialSources, Credentials};
+pub use diagnostics::Diagnostics;
 pub use file::Lines;
 use file::{Line, SettingsFile};
 use given::{Given, Source, Sources, one_of};
@@ -46,7 +48,7 @@ const RULES_AGE_HEARTBEATS_MIN: u64 = 50;
 const ETCD_PORT: u16 = 2379;
 
 /// The merged settings of one node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ServerSettings {
     /// The data directory.
     pub data: PathBuf,
@@ -98,6 +100,8 @@ pub struct ServerSettings {
     pub http_open: bool,
     /// The maximum age of the node's copy of the access rules.
     pub rules_max_age: Option<Duration>,
+    /// The settings for slow calls and traces.
+    pub diagnostics: Diagnostics,
     /// The log filter from the settings file.
     pub log: Option<String>,
     /// The log format from the settings file.
@@ -153,10 +157,17 @@ impl ServerSettings {
         Self::merge(args, file, &config.unwrap_or_default(), encoding)
     }
 
+    /// Returns the address at which others reach this node, as far as the settings tell.
+    pub fn address(&self) -> &str {
+        let as_member = self.members.iter().find(|(id, _)| *id == self.node_id).map(|(_, address)| address);
+        self.advertise.as_ref().or(as_member).unwrap_or(&self.listen).trim_start_matches("https://")
+    }
+
     fn merge(args: ServerArgs, file: SettingsFile, path: &Path, encoding: Encoding) -> Result<Self, Failure> {
         let from = Sources { from_environment: &args.from_environment, file: path };
         let credentials = CredentialSources::of_server(&args, &file, path)?;
         let etcd = etcd_options(&args, &file, &from)?;
+        let diagnostics = Diagnostics::merge(&args, &file, &from)?;
         let data = path_setting(args.data, file.data, path)?.ok_or_else(|| {
             Failure::config("no data directory is given: use --data DIR, KONTIKI_DATA, or data = \"DIR\" in the settings file")
         })?;
@@ -224,6 +235,7 @@ impl ServerSettings {
             credentials,
             http_open: read(from.one("http_open", args.http_open, file.http_open), amounts::switch)?.unwrap_or(false),
             rules_max_age,
+            diagnostics,
             doubts: [&zone, &cluster_name].into_iter().flatten().filter_map(quoted).collect(),
             zone: zone.map_or_else(String::new, |zone| zone.line()),
             cluster_name: cluster_name.map_or_else(String::new, |name| name.line()),

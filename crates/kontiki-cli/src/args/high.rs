@@ -41,6 +41,8 @@ pub struct HighArgs {
     pub encoding: Encoding,
     /// The total timeout of one call.
     pub timeout: Duration,
+    /// Whether to print where the command's calls spent their time.
+    pub explain: bool,
     /// The log filter.
     pub log: String,
     /// The log format.
@@ -140,6 +142,8 @@ pub enum Task {
     Recover(Recover),
     /// Show the status of the nodes.
     Status,
+    /// List the slow calls of the nodes.
+    Slow,
     /// Show or change the partitions.
     Partition(PartitionTask),
     /// Serve the web console at this address.
@@ -301,6 +305,14 @@ impl HighArgs {
         if endpoints.is_empty() {
             return Err(Failure::usage("--endpoints names no address; give HOST:PORT, or several separated by commas"));
         }
+        let is_single_call =
+            matches!(command, Command::Get(_) | Command::Put(_) | Command::Add(_) | Command::Delete(_) | Command::Scan(_));
+        if global.explain && !is_single_call {
+            return Err(Failure::usage(
+                "--explain works with get, put, add, delete and scan; leave it out, and run `kontiki slow` to see the calls \
+                 that were slow",
+            ));
+        }
         let task = task(command, global.namespace.as_deref(), encoding)?;
         let (log, log_format, default) = match &task {
             Task::Server(settings) => (settings.log.clone(), settings.log_format, SERVER_LOG),
@@ -314,6 +326,7 @@ impl HighArgs {
             output: global.output,
             encoding,
             timeout: global.timeout,
+            explain: global.explain,
             log: global.log.filter(is_given).or(log.filter(is_given)).unwrap_or_else(|| default.to_owned()),
             log_format: global.log_format.or(log_format).unwrap_or(LogFormat::Text),
             task,
@@ -360,6 +373,7 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
             Task::Recover(Recover { from, to, force, accept_loss, replicas, cluster_name, level_max })
         }
         Command::Status => Task::Status,
+        Command::Slow => Task::Slow,
         Command::Console(args) => Task::Console(args.listen),
         Command::Txn(TxnCommand::List) => Task::Transactions,
         Command::Partitions => Task::Partition(PartitionTask::List),
@@ -526,73 +540,4 @@ fn export(args: ExportArgs, encoding: Encoding) -> Result<Task, Failure> {
 }
 
 #[cfg(test)]
-mod tests {
-    use clap::Parser as _;
-
-    use super::*;
-
-    fn task_of(line: &str) -> Result<Task, Failure> {
-        let typed = std::iter::once("kontiki").chain(line.split(' '));
-        HighArgs::from_low(LowArgs::try_parse_from(typed).unwrap_or_else(|error| panic!("{line}: {error}"))).map(|high| high.task)
-    }
-
-    #[test]
-    fn keys_and_values_are_bytes_after_the_check() {
-        let Task::Put { key, value, conditions, .. } =
-            task_of("put -e hex 6b 00ff --if-value 01 --if-version 7").expect("checks")
-        else {
-            panic!("not a put");
-        };
-        assert_eq!((key, value), (Bytes::from_static(b"k"), Source::Given(Bytes::from_static(b"\x00\xff"))));
-        assert_eq!(conditions, [Condition::Version(Version(7)), Condition::Value(Bytes::from_static(b"\x01"))]);
-    }
-
-    #[test]
-    fn ranges_have_both_ends() {
-        let spans = [
-            ("scan", "", ""),
-            ("scan --prefix ab", "ab", "ac"),
-            ("scan --start a", "a", ""),
-            ("export --after a --end c", "a\0", "c"),
-            ("export --prefix a --after ab", "ab\0", "b"),
-            ("delete --range a b", "a", "b"),
-            ("delete --prefix x", "x", "y"),
-            ("delete --all", "", ""),
-        ];
-        for (line, start, end) in spans {
-            let span = match task_of(line).expect(line) {
-                Task::Scan(Scan { span, .. }) | Task::Export(Export { span, .. }) | Task::DeleteRange(span) => span,
-                other => panic!("{line} is {other:?}"),
-            };
-            assert_eq!(span, KeySpan { start: Bytes::from(start.to_owned()), end: Bytes::from(end.to_owned()) }, "{line}");
-        }
-    }
-
-    #[test]
-    fn mistakes_are_found_before_anything_is_sent() {
-        for (line, word) in [
-            ("scan --start b --end a", "reversed"),
-            ("get -e hex 6", "hexadecimal"),
-            ("get -e hex 61 --raw", "one of them"),
-            ("delete --prefix a --if-exists", "one key"),
-            ("scan --endpoints ,", "names no address"),
-            ("delete --prefix=", "every key"),
-        ] {
-            let failure = task_of(line).expect_err(line);
-            assert_eq!(failure.exit as u8, 2, "{line}");
-            assert!(failure.message.contains(word), "{line}: {failure}");
-        }
-    }
-
-    #[test]
-    fn an_import_keeps_its_checkpoint_beside_the_file_and_none_for_a_pipe() {
-        let state_of = |line: &str| match task_of(line).expect(line) {
-            Task::Import(import) => import.state,
-            other => panic!("{line} is {other:?}"),
-        };
-        assert_eq!(state_of("import rows.jsonl"), Some(PathBuf::from("rows.jsonl.kontiki-import")));
-        assert_eq!(state_of("import -"), None);
-        assert_eq!(state_of("import /dev/fd/63"), None);
-        assert_eq!(state_of("import - --state here"), Some(PathBuf::from("here")));
-    }
-}
+mod tests;

@@ -100,6 +100,9 @@ pub struct Global {
         value_name = "TIME"
     )]
     pub timeout: Duration,
+    /// With get, put, add, delete and scan: print on stderr where the call spent its time
+    #[arg(long, global = true, help_heading = CLIENT_OPTIONS)]
+    pub explain: bool,
     /// Output format: a table for people, or JSON for programs (one document, or one per line for scan and watch; errors too)
     #[arg(
         long,
@@ -184,6 +187,8 @@ pub enum Command {
     Recover(RecoverArgs),
     /// Show the health of each node
     Status,
+    /// List the recent slow calls of all nodes, and where they spent their time
+    Slow,
     /// Serve a read-only web console on this machine, and print a link to it
     Console(ConsoleArgs),
     /// Show the partitions: range, leader, size, load and replicas of each

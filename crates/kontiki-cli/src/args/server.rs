@@ -109,6 +109,15 @@ pub struct ServerArgs {
     /// its last known rules]
     #[arg(long, env = "KONTIKI_RULES_MAX_AGE", hide_env_values = true, value_name = "TIME")]
     pub rules_max_age: Option<String>,
+    /// A call that takes this long is logged with its stages, and listed by `kontiki slow`; off disables both [default: 250ms]
+    #[arg(long, env = "KONTIKI_SLOW_CALL", hide_env_values = true, value_name = "TIME")]
+    pub slow_call: Option<String>,
+    /// OpenTelemetry collector to send traces to, by OTLP/gRPC without TLS, such as 127.0.0.1:4317 [default: no traces]
+    #[arg(long, env = "KONTIKI_OTLP", hide_env_values = true, value_name = "URL")]
+    pub otlp: Option<String>,
+    /// With --otlp: share of the calls without a traceparent that are traced, from 0 to 1 [default: 0.01]
+    #[arg(long, env = "KONTIKI_TRACE_RATIO", hide_env_values = true, value_name = "RATIO")]
+    pub trace_ratio: Option<String>,
     /// The global options for credentials.
     #[arg(skip)]
     pub credentials: CredentialArgs,

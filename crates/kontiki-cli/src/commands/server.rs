@@ -11,7 +11,7 @@ use super::systemd::Notifier;
 use super::unheeded::{self, Given};
 use crate::failure::Failure;
 use crate::output::Stop;
-use crate::settings::{Credentials, Cut, ServerSettings};
+use crate::settings::{Credentials, Cut, Diagnostics, ServerSettings};
 use crate::signals::{Received, Signals};
 
 fn options(settings: ServerSettings) -> NodeOptions {
@@ -72,6 +72,15 @@ fn budgeted(settings: &ServerSettings) -> NodeBuilder {
     }
 }
 
+/// Logs where traces go, or that a ratio is given in vain.
+fn announce_traces(diagnostics: &Diagnostics) {
+    match (&diagnostics.otlp, diagnostics.trace_ratio) {
+        (Some(url), _) => tracing::info!("traces are sent to {url}"),
+        (None, Some(_)) => tracing::warn!("--trace-ratio has no effect without --otlp, which names the collector"),
+        (None, None) => {}
+    }
+}
+
 /// Rewrites an error from the node to name command-line flags instead of the library's option names.
 fn by_flags(error: Error) -> Failure {
     const ETCD_FLAGS: [&str; 5] = ["advertise", "namespace", "version", "progress_every", "compact_after"];
@@ -125,6 +134,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     systemd.send("STATUS=opening the data directory, or waiting to join a cluster");
     settings.doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
     unheeded::variables();
+    announce_traces(&settings.diagnostics);
     let (replicas, is_cut) = (settings.replicas, settings.cut.is_some());
     let Credentials { secret, certificates, node_names, token: _ } = settings.credentials.load()?;
     let security = SecurityOptions {
@@ -136,6 +146,9 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     };
     let console_hosts = settings.console_hosts.clone();
     let mut builder = budgeted(&settings);
+    if let Some(threshold) = settings.diagnostics.slow_call {
+        builder = builder.slow_call(threshold);
+    }
     let options = NodeOptions { security, ..options(settings) };
     if options.raft != RaftOptions::default() {
         let RaftOptions { heartbeat_ms, election_min_ms, election_max_ms, .. } = options.raft;

@@ -71,6 +71,11 @@ pub struct SettingsFile {
     pub http_open: Option<Line>,
     #[serde(alias = "rules-max-age")]
     pub rules_max_age: Option<Line>,
+    #[serde(alias = "slow-call")]
+    pub slow_call: Option<Line>,
+    pub otlp: Option<Line>,
+    #[serde(alias = "trace-ratio")]
+    pub trace_ratio: Option<Line>,
     pub log: Option<Line>,
     #[serde(alias = "log-format")]
     pub log_format: Option<Line>,

@@ -110,6 +110,36 @@ const CASES: &[Case] = &[
     Case { name: "cache_size", forms: &["1GiB", "1g"], told: |s| format!("{:?}", s.cache_size), meant: "Some(1073741824)" },
     Case { name: "background_jobs", forms: &["4", "'4'"], told: |s| format!("{:?}", s.background_jobs), meant: "Some(4)" },
     Case { name: "level_max", forms: &["9", " 9 ", "'9'"], told: |s| s.level_max.unwrap_or_default().to_string(), meant: "9" },
+    Case {
+        name: "slow_call",
+        forms: &["2", "2s", "2000ms"],
+        told: |s| format!("{:?}", s.diagnostics.slow_call),
+        meant: "Some(2s)",
+    },
+    Case {
+        name: "slow_call",
+        forms: &["off", "'OFF'"],
+        told: |s| (s.diagnostics.slow_call == Some(Duration::MAX)).to_string(),
+        meant: "true",
+    },
+    Case {
+        name: "otlp",
+        forms: &["otel", "otel:4317", "http://otel:4317/", "'http://otel'"],
+        told: |s| s.diagnostics.otlp.clone().unwrap_or_default(),
+        meant: "http://otel:4317",
+    },
+    Case {
+        name: "trace_ratio",
+        forms: &["1", "1.0", "'1'"],
+        told: |s| format!("{:?}", s.diagnostics.trace_ratio),
+        meant: "Some(1.0)",
+    },
+    Case {
+        name: "trace_ratio",
+        forms: &["0", " 0.0 "],
+        told: |s| format!("{:?}", s.diagnostics.trace_ratio),
+        meant: "Some(0.0)",
+    },
     Case { name: "zone", forms: &["rack 1"], told: |s| s.zone.clone(), meant: "rack 1" },
     Case { name: "cluster_name", forms: &["prod"], told: |s| s.cluster_name.clone(), meant: "prod" },
 ];
@@ -136,6 +166,9 @@ fn flag(name: &str, value: &str) -> ServerArgs {
         "cache_size" => &mut args.cache_size,
         "background_jobs" => &mut args.background_jobs,
         "level_max" => &mut args.level_max,
+        "slow_call" => &mut args.slow_call,
+        "otlp" => &mut args.otlp,
+        "trace_ratio" => &mut args.trace_ratio,
         "zone" => &mut args.zone,
         "cluster_name" => &mut args.cluster_name,
         other => panic!("{other} is not in the table"),
@@ -165,6 +198,15 @@ fn every_setting_is_taken_in_every_form_from_every_source() {
             let line = format!("{name} = {}", toml::Value::from(empty));
             assert_eq!(merge(flag("zone", ""), &line).expect("merges"), none, "{line}");
         }
+    }
+}
+
+#[test]
+fn a_node_is_known_by_the_address_at_which_others_reach_it() {
+    for (text, address) in
+        [("", "a:1"), ("members = \"1=b:2,2=c:3\"", "b:2"), ("members = \"1=b:2\"\nadvertise = \"d:4\"", "d:4")]
+    {
+        assert_eq!(merge(flag("listen", "https://a:1"), text).expect(text).address(), address);
     }
 }
 
@@ -246,6 +288,12 @@ fn mistakes_are_named_with_their_source_and_their_value() {
         ("listen = \"ftp://a:1\"", "ftp"),
         ("boundaries = \"g, p\"", "give g,p"),
         ("log_format = \"xml\"", "text or json"),
+        ("slow_call = 0", "above 0, or off"),
+        ("otlp = \"https://otel:4317\"", "without TLS"),
+        ("otlp = \"http://otel:4318/v1/traces\"", "OTLP/gRPC"),
+        ("trace_ratio = 1.5", "from 0 to 1"),
+        ("trace_ratio = -0.1", "from 0 to 1"),
+        ("trace_ratio = nan", "from 0 to 1"),
     ] {
         let failure = merge(flag("zone", ""), text).expect_err(text);
         let name = text.split(' ').next().expect("a name");

@@ -5,6 +5,7 @@
 mod addresses;
 mod coordination;
 mod counters;
+mod explanations;
 mod imports;
 mod locks;
 mod names;
@@ -13,6 +14,7 @@ mod outputs;
 mod partitions;
 mod shell;
 mod signals;
+mod traces;
 mod variables;
 
 use std::net::TcpListener;

@@ -1,0 +1,73 @@
+//! `slow`: lists the recent slow calls of all members.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use kontiki::{CallReport, Client, ErrorKind, Millis};
+use serde_json::{Value, json};
+
+use super::reports;
+use crate::encoding::Encoding;
+use crate::log::say;
+use crate::output::{self, Output, Stop};
+
+/// The end of the year 9999. Later times cannot be formatted.
+const TIME_MS_MAX: u64 = 253_402_300_799_999;
+
+/// Prints one row for each slow call, the newest last.
+pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
+    let answers = client.slow_calls().await?;
+    let has_answer = answers.iter().any(|(_, answer)| answer.is_ok());
+    let mut calls = Vec::new();
+    for (node, answer) in answers {
+        match answer {
+            Ok(listed) => calls.extend(listed),
+            Err(error) if !has_answer || error.kind() == ErrorKind::Denied => return Err(error.into()),
+            Err(error) => {
+                let why = Encoding::Text.show(error.to_string().as_bytes());
+                say(&format!("kontiki: the slow calls of {} are missing: {why}", node.id));
+            }
+        }
+    }
+    calls.sort_by_key(|call| call.ended_ms);
+    output.print(|| table(&calls), || json!({ "slow_calls": calls.iter().map(reports::to_json).collect::<Value>() }))
+}
+
+fn table(calls: &[CallReport]) -> String {
+    if calls.is_empty() {
+        return "no slow calls are recorded; `kontiki server --slow-call` sets how long a call must take".to_owned();
+    }
+    let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
+    let rows = calls.iter().cloned().map(|mut call| {
+        reports::escape(&mut call);
+        vec![
+            humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(call.ended_ms.min(TIME_MS_MAX))).to_string(),
+            or_dash(call.node.map(|node| node.to_string())),
+            call.operation.clone(),
+            or_dash(call.partition.map(|partition| partition.to_string())),
+            Millis::from(call.took).to_string(),
+            or_dash(call.error.clone()),
+            call.summary(),
+        ]
+    });
+    output::table(Some(&["TIME", "NODE", "OPERATION", "PARTITION", "TOOK", "ERROR", "STAGES"]), rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki::{NodeId, Stage, StageTime};
+
+    use super::*;
+
+    #[test]
+    fn whatever_a_node_reports_stays_on_one_line() {
+        let took = Duration::from_millis(321);
+        let mut call = CallReport::new("write\n", took);
+        (call.node, call.ended_ms, call.error) = (Some(NodeId(2)), u64::MAX, Some("\t".to_owned()));
+        call.add(StageTime::new(Stage::Commit, took, "\u{1b}[2J"));
+        let expected = [
+            r"TIME                      NODE  OPERATION  PARTITION  TOOK    ERROR  STAGES",
+            r"9999-12-31T23:59:59.999Z  n2    write\x0a  -          321 ms  \x09   commit 321 ms (\x1b[2J)",
+        ];
+        assert_eq!(table(&[call]), expected.join("\n"));
+    }
+}

@@ -1,0 +1,101 @@
+//! Sends spans to an OpenTelemetry collector, by OTLP over gRPC. A collector that is down or slow must cost nothing but spans.
+//!
+//! ```text
+//!   ended spans ──> queue of bounded size ──> one thread ──> connection, on a runtime of its own ──> collector
+//! ```
+
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use opentelemetry::KeyValue;
+use opentelemetry::trace::TracerProvider as _;
+use opentelemetry_otlp::WithExportConfig as _;
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracerProvider, SpanData, SpanExporter};
+use tokio::runtime::Runtime;
+
+use super::propagator::TraceContext;
+use super::sampling::Traces;
+use crate::failure::Failure;
+use crate::settings::ServerSettings;
+
+/// The default share of the requests without a `traceparent` that are traced.
+const RATIO: f64 = 0.01;
+/// The capacity of the queue. Spans that do not fit are dropped.
+const QUEUED_SPANS_MAX: usize = 8192;
+/// The maximum number of spans in one request to the collector.
+const BATCH_SPANS_MAX: usize = 512;
+/// How long spans wait for a batch to fill.
+const EXPORT_EVERY: Duration = Duration::from_secs(1);
+/// The timeout of one batch.
+const EXPORT_WITHIN: Duration = Duration::from_secs(10);
+/// How long the program waits at exit for the last spans.
+const COLLECTOR_PATIENCE: Duration = Duration::from_secs(1);
+/// The minimum interval between two warnings about the collector.
+const WARN_EVERY: Duration = Duration::from_secs(600);
+
+/// The export, if it has been started. Its runtime is never shut down, because an export in progress would then panic.
+static EXPORT: OnceLock<(SdkTracerProvider, Runtime)> = OnceLock::new();
+
+/// Starts the export if the settings name a collector. The connection is made when the first spans are sent.
+pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, Failure> {
+    let Some(url) = &settings.diagnostics.otlp else { return Ok(None) };
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name("otlp").enable_all().build();
+    let runtime = runtime.map_err(|error| Failure::file("starting the export of traces", &error))?;
+    let exporter = {
+        let _entered = runtime.enter();
+        opentelemetry_otlp::SpanExporter::builder().with_tonic().with_endpoint(url).with_timeout(EXPORT_WITHIN).build()
+    };
+    let exporter = exporter.map_err(|error| Failure::config(format!("traces cannot be sent to {url}: {error}")))?;
+    let batches = BatchConfigBuilder::default()
+        .with_max_queue_size(QUEUED_SPANS_MAX)
+        .with_max_export_batch_size(BATCH_SPANS_MAX)
+        .with_scheduled_delay(EXPORT_EVERY);
+    let collector = Collector { exporter, url: url.clone(), warned_at: Mutex::default() };
+    let resource = Resource::builder_empty().with_service_name("kontiki").with_attributes([
+        KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
+        KeyValue::new("service.instance.id", settings.address().to_owned()),
+    ]);
+    let provider = SdkTracerProvider::builder()
+        // Every span that arrives here has been sampled already.
+        .with_sampler(Sampler::AlwaysOn)
+        .with_resource(resource.build())
+        .with_span_processor(BatchSpanProcessor::builder(collector).with_batch_config(batches.build()).build())
+        .build();
+    let (provider, _) = EXPORT.get_or_init(|| (provider, runtime));
+    kontiki::set_propagator(TraceContext);
+    Ok(Some(Traces { tracer: provider.tracer("kontiki"), ratio: settings.diagnostics.trace_ratio.unwrap_or(RATIO) }))
+}
+
+/// Waits a bounded time for queued spans to be exported.
+pub fn finish() {
+    if let Some((provider, _)) = EXPORT.get() {
+        // A failure costs only the last spans.
+        let _ = provider.shutdown_with_timeout(COLLECTOR_PATIENCE);
+    }
+}
+
+/// An exporter that warns now and then while it fails. OpenTelemetry itself would drop the spans silently.
+#[derive(Debug)]
+struct Collector {
+    exporter: opentelemetry_otlp::SpanExporter,
+    url: String,
+    warned_at: Mutex<Option<Instant>>,
+}
+
+impl SpanExporter for Collector {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        self.exporter.export(batch).await.inspect_err(|error| {
+            let mut warned_at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
+            if warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
+                *warned_at = Some(Instant::now());
+                tracing::warn!(%error, "spans are lost, because no collector accepts them at {}; calls are not affected", self.url);
+            }
+        })
+    }
+
+    fn set_resource(&mut self, resource: &Resource) {
+        self.exporter.set_resource(resource);
+    }
+}

@@ -1,0 +1,62 @@
+//! The settings for slow calls and traces.
+
+use std::time::Duration;
+
+use super::file::{Line, SettingsFile};
+use super::given::Sources;
+use super::read;
+use crate::args::ServerArgs;
+use crate::failure::Failure;
+use crate::text::bare;
+use crate::values::{addresses, amounts};
+
+/// The default port of OTLP over gRPC.
+const OTLP_PORT: u16 = 4317;
+
+/// The settings for slow calls and traces.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Diagnostics {
+    /// A call that takes this long is slow. `Duration::MAX` means that none is, and `None` uses the default.
+    pub slow_call: Option<Duration>,
+    /// The URL of the collector. Without one, nothing is traced.
+    pub otlp: Option<String>,
+    /// The share of the requests without a `traceparent` that are traced, from 0 to 1. `None` uses the default.
+    pub trace_ratio: Option<f64>,
+}
+
+impl Diagnostics {
+    /// Merges the flags with the settings file.
+    pub fn merge(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> Result<Self, Failure> {
+        let one = |name, typed: &Option<String>, in_file: &Option<Line>| from.one(name, typed.clone(), in_file.clone());
+        Ok(Self {
+            slow_call: read(one("slow_call", &args.slow_call, &file.slow_call), threshold)?,
+            otlp: read(one("otlp", &args.otlp, &file.otlp), collector)?,
+            trace_ratio: read(one("trace_ratio", &args.trace_ratio, &file.trace_ratio), ratio)?,
+        })
+    }
+}
+
+fn threshold(typed: &str) -> Result<Duration, String> {
+    if bare(typed).eq_ignore_ascii_case("off") {
+        return Ok(Duration::MAX);
+    }
+    amounts::duration(typed).map_err(|why| format!("{why}, or off"))
+}
+
+fn collector(typed: &str) -> Result<String, String> {
+    if addresses::asks_for_tls(typed) {
+        return Err(format!(
+            "traces are sent without TLS; run a collector on this machine that forwards them with TLS, and give its address, such \
+             as http://127.0.0.1:{OTLP_PORT}"
+        ));
+    }
+    match addresses::called(typed, Some(OTLP_PORT)) {
+        Ok(address) => Ok(format!("http://{address}")),
+        Err(why) => Err(format!("{why} (a collector usually receives OTLP/gRPC at http://HOST:{OTLP_PORT})")),
+    }
+}
+
+fn ratio(typed: &str) -> Result<f64, String> {
+    let ratio = bare(typed).parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
+    ratio.ok_or_else(|| "give a number from 0 to 1, such as 0.01 for one call in a hundred".to_owned())
+}

@@ -1,0 +1,70 @@
+//! Tests that `server --otlp` is harmless while the collector fails. `scripts/trace_drill.py` checks what a collector receives.
+
+use std::io::ErrorKind;
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use tokio::net::TcpListener;
+use tokio::time::{Instant, timeout};
+
+use crate::{DEADLINE, Server, free_addr};
+
+/// A stop takes one second more at most. Waiting for the export to time out would take ten.
+const STOPS_WITHIN: Duration = Duration::from_secs(6);
+
+async fn serves_and_stops_promptly(server: Server) {
+    for value in ["1", "2", "3"] {
+        server.ok(&["put", "k", value]).await;
+        assert_eq!(server.ok(&["get", "k"]).await.trim_end(), value);
+    }
+    let since = Instant::now();
+    assert_eq!(server.stop().await.code(), Some(0));
+    assert!(since.elapsed() < STOPS_WITHIN, "{:?}", since.elapsed());
+}
+
+#[tokio::test]
+async fn a_collector_that_is_down_costs_one_warning() {
+    let mut server = Server::start(&["--otlp", &free_addr(), "--trace-ratio", "1"], &[], Stdio::piped()).await;
+    let (mut log, mut text) = (BufReader::new(server.child.stderr.take().expect("piped")), String::new());
+    while !text.contains("spans are lost") {
+        let size = timeout(DEADLINE, log.read_line(&mut text)).await.expect("it warns in time").expect("read");
+        assert!(size > 0, "the log has ended: {text}");
+    }
+    serves_and_stops_promptly(server).await;
+    log.read_to_string(&mut text).await.expect("read");
+    assert!(text.matches("spans are lost").count() == 1 && !text.contains("panicked"), "{text}");
+}
+
+#[tokio::test]
+async fn a_collector_that_never_answers_delays_neither_calls_nor_the_stop() {
+    let collector = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let url = format!("http://{}", collector.local_addr().expect("it is bound"));
+    // The log filter must not keep spans from being exported.
+    let variables = [("KONTIKI_OTLP", url.as_str()), ("KONTIKI_TRACE_RATIO", "1"), ("KONTIKI_LOG", "off")];
+    let mut server = Server::start(&[], &variables, Stdio::piped()).await;
+    let (mut log, mut text) = (server.child.stderr.take().expect("piped"), String::new());
+    let _connection = timeout(DEADLINE, collector.accept()).await.expect("it connects in time").expect("accepted");
+    serves_and_stops_promptly(server).await;
+    log.read_to_string(&mut text).await.expect("read");
+    assert_eq!(text, "");
+}
+
+#[tokio::test]
+async fn the_variables_of_opentelemetry_start_no_export() {
+    let collector = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let url = format!("http://{}", collector.local_addr().expect("it is bound"));
+    let variables = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", url.as_str()),
+        ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", url.as_str()),
+        ("OTEL_TRACES_EXPORTER", "otlp"),
+    ];
+    let mut server = Server::start(&["--trace-ratio", "1"], &variables, Stdio::piped()).await;
+    let (mut log, mut text) = (server.child.stderr.take().expect("piped"), String::new());
+    // An export would send its spans at the stop, at the latest.
+    serves_and_stops_promptly(server).await;
+    collector.set_nonblocking(true).expect("a socket");
+    assert_eq!(collector.accept().expect_err("nobody has connected").kind(), ErrorKind::WouldBlock);
+    log.read_to_string(&mut text).await.expect("read");
+    assert!(text.contains("--trace-ratio has no effect without --otlp"), "{text}");
+}
