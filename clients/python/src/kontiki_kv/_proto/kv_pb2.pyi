@@ -690,7 +690,7 @@ class StreamRequest(_message.Message):
     def __init__(self, calls: _Optional[_Iterable[_Union[StreamCall, _Mapping]]] = ...) -> None: ...
 
 class StreamCall(_message.Message):
-    __slots__ = ("id", "timeout_ms", "get", "batch_get", "put", "delete", "write", "clock", "validate", "step", "pinned", "on_behalf")
+    __slots__ = ("id", "timeout_ms", "get", "batch_get", "put", "delete", "write", "clock", "validate", "step", "pinned", "on_behalf", "traceparent")
     ID_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
@@ -703,6 +703,7 @@ class StreamCall(_message.Message):
     STEP_FIELD_NUMBER: _ClassVar[int]
     PINNED_FIELD_NUMBER: _ClassVar[int]
     ON_BEHALF_FIELD_NUMBER: _ClassVar[int]
+    TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     id: int
     timeout_ms: int
     get: GetRequest
@@ -715,7 +716,8 @@ class StreamCall(_message.Message):
     step: StepRequest
     pinned: PinnedRequest
     on_behalf: bytes
-    def __init__(self, id: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., write: _Optional[_Union[WriteRequest, _Mapping]] = ..., clock: _Optional[_Union[ClockRequest, _Mapping]] = ..., validate: _Optional[_Union[ValidateRequest, _Mapping]] = ..., step: _Optional[_Union[StepRequest, _Mapping]] = ..., pinned: _Optional[_Union[PinnedRequest, _Mapping]] = ..., on_behalf: _Optional[bytes] = ...) -> None: ...
+    traceparent: str
+    def __init__(self, id: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., write: _Optional[_Union[WriteRequest, _Mapping]] = ..., clock: _Optional[_Union[ClockRequest, _Mapping]] = ..., validate: _Optional[_Union[ValidateRequest, _Mapping]] = ..., step: _Optional[_Union[StepRequest, _Mapping]] = ..., pinned: _Optional[_Union[PinnedRequest, _Mapping]] = ..., on_behalf: _Optional[bytes] = ..., traceparent: _Optional[str] = ...) -> None: ...
 
 class StreamResponse(_message.Message):
     __slots__ = ("answers",)
