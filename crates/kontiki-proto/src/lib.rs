@@ -26,6 +26,15 @@ pub const CALLER_METADATA: &str = "kontiki-caller-bin";
 /// `grpc-timeout`, it excludes the time on the network. A node sends progress reports to a client that sets it.
 pub const ATTEMPT_METADATA: &str = "kontiki-attempt-ms";
 
+/// The metadata key with which a request asks for an explanation. Its value does not matter.
+pub const EXPLAIN_METADATA: &str = "kontiki-explain";
+
+/// The metadata key for the explanation in a response or an error. Its value is an encoded `v1::Explanation`.
+pub const EXPLANATION_METADATA: &str = "kontiki-explanation-bin";
+
+/// The metadata key for the W3C trace context of a request.
+pub const TRACEPARENT_METADATA: &str = "traceparent";
+
 pub mod codec;
 pub mod convert;
 pub mod error;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 
-const FILES: [&str; 10] = [
+const FILES: [&str; 11] = [
     "kontiki/v1/kv.proto",
     "kontiki/v1/cluster.proto",
     "kontiki/v1/peer.proto",
@@ -21,6 +21,7 @@ const FILES: [&str; 10] = [
     "kontiki/v1/lease.proto",
     "kontiki/v1/namespace.proto",
     "kontiki/v1/pinned.proto",
+    "kontiki/v1/diagnostics.proto",
 ];
 
 /// Compiles the proto files into a folder with protox, a protobuf compiler in Rust.

@@ -14,6 +14,7 @@ mod map;
 pub mod namespace;
 mod partitioning;
 mod read;
+mod report;
 mod space;
 mod txn;
 pub mod watch;
@@ -33,6 +34,7 @@ pub use read::{
     reply_of_batch_get, reply_of_changes, reply_of_clock, reply_of_get, reply_of_scan, row, row_to, scan_request, scan_response,
     user_change, user_row,
 };
+pub use report::{attach_explanation, explanation};
 pub use space::Space;
 pub use txn::{read_ranges, validate_request};
 pub use write::{
