@@ -165,7 +165,12 @@ impl Locks {
     /// Returns whether a read of `keys` at version `at` must wait. It must if one of them has a write intent at or below `at`,
     /// because that transaction may still commit at or below `at`.
     pub fn hide(&self, keys: &Spans, at: Version) -> bool {
-        self.iter().any(|(_, held)| held.vote.version <= at && held.intents.overlaps(keys))
+        self.hider(keys, at).is_some()
+    }
+
+    /// Returns a transaction because of which [`Locks::hide`] is true.
+    pub fn hider(&self, keys: &Spans, at: Version) -> Option<TxnId> {
+        self.iter().find(|(_, held)| held.vote.version <= at && held.intents.overlaps(keys)).map(|(txn, _)| txn)
     }
 
     /// The version of the oldest lock.

@@ -40,6 +40,8 @@ struct Follower {
     vote: Vote,
     /// The index of the last entry that the follower has acknowledged.
     matched: Option<u64>,
+    /// When `matched` last rose.
+    matched_at: Option<Instant>,
     /// The send time of the newest message that the follower has replied to.
     heard: Option<Instant>,
     /// Like `heard`, but only for replies from the follower's Raft core. A follower answers ReadIndex leadership checks from its
@@ -52,9 +54,17 @@ impl Acknowledged {
     /// Records that the follower has acknowledged all entries up to `matched` to the leader that holds `vote`.
     pub(crate) fn matched(&self, to: (ReplicaId, NodeId), vote: &Vote, matched: Option<LogId>) {
         let mut followers = self.followers.lock();
-        if let Some(follower) = entry(&mut followers, to, vote) {
-            follower.matched = follower.matched.max(matched.map(|id| id.index));
+        let matched = matched.map(|id| id.index);
+        if let Some(follower) = entry(&mut followers, to, vote).filter(|follower| matched > follower.matched) {
+            (follower.matched, follower.matched_at) = (matched, Some(Instant::now()));
         }
+    }
+
+    /// Of the followers that have the entry at `index`, returns the one whose acknowledgement came last, and when it came.
+    pub(crate) fn last_to_match(&self, index: u64) -> Option<(NodeId, Instant)> {
+        let followers = self.followers.lock();
+        let holders = followers.values().filter(|follower| follower.matched >= Some(index));
+        holders.filter_map(|follower| Some((follower.node, follower.matched_at?))).max_by_key(|(_, at)| *at)
     }
 
     /// Returns the first log index that a follower lacks, if the follower has reported its progress to the leader of `term`.
@@ -169,7 +179,7 @@ impl Acknowledged {
 /// fresh record, because the leader probes each follower again.
 fn entry<'a>(followers: &'a mut BTreeMap<u64, Follower>, to: (ReplicaId, NodeId), vote: &Vote) -> Option<&'a mut Follower> {
     let (replica, node) = to;
-    let fresh = || Follower { node, vote: *vote, matched: None, heard: None, lived: None, reverted: None };
+    let fresh = || Follower { node, vote: *vote, matched: None, matched_at: None, heard: None, lived: None, reverted: None };
     let follower = followers.entry(replica.0).or_insert_with(fresh);
     if follower.vote < *vote {
         *follower = fresh();

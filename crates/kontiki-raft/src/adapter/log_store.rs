@@ -167,6 +167,12 @@ impl GroupLog {
         }
     }
 
+    /// Returns the duration of the log's last fsync, or `None` if the entry at `index` is not durable yet.
+    pub(crate) fn fsync_of(&self, index: u64) -> Option<std::time::Duration> {
+        let ticket = self.state.lock().ticket_of(index);
+        ticket.is_none_or(|ticket| ticket <= self.queue.durable()).then(|| self.queue.disk().last_fsync())
+    }
+
     /// Returns whether the log contains this entry, and therefore all entries before it. If so, waits until the entry is
     /// durable.
     pub(crate) async fn holds(&self, id: LogId) -> Result<bool, Fault> {

@@ -26,6 +26,7 @@ pub(crate) struct DiskSpeed(Arc<Speeds>);
 #[derive(Default)]
 struct Speeds {
     own_us: AtomicU64,
+    last_us: AtomicU64,
     others_us: AtomicU64,
     total_us: AtomicU64,
     buckets: [AtomicU64; BUCKETS],
@@ -35,6 +36,11 @@ impl DiskSpeed {
     /// Returns the median fsync latency in us, or 0 before the first fsync.
     pub(crate) fn fsync_us(&self) -> u64 {
         self.0.own_us.load(Ordering::Relaxed)
+    }
+
+    /// Returns the duration of the last fsync.
+    pub(crate) fn last_fsync(&self) -> Duration {
+        Duration::from_micros(self.0.last_us.load(Ordering::Relaxed))
     }
 
     /// Returns the total duration of all fsyncs, and the upper bound and the count of each bucket.
@@ -73,6 +79,7 @@ impl Fsyncs {
         let bucket = took_us.div_ceil(FIRST_BUCKET_US).next_power_of_two().ilog2() as usize;
         self.speed.0.buckets[bucket.min(BUCKETS - 1)].fetch_add(1, Ordering::Relaxed);
         self.speed.0.total_us.fetch_add(took_us, Ordering::Relaxed);
+        self.speed.0.last_us.store(took_us, Ordering::Relaxed);
         self.last[self.seen % REMEMBERED] = took_us;
         self.seen += 1;
         let mut known = self.last;

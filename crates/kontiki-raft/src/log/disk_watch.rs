@@ -20,7 +20,9 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use futures::future::BoxFuture;
+use kontiki_observe::waiting;
 use kontiki_storage::engine::{CallAges, CallSlot, Engine};
+use kontiki_types::report::Stage;
 use kontiki_types::{CallError, NodeId, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -225,7 +227,7 @@ impl DiskWatch {
         };
         tokio::select! {
             biased;
-            result = self.reads.run(kind, read) => result.ok_or_else(|| CallError::unavailable(executor_gone("reading").to_string())),
+            result = waiting(Stage::Engine, self.reads.run(kind, read)) => result.ok_or_else(|| CallError::unavailable(executor_gone("reading").to_string())),
             Ok(hang) = hangs => Err(CallError::unavailable(format!("{hang}; ask another node"))),
         }
     }

@@ -14,7 +14,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use kontiki_observe::waiting;
 use kontiki_storage::machine::MachineReader;
+use kontiki_types::report::Stage;
 use kontiki_types::{
     CallError, ClusterLevel, Command, Descriptor, Fault, NodeId, PartitionId, Reject, ReplicaId, Reply, Retry, SessionId,
     Version, limits,
@@ -44,6 +46,7 @@ use crate::replica::range_memory::RangeMemory;
 use crate::replica::read_index::ReadIndex;
 use crate::replica::read_index::rounds::Rounds;
 use crate::replica::status::GroupStatus;
+use crate::replica::timeline::Timeline;
 use crate::snapshot::registry::{Incoming, Outgoing};
 
 /// How far ahead of the wall clock a caller may push a partition's clock, in ms (30 days). A larger jump would be a mistake or an
@@ -67,6 +70,7 @@ struct Inner {
     replica: ReplicaId,
     raft: Raft,
     proposer: Proposer,
+    timeline: Arc<Timeline>,
     read_index: Arc<ReadIndex>,
     reader: MachineReader,
     disk: Arc<DiskWatch>,
@@ -123,7 +127,10 @@ impl Group {
             node, partition, replica, raft, reader, applied, acknowledged, log, progress, flush, outgoing, wall_ms, ..
         } = parts;
         let (disk, bypass, freshness, quiescence) = (parts.disk, Bypass::default(), parts.freshness, parts.quiescence);
-        let proposer = Proposer::start(partition, raft.clone(), quiescence.clone(), wall_ms.clone(), parts.level, bypass.clone());
+        let timeline = Arc::new(Timeline::new(acknowledged.clone(), log.clone()));
+        let (level, wall) = (parts.level, wall_ms.clone());
+        let proposer =
+            Proposer::start(partition, raft.clone(), quiescence.clone(), wall, level, bypass.clone(), timeline.clone());
         let read_index = Arc::new(ReadIndex {
             partition,
             replica,
@@ -146,6 +153,7 @@ impl Group {
             replica,
             raft,
             proposer,
+            timeline,
             read_index,
             reader,
             disk,
@@ -400,7 +408,11 @@ impl Group {
     /// leadership transfer that does not lead yet and would redirect callers back.
     async fn named(&self, error: CallError) -> CallError {
         let CallError::Retry(Retry::NotLeader { .. }) = error else { return error };
-        let leader = if self.bypass().is_on() { self.leader() } else { self.inner.leadership.led_by_another(self.node()).await };
+        let leader = if self.bypass().is_on() {
+            self.leader()
+        } else {
+            waiting(Stage::Routing, Box::pin(self.inner.leadership.led_by_another(self.node()))).await
+        };
         // This node may still believe that it is the leader, but the caller must not be redirected back to it.
         let leader = leader.filter(|leader| *leader != self.node());
         Retry::NotLeader { partition: self.inner.partition, leader }.into()
@@ -410,7 +422,7 @@ impl Group {
     pub(crate) async fn settled(&self) -> Option<NodeId> {
         match self.leader() {
             // A replica with a hung disk cannot learn of a new leader, because it cannot save its vote.
-            None if !self.bypass().is_on() => self.inner.leadership.settled().await,
+            None if !self.bypass().is_on() => waiting(Stage::Routing, Box::pin(self.inner.leadership.settled())).await,
             leader => leader,
         }
     }

@@ -17,5 +17,6 @@ pub(crate) mod range_memory;
 pub(crate) mod read_index;
 pub(crate) mod status;
 pub(crate) mod step_down;
+mod timeline;
 pub(crate) mod trimming;
 mod unclaimed;

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use kontiki_observe::replicating;
 use kontiki_types::txn::{Step, StepReply, TxnStep};
 use kontiki_types::{
     Ambiguous, CallError, ClusterLevel, Command, Level, NodeId, PartitionId, Reject, Reply, Retry, Version, Write, encoding,
@@ -33,6 +34,7 @@ use crate::base::worker;
 use crate::replica::bypass::Bypass;
 use crate::replica::led_time::Reading;
 use crate::replica::quiescence::Quiescence;
+use crate::replica::timeline::Timeline;
 use crate::replica::unclaimed::Unclaimed;
 
 /// How long the `Resolve` of a committed transaction waits for another write to share a log entry with. The delay is harmless,
@@ -62,13 +64,14 @@ struct Queued {
     led: Option<Reading>,
     bytes: usize,
     /// When the operation was queued, and how long it may stay queued. `None` means no limit.
-    patience: Option<(Instant, Duration)>,
+    since: Instant,
+    patience: Option<Duration>,
     answer: StepAnswer,
 }
 
 enum Proposal {
     Step(Queued),
-    Command { command: Command<Bytes>, answer: CommandAnswer },
+    Command { command: Command<Bytes>, since: Instant, answer: CommandAnswer },
 }
 
 /// The state of the queue, shared by its senders and its receiver.
@@ -106,6 +109,7 @@ struct Packer {
     quiescence: Arc<Quiescence>,
     wall_ms: WallMs,
     bypass: Bypass,
+    timeline: Arc<Timeline>,
     waiting: Waiting,
     next_sweep: Pin<Box<Sleep>>,
     in_flight: Arc<Semaphore>,
@@ -120,9 +124,9 @@ struct Waiting {
     held: VecDeque<Proposal>,
 }
 
-/// The operations packed into one entry, the reply channel of each, the version that their commit versions must exceed, and their
-/// latest lease clock timestamp.
-type Packed = (Vec<Step<Bytes>>, Vec<StepAnswer>, Version, Option<Reading>);
+/// The operations packed into one entry, the reply channel of each, the version that their commit versions must exceed, their
+/// latest lease clock timestamp, and when the last of them was queued.
+type Packed = (Vec<Step<Bytes>>, Vec<StepAnswer>, Version, Option<Reading>, Instant);
 
 impl Proposer {
     /// Starts a group's proposer.
@@ -133,6 +137,7 @@ impl Proposer {
         wall_ms: WallMs,
         level: ClusterLevel,
         bypass: Bypass,
+        timeline: Arc<Timeline>,
     ) -> Self {
         let (sender, queue) = mpsc::channel(limits::PROPOSALS_QUEUED_MAX);
         let (load, next_sweep) = (Arc::<Load>::default(), Box::pin(sleep(SWEEP_EVERY)));
@@ -145,6 +150,7 @@ impl Proposer {
             quiescence,
             wall_ms,
             bypass,
+            timeline,
             waiting,
             next_sweep,
             in_flight: in_flight.clone(),
@@ -204,20 +210,24 @@ impl Proposer {
             return Err(overloaded("bytes of writes that wait for the log", limits::PROPOSAL_BYTES_QUEUED_MAX));
         }
         let (answer, reply) = oneshot::channel();
-        let patience = patience.map(|patience| (Instant::now(), patience));
-        if let Err(error) = self.sender.try_send(Proposal::Step(Queued { step, after, led, bytes, patience, answer })) {
+        let since = Instant::now();
+        if let Err(error) = self.sender.try_send(Proposal::Step(Queued { step, after, led, bytes, since, patience, answer })) {
             self.load.bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(self.not_queued(&error));
         }
-        reply.await.unwrap_or_else(|_| Err(CallError::ambiguous("the replica stopped while the write was under way")))
+        replicating(since, reply)
+            .await
+            .unwrap_or_else(|_| Err(CallError::ambiguous("the replica stopped while the write was under way")))
     }
 
     /// Proposes an internal command and waits for its reply.
     pub(crate) async fn command(&self, command: Command<Bytes>) -> Result<Reply, CallError> {
         self.level.check(command.level())?;
-        let (answer, reply) = oneshot::channel();
-        self.sender.try_send(Proposal::Command { command, answer }).map_err(|error| self.not_queued(&error))?;
-        reply.await.unwrap_or_else(|_| Err(CallError::ambiguous("the replica stopped while the command was under way")))
+        let ((answer, reply), since) = (oneshot::channel(), Instant::now());
+        self.sender.try_send(Proposal::Command { command, since, answer }).map_err(|error| self.not_queued(&error))?;
+        replicating(since, reply)
+            .await
+            .unwrap_or_else(|_| Err(CallError::ambiguous("the replica stopped while the command was under way")))
     }
 
     fn not_queued(&self, error: &mpsc::error::TrySendError<Proposal>) -> CallError {
@@ -279,8 +289,9 @@ impl Packer {
                         return;
                     }
                 }
-                Proposal::Command { command, answer } => {
-                    self.propose(encoding::encode(&command), None, permit.clone(), move |result| drop(answer.send(result))).await;
+                Proposal::Command { command, since, answer } => {
+                    let done = move |result| drop(answer.send(result));
+                    self.propose(encoding::encode(&command), None, since, permit.clone(), done).await;
                 }
             }
         }
@@ -288,7 +299,7 @@ impl Packer {
 
     /// Proposes one entry that contains `first` and the operations queued behind it. Returns the entry's size in bytes.
     async fn propose_steps(&mut self, first: Queued, permit: Arc<OwnedSemaphorePermit>) -> usize {
-        let (steps, answers, after, led) = self.waiting.gather(first);
+        let (steps, answers, after, led, since) = self.waiting.gather(first);
         if steps.is_empty() {
             return 0;
         }
@@ -298,7 +309,7 @@ impl Packer {
         };
         let (encoded, only_as) = (encoding::encode(&command), led.map(|led| led.leader));
         let (bytes, load) = (encoded.len(), self.waiting.load.clone());
-        self.propose(encoded, only_as, permit, move |result| distribute(command, answers, result, &load.unclaimed)).await;
+        self.propose(encoded, only_as, since, permit, move |result| distribute(command, answers, result, &load.unclaimed)).await;
         bytes
     }
 
@@ -326,6 +337,7 @@ impl Packer {
         &self,
         command: Vec<u8>,
         only_as: Option<LeaderId>,
+        last_queued_at: Instant,
         permit: Arc<OwnedSemaphorePermit>,
         done: impl FnOnce(Result<Reply, CallError>) + Send + 'static,
     ) {
@@ -333,7 +345,8 @@ impl Packer {
             return done(Err(Retry::NotLeader { partition: self.partition, leader: None }.into()));
         }
         let payload = Payload(Bytes::from(command));
-        let (responder, reply) = ProgressResponder::<TypeConfig, _>::complete_only();
+        let (responder, committed, mut reply) = ProgressResponder::<TypeConfig, _>::new();
+        let (timeline, number) = (self.timeline.clone(), self.timeline.proposed(last_queued_at));
         let partition = self.partition;
         let write = self.raft.write(payload).responder(responder);
         let write = match only_as {
@@ -346,6 +359,18 @@ impl Packer {
         }
         let bypass = self.bypass.clone();
         worker::spawn(async move {
+            let reply = async {
+                let noted = async {
+                    if let Ok(id) = committed.await {
+                        timeline.committed(number, id.index).await;
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    () = noted => reply.await,
+                    reply = &mut reply => reply,
+                }
+            };
             let result = match bypass.or(reply).await {
                 Some(Ok(Ok(response))) => Ok(response.data),
                 Some(Ok(Err(error))) => Err(write_error(partition, error)),
@@ -354,6 +379,7 @@ impl Packer {
                 }
                 None => Err(CallError::ambiguous(format!("the leader of {partition} has stepped down, because its disk hangs"))),
             };
+            timeline.ended(number);
             drop(permit);
             done(result);
         });
@@ -385,7 +411,7 @@ impl Waiting {
                 Some(Proposal::Step(Queued { bytes, answer, .. })) if answer.is_closed() => {
                     self.load.bytes.fetch_sub(bytes, Ordering::Relaxed);
                 }
-                Some(Proposal::Step(Queued { step, bytes, answer, patience: Some((since, patience)), .. }))
+                Some(Proposal::Step(Queued { step, bytes, answer, since, patience: Some(patience), .. }))
                     if now - since >= patience =>
                 {
                     self.load.bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -402,8 +428,9 @@ impl Waiting {
     /// callers already treat the outcome as unknown, and an overloaded group must not spend work on them.
     fn gather(&mut self, first: Queued) -> Packed {
         let (mut steps, mut answers, mut packed_bytes, mut highest) = (Vec::new(), Vec::new(), 0, Version::ZERO);
-        let (mut next, mut last_led) = (Some(first), None);
-        while let Some(Queued { step, after, led, bytes, answer, .. }) = next.take() {
+        let (mut last_since, mut next, mut last_led) = (first.since, Some(first), None);
+        while let Some(Queued { step, after, led, bytes, since, answer, .. }) = next.take() {
+            last_since = last_since.max(since);
             self.load.bytes.fetch_sub(bytes, Ordering::Relaxed);
             if !answer.is_closed() {
                 packed_bytes += bytes;
@@ -422,7 +449,7 @@ impl Waiting {
                 None => {}
             }
         }
-        (steps, answers, highest, last_led)
+        (steps, answers, highest, last_led, last_since)
     }
 }
 
@@ -493,77 +520,4 @@ fn fail(answers: Vec<StepAnswer>, error: &CallError) {
 }
 
 #[cfg(test)]
-mod tests {
-    use kontiki_types::{Epoch, Op};
-
-    use super::*;
-
-    fn proposal(key: &'static str, queued: &AtomicUsize) -> (Proposal, oneshot::Receiver<Result<Stepped, CallError>>) {
-        let ops = vec![Op::Put { key: Bytes::from_static(key.as_bytes()), value: Bytes::from(vec![0; 100]) }];
-        let write = Write { epoch: Epoch::default(), request: None, conditions: vec![], ops };
-        let (answer, reply) = oneshot::channel();
-        let bytes = write.size_bytes();
-        queued.fetch_add(bytes, Ordering::Relaxed);
-        (
-            Proposal::Step(Queued { step: Step::Write(write), after: Version::ZERO, led: None, bytes, patience: None, answer }),
-            reply,
-        )
-    }
-
-    #[tokio::test]
-    async fn writes_whose_caller_has_gone_are_not_proposed() {
-        let load = Arc::<Load>::default();
-        let (sender, queue) = mpsc::channel(16);
-        let mut waiting = Waiting { queue, load: load.clone(), held: VecDeque::new() };
-        let mut callers = Vec::new();
-        for (key, gone) in [("a", true), ("b", false), ("c", true), ("d", false)] {
-            let (proposal, reply) = proposal(key, &load.bytes);
-            sender.try_send(proposal).unwrap_or_else(|_| panic!("there is room"));
-            callers.extend((!gone).then_some(reply));
-        }
-        let Some(Proposal::Step(first)) = waiting.take() else { panic!("a write waits") };
-        let (steps, answers, after, _) = waiting.gather(first);
-        let Command::Writes { writes, .. } = command_of(steps, after, 0) else { panic!("plain writes keep their command") };
-        let keys: Vec<_> = writes.iter().map(|write| write.ops[0].key().to_vec()).collect();
-        assert_eq!(keys, [b"b", b"d"]);
-        assert_eq!((answers.len(), load.bytes.load(Ordering::Relaxed)), (2, 0));
-    }
-
-    #[tokio::test]
-    async fn a_sweep_refuses_only_impatient_writes_and_keeps_the_order() {
-        let (load, (sender, queue), start) = (Arc::<Load>::default(), mpsc::channel(16), Instant::now());
-        let mut waiting = Waiting { queue, load: load.clone(), held: VecDeque::new() };
-        let mut replies = Vec::new();
-        for (key, patience_s) in [("a", None), ("b", Some(1)), ("c", Some(3))] {
-            let (Proposal::Step(queued), reply) = proposal(key, &load.bytes) else { panic!("it is a step") };
-            let patience = patience_s.map(|seconds| (start, Duration::from_secs(seconds)));
-            sender.try_send(Proposal::Step(Queued { patience, ..queued })).unwrap_or_else(|_| panic!("there is room"));
-            replies.push(reply);
-        }
-        waiting.sweep(start + Duration::from_secs(2));
-        assert!(matches!(replies[1].try_recv(), Ok(Err(CallError::Retry(Retry::Overloaded { limit: 1000, .. })))));
-        let Some(Proposal::Step(first)) = waiting.take() else { panic!("a write waits") };
-        let Command::Writes { writes, .. } = command_of(waiting.gather(first).0, Version::ZERO, 0) else {
-            panic!("plain writes")
-        };
-        assert_eq!(writes.iter().map(|write| write.ops[0].key().to_vec()).collect::<Vec<_>>(), [b"a", b"c"]);
-        assert_eq!((load.bytes.load(Ordering::Relaxed), load.held.load(Ordering::Relaxed)), (0, 0));
-    }
-
-    #[tokio::test]
-    async fn what_is_newer_than_the_cluster_level_is_refused_before_it_waits() {
-        let (sender, mut queue) = mpsc::channel(16);
-        let (load, in_flight) = (Arc::default(), Arc::new(Semaphore::new(1)));
-        let level = ClusterLevel::new(Level(0), Level::NEWEST);
-        let proposer = Proposer { partition: PartitionId(2), sender, load, in_flight, hurry: Arc::default(), level };
-        let write = Write { epoch: Epoch::default(), request: None, conditions: vec![], ops: vec![] };
-        let refused = [
-            proposer.step(Step::Write(write), Version::ZERO, None, None).await.map(drop).expect_err("too new"),
-            proposer.command(Command::OpenSession { stamp_ms: 1 }).await.map(drop).expect_err("too new"),
-        ];
-        for refused in refused {
-            assert!(refused.to_string().contains("needs cluster level 1, and the cluster is at 0"), "{refused}");
-        }
-        assert!(queue.try_recv().is_err(), "nothing waits");
-    }
-}
+mod tests;

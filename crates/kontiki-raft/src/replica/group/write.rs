@@ -5,16 +5,19 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use kontiki_observe::{Blocker, blocked};
 use kontiki_storage::locks::Locks;
 use kontiki_storage::machine::Survey;
+use kontiki_types::report::{Millis, StageTime};
 use kontiki_types::txn::{Step, StepReply, TxnStep};
-use kontiki_types::{CallError, Epoch, Op, PartitionId, Reply, Retry, Version, Write, WriteReply, limits};
+use kontiki_types::{CallError, Epoch, NodeId, Op, PartitionId, Reply, Retry, Version, Write, WriteReply, limits};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Duration, Instant, timeout_at};
 
 use super::{Group, LOCK_WAIT_MAX, unexpected};
 use crate::replica::claims::Claim;
 use crate::replica::proposer::overloaded;
+use crate::replica::timeline::Causes;
 
 /// How long a small `Prepare` may wait in the proposal queue. This is half of the transaction coordinator's timeout for one
 /// attempt.
@@ -65,7 +68,7 @@ impl Group {
                 // Only a transaction's first attempt waits for blocked writers. Later attempts hold claims on their own keys, so
                 // two of them could wait for each other.
                 if txn.attempt == 0 {
-                    self.inner.claims.give_way(&step).await;
+                    blocked(None, self.inner.claims.give_way(&step)).await;
                 }
                 check_room(&self.inner.reader.locks())?;
                 let allowance = Duration::from_secs((step.size_bytes() / limits::SLOW_LINK_BYTES_PER_SECOND) as u64);
@@ -121,7 +124,8 @@ impl Group {
                 Step::Ends(..) | Step::Pinned(_) => None,
             };
             let until = waiting.get_or_insert_with(|| (Instant::now() + wait.min(LOCK_WAIT_MAX), claim())).0;
-            if Instant::now() >= until || Box::pin(self.await_locks(until, |locks| locks.get(&holder).is_none())).await.is_err() {
+            let released = Box::pin(self.await_locks(until, |locks| locks.get(&holder).is_none()));
+            if Instant::now() >= until || blocked(Some(Blocker::Txn(holder)), released).await.is_err() {
                 return Ok(StepReply::Locked(holder));
             }
         }
@@ -134,7 +138,7 @@ impl Group {
         if let TxnStep::Prepare { txn, .. } | TxnStep::PrepareBranches { txn, .. } | TxnStep::PreparePage { txn, .. } = step
             && self.inner.reader.locks().get(txn).is_none()
         {
-            Box::pin(self.inner.expiry_claims.outwait(step, Instant::now() + EXPIRY_PATIENCE)).await;
+            blocked(None, Box::pin(self.inner.expiry_claims.outwait(step, Instant::now() + EXPIRY_PATIENCE))).await;
         }
     }
 
@@ -160,11 +164,34 @@ impl Group {
         self.inner.lock_waits.fetch_add(1, Ordering::Relaxed);
         self.inner.proposer.hurry();
         let mut applied = self.applied();
-        match timeout_at(until, applied.wait_for(|_| is_free(&self.inner.reader.locks()))).await {
+        match blocked(None, timeout_at(until, applied.wait_for(|_| is_free(&self.inner.reader.locks())))).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(self.stopped(&"it was shut down")),
             Err(_) => Err(self.locked()),
         }
+    }
+
+    /// Returns the stages of a recent write from `queued_at` until `now`, or none if they are no longer known. `peer` describes a
+    /// follower that the write has waited for, and `apply` is the cause to give for the time of applying.
+    pub fn stages_of_write(
+        &self,
+        queued_at: Instant,
+        now: Instant,
+        peer: &dyn Fn(NodeId) -> String,
+        apply: String,
+    ) -> Vec<StageTime> {
+        self.inner.timeline.stages(queued_at, now, &Causes { peer, uncommitted: &|| self.why_uncommitted(peer), apply })
+    }
+
+    fn why_uncommitted(&self, peer: &dyn Fn(NodeId) -> String) -> String {
+        let status = self.status();
+        let behind = status.voters.iter().filter(|node| **node != self.node() && !status.caught_up.contains(node));
+        let mut waits: Vec<_> = behind.map(|node| format!("no answer from {node}{}", peer(*node))).collect();
+        waits.push(match self.log().fsync_of(status.applied_next) {
+            Some(took) => format!("own fsync {}", Millis::from(took)),
+            None => "own fsync not finished".to_owned(),
+        });
+        waits.join("; ")
     }
 
     /// Returns how many times reads and writes have waited for a lock since the last call.
