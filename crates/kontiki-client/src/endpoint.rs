@@ -18,6 +18,7 @@ use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::report::CallReport;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
@@ -270,6 +271,16 @@ pub trait Endpoint: Send + Sync + 'static {
     fn cluster(&self) -> Option<ClusterId> {
         None
     }
+
+    /// Returns the id of the node that responds, and its most recent slow calls.
+    #[doc(hidden)]
+    fn recent_slow_calls(&self, _timeout: Duration) -> Answer<(NodeId, Vec<CallReport>)> {
+        Box::pin(std::future::ready(Err(CallError::unavailable("this node records no slow calls"))))
+    }
+
+    /// Gives the node in this process the report on a call of its embedded client that has needed several attempts.
+    #[doc(hidden)]
+    fn report_retries(&self, _report: CallReport) {}
 
     /// Returns the cluster level that the node has adopted, if it is known without a request.
     #[doc(hidden)]

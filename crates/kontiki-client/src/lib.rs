@@ -80,6 +80,7 @@ pub use endpoint::cluster_change::{ClusterChange, Join, Joined};
 pub use endpoint::delivery::Delivery;
 pub use endpoint::status::{NodeStatus, PartitionStatus};
 pub use endpoint::{Answer, Answers, Contact, Endpoint};
+pub use kontiki_observe::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
 pub use kontiki_tls::{Certificates, Credentials, Io, Issued, Pem, Secret, UserToken};
 pub use kontiki_types::command::Route;
 pub use kontiki_types::counter::{AddRefusal, Increment, RefusedAdd};
@@ -89,6 +90,7 @@ pub use kontiki_types::namespace::{NamespaceChange, QuotaChange, Quotas};
 pub use kontiki_types::partitioning::{
     BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit,
 };
+pub use kontiki_types::report::{CallReport, Millis, Stage, StageTime};
 pub use kontiki_types::reshape::{Reshaped, Seal};
 pub use kontiki_types::txn::{Branch, TxnStatus};
 pub use kontiki_types::watch::{Event, Mark};

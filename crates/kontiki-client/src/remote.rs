@@ -12,6 +12,7 @@ mod calls;
 mod cluster_change;
 mod lease;
 mod namespace;
+mod observe;
 mod partitioning;
 mod pipeline;
 mod silence;
@@ -48,7 +49,7 @@ use tonic::{Code, Request, Status};
 use tower::service_fn;
 
 use self::breaker::{Breaker, Outcome};
-use self::pipeline::{Carried, Lane, Pipeline};
+use self::pipeline::{CallContext, Carried, Lane, Pipeline};
 use self::silence::Silence;
 pub(crate) use self::unusable::Unusable;
 use self::wrong_server::Greeting;
@@ -293,6 +294,7 @@ impl Remote {
         if !self.on_behalf.is_empty() {
             request.metadata_mut().insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&self.on_behalf));
         }
+        observe::add_context(request.metadata_mut());
         request
     }
 
@@ -327,10 +329,12 @@ impl Remote {
             let until = self.deadline.unwrap_or_else(|| since + timeout);
             let place = self.node.pipeline.enter();
             let mut question = question;
-            if place.has_company {
-                let bytes = question.encoded_len() + self.on_behalf.len();
+            // The explanation of a call arrives in its metadata, which a call on the stream does not have.
+            if place.has_company && !kontiki_observe::is_explaining() {
+                let context = CallContext { on_behalf: self.on_behalf.clone(), traceparent: kontiki_observe::traceparent() };
+                let bytes = question.encoded_len() + context.size_bytes();
                 if let Some(lane) = self.lane().filter(|_| Lane::takes(bytes)) {
-                    match lane.carry(question, self.on_behalf.clone(), bytes, since, (timeout, until)).await {
+                    match lane.carry(question, context, bytes, since, (timeout, until)).await {
                         Carried::Sent(result) => return result,
                         Carried::Kept(kept) => question = kept,
                     }
@@ -352,18 +356,22 @@ impl Remote {
     async fn ask_alone(&self, question: Question, timeout: Duration) -> Result<Answered, Status> {
         let mut kv = self.node.kv.clone();
         Ok(match question {
-            Question::Get(message) => Answered::Get(kv.get(self.request(message, timeout)).await?.into_inner()),
-            Question::BatchGet(message) => Answered::BatchGet(kv.batch_get(self.request(message, timeout)).await?.into_inner()),
-            Question::Put(message) => Answered::Put(kv.put(self.request(message, timeout)).await?.into_inner()),
-            Question::Delete(message) => Answered::Delete(kv.delete(self.request(message, timeout)).await?.into_inner()),
-            Question::Write(message) => Answered::Write(kv.write(self.request(message, timeout)).await?.into_inner()),
-            Question::Validate(message) => Answered::Validate(kv.validate(self.request(message, timeout)).await?.into_inner()),
-            Question::Step(message) => Answered::Step(kv.step(self.request(message, timeout)).await?.into_inner()),
+            Question::Get(message) => Answered::Get(observe::message(kv.get(self.request(message, timeout)).await?)),
+            Question::BatchGet(message) => {
+                Answered::BatchGet(observe::message(kv.batch_get(self.request(message, timeout)).await?))
+            }
+            Question::Put(message) => Answered::Put(observe::message(kv.put(self.request(message, timeout)).await?)),
+            Question::Delete(message) => Answered::Delete(observe::message(kv.delete(self.request(message, timeout)).await?)),
+            Question::Write(message) => Answered::Write(observe::message(kv.write(self.request(message, timeout)).await?)),
+            Question::Validate(message) => {
+                Answered::Validate(observe::message(kv.validate(self.request(message, timeout)).await?))
+            }
+            Question::Step(message) => Answered::Step(observe::message(kv.step(self.request(message, timeout)).await?)),
             Question::Pinned(message) => {
                 let mut node = PinnedClient::new(self.node.channel.clone()).max_decoding_message_size(usize::MAX);
-                Answered::Pinned(node.call(self.request(message, timeout)).await?.into_inner())
+                Answered::Pinned(observe::message(node.call(self.request(message, timeout)).await?))
             }
-            Question::Clock(message) => Answered::Clock(kv.clock(self.request(message, timeout)).await?.into_inner()),
+            Question::Clock(message) => Answered::Clock(observe::message(kv.clock(self.request(message, timeout)).await?)),
         })
     }
 
@@ -403,6 +411,7 @@ impl Remote {
                 Ok(response)
             }
             Some(Err(status)) => {
+                observe::collect(status.metadata());
                 let error = error::from_status(&status, applies);
                 // The response came from another cluster, so the intended node was not reached.
                 let replaced =

@@ -17,6 +17,7 @@ mod level;
 mod map_cache;
 mod namespace;
 mod nearest;
+mod observe;
 mod partitioning;
 pub(crate) mod peers;
 mod pinned;
@@ -215,18 +216,23 @@ impl Router {
                 Place::At(at, asked) => (at, asked),
                 Place::Across(reject) => return Err(Failure::Across(reject)),
                 Place::Nowhere => {
-                    self.refresh_and_pause(call, view.generation, "the map has no partition for the key yet").await?;
+                    Box::pin(self.refresh_and_pause(call, view.generation, "the map has no partition for the key yet")).await?;
                     continue;
                 }
             };
             if view.map.level < Level::ACCESS && call.on_behalf.as_ref().is_some_and(|callers| callers.is_limited()) {
                 // A node that predates access control would ignore the restriction to the user's permissions.
-                self.refresh_and_pause(call, view.generation, "acting as a user needs cluster level 3").await?;
+                Box::pin(self.refresh_and_pause(call, view.generation, "acting as a user needs cluster level 3")).await?;
                 continue;
             }
             let descriptor = &view.map.partitions[at];
             let Some((node, endpoint)) = self.choose(&view.map, descriptor, aim, call) else {
-                self.refresh_and_pause(call, view.generation, "the map names no node with an address for the partition").await?;
+                Box::pin(self.refresh_and_pause(
+                    call,
+                    view.generation,
+                    "the map names no node with an address for the partition",
+                ))
+                .await?;
                 continue;
             };
             let endpoint = call.through(endpoint)?;
@@ -237,7 +243,7 @@ impl Router {
 
     /// Sends a request to the partition selected by `place`, and retries until it responds or an error ends the call. The
     /// request must be safe to repeat.
-    async fn perform<R, T>(
+    async fn perform<R, T: 'static>(
         &self,
         call: &mut Call,
         aim: Aim,
@@ -254,7 +260,7 @@ impl Router {
 
     /// Makes one attempt and records its outcome. Returns the response, or an inner `Err` that says how to retry. The outer `Err`
     /// ends the call. `applies` is true for a write.
-    async fn attempt<T>(
+    async fn attempt<T: 'static>(
         &self,
         call: &mut Call,
         target: &Target,
@@ -268,8 +274,13 @@ impl Router {
         }
         call.attempts += 1;
         let since = Instant::now();
-        match limited(call, target.endpoint.as_ref(), time, send(time), applies).await {
+        let answer = call.traced(target.partition, target.node, send(time));
+        match limited(call, target.endpoint.as_ref(), time, answer, applies).await {
             Ok(answer) => {
+                // A read that any replica may serve can spend whole attempts on purpose, waiting for a later write.
+                if call.last_error.is_some() && aim != Aim::Any {
+                    self.report_retries(call, target, since);
+                }
                 self.succeeded(call, target, aim);
                 Ok(Ok(answer))
             }
@@ -287,7 +298,7 @@ impl Router {
                 if has_timed_out {
                     call.note_timed_out(target.node);
                 }
-                self.after(call, target, error, applies).await.map(Err)
+                Box::pin(self.after(call, target, error, applies)).await.map(Err)
             }
         }
     }

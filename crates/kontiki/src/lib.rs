@@ -62,6 +62,7 @@ pub use kontiki_client::{
     EncodeKey, Endpoint, Fence, Io, Issued, Join, Joined, Key, Lease, NodeStatus, Page, PageStream, PartitionStatus, Pem,
     ScanOptions, ScanStream, Secret, Seen, TcpDial, Transaction, Update, UserToken, Watch, WatchOptions, WriteBatch, copied,
 };
+pub use kontiki_client::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
 pub use kontiki_server::{
     AdmissionOptions, EtcdOptions, HistoryOptions, LISTEN_ANYWHERE, LogOptions, LogRetention, Node, NodeBuilder, NodeOptions,
     RaftOptions, RocksOptions, SecurityOptions, SnapshotOptions, env, offline,
@@ -74,6 +75,7 @@ pub use kontiki_types::namespace::{NamespaceChange, QuotaChange, Quotas};
 pub use kontiki_types::partitioning::{
     BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit,
 };
+pub use kontiki_types::report::{CallReport, Millis, Stage, StageTime};
 pub use kontiki_types::reshape::{Reshaped, Seal};
 pub use kontiki_types::txn::{Branch, TxnStatus};
 pub use kontiki_types::watch::{Event, Mark};

@@ -1,7 +1,10 @@
 //! Operator calls: node status, leadership transfer, and membership changes.
 
+use std::sync::Arc;
+
 use futures::future::join_all;
-use kontiki_types::{Error, NodeId, NodeInfo, PartitionId, Reject, ReplicaId};
+use kontiki_types::report::CallReport;
+use kontiki_types::{Error, NodeId, NodeInfo, PartitionId, PartitionMap, Reject, ReplicaId};
 
 use super::Client;
 use crate::endpoint::cluster_change::{ClusterChange, Join, Joined};
@@ -12,6 +15,29 @@ impl Client {
     /// Returns the status of each member of the cluster, ordered by node id. All members are queried concurrently, each
     /// within the timeout of one attempt. Former members are not queried.
     pub async fn status(&self) -> Result<Vec<(NodeInfo, Result<NodeStatus, Error>)>, Error> {
+        let map = self.map_for_all().await?;
+        let members = map.nodes.iter().filter(|node| node.state.is_member());
+        let asked = members.map(|node| async {
+            let status = self.router().status(&map, node.id, self.call()).await;
+            (node.clone(), status.map_err(|error| self.failed(error)))
+        });
+        Ok(join_all(asked).await)
+    }
+
+    /// Returns the last 128 slow calls of each member, the oldest first. The members are queried as by [`Client::status`].
+    /// Requires the permission `observe`.
+    pub async fn slow_calls(&self) -> Result<Vec<(NodeInfo, Result<Vec<CallReport>, Error>)>, Error> {
+        let map = self.map_for_all().await?;
+        let members = map.nodes.iter().filter(|node| node.state.is_member());
+        let asked = members.map(|node| async {
+            let calls = self.router().slow_calls(&map, node.id, self.call()).await;
+            (node.clone(), calls.map_err(|error| self.failed(error)))
+        });
+        Ok(join_all(asked).await)
+    }
+
+    /// Returns the map for a query of all members, after trying to refresh it.
+    async fn map_for_all(&self) -> Result<Arc<PartitionMap>, Error> {
         let view = self.router().map.view();
         // Limit the map refresh to the time of one attempt, so that this call does not wait for several unresponsive nodes in
         // sequence.
@@ -22,13 +48,7 @@ impl Client {
             // The status matters most while the cluster has a problem, so continue with the cached map.
             tracing::debug!(%error, "the map could not be refreshed");
         }
-        let map = self.map();
-        let members = map.nodes.iter().filter(|node| node.state.is_member());
-        let asked = members.map(|node| async {
-            let status = self.router().status(&map, node.id, self.call()).await;
-            (node.clone(), status.map_err(|error| self.failed(error)))
-        });
-        Ok(join_all(asked).await)
+        Ok(self.map())
     }
 
     /// Transfers the leadership of a partition to another of its replicas.

@@ -16,6 +16,7 @@ use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::report::CallReport;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
@@ -28,7 +29,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::silence::Silence;
-use super::{Node, Remote};
+use super::{Node, Remote, observe};
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
 use crate::endpoint::delivery::Delivery;
 use crate::endpoint::status::NodeStatus;
@@ -111,7 +112,7 @@ impl Endpoint for Remote {
             let message = v1::OpenSessionRequest { route: Some(convert::route_to(route)), ..Default::default() };
             let mut kv = this.node.kv.clone();
             let request = this.request(message, timeout);
-            let call = async move { kv.open_session(request).await.map(Response::into_inner) };
+            let call = async move { kv.open_session(request).await.map(observe::message) };
             Ok(convert::session(this.call(timeout, false, call).await?.session)?)
         })
     }
@@ -129,7 +130,7 @@ impl Endpoint for Remote {
                     let message = convert::scan_request(route, &level, &scan)?;
                     let request = this.request(message, timeout);
                     let call = async move {
-                        let mut pages = kv.scan(request).await?.into_inner();
+                        let mut pages = observe::message(kv.scan(request).await?);
                         pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
                     };
                     return convert::reply_of_scan(this.call(timeout, false, call).await?);
@@ -142,7 +143,7 @@ impl Endpoint for Remote {
                     let message = convert::changes_request(route, at, &changes)?;
                     let request = this.request(message, timeout);
                     let call = async move {
-                        let mut pages = kv.changes(request).await?.into_inner();
+                        let mut pages = observe::message(kv.changes(request).await?);
                         pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
                     };
                     return convert::reply_of_changes(this.call(timeout, false, call).await?);
@@ -365,6 +366,10 @@ impl Endpoint for Remote {
 
     fn extensible_until(&self, deadline: Instant) -> Option<Arc<dyn Endpoint>> {
         Some(Arc::new(self.clone().yielding_until(deadline)))
+    }
+
+    fn recent_slow_calls(&self, timeout: Duration) -> Answer<(NodeId, Vec<CallReport>)> {
+        self.send_slow_calls(timeout)
     }
 
     fn as_follower(&self) -> Option<Arc<dyn Endpoint>> {

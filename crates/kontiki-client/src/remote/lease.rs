@@ -9,7 +9,7 @@ use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::{Bytes, CallError, KeyRange, NamespaceId, Version};
 
-use super::Remote;
+use super::{Remote, observe};
 use crate::endpoint::Answer;
 
 impl Remote {
@@ -28,7 +28,7 @@ impl Remote {
                 namespace: String::new(),
                 namespace_id: space.field(),
             };
-            let ttls = this.call(timeout, false, node.renew(this.request(message, timeout))).await?.into_inner().ttl_ms;
+            let ttls = observe::message(this.call(timeout, false, node.renew(this.request(message, timeout))).await?).ttl_ms;
             if ttls.len() != leases.len() {
                 return Err(CallError::unavailable(format!(
                     "the node has answered for {} of {} leases",
@@ -71,7 +71,7 @@ impl Remote {
                 namespace: String::new(),
                 namespace_id: space.field(),
             };
-            Ok(this.call(timeout, false, node.ttl(this.request(message, timeout))).await?.into_inner().into())
+            Ok(observe::message(this.call(timeout, false, node.ttl(this.request(message, timeout))).await?).into())
         })
     }
 
@@ -88,7 +88,7 @@ impl Remote {
                 namespace: String::new(),
                 namespace_id: space.field(),
             };
-            Ok(this.call(timeout, false, node.lifetimes(this.request(message, timeout))).await?.into_inner().into())
+            Ok(observe::message(this.call(timeout, false, node.lifetimes(this.request(message, timeout))).await?).into())
         })
     }
 }

@@ -7,6 +7,7 @@ use kontiki_types::access::OnBehalf;
 use kontiki_types::{CallError, NodeId, PartitionId, Reject, Retry};
 use tokio::time::Instant;
 
+use super::observe::CallSpan;
 use crate::endpoint::Endpoint;
 
 /// The maximum timeout of a call. gRPC's timeout header and `Instant` arithmetic both have a limited range.
@@ -41,6 +42,9 @@ pub(crate) struct Call {
     pub(super) last_error: Option<CallError>,
     /// Whether an attempt so far may have been applied.
     pub(super) may_be_applied: bool,
+    /// The name of a call that reads or writes data, and its span if it is traced.
+    pub(super) operation: Option<&'static str>,
+    pub(super) span: Option<Box<CallSpan>>,
 }
 
 impl Call {
@@ -62,6 +66,8 @@ impl Call {
             last_target: None,
             last_error: None,
             may_be_applied: false,
+            operation: None,
+            span: None,
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_types::command::Route;
+use kontiki_types::report::CallReport;
 use kontiki_types::{CallError, Descriptor, NodeId, PartitionMap};
 use tokio::time::Instant;
 
@@ -93,6 +94,12 @@ impl Router {
     /// The status of one node.
     pub(crate) async fn status(&self, map: &PartitionMap, node: NodeId, call: Call) -> Result<NodeStatus, CallError> {
         self.ask_node(map, node, &call, |endpoint, time| endpoint.status(time), |status| status.node.id).await
+    }
+
+    /// The slow calls of one node.
+    pub(crate) async fn slow_calls(&self, map: &PartitionMap, node: NodeId, call: Call) -> Result<Vec<CallReport>, CallError> {
+        let (answerer, calls) = self.ask_node(map, node, &call, |to, time| to.recent_slow_calls(time), |(id, _)| *id).await?;
+        if answerer == node { Ok(calls) } else { Err(CallError::unavailable(format!("{answerer} answers in place of {node}"))) }
     }
 
     /// Sends a request to one specific node, without retries. `answerer` extracts the id of the responding node from a

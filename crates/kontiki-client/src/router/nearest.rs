@@ -117,7 +117,7 @@ impl Router {
     }
 
     /// Sends a read to a follower. Returns `None` if the leader must be asked instead.
-    pub(super) async fn ask_follower<T>(
+    pub(super) async fn ask_follower<T: 'static>(
         &self,
         call: &Call,
         target: &Target,
@@ -125,7 +125,8 @@ impl Router {
         send: impl FnOnce(&dyn Endpoint, Duration) -> Answer<T>,
     ) -> Option<T> {
         let (since, time) = (Instant::now(), self.attempt_time(call).ok()?.min(call.left() / 2));
-        let error = match limited(call, endpoint.as_ref(), time, send(endpoint.as_ref(), time), false).await {
+        let answer = call.traced(target.partition, node, send(endpoint.as_ref(), time));
+        let error = match limited(call, endpoint.as_ref(), time, answer, false).await {
             Ok(answer) => {
                 self.succeeded(call, target, Aim::Any);
                 return Some(answer);

@@ -55,9 +55,14 @@ impl Peers {
         self.local.as_ref().map(|(node, _)| *node)
     }
 
+    /// The endpoint of the node inside this process.
+    pub(crate) fn local_endpoint(&self) -> Option<&dyn Endpoint> {
+        self.local.as_ref().map(|(_, endpoint)| endpoint.as_ref())
+    }
+
     /// The cluster level that the node inside this process has adopted.
     pub(crate) fn local_level(&self) -> Option<Level> {
-        self.local.as_ref()?.1.cluster_level()
+        self.local_endpoint()?.cluster_level()
     }
 
     /// Whether this client is embedded in a node that has stopped.

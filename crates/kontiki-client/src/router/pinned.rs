@@ -17,6 +17,7 @@ impl Router {
     /// Sends a request to a pinned namespace. A change is applied exactly once, or the error says that its outcome is unknown.
     pub(crate) async fn pinned(&self, namespace: NamespaceId, asked: pinned::Call, mut call: Call) -> Result<Answer, CallError> {
         call.is_patient = !asked.is_small();
+        call.name("pinned");
         let aim = match asked {
             pinned::Call::Change(step) => return self.change_pinned(namespace, step.change, call).await,
             pinned::Call::Query(_, Freshness::AtLeast(_)) => Aim::Any,
@@ -53,7 +54,7 @@ impl Router {
                 match self.ticket(&call, &target, namespace, self.attempt_time(&call)?).await {
                     Ok(given) => ticket = Some(given),
                     Err(error) => {
-                        self.after(&mut call, &target, error, false).await?;
+                        Box::pin(self.after(&mut call, &target, error, false)).await?;
                         continue;
                     }
                 }

@@ -185,6 +185,7 @@ impl Router {
         call: &mut Call,
         place: impl Fn(&PartitionMap) -> Place<Read>,
     ) -> Result<Served, Failure> {
+        call.name("read");
         let (mut aim, mut clock_moves, mut has_tried_follower) = (aim_of(level), 0, false);
         loop {
             let (target, read) = self.target(call, aim, &place).await?;
@@ -227,7 +228,7 @@ impl Router {
                 aim = Aim::LeaderFirst;
             } else if clock_moves < CLOCK_MOVES_MAX {
                 clock_moves += 1;
-                self.reach(*version, partition, call).await?;
+                Box::pin(self.reach(*version, partition, call)).await?;
             } else {
                 return Err(error);
             }

@@ -144,6 +144,11 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
+    /// Like [`Sessions::begin`], but returns `None` instead of opening a session or waiting.
+    pub(crate) fn try_begin(&self, place: Place) -> Option<Ticket> {
+        self.slots.lock().get(&place)?.current.lock().as_ref()?.begin()
+    }
+
     /// Assigns a sequence number in the client's session for `place`. Opens the session with `open` if there is none, and waits
     /// while the session has no free number. This has no deadline, and fails only if `open` fails.
     pub(crate) async fn begin<O>(&self, place: Place, open: O) -> Result<Ticket, CallError>

@@ -15,7 +15,7 @@ impl Router {
     /// Returns the next item of a stream from a partition's leader, or `None` if the stream is complete. `stream` is initially
     /// `None`. `open` must request the items after the last one returned. Each time the stream is reopened, `call` supplies a new
     /// timeout.
-    pub(crate) async fn next_item<T>(
+    pub(crate) async fn next_item<T: 'static>(
         &self,
         stream: &mut Option<Answers<T>>,
         partition: PartitionId,

@@ -46,6 +46,7 @@ impl Router {
     /// version that the client has observed.
     pub(crate) async fn write(&self, mut txn: Txn, seen: Version, extent: Extent, mut call: Call) -> Result<Written, Failure> {
         limits::check_txn(&txn).map_err(CallError::from)?;
+        call.name("write");
         let allowance = limits::replication_allowance(txn.size_bytes());
         match txn.ops().map(Op::level).max().unwrap_or_default() {
             Level::LEASES => Box::pin(self.await_leases(&mut call)).await?,
@@ -73,7 +74,7 @@ impl Router {
                     Ok(given) => ticket = Some(given),
                     Err(error) => {
                         // Only opening the session failed. The write itself was not sent.
-                        self.after(&mut call, &target, error, false).await?;
+                        Box::pin(self.after(&mut call, &target, error, false)).await?;
                         continue;
                     }
                 }
@@ -115,10 +116,13 @@ impl Router {
         namespace: NamespaceId,
         time: Duration,
     ) -> Result<Ticket, CallError> {
+        if let Some(ticket) = self.sessions.try_begin((target.partition, namespace)) {
+            return Ok(ticket);
+        }
         let open =
             async || limited(call, target.endpoint.as_ref(), time, target.endpoint.open_session(target.route, time), false).await;
         let begin = self.sessions.begin((target.partition, namespace), open);
-        match tokio::time::timeout_at(call.deadline, begin).await {
+        match Box::pin(tokio::time::timeout_at(call.deadline, begin)).await {
             Ok(ticket) => ticket,
             Err(_) => Err(CallError::unavailable(format!(
                 "all {} requests that one session may have open at {} are waiting",

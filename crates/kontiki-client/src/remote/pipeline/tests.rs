@@ -28,8 +28,10 @@ fn lane() -> (Arc<Lane>, Outgoing) {
 /// Creates a call with a deadline of one second.
 fn call(lane: &Arc<Lane>, name: u64, bytes: usize) -> BoxFuture<'static, Carried> {
     let (lane, since) = (lane.clone(), Instant::now());
-    async move { lane.carry(question(name), Bytes::new(), bytes, since, (Duration::MAX, since + Duration::from_secs(1))).await }
-        .boxed()
+    async move {
+        lane.carry(question(name), CallContext::default(), bytes, since, (Duration::MAX, since + Duration::from_secs(1))).await
+    }
+    .boxed()
 }
 
 /// Starts a call, and leaves it waiting for its response.

@@ -1,0 +1,58 @@
+//! Passes the current trace and the request for an explanation on to a node, and fetches a node's slow calls.
+
+use std::time::Duration;
+
+use kontiki_proto::v1::diagnostics_client::DiagnosticsClient;
+use kontiki_proto::{EXPLAIN_METADATA, TRACEPARENT_METADATA, convert, error, v1};
+use kontiki_types::report::CallReport;
+use kontiki_types::{NodeId, Reject};
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::{Code, Response, Status};
+
+use super::Remote;
+use crate::endpoint::Answer;
+
+/// Adds the context of the current call to the metadata of a request.
+#[inline]
+pub(super) fn add_context(metadata: &mut MetadataMap) {
+    if kontiki_observe::is_explaining() {
+        metadata.insert(EXPLAIN_METADATA, MetadataValue::from_static("1"));
+    }
+    if let Some(traceparent) = kontiki_observe::traceparent().and_then(|text| text.parse().ok()) {
+        metadata.insert(TRACEPARENT_METADATA, traceparent);
+    }
+}
+
+/// Adds the reports in the metadata of a response or an error to the current explanation.
+#[inline]
+pub(super) fn collect(metadata: &MetadataMap) {
+    if kontiki_observe::is_explaining() {
+        convert::explanation(metadata).into_iter().for_each(kontiki_observe::collect);
+    }
+}
+
+/// Returns the message of a response, after collecting its reports.
+#[inline]
+pub(super) fn message<T>(response: Response<T>) -> T {
+    collect(response.metadata());
+    response.into_inner()
+}
+
+impl Remote {
+    pub(super) fn send_slow_calls(&self, timeout: Duration) -> Answer<(NodeId, Vec<CallReport>)> {
+        let this = self.clone();
+        let too_old = |status: Status| match status.code() {
+            Code::Unimplemented => {
+                error::to_status(&Reject::invalid("the node's release records no slow calls; upgrade it").into())
+            }
+            _ => status,
+        };
+        Box::pin(async move {
+            let (mut node, request) =
+                (DiagnosticsClient::new(this.node.channel.clone()), this.request(v1::SlowCallsRequest {}, timeout));
+            let response =
+                this.call(timeout, false, async { node.slow_calls(request).await.map_err(too_old) }).await?.into_inner();
+            Ok((NodeId(response.node_id), response.calls.into_iter().map(Into::into).collect()))
+        })
+    }
+}

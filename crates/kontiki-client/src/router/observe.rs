@@ -1,0 +1,87 @@
+//! The spans of a call and of its attempts, and the report on a call that has needed several attempts.
+
+use futures::FutureExt as _;
+use kontiki_observe::{TRACE_TARGET, may_trace};
+use kontiki_types::report::{CallReport, Stage, StageTime};
+use kontiki_types::{CallError, Error, NodeId, PartitionId};
+use tokio::time::Instant;
+use tracing::{Instrument as _, Span, debug_span};
+
+use super::{Call, Router, Target};
+use crate::endpoint::Answer;
+
+/// The span of a call. It is entered once more when the call ends, because OpenTelemetry ends a span at its last exit.
+pub(super) struct CallSpan(Span);
+
+impl Drop for CallSpan {
+    fn drop(&mut self) {
+        drop(self.0.enter());
+    }
+}
+
+impl Call {
+    /// Marks this as a call that reads or writes data. Only such calls are traced and reported.
+    #[inline]
+    pub(super) fn name(&mut self, operation: &'static str) {
+        self.operation = Some(operation);
+        if may_trace() {
+            self.open_span(operation);
+        }
+    }
+
+    #[cold]
+    fn open_span(&mut self, operation: &'static str) {
+        if self.span.is_none() {
+            let span = debug_span!(target: TRACE_TARGET, "call", operation);
+            self.span = (!span.is_disabled()).then(|| Box::new(CallSpan(span)));
+        }
+    }
+
+    /// Gives an attempt its own span, if the call is traced.
+    #[inline]
+    pub(super) fn traced<T: 'static>(&self, partition: PartitionId, node: NodeId, answer: Answer<T>) -> Answer<T> {
+        match &self.span {
+            None => answer,
+            Some(call) => in_attempt(&call.0, partition, node, answer),
+        }
+    }
+}
+
+#[cold]
+fn in_attempt<T: 'static>(call: &Span, partition: PartitionId, node: NodeId, answer: Answer<T>) -> Answer<T> {
+    // A subscriber that samples decides by the current span.
+    let span = call.in_scope(|| debug_span!(target: TRACE_TARGET, "attempt", %partition, %node, error = tracing::field::Empty));
+    let failed = span.clone();
+    let note_error = move |result: &Result<T, CallError>| {
+        if let Err(error) = result {
+            failed.record("error", kind_of(error));
+        }
+    };
+    answer.inspect(note_error).instrument(span).boxed()
+}
+
+/// Returns the name of an error's kind. Its message may contain keys.
+fn kind_of(error: &CallError) -> &'static str {
+    Error::from(error.clone()).kind().name()
+}
+
+impl Router {
+    /// Reports the time that a call has lost before its last attempt, which began at `since`. The node that has served that
+    /// attempt reports on the rest.
+    #[cold]
+    pub(super) fn report_retries(&self, call: &Call, target: &Target, since: Instant) {
+        let (Some(operation), Some(error), Some((_, node))) = (call.operation, &call.last_error, call.last_target) else {
+            return;
+        };
+        let refusal = if let CallError::Retry(retry) = error { retry.to_string() } else { kind_of(error).to_owned() };
+        let cause = format!("the last failed attempt was at {node}: {refusal}");
+        let (mut report, last) = (CallReport::new(operation, call.elapsed()), since.elapsed());
+        report.partition = Some(target.partition);
+        report.add(StageTime::new(Stage::Routing, report.took.saturating_sub(last), cause));
+        report.add(StageTime::new(Stage::Other, last, format!("the last attempt, at {}", target.node)));
+        match self.peers.local_endpoint() {
+            Some(local) => local.report_retries(report),
+            None => kontiki_observe::collect(report),
+        }
+    }
+}
