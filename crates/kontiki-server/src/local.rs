@@ -14,19 +14,21 @@ mod idle;
 mod lease;
 mod namespace;
 mod pinned;
+mod report;
 mod reshape;
 mod route;
 mod txn;
 mod watch;
 
 use std::collections::BTreeMap;
-use std::future::Future;
-use std::pin::pin;
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt as _};
 use kontiki_client::{Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Joined, NodeStatus};
+use kontiki_observe::Stopwatch;
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, Need, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
@@ -34,6 +36,7 @@ use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQ
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::pinned::{Answer as PinnedAnswer, Call as PinnedCall, Query};
 use kontiki_types::read::ReadData;
+use kontiki_types::report::{CallReport, Stage};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
@@ -44,6 +47,7 @@ use kontiki_types::{
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+use self::report::Ended;
 use crate::cluster::namespaces::{pinning, usage};
 use crate::cluster::{access_change, changes};
 use crate::state::origin::Origin;
@@ -155,7 +159,7 @@ impl Local {
         }
         let (runtime, node, call) = (self.this.feeds().runtime.clone(), self.this.node(), call.boxed());
         let stopped = move |_| Err(late(format!("{node} has stopped")));
-        async move { AbortOnDropHandle::new(runtime.spawn(call)).await.unwrap_or_else(stopped) }.boxed()
+        async move { AbortOnDropHandle::new(runtime.spawn(kontiki_observe::inherit(call))).await.unwrap_or_else(stopped) }.boxed()
     }
 
     /// Takes a share of the budget that lets a small read run in the caller's task. Scan pages get none, because a paused stream
@@ -170,13 +174,25 @@ impl Local {
         if self.origin.link.is_some() { Some(InlineShare::FREE) } else { budget.take(size_bytes().max(1)) }
     }
 
-    /// Runs `work` until it finishes, times out, or the node stops. `late` builds the error for the last two cases. Hot paths
-    /// pass `work` pinned, because this future would otherwise store it twice.
+    /// Like [`Local::serve`], for an administrative call, which is not reported however long it takes.
     async fn bounded<T>(
         &self,
         operation: &'static str,
         within: Duration,
         work: impl Future<Output = Result<T, CallError>>,
+        late: fn(String) -> CallError,
+    ) -> Result<T, CallError> {
+        self.serve(operation, None, within, pin!(work), late).await
+    }
+
+    /// Runs `work` until it finishes, times out, or the node stops. `late` builds the error for the last two cases. A call for
+    /// the data of a `partition` is reported if it is slow, explained or traced.
+    async fn serve<T>(
+        &self,
+        operation: &'static str,
+        partition: Option<PartitionId>,
+        within: Duration,
+        mut work: Pin<&mut impl Future<Output = Result<T, CallError>>>,
         late: fn(String) -> CallError,
     ) -> Result<T, CallError> {
         if self.this.stopping().is_cancelled() {
@@ -186,20 +202,31 @@ impl Local {
         if self.this.lags_behind(&self.origin) {
             Box::pin(self.this.catch_up(&self.origin)).await?;
         }
+        let mut stopwatch = Stopwatch::start(since);
+        if let Some(partition) = partition.filter(|_| kontiki_observe::may_trace()) {
+            stopwatch.trace(self.span(operation, partition));
+        }
         let result = tokio::select! {
             biased;
-            done = timeout(within, work) => match done {
+            done = timeout(within, poll_fn(|cx| stopwatch.poll(work.as_mut(), cx))) => match done {
                 Ok(done) => done,
                 Err(_) => Err(late(format!("{} did not finish within {} ms", self.this.node(), within.as_millis()))),
             },
             () = self.this.cut().cancelled() => Err(late(format!("{} was stopped meanwhile", self.this.node()))),
         };
+        let at = Instant::now();
+        let took = at - since;
+        if let Some(partition) = partition
+            && (took >= self.this.slow_calls().threshold || kontiki_observe::is_explaining() || stopwatch.span().is_some())
+        {
+            self.report(&Ended { operation, partition, took, at, error: result.as_ref().err() }, &mut stopwatch);
+        }
         if self.on_follower {
             self.this.metrics().follower_read(result.is_ok());
         }
         // A read that fails on a follower is retried on the leader, and is counted in the metrics there.
         if result.is_ok() || !self.on_follower {
-            self.this.metrics().operation(operation, since, &result);
+            self.this.metrics().operation(operation, took, &result);
         }
         result
     }
@@ -217,7 +244,15 @@ impl Endpoint for Local {
     fn commit_among(&self, route: Route, txn: Txn, others: Vec<PartitionId>, timeout: Duration) -> Answer<(Branch, WriteReply)> {
         let (local, share) = (self.clone(), self.inline_write(|| txn.size_bytes()));
         let call = async move {
-            local.bounded("write", timeout, pin!(local.commit_now(route, txn, others, timeout)), CallError::ambiguous).await
+            local
+                .serve(
+                    "write",
+                    Some(route.partition),
+                    timeout,
+                    pin!(local.commit_now(route, txn, others, timeout)),
+                    CallError::ambiguous,
+                )
+                .await
         };
         self.admitted(share, call, CallError::ambiguous)
     }
@@ -225,7 +260,15 @@ impl Endpoint for Local {
     fn validate(&self, route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>> {
         let local = self.clone();
         let call = async move {
-            local.bounded("validate", timeout, pin!(local.validate_now(route, &reads, timeout)), CallError::unavailable).await
+            local
+                .serve(
+                    "validate",
+                    Some(route.partition),
+                    timeout,
+                    pin!(local.validate_now(route, &reads, timeout)),
+                    CallError::unavailable,
+                )
+                .await
         };
         self.admitted(self.inline_read(), call, CallError::unavailable)
     }
@@ -233,7 +276,15 @@ impl Endpoint for Local {
     fn step(&self, route: Route, step: TxnStep, waits: bool, timeout: Duration) -> Answer<StepReply> {
         let local = self.clone();
         async move {
-            local.bounded("txn_step", timeout, pin!(local.step_now(route, step, waits, timeout)), CallError::ambiguous).await
+            local
+                .serve(
+                    "txn_step",
+                    Some(route.partition),
+                    timeout,
+                    pin!(local.step_now(route, step, waits, timeout)),
+                    CallError::ambiguous,
+                )
+                .await
         }
         .boxed()
     }
@@ -250,7 +301,7 @@ impl Endpoint for Local {
             // A session that is opened after a split is unknown to the new partition, so check that the range has not changed.
             local.of_whole(&group, route, group.open_session().await)
         };
-        async move { local.bounded("open_session", timeout, work(&local), CallError::unavailable).await }.boxed()
+        async move { local.serve("open_session", Some(route.partition), timeout, pin!(work(&local)), CallError::unavailable).await }.boxed()
     }
 
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
@@ -258,7 +309,15 @@ impl Endpoint for Local {
         let is_page = matches!(read, Read::Scan(_) | Read::Changes(_));
         let operation = if is_page { "scan" } else { "read" };
         let answer = async move {
-            local.bounded(operation, timeout, pin!(local.read_now(route, &level, &read, timeout)), CallError::unavailable).await
+            local
+                .serve(
+                    operation,
+                    Some(route.partition),
+                    timeout,
+                    pin!(local.read_now(route, &level, &read, timeout)),
+                    CallError::unavailable,
+                )
+                .await
         };
         self.admitted(if is_page { None } else { self.inline_read() }, answer, CallError::unavailable)
     }
@@ -271,7 +330,7 @@ impl Endpoint for Local {
             local.of_whole(&group, route, group.advance_clock(to).await)
         };
         // Advancing a clock is idempotent, so a timeout is not ambiguous.
-        async move { local.bounded("advance_clock", timeout, work(&local), CallError::unavailable).await }.boxed()
+        async move { local.serve("advance_clock", Some(route.partition), timeout, pin!(work(&local)), CallError::unavailable).await }.boxed()
     }
 
     fn watch(&self, route: Route, asked: Subscription, timeout: Duration) -> Answer<Answers<Delivery>> {
@@ -286,7 +345,15 @@ impl Endpoint for Local {
         let local = self.clone();
         // A renewal is idempotent, so a timeout is not ambiguous.
         let call = async move {
-            local.bounded("renew", timeout, local.renew_now(route, &leases, only_look, timeout), CallError::unavailable).await
+            local
+                .serve(
+                    "renew",
+                    Some(route.partition),
+                    timeout,
+                    pin!(local.renew_now(route, &leases, only_look, timeout)),
+                    CallError::unavailable,
+                )
+                .await
         };
         self.admitted(self.inline_read(), call, CallError::unavailable)
     }
@@ -340,21 +407,34 @@ impl Endpoint for Local {
             PinnedCall::Query(..) if !call.is_small() => None,
             _ => self.inline_read(),
         };
-        let answer = async move { local.bounded(operation, timeout, pin!(local.pinned_now(route, call, timeout)), late).await };
+        let answer = async move {
+            local.serve(operation, Some(route.partition), timeout, pin!(local.pinned_now(route, call, timeout)), late).await
+        };
         self.admitted(share, answer, late)
     }
 
     fn key_ttl(&self, route: Route, key: Bytes, timeout: Duration) -> Answer<Option<Ttl>> {
         let local = self.clone();
-        let call =
-            async move { local.bounded("read", timeout, local.ttl_now(route, key, timeout), CallError::unavailable).await };
+        let call = async move {
+            local
+                .serve("read", Some(route.partition), timeout, pin!(local.ttl_now(route, key, timeout)), CallError::unavailable)
+                .await
+        };
         self.admitted(None, call, CallError::unavailable)
     }
 
     fn lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {
         let local = self.clone();
         let call = async move {
-            local.bounded("scan", timeout, local.lifetimes_now(route, range, at, timeout), CallError::unavailable).await
+            local
+                .serve(
+                    "scan",
+                    Some(route.partition),
+                    timeout,
+                    pin!(local.lifetimes_now(route, range, at, timeout)),
+                    CallError::unavailable,
+                )
+                .await
         };
         self.admitted(None, call, CallError::unavailable)
     }
@@ -413,6 +493,16 @@ impl Endpoint for Local {
 
     fn cluster(&self) -> Option<ClusterId> {
         (!self.this.is_id_provisional()).then(|| self.this.identity().cluster)
+    }
+
+    fn recent_slow_calls(&self, _: Duration) -> Answer<(NodeId, Vec<CallReport>)> {
+        let allowed = self.judge("Diagnostics/SlowCalls", Need::Observe);
+        std::future::ready(allowed.map(|()| (self.this.node(), self.this.slow_calls().recent()))).boxed()
+    }
+
+    fn report_retries(&self, report: CallReport) {
+        let lost = report.stages.iter().filter(|time| time.stage == Stage::Routing).map(|time| time.took).sum();
+        self.publish(report, lost);
     }
 
     fn cluster_level(&self) -> Option<Level> {

@@ -51,6 +51,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
             fsyncs_us = asked => fsyncs_us,
             () = this.stopping().cancelled() => return,
         };
+        this.round_trips().note_fsyncs(&fsyncs_us);
         if let Some(groups) = this.groups() {
             groups.note_peer_disks(&fsyncs_us);
         }

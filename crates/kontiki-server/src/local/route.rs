@@ -3,8 +3,10 @@
 
 use std::time::Duration;
 
+use kontiki_observe::waiting;
 use kontiki_raft::Group;
 use kontiki_types::command::Route;
+use kontiki_types::report::Stage;
 use kontiki_types::{CallError, Descriptor, Reject, Retry};
 use tokio::time::timeout;
 
@@ -23,7 +25,7 @@ impl Local {
     pub(super) async fn group(&self, route: Route) -> Result<Group, CallError> {
         let group = match self.this.replica(route.partition) {
             Some(group) if serves(&group, route) => group,
-            found => Box::pin(self.await_group(route, found)).await?,
+            found => waiting(Stage::Routing, Box::pin(self.await_group(route, found))).await?,
         };
         if let Some(version) = succession::due(&self.this, &group) {
             Box::pin(succession::raise(&group, version)).await;

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Either, ready};
 use http::{Request, Response};
-use kontiki_proto::{ATTEMPT_METADATA, CALLER_METADATA, error};
+use kontiki_proto::{ATTEMPT_METADATA, CALLER_METADATA, EXPLAIN_METADATA, error};
 use kontiki_types::access::{Caller, Facts as _, Need, OnBehalf};
 use kontiki_types::{CallError, Reject};
 use tonic::Status;
@@ -19,6 +19,7 @@ use tonic::codegen::Service;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 
+use super::diagnostics::{self, Explain};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 use crate::transport::KEEP_ALIVE;
@@ -64,6 +65,7 @@ const METHODS: &[(&str, Need<'static>)] = &[
     ("Cluster/ChangeReplicas", Need::Admin),
     ("Cluster/Decommission", Need::Admin),
     ("Cluster/RemoveNode", Need::Admin),
+    ("Diagnostics/SlowCalls", Need::Observe),
     ("Partitioning/Report", Need::Observe),
     ("Partitioning/Settings", Need::Observe),
     ("Partitioning/Split", Need::Admin),
@@ -132,10 +134,22 @@ impl Gate {
                 link.activity.enable_reports();
             }
         }
+        let explain = match request.headers().contains_key(EXPLAIN_METADATA) {
+            false => Explain::Nothing,
+            true if this.may(&origin, Need::Observe) => Explain::Causes,
+            true => Explain::Times,
+        };
+        let span =
+            kontiki_observe::may_trace().then(|| diagnostics::span_of(method, diagnostics::traceparent(request.headers())));
         if origin.is_counted || origin.on_behalf.is_some() {
             request.extensions_mut().insert(origin);
         }
-        Either::Left(self.routes.call(request))
+        match span.filter(|span| !span.is_disabled()) {
+            None if explain == Explain::Nothing => Either::Left(self.routes.call(request)),
+            span => {
+                Either::Right(diagnostics::observed(self.routes.call(request), span.unwrap_or_else(tracing::Span::none), explain))
+            }
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use kontiki_client::{Client, KeepAlive};
 use kontiki_proto::FILE_DESCRIPTOR_SET;
 use kontiki_proto::v1::access_server::AccessServer;
 use kontiki_proto::v1::cluster_server::ClusterServer;
+use kontiki_proto::v1::diagnostics_server::DiagnosticsServer;
 use kontiki_proto::v1::kv_server::KvServer;
 use kontiki_proto::v1::leases_server::LeasesServer;
 use kontiki_proto::v1::namespaces_server::NamespacesServer;
@@ -28,8 +29,8 @@ use tonic_health::server::HealthReporter;
 
 use crate::local::Local;
 use crate::services::{
-    AccessService, ClusterService, Gate, KvService, LeasesService, Metered, NamespacesService, PartitioningService, PeerService,
-    Relay, WatchService, only_this_cluster, only_this_founded_cluster,
+    AccessService, ClusterService, DiagnosticsService, Gate, KvService, LeasesService, Metered, NamespacesService,
+    PartitioningService, PeerService, Relay, WatchService, only_this_cluster, only_this_founded_cluster,
 };
 use crate::state::metrics::Metrics;
 use crate::state::this_node::ThisNode;
@@ -97,6 +98,8 @@ impl Services {
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let kv = Relay::new(Metered::new(kv, this.buffers()), this.clone(), peers.clone());
         let cluster = Relay::new(Metered::new(cluster, this.buffers()), this.clone(), peers.clone());
+        let diagnostics = DiagnosticsServer::new(DiagnosticsService(this.clone()));
+        let diagnostics = Relay::new(Metered::new(diagnostics, this.buffers()), this.clone(), peers.clone());
         let peer = PeerServer::new(PeerService::new(this.clone(), peers));
         let routes = Routes::new(health_service.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))
             .add_service(reflection_v1.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))
@@ -107,6 +110,7 @@ impl Services {
             .add_service(InterceptedService::new(watch, only_this_cluster.clone()))
             .add_service(InterceptedService::new(leases, only_this_cluster.clone()))
             .add_service(InterceptedService::new(namespaces, only_this_cluster.clone()))
+            .add_service(InterceptedService::new(diagnostics, only_this_cluster.clone()))
             .add_service(InterceptedService::new(pinned, only_this_cluster))
             .add_service(InterceptedService::new(cluster, also_while_founding))
             .add_service(

@@ -18,7 +18,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
-use futures::{Stream, StreamExt};
+use futures::{FutureExt as _, Stream, StreamExt, TryFutureExt as _};
 use kontiki_client::{ChangesOptions, Client, Endpoint, ScanOptions};
 use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::convert::{self, Answerer, Space, header_with_token};
@@ -83,18 +83,21 @@ impl KvService {
         Self { local: self.local.called_from(origin), client: self.client.clone() }
     }
 
-    async fn count<T>(&self, method: &'static str, work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-        let result = work.await;
-        self.local.this().metrics().grpc(method, &result);
-        result
-    }
-
-    async fn counted<T>(
+    /// Counts the result of a call. This is no `async fn`, whose future would store `work` twice.
+    fn count<T>(
         &self,
         method: &'static str,
         work: impl Future<Output = Result<T, Status>>,
-    ) -> Result<Response<T>, Status> {
-        self.count(method, work).await.map(Response::new)
+    ) -> impl Future<Output = Result<T, Status>> {
+        work.inspect(move |result| self.local.this().metrics().grpc(method, result))
+    }
+
+    fn counted<T>(
+        &self,
+        method: &'static str,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> impl Future<Output = Result<Response<T>, Status>> {
+        self.count(method, work).map_ok(Response::new)
     }
 
     fn answerer(&self, route: Route) -> Answerer {

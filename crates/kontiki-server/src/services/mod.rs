@@ -4,6 +4,7 @@
 
 mod access;
 mod cluster;
+mod diagnostics;
 #[cfg(feature = "etcd")]
 pub(crate) mod etcd;
 mod gate;
@@ -30,6 +31,7 @@ use kontiki_types::{CallError, ClusterId, Level, Reject, Version};
 
 pub(crate) use access::AccessService;
 pub(crate) use cluster::ClusterService;
+pub(crate) use diagnostics::DiagnosticsService;
 pub(crate) use gate::Gate;
 pub(crate) use kv::KvService;
 pub(crate) use leases::LeasesService;

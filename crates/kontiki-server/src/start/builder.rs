@@ -131,6 +131,13 @@ impl NodeBuilder {
         self
     }
 
+    /// A call that takes this long is logged with its stages, and listed by
+    /// [`Client::slow_calls`](kontiki_client::Client::slow_calls). `Duration::MAX` turns that off. Default: 250 ms.
+    pub fn slow_call(mut self, threshold: std::time::Duration) -> Self {
+        self.more.slow_call = Some(threshold);
+        self
+    }
+
     /// The node's memory budget in bytes, at least [`MEMORY_BYTES_MIN`](kontiki_types::limits::MEMORY_BYTES_MIN). The sizes of
     /// its caches, memtables and buffers derive from it, and large calls that do not fit get `Overloaded`. Nothing is allocated
     /// in advance.

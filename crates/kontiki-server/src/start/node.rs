@@ -45,6 +45,7 @@ use crate::state::buffers::Buffers;
 use crate::state::feeds::Feeds;
 use crate::state::map::MapCopy;
 use crate::state::metrics::{Form, Metrics};
+use crate::state::slow_calls::{SLOW_FROM_DEFAULT, SlowCalls};
 use crate::state::this_node::{Parts, ThisNode};
 use crate::transport::Peers;
 use crate::transport::handshake::{Acceptor, secured};
@@ -63,6 +64,7 @@ const LED_WITHIN_BEATS: u32 = 10;
 pub(super) struct BuilderOptions {
     pub(super) memory: MemorySettings,
     pub(super) inherits_cuts: bool,
+    pub(super) slow_call: Option<Duration>,
 }
 
 /// A running node. Dropping it stops it immediately, without transferring its leaderships. [`Node::stop`] stops it
@@ -207,6 +209,7 @@ impl Node {
             buffers: shares.map(|shares| Arc::new(Buffers::new(options.admission.write_bytes_max, shares.response_bytes))),
             feeds: Feeds::new(Duration::from_millis(options.history.retention_ms), tail_bytes),
             metrics: metrics.clone(),
+            slow_calls: SlowCalls::new(more.slow_call.unwrap_or(SLOW_FROM_DEFAULT)),
             stopping,
             cut: cut.clone(),
         };

@@ -15,7 +15,6 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
-use tokio::time::Instant;
 
 use self::access::AccessMetrics;
 pub(crate) use self::health::HealthMetrics;
@@ -223,13 +222,13 @@ impl Metrics {
     }
 
     /// Counts one operation on this node's replicas.
-    pub(crate) fn operation<T>(&self, operation: &'static str, since: Instant, result: &Result<T, CallError>) {
+    pub(crate) fn operation<T>(&self, operation: &'static str, took: Duration, result: &Result<T, CallError>) {
         let outcome = match result {
             Ok(_) => "ok",
             Err(error) => Error::from(error.clone()).kind().name(),
         };
         self.inner.operations.get_or_create(&OperationLabels { operation, outcome }).inc();
-        self.inner.durations.get_or_create(&DurationLabels { operation }).observe(since.elapsed().as_secs_f64());
+        self.inner.durations.get_or_create(&DurationLabels { operation }).observe(took.as_secs_f64());
     }
 
     /// Counts one linearizable read that a follower was asked to serve.

@@ -13,6 +13,7 @@ pub(crate) mod redundancy;
 pub(crate) mod refusals;
 pub(crate) mod reshaping;
 pub(crate) mod round_trips;
+pub(crate) mod slow_calls;
 pub(crate) mod system_partition;
 pub(crate) mod tenants;
 pub(crate) mod this_node;

@@ -19,12 +19,24 @@ pub(crate) struct RoundTrips {
     /// The moving averages, in µs.
     known: Mutex<BTreeMap<NodeId, u64>>,
     answered: Mutex<BTreeMap<NodeId, bool>>,
+    /// The fsync latency that each member has reported in the last round of pings, in µs, or 0.
+    fsyncs: Mutex<Vec<(NodeId, u64)>>,
 }
 
 impl RoundTrips {
     /// Returns the averages of all nodes that have one.
     pub(crate) fn all(&self) -> BTreeMap<NodeId, u64> {
         self.known.lock().clone()
+    }
+
+    /// Returns a member's average round-trip time and its fsync latency, if it has answered the last ping.
+    pub(crate) fn of(&self, node: NodeId) -> Option<(Duration, Duration)> {
+        let fsync_us = self.fsyncs.lock().iter().find(|(other, us)| *other == node && *us > 0)?.1;
+        Some((Duration::from_micros(*self.known.lock().get(&node)?), Duration::from_micros(fsync_us)))
+    }
+
+    pub(crate) fn note_fsyncs(&self, fsyncs_us: &[(NodeId, u64)]) {
+        fsyncs_us.clone_into(&mut self.fsyncs.lock());
     }
 
     /// Returns, for each member that has been pinged, whether it answered the last ping in time.

@@ -19,9 +19,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use kontiki_observe::waiting;
 use kontiki_placement::load::price;
 use kontiki_types::namespace::{Namespace, Namespaces, Quotas, Usage, Usages};
 use kontiki_types::read::ReadData;
+use kontiki_types::report::Stage;
 use kontiki_types::{NamespaceId, Read, Retry, Row};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -149,7 +151,9 @@ impl Tenants {
         };
         let (charge, began) = match entry {
             Entry::Now(charge) => (Some(charge), arrived),
-            Entry::Later(turn) => (timeout(WAITS_MAX, turn).await.ok().and_then(Result::ok), Instant::now()),
+            Entry::Later(turn) => {
+                (waiting(Stage::Admission, timeout(WAITS_MAX, turn)).await.ok().and_then(Result::ok), Instant::now())
+            }
             Entry::Full => (None, arrived),
         };
         let Some(charge) = charge else {

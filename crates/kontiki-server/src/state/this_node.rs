@@ -41,6 +41,7 @@ use crate::state::meters::Meters;
 use crate::state::metrics::Metrics;
 use crate::state::reshaping::Reshaping;
 use crate::state::round_trips::RoundTrips;
+use crate::state::slow_calls::SlowCalls;
 use crate::state::system_partition::Held;
 use crate::state::transactions::Transactions;
 use crate::state::usage::UsageBook;
@@ -126,6 +127,8 @@ pub(crate) struct Parts {
     pub feeds: Feeds,
     /// The node's metrics.
     pub metrics: Metrics,
+    /// The node's slow calls.
+    pub slow_calls: SlowCalls,
     /// Set when the node begins to stop and accepts no new work.
     pub stopping: CancellationToken,
     /// Set when the stopping node aborts its remaining work.
@@ -246,6 +249,11 @@ impl ThisNode {
     /// The engine, until the node has stopped.
     pub(crate) fn engine(&self) -> Option<Arc<dyn Engine>> {
         self.inner.serving.load().as_ref().map(|serving| serving.engine.clone())
+    }
+
+    /// The node's slow calls.
+    pub(crate) fn slow_calls(&self) -> &SlowCalls {
+        &self.inner.parts.slow_calls
     }
 
     /// The round-trip times to the other nodes.

@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_client::Contention;
+use kontiki_observe::{Blocker, TRACE_TARGET, blocked, inherit, waiting};
 use kontiki_storage::sessions::fingerprint_txn;
+use kontiki_types::report::Stage;
 use kontiki_types::txn::{
     Branch, BranchRefusals, Commit, Decision, LeaseUses, Outcome, Part, StepReply, Txn, TxnId, TxnStep, Vote,
 };
 use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, PartitionId, Reject, RequestId, Version, WriteReply, limits};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::steps::{PATIENCE, Steps};
@@ -42,7 +44,9 @@ pub(crate) async fn commit(
     let within = within.min(WITHIN_MAX);
     let id = TxnId { session: request.session, sequence: request.sequence, fingerprint: fingerprint_txn(&txn), attempt: 0 };
     let anchor = Bytes::copy_from_slice(txn.anchor());
+    let (phase, mut phases) = watch::channel(Phase::Preparing);
     let coordinator = Coordinator {
+        phase,
         this: this.clone(),
         home: home.id,
         expected,
@@ -54,13 +58,41 @@ pub(crate) async fn commit(
         within,
         started: Instant::now(),
     };
-    let (caller, answer) = oneshot::channel();
-    tokio::spawn(this.cut().clone().run_until_cancelled_owned(Box::pin(coordinator.run(caller))));
-    answer.await.unwrap_or_else(|_| Err(CallError::ambiguous(format!("{} was stopped meanwhile", this.node()))))
+    let (caller, mut answer) = oneshot::channel();
+    let run = this.cut().clone().run_until_cancelled_owned(Box::pin(coordinator.run(caller)));
+    // The coordinator has its own span, because it resolves the locks after the call has ended.
+    tokio::spawn(tracing::debug_span!(target: TRACE_TARGET, "coordinate").in_scope(|| inherit(run)));
+    loop {
+        let phase = *phases.borrow_and_update();
+        let answered = async {
+            match phase {
+                Phase::Preparing => waiting(Stage::Prepare, &mut answer).await,
+                Phase::Blocked(partition) => blocked(Some(Blocker::In(partition)), &mut answer).await,
+                Phase::Deciding => waiting(Stage::Decide, &mut answer).await,
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = answered => {
+                return answer.unwrap_or_else(|_| Err(CallError::ambiguous(format!("{} was stopped meanwhile", this.node()))));
+            }
+            Ok(()) = phases.changed() => {}
+        }
+    }
+}
+
+/// What a coordinator waits for. Its caller counts the time as the corresponding stage.
+#[derive(Clone, Copy)]
+enum Phase {
+    Preparing,
+    /// An attempt has run into a lock in this partition, and no later attempt has all votes yet.
+    Blocked(PartitionId),
+    Deciding,
 }
 
 struct Coordinator {
     this: ThisNode,
+    phase: watch::Sender<Phase>,
     /// The partition that decides the outcome. It holds the anchor, the smallest key that the transaction writes.
     home: PartitionId,
     /// The participants that the caller will record in its read token, or empty if the caller did not supply them.
@@ -180,6 +212,7 @@ impl Coordinator {
                 Outcome::Aborted(attempt) => {
                     this.metrics().txn().aborts.inc();
                     if error.is_none() && !caller.is_closed() && self.started.elapsed() < self.within / 2 {
+                        self.phase.send_replace(Phase::Blocked(self.contended.unwrap_or(self.home)));
                         self.resolve(decision, &ranges).await;
                         if let Ok(steps) = Steps::of(&this, self.within) {
                             contention
@@ -247,6 +280,7 @@ impl Coordinator {
         self.contended = locked.or(self.contended);
         let mut verdict = None;
         if !is_incomplete {
+            self.phase.send_replace(Phase::Deciding);
             vote.version = vote.version.max(self.txn.after);
             let (txn, anchor, acknowledged_below) = (self.id, self.anchor.clone(), self.request.acknowledged_below);
             let commit = Commit { txn, acknowledged_below, anchor, part, others: others.clone(), vote };

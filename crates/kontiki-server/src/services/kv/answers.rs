@@ -35,10 +35,11 @@ use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::{PollSender, WaitForCancellationFutureOwned};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
+use tracing::Instrument as _;
 
 use super::{KvService, refused};
 use crate::services::metered::{Arrival, Calls};
-use crate::services::time_within;
+use crate::services::{diagnostics, time_within};
 
 /// The maximum size of one response: the maximum message size minus the framing.
 const CARRIED_BYTES_MAX: usize = ANSWER_BYTES_MAX - 64;
@@ -175,7 +176,7 @@ impl Work {
     }
 
     fn begin(&mut self, Arrival { call, admitted }: Arrival) {
-        let v1::StreamCall { id, timeout_ms, request, on_behalf } = call;
+        let v1::StreamCall { id, timeout_ms, request, on_behalf, traceparent } = call;
         let counted = match admitted {
             Ok(counted) => counted,
             // If the id belongs to another call in flight, report the error under id 0. Otherwise the caller would conclude that
@@ -202,12 +203,17 @@ impl Work {
         self.bytes += bytes;
         let stated = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
         let time = time_within(stated).saturating_sub(self.requests.read_at().elapsed());
-
-        self.under_way.push(Box::pin(async move {
+        let traceparent = Some(traceparent.as_str()).filter(|text| !text.is_empty());
+        let span = kontiki_observe::may_trace().then(|| diagnostics::span_of(method_of(request.as_ref()), traceparent));
+        let call = Box::pin(async move {
             let result = service.answer(request, time).await;
             drop(counted);
             Answered { id, bytes, result }
-        }));
+        });
+        self.under_way.push(match span.filter(|span| !span.is_disabled()) {
+            Some(span) => call.instrument(span).boxed(),
+            None => call,
+        });
     }
 
     /// Reports an error that cannot be attributed to a call id.
@@ -288,6 +294,22 @@ impl Work {
             pack.add(answer, size);
         }
         pack.into_items()
+    }
+}
+
+/// Returns the gRPC method that a call on the stream stands for.
+fn method_of(question: Option<&Question>) -> &'static str {
+    match question {
+        Some(Question::Get(_)) => "Kv/Get",
+        Some(Question::BatchGet(_)) => "Kv/BatchGet",
+        Some(Question::Put(_)) => "Kv/Put",
+        Some(Question::Delete(_)) => "Kv/Delete",
+        Some(Question::Write(_)) => "Kv/Write",
+        Some(Question::Clock(_)) => "Kv/Clock",
+        Some(Question::Validate(_)) => "Kv/Validate",
+        Some(Question::Step(_)) => "Kv/Step",
+        Some(Question::Pinned(_)) => "Pinned/Call",
+        None => "Kv/Stream",
     }
 }
 

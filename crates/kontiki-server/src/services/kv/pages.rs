@@ -27,7 +27,7 @@ pub(super) fn paced<T: Send + 'static>(
     pages: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> impl Stream<Item = Result<T, Status>> + Send + 'static {
     let (sender, mut receiver) = mpsc::channel(1);
-    let reading = tokio::spawn(async move {
+    let reading = tokio::spawn(kontiki_observe::inherit(async move {
         let (mut pages, mut place) = (pages.boxed(), Some(place));
         loop {
             let room = tokio::select! {
@@ -45,7 +45,7 @@ pub(super) fn paced<T: Send + 'static>(
             room.send(page);
             place = None;
         }
-    });
+    }));
     let reading = AbortOnDropHandle::new(reading);
     // If the task stops early, end with an error, so that the caller does not mistake its pages for the complete result.
     let end = async move { reading.await.unwrap_or_else(|_| Err(Status::unavailable("the node is stopping"))).err().map(Err) };

@@ -1,0 +1,107 @@
+//! Builds the report of a call that was slow, or that is explained or traced, and names the peer, disk or lock that it waited for.
+
+use std::time::Duration;
+
+use kontiki_observe::{Stopwatch, TRACE_TARGET};
+use kontiki_types::access::Need;
+use kontiki_types::report::{CallReport, Millis, Stage, StageTime};
+use kontiki_types::{CallError, Error, NodeId, PartitionId};
+use tokio::time::Instant;
+use tracing::field::Empty;
+use tracing::{Span, debug_span};
+
+use super::Local;
+
+/// A call that has just ended.
+pub(super) struct Ended<'a> {
+    pub(super) operation: &'static str,
+    pub(super) partition: PartitionId,
+    pub(super) took: Duration,
+    pub(super) at: Instant,
+    pub(super) error: Option<&'a CallError>,
+}
+
+impl Local {
+    /// Returns the span in which this node serves a call.
+    #[cold]
+    pub(super) fn span(&self, operation: &'static str, partition: PartitionId) -> Span {
+        debug_span!(target: TRACE_TARGET, "serve", operation, %partition, node = %self.this.node(), stages = Empty, error = Empty)
+    }
+
+    /// Gives the report of a call to its span, to its caller's explanation and, if it was slow, to the node's list.
+    #[cold]
+    pub(super) fn report(&self, call: &Ended<'_>, stopwatch: &mut Stopwatch) {
+        let mut report = CallReport::new(call.operation, call.took);
+        report.partition = Some(call.partition);
+        report.error = call.error.map(|error| Error::from(error.clone()).kind().name().to_owned());
+        for (stage, mut took) in stopwatch.stop(call.at) {
+            if stage == Stage::Commit {
+                for part in self.stages_of_write(call, stopwatch) {
+                    let part = StageTime::new(part.stage, part.took.min(took), part.cause);
+                    took -= part.took;
+                    report.add(part);
+                }
+            }
+            report.add(StageTime::new(stage, took, self.cause(stage, call.partition, stopwatch)));
+        }
+        if let Some(span) = stopwatch.span() {
+            span.record("stages", report.summary()).record("error", report.error.as_deref());
+        }
+        // Waiting for a future write is what some reads are for.
+        let intended: Duration = report.stages.iter().filter(|time| time.stage == Stage::Version).map(|time| time.took).sum();
+        self.publish(report, call.took.saturating_sub(intended));
+    }
+
+    /// Adds a report to the caller's explanation, and to the node's slow calls if `delay` is long enough.
+    pub(super) fn publish(&self, mut report: CallReport, delay: Duration) {
+        (report.node, report.ended_ms) = (Some(self.this.node()), self.this.wall_ms());
+        let slow_calls = self.this.slow_calls();
+        if delay >= slow_calls.threshold {
+            slow_calls.add(&report);
+        }
+        if kontiki_observe::is_explaining() && !self.this.may(&self.origin, Need::Observe) {
+            report.stages.iter_mut().for_each(|time| time.cause.clear());
+        }
+        kontiki_observe::collect(report);
+    }
+
+    fn stages_of_write(&self, call: &Ended<'_>, stopwatch: &Stopwatch) -> Vec<StageTime> {
+        let (Some(group), Some(queued_at)) = (self.this.replica(call.partition), stopwatch.queued_at()) else {
+            return Vec::new();
+        };
+        group.stages_of_write(queued_at, call.at, &|node| self.about(node), self.engine_trouble())
+    }
+
+    fn cause(&self, stage: Stage, partition: PartitionId, stopwatch: &Stopwatch) -> String {
+        match stage {
+            Stage::Lock => stopwatch.blocker().map(|blocker| blocker.to_string()).unwrap_or_default(),
+            Stage::Engine => self.engine_trouble(),
+            Stage::Confirm => {
+                let (map, trips) = (self.this.map_copy().current(), self.this.round_trips().all());
+                let others = map.get(partition).into_iter().flat_map(|descriptor| &descriptor.replicas);
+                let trip = |node: NodeId| match trips.get(&node) {
+                    Some(us) => format!("round trip to {node} {}", Millis::from(Duration::from_micros(*us))),
+                    None => format!("no ping answered by {node}"),
+                };
+                let others = others.filter(|replica| replica.votes() && replica.node != self.this.node());
+                others.map(|replica| trip(replica.node)).collect::<Vec<_>>().join("; ")
+            }
+            _ => String::new(),
+        }
+    }
+
+    /// Describes a peer's network and disk as the pings have measured them, as an addition to a phrase about that peer.
+    fn about(&self, peer: NodeId) -> String {
+        let Some((trip, fsync)) = self.this.round_trips().of(peer) else { return String::new() };
+        format!(", its round trip is {} and its fsync {}", Millis::from(trip), Millis::from(fsync))
+    }
+
+    fn engine_trouble(&self) -> String {
+        let Some(groups) = self.this.groups() else { return String::new() };
+        match groups.disk_hang() {
+            Some(hang) => hang.to_string(),
+            None if groups.engine_stats().stalled => "the engine holds writes back until its compactions catch up".to_owned(),
+            None => String::new(),
+        }
+    }
+}
