@@ -10,11 +10,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kontiki-placement", &["kontiki-types"]),
     ("kontiki-proto", &["kontiki-types"]),
     ("kontiki-tls", &["kontiki-types"]),
-    ("kontiki-raft", &["kontiki-types", "kontiki-storage"]),
-    ("kontiki-client", &["kontiki-tls", "kontiki-types", "kontiki-proto"]),
+    ("kontiki-observe", &["kontiki-types"]),
+    ("kontiki-raft", &["kontiki-types", "kontiki-observe", "kontiki-storage"]),
+    ("kontiki-client", &["kontiki-observe", "kontiki-tls", "kontiki-types", "kontiki-proto"]),
     (
         "kontiki-server",
         &[
+            "kontiki-observe",
             "kontiki-tls",
             "kontiki-types",
             "kontiki-storage",
@@ -100,6 +102,8 @@ const ONLY: &[(&str, &[&str], &str)] = &[
         &["kontiki-cli", "kontiki-bench", "kontiki-chaos", "kontiki-micro", "kontiki-sim"],
         "only the command line reads the command line",
     ),
+    ("opentelemetry*", &["kontiki-cli"], "a host must be free to choose its version of OpenTelemetry"),
+    ("tracing-opentelemetry", &["kontiki-cli"], "a host must be free to choose its version of OpenTelemetry"),
     ("toml", &["kontiki-cli", "kontiki-layering"], "only the command line reads settings files"),
 ];
 
