@@ -1,4 +1,4 @@
-//! Finds out where a call spends its time, and passes that on to whoever asked.
+//! This crate measures where a call spends its time, and passes the result to the call's node, caller and trace.
 //!
 //! ```text
 //!   stopwatch   the code that waits names its stage; the node that serves the call adds up the times

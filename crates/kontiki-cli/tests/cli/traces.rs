@@ -64,7 +64,7 @@ async fn the_variables_of_opentelemetry_start_no_export() {
     // An export would send its spans at the stop, at the latest.
     serves_and_stops_promptly(server).await;
     collector.set_nonblocking(true).expect("a socket");
-    assert_eq!(collector.accept().expect_err("nobody has connected").kind(), ErrorKind::WouldBlock);
+    assert_eq!(collector.accept().expect_err("the node does not connect").kind(), ErrorKind::WouldBlock);
     log.read_to_string(&mut text).await.expect("read");
     assert!(text.contains("--trace-ratio has no effect without --otlp"), "{text}");
 }
