@@ -12,7 +12,7 @@ mod import;
 mod keys;
 mod lease;
 mod lines;
-mod lock;
+pub mod lock;
 mod machine;
 mod man_pages;
 mod namespace;

@@ -78,7 +78,8 @@ fn limit_exit() {
 }
 
 fn run(args: HighArgs) -> Result<(), Stop> {
-    signals::start().map_err(|error| Failure::file("listening for signals", &error))?;
+    let is_lock_supervisor = matches!(args.task, Task::Lock(..)) && commands::lock::parent().is_some();
+    signals::start(is_lock_supervisor).map_err(|error| Failure::file("listening for signals", &error))?;
     let server = if let Task::Server(settings) = &args.task { Some(&**settings) } else { None };
     log::start(&args.log, args.log_format, matches!(args.task, Task::Server(_) | Task::Lock(..)), server)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();

@@ -5,6 +5,7 @@
 //! started with. A signal can still terminate it, and under `nohup`, SIGHUP stays ignored in the command that `lock` runs.
 
 use std::io;
+use std::mem::ManuallyDrop;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,8 @@ use tokio::sync::mpsc;
 
 /// All signals that a command can listen for.
 pub const HANDLED: [Signal; 8] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM];
+/// The signal with which `lock` tells its supervisor about Ctrl-C or Ctrl-\. The supervisor receives it as a typed SIGINT.
+pub const RELAYED_INTERRUPT: Signal = SIGVTALRM;
 /// The signals that stop a command. After cleaning up, the process re-raises the signal, because a shell aborts a running loop
 /// only if the command died from the signal.
 pub const STOPPING: [Signal; 3] = [SIGHUP, SIGINT, SIGTERM];
@@ -55,6 +58,12 @@ impl Signals {
     /// Listens for some of [`HANDLED`].
     pub fn listen_for(wanted: &[Signal]) -> Self {
         Self::register(wanted, false)
+    }
+
+    /// Listens for all of [`HANDLED`] until the process exits. A signal that arrives late therefore cannot replace the exit
+    /// status.
+    pub fn listen_until_exit() -> ManuallyDrop<Self> {
+        ManuallyDrop::new(Self::listen_for(&HANDLED))
     }
 
     /// Listens for [`STOPPING`].
@@ -104,14 +113,20 @@ pub fn raise_default(signal: Signal) {
 }
 
 /// Starts receiving signals. It must be called before any other thread is started, because threads inherit the mask.
-pub fn start() -> io::Result<()> {
+pub fn start(is_lock_supervisor: bool) -> io::Result<()> {
     let handled = SigSet::from_iter(HANDLED);
     handled.thread_block()?;
     let (source, ignored) = (Source::open(&handled)?, ignored());
     std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut previous = None::<(Signal, Instant)>;
         loop {
-            let Some(received @ Received { signal, is_typed }) = source.next() else { continue };
+            let received @ Received { signal, is_typed } = match source.next() {
+                Some(Received { signal: RELAYED_INTERRUPT, .. }) if is_lock_supervisor => {
+                    Received { signal: SIGINT, is_typed: true }
+                }
+                Some(received) => received,
+                None => continue,
+            };
             // A script starts its background commands with SIGINT ignored, to protect them from Ctrl-C. An explicit `kill -INT`
             // must still work, so only a SIGINT from the terminal is ignored.
             let is_ignored = ignored.contains(signal) && (signal != SIGINT || is_typed);

@@ -29,16 +29,13 @@ use crate::args::coordination::LockArgs;
 use crate::failure::{Exit, Failure};
 use crate::log::say;
 use crate::output::{Output, Stop};
-use crate::signals::{self, Received, Signals};
+use crate::signals::{Received, Signals};
 use job::{CHECK_EVERY, Job};
 use processes::Ended;
 
 /// The environment variable that makes this program run as the lock supervisor. It holds the process id of the parent, called the
 /// relay.
 const PARENT: &str = "KONTIKI_LOCK_PARENT";
-/// The signal with which the parent process (the relay) tells the supervisor about Ctrl-C or Ctrl-\. The command has already
-/// received that signal from the terminal.
-const TYPED_INTERRUPT: Signal = Signal::SIGVTALRM;
 /// How long to wait silently before printing what is being waited for.
 const TELL_AFTER: Duration = Duration::from_secs(1);
 /// The time allowed for SIGKILL to take effect before the next holder starts.
@@ -59,7 +56,7 @@ pub async fn run(client: &Client, output: Output, name: Bytes, asked: LockArgs, 
     // Rename this process, so that `killall kontiki` kills only its parent, the relay.
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_name(c"lock-supervisor");
-    let mut signals = Signals::listen_for(&signals::HANDLED);
+    let mut signals = Signals::listen_until_exit();
     let lock = Lock::new(client, &name).ttl(asked.ttl).delay(asked.kill_after.saturating_add(KILL_TAKES));
     let name = output.cell(&name);
     let acquired = tokio::select! {
@@ -182,7 +179,7 @@ impl Supervisor<'_> {
                 biased;
                 () = &mut lost => break,
                 received = signals.next() => {
-                    if matches!(received.signal, Signal::SIGINT | Signal::SIGQUIT | TYPED_INTERRUPT) {
+                    if matches!(received.signal, Signal::SIGINT | Signal::SIGQUIT) {
                         interrupted_at.get_or_insert_with(Instant::now);
                     }
                     self.forward(received);
@@ -203,7 +200,8 @@ impl Supervisor<'_> {
 
     fn forward(&mut self, Received { signal, is_typed }: Received) {
         match signal {
-            _ if is_typed || signal == TYPED_INTERRUPT => {}
+            // The command has already received this signal from the terminal.
+            _ if is_typed => {}
             Signal::SIGHUP | Signal::SIGINT | Signal::SIGQUIT | Signal::SIGTERM => self.job.signal_all(signal),
             // Other signals, such as SIGUSR1, go only to the command. Their meaning is specific to it, and they would kill its
             // descendants.

@@ -108,6 +108,32 @@ async fn ctrl_c_ends_a_shell_loop_that_waits_for_the_lock() {
     leases(&server, 1).await;
 }
 
+/// If Ctrl-C is typed before the supervisor exists, the supervisor gets only the signal with which its parent reports that.
+#[tokio::test]
+async fn a_relayed_ctrl_c_ends_a_waiter_with_sigint() {
+    let server = server().await;
+    let mut holder = Shell::start(&server.addr, "exec kontiki lock job -- sh -c 'echo holds; read go'");
+    holder.until("holds").await;
+    let mut waiter = Shell::start(&server.addr, "exec kontiki lock job -- true");
+    leases(&server, 2).await;
+    waiter.signal(Signal::SIGVTALRM);
+    assert_eq!(waiter.status().await.signal(), Some(Signal::SIGINT as i32));
+}
+
+#[tokio::test]
+async fn signals_that_arrive_after_the_command_has_ended_do_not_replace_its_status() {
+    let server = server().await;
+    for target in ["$$", "\\$PPID"] {
+        let script = format!(r#"exec kontiki lock job -- sh -c "trap '' USR1; echo pid={target}.; read go; exit 7""#);
+        let mut holder = Shell::start(&server.addr, &script);
+        let pid = printed_pid(&mut holder).await;
+        let signals = std::thread::spawn(move || while kill(pid, Signal::SIGUSR1).is_ok() {});
+        holder.write("go\n");
+        assert_eq!(holder.status().await.code(), Some(7), "{target}");
+        signals.join().expect("the thread ends");
+    }
+}
+
 #[tokio::test]
 async fn a_job_keeps_its_lock_while_ctrl_z_suspends_it() {
     let server = server().await;

@@ -90,7 +90,11 @@ impl Shell {
 
     /// Waits for the shell's exit status without reading its output.
     pub(crate) async fn status(&mut self) -> ExitStatus {
-        timeout(DEADLINE, self.child.wait()).await.expect("it ends in time").expect("its own child")
+        let Ok(status) = timeout(DEADLINE, self.child.wait()).await else {
+            let later: Vec<u8> = std::iter::from_fn(|| self.output.try_recv().ok()).flatten().collect();
+            panic!("it has not ended after: {}{}", self.unread, String::from_utf8_lossy(&later))
+        };
+        status.expect("its own child")
     }
 
     /// Waits until no process holds the output open, and returns the shell's exit status.

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::job::CHECK_EVERY;
 use super::processes::{self, Child, Ended, Process};
-use super::{PARENT, TYPED_INTERRUPT, lost};
+use super::{PARENT, lost};
 use crate::failure::Failure;
 use crate::output::Stop;
 use crate::signals::{self, Signals};
@@ -20,7 +20,7 @@ const KILL_ROUNDS_MAX: usize = 50;
 
 /// Runs this program again with the same arguments, as the supervisor.
 pub async fn run() -> Result<(), Stop> {
-    let mut signals = Signals::listen_for(&signals::HANDLED);
+    let mut signals = Signals::listen_until_exit();
     let mut exits = unix::signal(SignalKind::child()).map_err(|error| Failure::file("listening for signals", &error))?;
     // If a shell started this program with `exec`, the shell's children are now children of this process. They must not be
     // killed.
@@ -43,7 +43,7 @@ pub async fn run() -> Result<(), Stop> {
         tokio::select! {
             _ = exits.recv() => {}
             received = signals.next() => {
-                let _ = kill(supervisor.pid, if received.is_typed { TYPED_INTERRUPT } else { received.signal });
+                let _ = kill(supervisor.pid, if received.is_typed { signals::RELAYED_INTERRUPT } else { received.signal });
             }
         }
     };
