@@ -25,12 +25,16 @@ const SHARD_BITS_MAX: u32 = 6;
 const ZSTD_WINDOW_BITS: i32 = -14;
 const ZSTD_LEVEL: i32 = 1;
 
+/// - `avoid_flush_during_shutdown` makes a dropped engine lose exactly its unflushed writes, like a power failure, so that no
+///   test or user can rely on a clean shutdown.
+/// - `strict_bytes_per_sync` makes flushes and compactions wait for their previous write-back before they start the next. On a
+///   slow disk they would otherwise queue many seconds of writes ahead of the Raft log's fsyncs.
+const OPTIONS_WITHOUT_SETTER: &str = "avoid_flush_during_shutdown=true;strict_bytes_per_sync=true";
+
 /// Returns the options with which a database is opened.
 pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error> {
-    // This option has no setter. It makes a dropped engine lose exactly its unflushed writes, like a power failure, so that no
-    // test or user can rely on a clean shutdown. It must be set first, because `get_options_from_string` does not carry over
-    // caches that were set earlier.
-    let mut rocks = Options::default().get_options_from_string("avoid_flush_during_shutdown=true")?;
+    // These must be set first, because `get_options_from_string` does not carry over caches that were set earlier.
+    let mut rocks = Options::default().get_options_from_string(OPTIONS_WITHOUT_SETTER)?;
     rocks.create_if_missing(true);
     rocks.set_prefix_extractor(SliceTransform::create("kontiki.key", key_part, Some(has_key_part)));
     rocks.set_block_based_table_factory(&table_options(options));

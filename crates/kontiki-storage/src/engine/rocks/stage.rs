@@ -31,6 +31,9 @@ const GATHERED_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The maximum bytes of rows in one file. The sender of a snapshot waits while a file is synced, which must take less than
 /// ten seconds even on a slow disk.
 const FILE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// A file is synced after this many bytes of rows. RocksDB does not pace the write-back of external tables, so syncing a whole
+/// file at once would keep the Raft log's fsyncs waiting for seconds on a slow disk.
+const UNSYNCED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The subdirectory of the database that holds the staged table files. It must be on the same file system, because files are
 /// moved into the database by hard link.
 const DIRECTORY: &str = "staging";
@@ -151,8 +154,16 @@ impl Table {
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let before = self.row_bytes;
         self.row_bytes += key.len() + value.len();
-        self.writer.put(key, value).map_err(|error| write_fault(&self.path, error))
+        self.writer.put(key, value).map_err(|error| write_fault(&self.path, error))?;
+        if self.row_bytes / UNSYNCED_BYTES_MAX > before / UNSYNCED_BYTES_MAX { self.sync() } else { Ok(()) }
+    }
+
+    #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this folder is the seam to the disk")]
+    fn sync(&self) -> Result<(), Fault> {
+        let synced = std::fs::File::open(&self.path).and_then(|file| file.sync_data());
+        synced.map_err(|error| Fault::io(format!("syncing {}", self.path.display()), error))
     }
 
     fn put_all(&mut self, rows: &Batch) -> Result<(), Fault> {

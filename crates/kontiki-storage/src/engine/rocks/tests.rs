@@ -37,6 +37,16 @@ fn messages_name_the_kind_of_error() {
 }
 
 #[test]
+fn background_writes_wait_for_their_write_back() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let _engine = RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens");
+    let mut files = std::fs::read_dir(folder.path()).expect("lists").flatten();
+    let options = files.find(|file| file.file_name().to_string_lossy().starts_with("OPTIONS-")).expect("RocksDB's options file");
+    let options = std::fs::read_to_string(options.path()).expect("reads");
+    assert!(options.contains(" strict_bytes_per_sync=true") && options.contains(" bytes_per_sync=1048576"), "{options}");
+}
+
+#[test]
 fn the_key_part_is_total() {
     for key in [&b""[..], b"\x10", b"\x10\0\0\0\x01", b"\x10\0\0\0\x01\0", b"\x10\0\0\0\x01\0\x01", b"\x01abc"] {
         assert!(!has_key_part(key));
