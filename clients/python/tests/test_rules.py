@@ -63,13 +63,20 @@ def test_error_of_a_write(attempts, kind):
 
 
 @pytest.mark.parametrize(
-    ("attempts", "seconds"), [("overloaded", 1), ("ambiguous overloaded", 0.05), ("overloaded unavailable", 0.05)]
+    ("attempts", "seconds"), [("overloaded", 1), ("ambiguous overloaded", 0.05), ("overloaded unavailable", 1)]
 )
 def test_only_a_write_that_was_certainly_refused_for_overload_gives_up_early(attempts, seconds):
     retries = Retries(nodes=3, is_write=True)
     for reason in attempts.split():
         retries.note(named(reason))
     assert retries.time_needed(call_timeout=4) == seconds
+
+
+@pytest.mark.parametrize(("waited", "allowance", "seconds"), [(0, 0, 2), (3, 0, 3), (0, 2, 4), (9, 9, 5)])
+def test_time_needed_grows_with_the_wait_and_the_size_up_to_half_of_the_timeout(waited, allowance, seconds):
+    retries = Retries(nodes=3, is_write=True)
+    retries.note(named("overloaded"), waited)
+    assert retries.time_needed(call_timeout=10, allowance=allowance) == seconds
 
 
 def test_session_acknowledges_only_finished_writes_and_keeps_to_its_window():

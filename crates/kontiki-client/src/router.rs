@@ -268,6 +268,9 @@ impl Router {
         applies: bool,
         send: impl FnOnce(Duration) -> Answer<T>,
     ) -> Result<Result<T, Next>, CallError> {
+        if applies {
+            call.check_reserve()?;
+        }
         let mut time = self.attempt_time(call)?;
         if call.attempts > 0 {
             time = time.saturating_mul(call.escalation_at(target.node)).min(call.left()).min(call.attempt_max);
@@ -292,7 +295,10 @@ impl Router {
                     CallError::Retry(Retry::NotLeader { .. }) => false,
                     // A leader keeps a write queued for half of the attempt's timeout. A retry starts at the back of the queue,
                     // so it would be rejected again unless it gets a longer timeout.
-                    CallError::Retry(Retry::Overloaded { .. }) => since.elapsed() >= time / 3,
+                    CallError::Retry(Retry::Overloaded { .. }) => {
+                        call.note_congestion(since.elapsed(), self.attempt_timeout);
+                        since.elapsed() >= time / 3
+                    }
                     _ => since.elapsed() >= time * 2 / 3,
                 };
                 if has_timed_out {
@@ -392,14 +398,7 @@ impl Router {
                 }
                 self.pause(call, Duration::ZERO).await?;
             }
-            Action::Wait(at_least) => {
-                self.pause(call, at_least).await?;
-                // Do not retry a write shortly before the deadline. An overloaded node might accept it and not finish in time,
-                // which would turn a definite rejection into an unknown outcome.
-                if applies && !call.may_be_applied && call.left() < self.attempt_timeout.min(call.timeout / 4) {
-                    return Err(call.expired());
-                }
-            }
+            Action::Wait(at_least) => self.pause(call, at_least).await?,
             Action::GiveUp | Action::NewSession => {}
         }
         Ok(Next::Again)

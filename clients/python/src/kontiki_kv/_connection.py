@@ -115,10 +115,13 @@ class Retries:
         self._last: errors.KontikiError | None = None
         self._wrong_node: errors.KontikiError | None = None
         self._absent = 0
+        self._longest_overload: float | None = None
 
-    def note(self, failure: errors.Failure) -> float:
+    def note(self, failure: errors.Failure, waited: float = 0) -> float:
         """Returns the delay before the next attempt, or raises the call's error if none can succeed."""
         self.count += 1
+        if isinstance(failure.error, errors.OverloadedError):
+            self._longest_overload = max(self._longest_overload or 0, waited)
         self._may_have_applied |= self._is_write and failure.may_have_applied
         self._last = error = failure.error
         if isinstance(error, errors.HistoryChangedError) or (isinstance(error, errors.DeniedError) and failure.is_unsent):
@@ -131,10 +134,10 @@ class Retries:
             raise self.final(self._wrong_node)
         return max(failure.retry_after, backoff(self.count))
 
-    def time_needed(self, call_timeout: float) -> float:
+    def time_needed(self, call_timeout: float, allowance: float = 0) -> float:
         """The least time that must be left for another attempt. With less, a definite failure could become ambiguous."""
-        if self._is_write and not self._may_have_applied and isinstance(self._last, errors.OverloadedError):
-            return min(ATTEMPT_TIMEOUT, call_timeout / 4)
+        if self._is_write and not self._may_have_applied and self._longest_overload is not None:
+            return min(max(min(ATTEMPT_TIMEOUT, call_timeout / 4) + allowance, self._longest_overload), call_timeout / 2)
         return 0.05
 
     def final(self, error: errors.KontikiError) -> errors.KontikiError:
@@ -211,7 +214,8 @@ class Connection:
         if not self.metadata and method is not IDENTIFY:
             await self.identify(deadline)
         node, retries, call_timeout = self.node, None, deadline - monotonic()
-        timeout = (attempt_timeout or ATTEMPT_TIMEOUT) + (len(payload) >> 19)  # Large writes take longer to replicate.
+        allowance = len(payload) >> 18  # Large writes take longer to replicate.
+        timeout = (attempt_timeout or ATTEMPT_TIMEOUT) + allowance
         while (started := monotonic()) < deadline:
             try:
                 outcome = await self._attempt(node, method, payload, min(timeout, deadline - started))
@@ -227,10 +231,10 @@ class Connection:
             # If the cluster is merely slow, attempts of the same length would never succeed. An overloaded leader queues a
             # write for only half of an attempt.
             growth = 3 if isinstance(outcome.error, errors.OverloadedError) else 1.5
-            timeout = max(timeout, growth * (monotonic() - started))
+            timeout = max(timeout, growth * (waited := monotonic() - started))
             retries = retries or Retries(len(self.addresses), method is WRITE)
-            delay, node, left = retries.note(outcome), self._move_on(node), max(0, deadline - monotonic())
-            await self.runtime.sleep(delay if delay + retries.time_needed(call_timeout) < left else left + 0.002)
+            delay, node, left = retries.note(outcome, waited), self._move_on(node), max(0, deadline - monotonic())
+            await self.runtime.sleep(delay if delay + retries.time_needed(call_timeout, allowance) < left else left + 0.002)
         raise (retries or Retries(0)).timed_out()
 
     async def _attempt(self, node: int, method: Method[R], payload: bytes, timeout: float) -> R | errors.Failure:

@@ -23,6 +23,8 @@ pub(crate) struct Call {
     pub(super) is_patient: bool,
     /// Extra time for each attempt, so that a large write can be replicated over slow links.
     pub(super) allowance: Duration,
+    /// The time that must be left for a write to be sent. It is zero until the partition has shown signs of congestion.
+    reserve: Duration,
     /// The last node at which an attempt timed out, and the number of timeouts there.
     timed_out: Option<(NodeId, u32)>,
     /// The callers on whose behalf the call is made, and whose permissions apply. With `None`, the client's own permissions
@@ -56,6 +58,7 @@ impl Call {
             attempt_max: timeout,
             is_patient: false,
             allowance: Duration::ZERO,
+            reserve: Duration::ZERO,
             timed_out: None,
             on_behalf: None,
             attempts: 0,
@@ -91,6 +94,24 @@ impl Call {
     /// Wraps an endpoint so that its attempts continue while data is being transferred, up to this call's deadline.
     pub(super) fn extensible(&self, endpoint: Arc<dyn Endpoint>) -> Arc<dyn Endpoint> {
         endpoint.extensible_until(self.deadline).unwrap_or(endpoint)
+    }
+
+    /// Records that the partition is congested: it has kept this call waiting for `waited` without accepting the write. An
+    /// attempt will then need about its whole timeout, and at least as long as that wait. The reserve is limited to half of the
+    /// call's timeout, so that the first half is always used.
+    pub(super) fn note_congestion(&mut self, waited: Duration, attempt_timeout: Duration) {
+        let attempt = attempt_timeout.min(self.timeout / 4) + self.allowance;
+        self.reserve = self.reserve.max(attempt).max(waited).min(self.timeout / 2);
+    }
+
+    /// Fails if too little time is left to send a write. A congested node might accept it and not finish in time, which would
+    /// turn a definite failure into an unknown outcome. If the outcome is already unknown, another attempt can only help.
+    pub(super) fn check_reserve(&mut self) -> Result<(), CallError> {
+        if self.reserve.is_zero() || self.may_be_applied || self.left() >= self.reserve {
+            return Ok(());
+        }
+        self.last_error.get_or_insert_with(|| CallError::unavailable("opening a session left too little time for the write"));
+        Err(self.expired())
     }
 
     /// Records that an attempt at a node timed out.

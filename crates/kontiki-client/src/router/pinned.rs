@@ -51,7 +51,8 @@ impl Router {
             let (target, ()) =
                 self.target(&mut call, Aim::Leader, |map| place(map, namespace)).await.map_err(Failure::into_call)?;
             if ticket.is_none() {
-                match self.ticket(&call, &target, namespace, self.attempt_time(&call)?).await {
+                let time = self.attempt_time(&call)?;
+                match self.ticket(&mut call, &target, namespace, time).await {
                     Ok(given) => ticket = Some(given),
                     Err(error) => {
                         Box::pin(self.after(&mut call, &target, error, false)).await?;

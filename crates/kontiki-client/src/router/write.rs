@@ -10,6 +10,7 @@ use kontiki_types::{
     CallError, Condition, Level, NamespaceId, NodeId, Op, PartitionId, PartitionMap, Reject, RequestId, SessionId, Version,
     WriteReply, limits,
 };
+use tokio::time::Instant;
 
 use super::session::Ticket;
 use super::{Aim, Call, Failure, Next, Place, Router, Target, limited};
@@ -70,7 +71,7 @@ impl Router {
             call.allowance = if others.is_empty() { allowance } else { allowance * COORDINATED_ALLOWANCES };
             if request.is_none() && ticket.is_none() {
                 let time = self.attempt_time(&call)?;
-                match self.ticket(&call, &target, namespace, time).await {
+                match self.ticket(&mut call, &target, namespace, time).await {
                     Ok(given) => ticket = Some(given),
                     Err(error) => {
                         // Only opening the session failed. The write itself was not sent.
@@ -111,7 +112,7 @@ impl Router {
     /// Assigns a sequence number in the client's session with the target partition.
     pub(super) async fn ticket(
         &self,
-        call: &Call,
+        call: &mut Call,
         target: &Target,
         namespace: NamespaceId,
         time: Duration,
@@ -121,9 +122,15 @@ impl Router {
         }
         let open =
             async || limited(call, target.endpoint.as_ref(), time, target.endpoint.open_session(target.route, time), false).await;
-        let begin = self.sessions.begin((target.partition, namespace), open);
+        let (begin, since) = (self.sessions.begin((target.partition, namespace), open), Instant::now());
         match Box::pin(tokio::time::timeout_at(call.deadline, begin)).await {
-            Ok(ticket) => ticket,
+            Ok(ticket) => {
+                // Opening a session takes one commit, so the write would take as long again.
+                if ticket.is_ok() && since.elapsed() >= self.attempt_timeout / 2 {
+                    call.note_congestion(since.elapsed(), self.attempt_timeout);
+                }
+                ticket
+            }
             Err(_) => Err(CallError::unavailable(format!(
                 "all {} requests that one session may have open at {} are waiting",
                 limits::SESSION_REPLIES_MAX,

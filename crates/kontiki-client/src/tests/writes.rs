@@ -112,26 +112,54 @@ async fn overload_is_waited_out_and_named_if_it_lasts() {
 }
 
 /// Makes every write fail as overloaded after waiting for `queued`. Returns the timeout of each attempt of one put.
-async fn attempts_of_an_overloaded_put(queued: Duration) -> Vec<Duration> {
+async fn attempts_of_an_overloaded_put(queued: Duration, value_bytes: usize) -> Vec<Duration> {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options()).with_timeout(Duration::from_secs(10));
     let full = CallError::from(Retry::Overloaded { what: "proposals".into(), limit: 8, retry_after_ms: 200 });
     cluster.state().faults.extend(vec![Fault::Fail(full); 100]);
     cluster.state().upload = queued;
-    assert_eq!(client.put("k", "v").await.expect_err("always full").kind(), ErrorKind::Overloaded);
+    assert_eq!(client.put("k", vec![7; value_bytes]).await.expect_err("always full").kind(), ErrorKind::Overloaded);
     let timeout = |asked: &Asked| if let Asked::Write { timeout, .. } = asked { Some(*timeout) } else { None };
     cluster.state().asked.iter().filter_map(timeout).collect()
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refused_write_is_not_sent_again_with_too_little_time_to_finish() {
-    let timeouts = attempts_of_an_overloaded_put(Duration::ZERO).await;
+    let timeouts = attempts_of_an_overloaded_put(Duration::ZERO, 1).await;
     assert!(timeouts.len() > 10 && timeouts.iter().all(|timeout| *timeout == Duration::from_secs(2)), "{timeouts:?}");
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_large_refused_write_needs_more_time_to_be_sent_again() {
+    let timeouts = attempts_of_an_overloaded_put(Duration::ZERO, 1_000_000).await;
+    assert!(timeouts.len() > 5 && timeouts.iter().all(|timeout| *timeout == Duration::from_secs(5)), "{timeouts:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_is_not_sent_if_its_session_was_slow_to_open_and_little_time_is_left() {
+    let cluster = Cluster::new(&[]);
+    let client = cluster.client(options()).with_timeout(Duration::from_secs(2));
+    client.refresh_map().await.expect("the map");
+    cluster.state().upload = Duration::from_millis(1500);
+    let error = client.put("k", "v").await.expect_err("too slow");
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    assert_eq!((cluster.state().sessions_opened, cluster.writes_asked().len()), (1, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_in_doubt_is_retried_until_its_deadline_despite_overload() {
+    let cluster = Cluster::new(&[]);
+    let client = cluster.client(options()).with_timeout(Duration::from_secs(10));
+    let full = CallError::from(Retry::Overloaded { what: "proposals".into(), limit: 8, retry_after_ms: 200 });
+    cluster.state().faults.extend([Fault::LoseReply].into_iter().chain(vec![Fault::Fail(full); 100]));
+    let start = Instant::now();
+    assert_eq!(client.put("k", "v").await.expect_err("always full").kind(), ErrorKind::Ambiguous);
+    assert!(start.elapsed() > Duration::from_secs(9), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_write_that_timed_out_in_the_queue_may_wait_longer_next_time() {
-    let timeouts = attempts_of_an_overloaded_put(Duration::from_secs(1)).await;
+    let timeouts = attempts_of_an_overloaded_put(Duration::from_secs(1), 1).await;
     assert_eq!(timeouts[..3], [2, 2, 4].map(Duration::from_secs));
 }
 
