@@ -13,6 +13,7 @@
 //!   03 partition:8 ff*8 0c                              Shifts    how merges have shifted the deadlines of keys with a TTL
 //!   03 partition:8 ff*8 0d                              Pinned    members, import and trimming of a pinned namespace
 //!   03 partition:8 ff*8 0e revision:8 part:4            History   the keys that one of its revisions has changed
+//!   03 partition:8 ff*8 0f                              Check     the progress and the finding of replica checks
 //!   04 partition:8                                      Floor     the last index of the most recently installed snapshot
 //!   05 partition:8                                      Tombstone the newest replica that was removed from this node
 //!   10 namespace:4 escape(user key) 00 00 !version:8    Data      one version of one key
@@ -52,6 +53,7 @@ const LEASE: u8 = 0x0b;
 const SHIFTS: u8 = 0x0c;
 const PINNED: u8 = 0x0d;
 const HISTORY: u8 = 0x0e;
+const CHECK: u8 = 0x0f;
 const DATA: u8 = 0x10;
 const TIMED: u8 = 0x11;
 const LEASED: u8 = 0x12;
@@ -170,6 +172,11 @@ pub enum Key<B> {
         /// The record's number within the revision, from 0. A revision with many keys has several records.
         part: u32,
     },
+    /// The progress and the finding of a partition's replica checks: `encode(state)`.
+    Check {
+        /// The partition.
+        partition: PartitionId,
+    },
 }
 
 impl<B: AsRef<[u8]>> Key<B> {
@@ -207,6 +214,7 @@ impl<B: AsRef<[u8]>> Key<B> {
             }
             Self::Shifts { partition } => put_after_sessions(out, SHIFTS, *partition),
             Self::Pinned { partition } => put_after_sessions(out, PINNED, *partition),
+            Self::Check { partition } => put_after_sessions(out, CHECK, *partition),
             Self::History { partition, revision, part } => {
                 put_after_sessions(out, HISTORY, *partition);
                 out.extend(revision.0.to_be_bytes());
@@ -241,6 +249,7 @@ impl Key<Bytes> {
                         [LEASE, lease @ ..] => number(lease).map(|lease| Self::Lease { partition, lease: LeaseId(lease) }),
                         [SHIFTS] => Some(Self::Shifts { partition }),
                         [PINNED] => Some(Self::Pinned { partition }),
+                        [CHECK] => Some(Self::Check { partition }),
                         [HISTORY, revision @ .., a, b, c, d] => {
                             let part = u32::from_be_bytes([*a, *b, *c, *d]);
                             Some(Self::History { partition, revision: Version(number(revision)?), part })
@@ -309,6 +318,11 @@ pub fn place(bytes: &[u8]) -> String {
 /// Returns the engine range `[from, to)` that holds the `Replica` records of all partitions.
 pub fn replicas() -> (Vec<u8>, Vec<u8>) {
     (vec![REPLICA], vec![REPLICA + 1])
+}
+
+/// Returns the engine range `[from, to)` that holds the `Tombstone` records of all partitions.
+pub(crate) fn tombstones() -> (Vec<u8>, Vec<u8>) {
+    (vec![TOMBSTONE], vec![TOMBSTONE + 1])
 }
 
 /// Returns the engine range `[from, to)` that holds a partition's sessions and the metadata records that sort after them.

@@ -9,6 +9,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::check::CheckCommand;
 use crate::counter::{self, Increment};
 use crate::id::PartitionId;
 use crate::key::{self, KeyRange};
@@ -89,6 +90,8 @@ pub enum Command<B> {
         /// The session. The partition's clock advances to at least the version at which the session was opened.
         session: SessionId,
     },
+    /// The beginning or the end of a replica check.
+    Check(Box<CheckCommand>),
 }
 
 /// One caller's atomic write. It is applied entirely or not at all.
@@ -244,6 +247,7 @@ impl<B> Command<B> {
             Self::Reshape(_) => Level::SPLITS,
             Self::Led { .. } => Level::LEASES,
             Self::TrackEvictions { .. } | Self::AdoptSession { .. } => Level::HARDENING,
+            Self::Check(_) => Level::REPLICA_CHECKS,
             Self::OpenSession { .. } | Self::AdvanceClock { .. } | Self::SetDescriptor { .. } | Self::AdvanceHorizon { .. } => {
                 Level::FIRST
             }

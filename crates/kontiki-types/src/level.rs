@@ -76,8 +76,10 @@ impl Level {
     /// Adaptive split limits, which change the meaning of `auto` so that a partition is split only where that helps. Also the
     /// system keys that record why each partition boundary exists, and the message with which followers request a read index.
     pub const FEW_PARTITIONS: Self = Self(13);
+    /// Replica checks: `Command::Check`, the record of their progress, their gRPC calls, and the engine's file `RESET`.
+    pub const REPLICA_CHECKS: Self = Self(14);
     /// The newest level that this program supports.
-    pub const NEWEST: Self = Self::FEW_PARTITIONS;
+    pub const NEWEST: Self = Self::REPLICA_CHECKS;
 }
 
 /// A node that announces no level supports only the first level.

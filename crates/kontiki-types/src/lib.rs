@@ -25,6 +25,7 @@
 
 pub mod access;
 pub mod address;
+pub mod check;
 pub mod command;
 pub mod counter;
 pub mod encoding;

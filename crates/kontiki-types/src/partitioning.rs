@@ -127,13 +127,28 @@ pub struct ReplicaReport {
     /// Whether an operator has allowed merges to treat partition boundaries of unknown origin like those from automatic splits.
     /// It is reported together with `boundaries`.
     pub merges_unknown: bool,
+    /// When the last complete check of the partition's replicas started, in ms since the Unix epoch.
+    pub checked_ms: Option<u64>,
+    /// What a replica check has found. It is reported until a later check passes the same span.
+    pub finding: Option<crate::check::Finding>,
 }
 
 impl ReplicaReport {
     /// Creates the report of a replica that has state, is not frozen for a merge, and has no measurements.
     pub fn new(node: NodeId, descriptor: Descriptor) -> Self {
         let boundaries = BTreeMap::new();
-        Self { node, descriptor, has_state: true, seal: None, figures: None, capacity: None, boundaries, merges_unknown: false }
+        Self {
+            node,
+            descriptor,
+            has_state: true,
+            seal: None,
+            figures: None,
+            capacity: None,
+            boundaries,
+            merges_unknown: false,
+            checked_ms: None,
+            finding: None,
+        }
     }
 }
 

@@ -36,6 +36,8 @@ pub enum Reply {
     Split(Box<[Descriptor; 2]>),
     /// The reply to `Reshape::Seal`, which freezes the partition for a merge. It contains the seal that the partition stored.
     Sealed(Seal),
+    /// The log index of a `CheckCommand::Begin`.
+    CheckBegun(u64),
 }
 
 /// The reply to one applied write.
@@ -77,4 +79,8 @@ pub enum Effect {
     Born(Descriptor),
     /// A merge removed this replica from the engine. The node must stop its group.
     Absorbed(PartitionId, ReplicaId),
+    /// The last entry that was applied begins a replica check. The node must take a view of the engine before it applies more.
+    CheckBegun,
+    /// The replica check has ended, and its view can be released.
+    CheckEnded,
 }

@@ -20,6 +20,7 @@ use crate::base::codec;
 use crate::base::type_config::{Entry, LogId, StoredMembership, TypeConfig, entry_bytes};
 use crate::log::exec::{Exec, discard, executor_gone, run_blocking, try_blocking};
 use crate::log::flush::{AppliedState, FlushBarrier, ReplicaProgress};
+use crate::snapshot::check_view::CheckView;
 use crate::snapshot::registry::{Outgoing, Pin};
 use crate::snapshot::wire::TransferId;
 
@@ -85,6 +86,7 @@ pub(crate) struct StateMachine {
     progress: Arc<ReplicaProgress>,
     flush: Arc<FlushBarrier>,
     outgoing: Arc<Outgoing>,
+    check_view: Arc<CheckView>,
     /// Held while replicas of this node are created, replaced or removed.
     replicas: Arc<tokio::sync::Mutex<()>>,
     /// Identifies the current start of this node. It is part of each snapshot transfer id.
@@ -107,6 +109,7 @@ pub(crate) struct Parts {
     pub(crate) progress: Arc<ReplicaProgress>,
     pub(crate) flush: Arc<FlushBarrier>,
     pub(crate) outgoing: Arc<Outgoing>,
+    pub(crate) check_view: Arc<CheckView>,
     pub(crate) replicas: Arc<tokio::sync::Mutex<()>>,
     pub(crate) start: u64,
     pub(crate) effects: EffectSink,
@@ -127,6 +130,7 @@ impl StateMachine {
             progress,
             flush,
             outgoing,
+            check_view,
             replicas,
             start,
             effects,
@@ -149,6 +153,7 @@ impl StateMachine {
             progress,
             flush,
             outgoing,
+            check_view,
             replicas,
             start,
             effects,
@@ -216,7 +221,7 @@ impl StateMachine {
                     self.reshaped.send(Reshaped::Born { child: child.id, at: Instant::now(), is_logged, unopened })
                 }
                 Effect::Absorbed(partition, replica) => self.reshaped.send(Reshaped::Absorbed(*partition, *replica)),
-                Effect::MapChanged | Effect::DescriptorChanged(_) => Ok(()),
+                Effect::MapChanged | Effect::DescriptorChanged(_) | Effect::CheckBegun | Effect::CheckEnded => Ok(()),
             };
             (self.effects)(self.partition, effect);
         }
@@ -296,8 +301,23 @@ impl StateMachine {
         while !chunk.is_empty() {
             let prepared: Vec<Prepared> = chunk.iter().map(|(entry, _)| Prepared::new(entry)).collect();
             let outcome = self.apply_prepared(prepared).await?;
+            if !outcome.effects.is_empty() {
+                Box::pin(self.follow_check(&outcome.effects)).await?;
+            }
             let rest = chunk.split_off(outcome.replies.len());
             self.complete(std::mem::replace(&mut chunk, rest), outcome).await?;
+        }
+        Ok(())
+    }
+
+    /// Takes or releases the view of a replica check. This happens before the applied index is published, because readers of the
+    /// view wait for that index.
+    async fn follow_check(&mut self, effects: &[Effect]) -> Result<(), Fault> {
+        if effects.contains(&Effect::CheckBegun) {
+            let (engine, begun) = (self.engine.clone(), self.machine()?.applied_index());
+            self.check_view.keep(begun, try_blocking(self.exec.as_ref(), "taking a view", move || Ok(engine.view())).await?);
+        } else if effects.contains(&Effect::CheckEnded) {
+            self.check_view.release();
         }
         Ok(())
     }

@@ -3,6 +3,7 @@
 
 mod births;
 mod creating;
+mod damage;
 mod reopen;
 mod replicas;
 
@@ -146,6 +147,8 @@ pub struct Groups {
     reopening: tokio::sync::Mutex<Option<Instant>>,
     /// Why the engine could not be reopened. Cleared once reopening succeeds.
     closed: Mutex<Option<Fault>>,
+    /// The damage to the engine's files because of which this node is giving up its replicas.
+    damage: Mutex<Option<Fault>>,
 }
 
 impl Groups {
@@ -209,6 +212,7 @@ impl Groups {
             engine_stats: Mutex::new(engine_stats),
             reopening: tokio::sync::Mutex::default(),
             closed: Mutex::default(),
+            damage: Mutex::default(),
             config,
         });
         // Make all recovered state durable, including anything that the previous process had not flushed.
@@ -403,6 +407,11 @@ impl Groups {
     /// Runs an engine read for a client request on a blocking thread. Returns `Unavailable` if the disk hangs in the meantime.
     pub async fn read_blocking<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> Result<T, CallError> {
         self.disk.read(ReadKind::Other, read).await
+    }
+
+    /// Returns how many bytes a replica check in the background reads at a time: 256 KiB, and much less in a simulation.
+    pub fn check_page_bytes(&self) -> u32 {
+        32 * self.disk.keys_per_survey_step().min(1 << 16) as u32
     }
 
     /// Returns an executor with hang detection, for any other work on this node's disk. If such work takes long, the disk is

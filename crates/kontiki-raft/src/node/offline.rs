@@ -197,6 +197,8 @@ impl Offline {
         let mut machine = self.machine(partition)?;
         let counts = |command: &&[u8]| match encoding::decode::<Command<&[u8]>>(command) {
             Ok(Command::Reshape(reshape)) => !matches!(*reshape, Reshape::Absorb { right, seal } if is_void(right, seal)),
+            // These entries change no data, and would end the batch early.
+            Ok(Command::Check(_)) => false,
             _ => true,
         };
         self.entries(partition, not_applied(&machine)..=last, |entries| {

@@ -1,6 +1,7 @@
 //! One partition's replica on this node, and the entry point for its writes and reads. Writes are batched in the proposer,
 //! and linearizable reads in the read index. Other reads go to the state machine without involving Raft.
 
+mod check;
 mod ends;
 mod pinned;
 mod read;
@@ -11,7 +12,7 @@ mod write;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use kontiki_observe::waiting;
@@ -47,6 +48,7 @@ use crate::replica::read_index::ReadIndex;
 use crate::replica::read_index::rounds::Rounds;
 use crate::replica::status::GroupStatus;
 use crate::replica::timeline::Timeline;
+use crate::snapshot::check_view::CheckView;
 use crate::snapshot::registry::{Incoming, Outgoing};
 
 /// How far ahead of the wall clock a caller may push a partition's clock, in ms (30 days). A larger jump would be a mistake or an
@@ -87,6 +89,7 @@ struct Inner {
     flush: Arc<FlushBarrier>,
     outgoing: Arc<Outgoing>,
     incoming: Arc<Incoming>,
+    check_view: Weak<CheckView>,
     wall_ms: WallMs,
     lease: Lease,
     /// The number of lock waits that the node has not yet collected for its metrics.
@@ -115,6 +118,7 @@ pub(crate) struct Parts {
     pub(crate) progress: Arc<ReplicaProgress>,
     pub(crate) flush: Arc<FlushBarrier>,
     pub(crate) outgoing: Arc<Outgoing>,
+    pub(crate) check_view: Weak<CheckView>,
     pub(crate) wall_ms: WallMs,
     pub(crate) level: ClusterLevel,
     pub(crate) freshness: Freshness,
@@ -169,6 +173,7 @@ impl Group {
             flush,
             outgoing,
             incoming: Arc::default(),
+            check_view: parts.check_view,
             wall_ms,
             lease: Lease::default(),
             lock_waits: AtomicU64::new(0),

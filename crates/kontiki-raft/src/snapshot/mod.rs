@@ -23,6 +23,7 @@
 //! **Invariant:** a replica is not modified until the whole snapshot has been received and verified. A crash at any point
 //! leaves either the old state or the new one.
 
+pub(crate) mod check_view;
 pub(crate) mod rate;
 pub(crate) mod registry;
 pub(crate) mod room;

@@ -110,7 +110,7 @@ impl Ground {
                 // Either way, the node must check again which replicas it should hold.
                 Effect::MapChanged | Effect::DescriptorChanged(_) => changed.send_modify(|count| *count += 1),
                 // `Groups` handles these itself.
-                Effect::Born(_) | Effect::Absorbed(..) => {}
+                Effect::Born(_) | Effect::Absorbed(..) | Effect::CheckBegun | Effect::CheckEnded => {}
             }),
             options: options.raft.clone(),
             // Trimming a log requires a flush, so stagger it across nodes.

@@ -73,6 +73,17 @@ pub trait Engine: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns whether a fault of this engine means that its files are damaged, so that only [`Engine::reset`] helps.
+    fn is_damage(&self, _fault: &Fault) -> bool {
+        false
+    }
+
+    /// Replaces all files, atomically and durably, with new ones that hold only `records`. The conditions of [`Engine::reopen`]
+    /// apply. Blocks.
+    fn reset(&self, _records: &[(Bytes, Bytes)], damage: &Fault) -> Result<(), Fault> {
+        Err(damage.clone())
+    }
+
     /// Frees part of the disk space of the table files that compactions have made obsolete, and returns whether more can be freed
     /// now. Call it periodically, with pauses that leave disk bandwidth to the Raft log. Blocks.
     fn free_obsolete(&self) -> Result<bool, Fault> {

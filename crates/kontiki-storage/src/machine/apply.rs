@@ -71,9 +71,10 @@ pub(super) struct Changed {
     pub(super) system: bool,
     descriptor: bool,
     pub(super) horizon: bool,
+    pub(super) check: bool,
     /// The pending writes to a pinned (etcd-compatible) namespace.
     pub(super) pinned: Pending,
-    /// Effects for other replicas of this engine that a split created or a merge absorbed.
+    /// The effects of splits, merges and replica checks.
     pub(super) replicas: Vec<Effect>,
 }
 
@@ -113,6 +114,8 @@ impl Machine {
     /// Applies entries in order, in one engine batch that includes the applied position. A rejected command produces a
     /// reply. An undecodable command, an out-of-order index or an engine failure is a fault, after which this machine
     /// applies nothing more and every later call returns the same fault. Blocks during a write stall.
+    ///
+    /// The batch ends early after an entry that begins a replica check. The caller must then apply the entries without a reply next.
     pub fn apply(&mut self, entries: &[Entry<'_>]) -> Result<Applied, Fault> {
         match self.apply_now(entries)? {
             Ok(applied) => Ok(applied),
@@ -179,7 +182,13 @@ impl Machine {
         let done = catch_unwind(AssertUnwindSafe(|| self.survey_and_run(entries, last, keys_max)));
         let panicked =
             |_| Err(Fault::Invariant(format!("{} has panicked before entry {} was applied", self.partition(), last.index)));
-        done.unwrap_or_else(panicked).inspect_err(|fault| self.fault = Some(fault.clone()))
+        done.unwrap_or_else(panicked).inspect_err(|fault| {
+            self.fault = Some(fault.clone());
+            // A replica that has stopped for another reason still serves reads of the versions that it has.
+            if self.state.check.stops(self.replica) {
+                self.reader().retire();
+            }
+        })
     }
 
     /// If the engine has accepted the batch, publishes its results to readers. Otherwise returns the batch, to be written later
@@ -248,7 +257,7 @@ impl Machine {
         let mut replies = Vec::with_capacity(commands.len());
         for (entry, command) in entries.iter().zip(commands) {
             replies.push(command.as_ref().map_or(Ok(Reply::None), |command| context.command(entry.index, command))?);
-            if context.memory_bytes() >= self.batch_bytes_max {
+            if context.memory_bytes() >= self.batch_bytes_max || matches!(replies.last(), Some(Reply::CheckBegun(_))) {
                 break;
             }
         }
@@ -287,6 +296,9 @@ impl Machine {
             self.published.replace(&self.state);
         } else {
             self.published.publish(&self.state, &batch);
+        }
+        if changed.check {
+            *self.published.check.write() = Arc::clone(&self.state.check);
         }
         if let Some(revision) = changed.pinned.copied {
             *self.published.copied.write() = Some(crate::pinned::version_of(revision));
@@ -387,6 +399,7 @@ impl<'e> ApplyContext<'_, 'e> {
             Command::AdvanceClock { to } => Ok(self.advance_clock(*to)),
             Command::SetDescriptor { descriptor } => Ok(self.set_descriptor(descriptor)),
             Command::AdvanceHorizon { to } => Ok(self.advance_horizon(*to)),
+            Command::Check(command) => self.check_step(index, command),
         }
     }
 

@@ -6,6 +6,9 @@
 //! Removal is atomic. It uses the same mechanism as a snapshot installation, and replaces the replica's ranges with empty
 //! ones. A power failure therefore never leaves a half-removed replica.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use kontiki_types::{Descriptor, Fault, PartitionId, ReplicaId, encoding};
 
 use super::Machine;
@@ -33,6 +36,32 @@ impl Machine {
         engine.horizons().forget(&from, &to);
         stage.install()?;
         Ok(Some(descriptor))
+    }
+
+    /// Removes all replicas by [resetting](Engine::reset) a damaged engine. It then holds only tombstones: one for each of
+    /// `replicas`, and the earlier ones that can still be read.
+    pub fn destroy_all(engine: &dyn Engine, replicas: &[(PartitionId, ReplicaId)], damage: &Fault) -> Result<(), Fault> {
+        let mut records = BTreeMap::new();
+        let mut read_earlier = || {
+            let (from, to) = schema::tombstones();
+            let mut cursor = engine.cursor(&from, &to)?;
+            cursor.seek(&from)?;
+            while cursor.valid() {
+                records.insert(Bytes::copy_from_slice(cursor.key()), Bytes::copy_from_slice(cursor.value()));
+                cursor.next()?;
+            }
+            Ok(())
+        };
+        match read_earlier() {
+            Ok(()) | Err(Fault::Corrupt { .. }) => {}
+            // An earlier attempt may have left the engine closed.
+            Err(fault) => return engine.reopen().and(Err(fault)),
+        }
+        for (partition, replica) in replicas {
+            records
+                .insert(Key::<&[u8]>::Tombstone { partition: *partition }.encode().into(), encoding::encode(&replica.0).into());
+        }
+        engine.reset(&Vec::from_iter(records), damage)
     }
 
     /// Returns the id of the newest replica of a partition that was removed from this node.

@@ -11,7 +11,6 @@
 //! Everything is read from one view, so the export is consistent however long it takes. No state is kept between chunks, so
 //! an interrupted transfer resumes at the first chunk that the receiver lacks.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,7 +19,6 @@ use kontiki_types::{Fault, PartitionId};
 use super::Machine;
 use super::header::{self, Header};
 use crate::engine::View;
-use crate::mvcc::{self, Kind};
 use crate::schema;
 
 /// A snapshot of one replica's state. Cheap to clone, and usable from any thread.
@@ -80,36 +78,6 @@ impl Export {
     /// Returns the engine snapshot from which the export is read.
     pub fn view(&self) -> &Arc<dyn View> {
         &self.view
-    }
-
-    /// Returns a hash of everything that must be equal on replicas that have applied the same entries: position,
-    /// descriptor, clock, horizon, sessions, and the data readable at or above the horizon. It does not depend on how far
-    /// each replica has compacted. The hash is stable across processes of the same build. For tests.
-    pub fn content_hash(&self) -> Result<u64, Fault> {
-        let mut hash = DefaultHasher::new();
-        self.header.encode().hash(&mut hash);
-        for (from, to) in ranges(&self.header) {
-            let mut cursor = self.view.cursor(&from, &to)?;
-            cursor.seek(&from)?;
-            // The key prefix of the last key for which a record at or below the GC horizon has been seen.
-            let mut passed = Vec::new();
-            while cursor.valid() {
-                let (key, record) = (cursor.key(), cursor.value());
-                let counts = match schema::split_data(key) {
-                    Some((part, version)) if version <= self.header.horizon => {
-                        let newest = passed != part;
-                        part.clone_into(&mut passed);
-                        newest && mvcc::kind(key, record)? == Kind::Put
-                    }
-                    _ => true,
-                };
-                if counts {
-                    (key, record).hash(&mut hash);
-                }
-                cursor.next()?;
-            }
-        }
-        Ok(hash.finish())
     }
 
     /// Returns the chunk that starts at `from`, or `None` if there are no more chunks. Pass an empty `from` for the first

@@ -13,6 +13,7 @@
 //! - `apply` decodes and runs entries (with `write`, `txn`, `plan`, `ends`, `conditions`, `reshape`, `pinned`). It sees its
 //!   own earlier writes through `overlay`. Running one slice of entries is called *an apply*.
 //! - `export` and `import` transfer a whole replica to another node, and `destroy` removes one.
+//! - `check` applies the entries of a replica check, and `digest` reads what the replicas then compare.
 //! - `read` reads at a version. New records are in the engine briefly before they are published, but no reader sees them,
 //!   because readers read at the published clock. So reads need neither an engine snapshot nor apply's lock.
 //! - `survey` pre-scans the ranges that an apply will read, so that the apply can skip their deleted keys.
@@ -24,8 +25,10 @@
 //! **Invariant:** the data is never ahead of or behind the applied record, because both are written in one batch.
 
 mod apply;
+mod check;
 mod conditions;
 mod destroy;
+mod digest;
 mod ends;
 mod export;
 mod header;
@@ -47,6 +50,7 @@ mod write;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kontiki_types::check::CheckState;
 use kontiki_types::pinned::FIRST_REVISION;
 use kontiki_types::reshape::Seal;
 use kontiki_types::{Descriptor, Effect, Fault, PartitionId, ReplicaId, Reply, Version, encoding};
@@ -59,6 +63,7 @@ use crate::pinned::{Head, version_of};
 use crate::schema::{self, Key};
 use crate::sessions::Sessions;
 pub use apply::Held;
+pub use digest::{describe_span, share_before};
 pub use export::{Chunk, Export, Rows};
 use header::AppliedRecord;
 pub use header::Header;
@@ -111,6 +116,8 @@ struct State {
     pinned: Option<Arc<Head>>,
     /// Set while the partition waits to be absorbed by a merge.
     seal: Option<Seal>,
+    /// The progress and the finding of replica checks.
+    check: Arc<CheckState>,
     /// The child of the last split since this replica was opened. It is only a routing hint, and is not stored.
     child: Option<Arc<Descriptor>>,
     /// Key ranges in which all keys are deleted. This is only a cache, and is not stored.
@@ -184,6 +191,7 @@ impl Machine {
             locks: Locks::default(),
             decisions: Decisions::default(),
             seal: None,
+            check: Arc::default(),
             child: None,
             gaps: Gaps::default(),
         };
@@ -227,6 +235,7 @@ impl Machine {
             ends,
             has_ends,
             seal,
+            check: Arc::new(header::load_value(&get, &Key::Check { partition })?.unwrap_or_default()),
             child: None,
             gaps: Gaps::default(),
         };

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kontiki_types::check::CheckState;
 use kontiki_types::read::{Changes, ReadData, Scan};
 use kontiki_types::reshape::Seal;
 use kontiki_types::txn::Spans;
@@ -41,6 +42,7 @@ pub(super) struct Published {
     /// For a pinned (etcd-compatible) partition, the version whose keys an import has finished copying. Set only if that happened
     /// since the replica was opened.
     pub(super) copied: RwLock<Option<Version>>,
+    pub(super) check: RwLock<Arc<CheckState>>,
 }
 
 /// Gives readers access to the engine.
@@ -112,6 +114,7 @@ impl Published {
             recent: RwLock::default(),
             counts: Counts::default(),
             copied: RwLock::default(),
+            check: RwLock::new(Arc::clone(&state.check)),
         }
     }
 
@@ -132,6 +135,7 @@ impl Published {
     /// Publishes a state that is not the result of an ordinary batch, as after a snapshot installation or a change of the range.
     pub(super) fn replace(&self, state: &State) {
         *self.ends.write() = state.ends.clone();
+        *self.check.write() = Arc::clone(&state.check);
         self.cache.reset(state.clock, || *self.view.write() = View::of(state));
         if let Some(tail) = &mut *self.tail.write() {
             *tail = Tail::new(state.clock, state.locks.closed(state.clock), tail.bytes_max);
@@ -222,6 +226,11 @@ impl MachineReader {
     /// split since the replica was opened, or if a merge has followed it.
     pub fn last_child(&self) -> Option<Arc<Descriptor>> {
         self.published.view.read().child.clone()
+    }
+
+    /// Returns the progress and the finding of the partition's replica checks.
+    pub fn check_state(&self) -> Arc<CheckState> {
+        Arc::clone(&self.published.check.read())
     }
 
     /// The locks of transactions.

@@ -70,6 +70,7 @@ impl ApplyContext<'_, '_> {
             has_ends: state.has_ends,
             pinned: pins.then(Arc::default),
             seal: None,
+            check: Arc::default(),
             child: None,
         };
         if pins {

@@ -329,6 +329,7 @@ impl MachineRunner {
                 | schema::Key::Lease { .. }
                 | schema::Key::Shifts { .. }
                 | schema::Key::Pinned { .. }
+                | schema::Key::Check { .. }
                 | schema::Key::History { .. }
                 | schema::Key::Timed { .. }
                 | schema::Key::Leased { .. } => writeln!(out, "{} {}", hex::encode(cursor.key()), hex::encode(cursor.value()))?,
@@ -400,6 +401,7 @@ fn show_effects(effects: &[Effect]) -> String {
         Effect::DescriptorChanged(now) => format!("effect: descriptor is {}\n", show_descriptor(now)),
         Effect::Born(child) => format!("effect: born {}\n", child.id),
         Effect::Absorbed(partition, replica) => format!("effect: absorbed {replica} of {partition}\n"),
+        Effect::CheckBegun | Effect::CheckEnded => format!("effect: {effect:?}\n"),
     };
     effects.iter().map(show).collect()
 }
@@ -414,6 +416,7 @@ fn show_reply(reply: &Reply) -> String {
         Reply::Steps(replies) => replies.iter().map(txn::show_step).collect::<Vec<_>>().join("\n"),
         Reply::Split(halves) => format!("now {}, {}", show_descriptor(&halves[0]), show_descriptor(&halves[1])),
         Reply::Sealed(seal) => format!("sealed at entry {} into {} epoch {}", seal.index, seal.into.partition, seal.into.epoch),
+        Reply::CheckBegun(index) => format!("check begun at entry {index}"),
         Reply::None => "none".to_owned(),
         Reply::Horizon(version) => format!("horizon {}", show(*version)),
     }

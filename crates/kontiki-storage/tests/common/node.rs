@@ -59,7 +59,7 @@ impl Node {
                     self.births.insert(child.id, (partition, self.hash(child.id)));
                 }
                 Effect::Absorbed(right, _) => drop(self.machines.remove(&right)),
-                Effect::MapChanged | Effect::DescriptorChanged(_) => {}
+                Effect::MapChanged | Effect::DescriptorChanged(_) | Effect::CheckBegun | Effect::CheckEnded => {}
             }
         }
         applied.replies

@@ -6,7 +6,7 @@
 //!   periodically, for all such replicas together, check the engine's health:
 //!     Well (writable) ──────► one flush ──► reopen the stopped replicas
 //!     Ill (rejects writes) ─► the disk is full or still failing: retry later
-//!     damaged ──────────────► permanent: replicas that have not stopped keep serving reads
+//!     damaged ──────────────► replicas that have not stopped keep serving reads, until they are replaced (`damage`)
 //!     Stuck (must reopen) ──► stop ALL replicas ──► reopen the engine ──► reopen all replicas
 //!     the log had no space ─► once there is space: stop ALL replicas ──► resume the log ──► reopen all replicas
 //! ```
@@ -60,7 +60,10 @@ impl Groups {
             Health::Ill(fault) => return Err(fault),
             Health::Well => None,
             Health::Stuck(fault @ Fault::Io { .. }) => Some(fault),
-            Health::Stuck(fault) => return Err(fault),
+            Health::Stuck(fault) => {
+                self.note_fault(&fault);
+                return Err(fault);
+            }
         };
         let refused = self.queue.fault();
         if refused.is_some() {
@@ -107,7 +110,7 @@ impl Groups {
 
     /// Stops replicas and releases what they hold in the engine: their state, the views of outgoing snapshots, and partly
     /// received snapshots.
-    async fn end(&self, groups: Vec<Group>) -> Result<(), Fault> {
+    pub(super) async fn end(&self, groups: Vec<Group>) -> Result<(), Fault> {
         join_all(groups.iter().map(Group::shutdown)).await;
         for group in groups {
             group.outgoing().clear();

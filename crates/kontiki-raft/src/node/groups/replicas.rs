@@ -21,6 +21,7 @@ use crate::log::flush::ReplicaProgress;
 use crate::replica::freshness::Freshness;
 use crate::replica::group::{self, Group};
 use crate::replica::quiescence::Quiescence;
+use crate::snapshot::check_view::CheckView;
 use crate::snapshot::registry::Outgoing;
 
 impl Groups {
@@ -47,6 +48,9 @@ impl Groups {
         let _one_at_a_time = self.lock_after_split(partition).await;
         if let Some(group) = self.get(partition) {
             return self.same_replica(group.replica(), replica, partition).map(|()| group);
+        }
+        if let Some(damage) = self.damage() {
+            return Err(damage);
         }
         self.forget_predecessor(partition, replica).await?;
         let (engine, changing) = (self.engine().clone(), self.replicas.clone().lock_owned().await);
@@ -83,7 +87,7 @@ impl Groups {
         Ok(())
     }
 
-    async fn forget(&self, group: PartitionId) -> Result<(), Fault> {
+    pub(super) async fn forget(&self, group: PartitionId) -> Result<(), Fault> {
         self.recovered.lock().remove(&group);
         self.queue.push_and_wait(vec![Record::Forget { group }]).await
     }
@@ -201,6 +205,8 @@ impl Groups {
         }
         let progress = ReplicaProgress::new(applied_state);
         let outgoing = Arc::new(Outgoing::default());
+        let check_view = CheckView::new(self.config.exec.clone());
+        let weak_check_view = Arc::downgrade(&check_view);
         let (state_machine, applied) = StateMachine::new(state_machine::Parts {
             machine,
             partition,
@@ -211,6 +217,7 @@ impl Groups {
             progress: progress.clone(),
             flush: self.flush.clone(),
             outgoing: outgoing.clone(),
+            check_view,
             replicas: self.replicas.clone(),
             start: self.identity.incarnation.nonce.wrapping_add(self.identity.incarnation.starts),
             effects: self.config.effects.clone(),
@@ -240,6 +247,7 @@ impl Groups {
             progress,
             flush: self.flush.clone(),
             outgoing,
+            check_view: weak_check_view,
             wall_ms,
             level: self.config.level.clone(),
             freshness,

@@ -19,6 +19,7 @@ mod level0;
 mod options;
 mod pace;
 mod priority;
+mod reset;
 mod stage;
 mod throttle;
 mod throttled_deletion;
@@ -159,10 +160,11 @@ impl RocksEngine {
 
 impl Store {
     fn open(path: &Path, options: &RocksOptions, horizons: &Arc<Horizons>) -> Result<Arc<Self>, Fault> {
-        refuse_headless(path)?;
         let (action, memtable_bytes) = (|| format!("opening the data in {}", path.display()), options.memtable_bytes as u64);
         let throttle = Throttle::new(options::compaction_threads(options));
         let mut options = options::database(options).map_err(|error| fault(action(), path, error))?;
+        reset::complete(path, &options)?;
+        refuse_headless(path)?;
         let (horizons, pace) = (Arc::clone(horizons), Arc::new(Pace::in_process()));
         options.set_compaction_filter_factory(filter::Filters { horizons: Arc::clone(&horizons), pace: Arc::clone(&pace) });
         let info_log = InfoLog::attach(path, &mut options);
@@ -338,6 +340,15 @@ impl Engine for RocksEngine {
         let failed = opened.as_ref().err().cloned();
         self.replace(opened)?;
         failed.map_or(Ok(()), Err)
+    }
+
+    fn is_damage(&self, fault: &Fault) -> bool {
+        matches!(fault, Fault::Corrupt { place, .. } if *place == self.path.display().to_string())
+    }
+
+    fn reset(&self, records: &[(Bytes, Bytes)], damage: &Fault) -> Result<(), Fault> {
+        reset::request(&self.path, records, damage)?;
+        self.reopen()
     }
 
     fn free_obsolete(&self) -> Result<bool, Fault> {

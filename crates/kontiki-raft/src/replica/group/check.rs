@@ -1,0 +1,54 @@
+//! A replica's part in a [replica check](kontiki_types::check): the leader's two log entries, and the view that each replica takes
+//! at the first of them.
+
+use std::sync::Arc;
+
+use kontiki_storage::engine::View;
+use kontiki_types::check::{CheckCommand, CheckState};
+use kontiki_types::{CallError, Command, Epoch, Fault, Reply};
+
+use super::{Group, unexpected};
+
+impl Group {
+    /// Makes every replica take a view of its state at one log entry. Returns the state of the checks as of that entry.
+    pub async fn begin_check(&self) -> Result<CheckState, CallError> {
+        self.leads().await?;
+        let begun = match self.propose_check(CheckCommand::Begin).await? {
+            Reply::CheckBegun(index) => index,
+            other => return Err(unexpected(other)),
+        };
+        let state = self.reader().check_state();
+        if state.begun == begun { Ok(CheckState::clone(&state)) } else { Err(self.check_is_over()) }
+    }
+
+    /// Stores the result of the check that `state.begun` identifies, unless the descriptor's epoch is no longer `epoch`.
+    pub async fn end_check(&self, epoch: Epoch, state: CheckState) -> Result<(), CallError> {
+        self.propose_check(CheckCommand::End { epoch, state }).await.map(drop)
+    }
+
+    /// Proposes an entry of a check. Every reason for which the state machine rejects one is transient.
+    async fn propose_check(&self, command: CheckCommand) -> Result<Reply, CallError> {
+        match self.propose(Command::Check(Box::new(command))).await? {
+            Reply::Rejected(reject) => Err(CallError::unavailable(reject.to_string())),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Waits until this replica has applied the entry `begun`, and returns the view that it has taken there.
+    pub async fn check_view(&self, begun: u64) -> Result<Arc<dyn View>, CallError> {
+        let is_applied = self.applied().wait_for(|next| *next > begun).await.is_ok();
+        match self.inner.check_view.upgrade().filter(|_| is_applied) {
+            Some(kept) => kept.get(begun).ok_or_else(|| self.check_is_over()),
+            None => Err(self.stopped(&self.fault().unwrap_or_else(|| "it was shut down".to_owned()))),
+        }
+    }
+
+    fn check_is_over(&self) -> CallError {
+        CallError::unavailable(format!("the check of {} was interrupted on {}", self.partition(), self.node()))
+    }
+
+    /// Returns the corruption that has stopped this replica's state machine, if any.
+    pub fn corruption(&self) -> Option<Fault> {
+        self.progress().stopped_by().filter(|fault| matches!(fault, Fault::Corrupt { .. }))
+    }
+}

@@ -1,0 +1,59 @@
+//! The view of the engine that a replica keeps while its partition is being checked.
+
+use std::sync::Arc;
+
+use kontiki_storage::engine::View;
+use parking_lot::Mutex;
+use tokio::time::{Duration, sleep};
+
+use crate::log::exec::{Exec, discard};
+
+/// A view is released after this long if its check never ends, because it keeps overwritten data on disk.
+const KEPT_FOR: Duration = Duration::from_secs(60);
+
+/// The view of the newest check, and the log index at which it was taken. The state machine owns it, so it is released when the
+/// replica stops.
+pub(crate) struct CheckView {
+    kept: Mutex<Option<(u64, Arc<dyn View>)>>,
+    exec: Arc<dyn Exec>,
+}
+
+impl CheckView {
+    pub(crate) fn new(exec: Arc<dyn Exec>) -> Arc<Self> {
+        Arc::new(Self { kept: Mutex::default(), exec })
+    }
+
+    /// Keeps a view that was taken at log index `begun`, in place of the previous one.
+    pub(crate) fn keep(self: &Arc<Self>, begun: u64, view: Arc<dyn View>) {
+        self.release();
+        *self.kept.lock() = Some((begun, view));
+        let this = Arc::downgrade(self);
+        tokio::spawn(async move {
+            sleep(KEPT_FOR).await;
+            if let Some(this) = this.upgrade() {
+                this.release_if(|kept| kept == begun);
+            }
+        });
+    }
+
+    /// Returns the view that was taken at log index `begun`, if it is still kept.
+    pub(crate) fn get(&self, begun: u64) -> Option<Arc<dyn View>> {
+        self.kept.lock().as_ref().filter(|(kept, _)| *kept == begun).map(|(_, view)| view.clone())
+    }
+
+    pub(crate) fn release(&self) {
+        self.release_if(|_| true);
+    }
+
+    fn release_if(&self, is_meant: impl Fn(u64) -> bool) {
+        let released = self.kept.lock().take_if(|(begun, _)| is_meant(*begun));
+        // Releasing a view takes a lock of the engine, which a hanging disk may block.
+        released.into_iter().for_each(|(_, view)| discard(self.exec.as_ref(), view));
+    }
+}
+
+impl Drop for CheckView {
+    fn drop(&mut self) {
+        self.release();
+    }
+}

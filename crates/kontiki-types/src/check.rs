@@ -1,0 +1,170 @@
+//! Replica checks, which compare the replicas of a partition span by span (`docs/design/checks.md`).
+//!
+//! A *position* is a key of the storage engine, and is opaque outside `kontiki-storage`. The empty position is the start of the
+//! partition if a span begins there, and its end if a span ends there.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::command::Route;
+use crate::id::{PartitionId, ReplicaId};
+use crate::partition::{Descriptor, Epoch, Replica, Role};
+
+/// The value of [`CheckState::done_ppm`] for a complete round.
+pub const ROUND_PPM: u32 = 1_000_000;
+
+/// The log entries of a check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CheckCommand {
+    /// Makes each replica keep a view of its state as of this entry. The reply is `Reply::CheckBegun`. Rejected while a replica
+    /// that differs is still waiting to be removed.
+    Begin,
+    /// Stores the result, and releases the views. The replicas that the finding lists as replaced stop. Rejected if another check
+    /// has begun, or if the descriptor has changed.
+    End {
+        /// The epoch of the descriptor whose replicas were compared.
+        epoch: Epoch,
+        /// The new state.
+        state: CheckState,
+    },
+}
+
+/// The progress and the result of a partition's checks. It is replicated, so a new leader continues where the last one stopped.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckState {
+    /// The log index of the newest [`CheckCommand::Begin`].
+    pub begun: u64,
+    /// The position at which the current round continues. A round covers the whole partition once.
+    pub next: Bytes,
+    /// The estimated share of the round that is done, in parts per million.
+    pub done_ppm: u32,
+    /// When the current round started, in ms since the Unix epoch.
+    pub started_ms: u64,
+    /// When the last complete round started, or 0 if there was none.
+    pub completed_ms: u64,
+    /// The newest finding, and the position at which its span begins. It is kept until a check passes that position.
+    pub finding: Option<(Finding, Bytes)>,
+}
+
+impl CheckState {
+    /// Returns whether the finding has stopped this replica.
+    pub fn stops(&self, replica: ReplicaId) -> bool {
+        self.finding.as_ref().is_some_and(|(finding, _)| finding.replaced.iter().any(|replaced| replaced.id == replica))
+    }
+
+    /// Returns the stopped replicas whose removal has not begun yet.
+    pub fn to_remove(&self, descriptor: &Descriptor) -> Vec<ReplicaId> {
+        let voters = descriptor.replicas.iter().filter(|replica| replica.role == Role::Voter);
+        voters.map(|replica| replica.id).filter(|id| self.stops(*id)).collect()
+    }
+}
+
+/// A difference between the replicas of a partition, or damage to one of them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Finding {
+    /// When it was found, in ms since the Unix epoch.
+    pub at_ms: u64,
+    /// What was found, in words. It contains no keys and no values.
+    pub detail: String,
+    /// The span in which it was found, in words. It may contain keys.
+    pub span: String,
+    /// The replicas that were stopped in order to be replaced. Empty if no majority agrees, in which case nothing was changed.
+    pub replaced: Vec<Replica>,
+}
+
+/// The result of comparing the replicas of a partition in one span of its keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckedSpan {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The number of replicas that were compared. A single replica is only read, which verifies its checksums.
+    pub replicas: u32,
+    /// The number of equal records, including old versions and metadata.
+    pub records: u64,
+    /// The uncompressed size of those records, in bytes.
+    pub bytes: u64,
+    /// What is wrong at the end of the span, if anything.
+    pub finding: Option<Finding>,
+    /// The position of the partition's next span. Empty after its last span.
+    #[doc(hidden)]
+    pub next: Bytes,
+}
+
+impl CheckedSpan {
+    /// Returns whether this is the partition's last span.
+    pub fn is_last(&self) -> bool {
+        self.next.is_empty()
+    }
+}
+
+/// A request for the checksum of one page of a replica's view.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PageRequest {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The replica that must answer.
+    pub replica: ReplicaId,
+    /// The log index of the [`CheckCommand::Begin`] at which the view was taken.
+    pub begun: u64,
+    /// The position at which the page begins.
+    pub from: Bytes,
+    /// The position at which it ends.
+    pub to: Bytes,
+    /// The page ends early once this many bytes have been read.
+    pub bytes_max: u32,
+    /// Whether the replica also saves the page's records in a file, for inspection.
+    pub saves: bool,
+}
+
+/// The checksum of a page. It is equal on all healthy replicas that end the page at the same position.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Digest {
+    /// The position at which the page ends.
+    pub to: Bytes,
+    /// The CRC-32 of its records.
+    pub checksum: u32,
+    /// The number of its records.
+    pub records: u64,
+    /// Their size in bytes.
+    pub bytes: u64,
+}
+
+/// The digest of a page, or a description of the damage that keeps the replica from reading it.
+pub type PageReply = Result<Digest, String>;
+
+/// A request that belongs to a check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CheckCall {
+    /// Asks the partition's leader to check the span that begins at a position.
+    Span(Route, Bytes),
+    /// The leader asks one replica for a digest.
+    Page(PageRequest),
+}
+
+/// The response to a [`CheckCall`] of the same name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CheckReply {
+    /// The result for the span.
+    Span(CheckedSpan),
+    /// The replica's answer.
+    Page(PageReply),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Command, NodeId, encoding};
+
+    #[test]
+    fn golden_commands() {
+        let replaced = vec![Replica { id: ReplicaId(3), node: NodeId(4), role: Role::Voter }];
+        let finding = Some((Finding { at_ms: 9, detail: "d".into(), span: "s".into(), replaced }, "f".into()));
+        let state = CheckState { begun: 5, next: "n".into(), done_ppm: 6, started_ms: 7, completed_ms: 8, finding };
+        let end = CheckCommand::End { epoch: Epoch { conf: 1, bounds: 2 }, state };
+        let encoded = |command| encoding::encode(&Command::<Bytes>::Check(Box::new(command)));
+        assert_eq!(encoded(CheckCommand::Begin), b"\x01\x0a\x00");
+        assert_eq!(encoded(end), b"\x01\x0a\x01\x01\x02\x05\x01n\x06\x07\x08\x01\x09\x01d\x01s\x01\x03\x04\x01\x01f");
+    }
+}
