@@ -14,6 +14,7 @@ pub(crate) mod access;
 mod admin;
 pub(crate) mod batch;
 pub(crate) mod changes;
+pub(crate) mod check;
 pub(crate) mod contention;
 mod informed;
 pub(crate) mod key;

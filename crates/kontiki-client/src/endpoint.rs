@@ -14,6 +14,7 @@ use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, OnBehalf, Refusals, Users};
+use kontiki_types::check::{CheckCall, CheckReply};
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
@@ -276,6 +277,12 @@ pub trait Endpoint: Send + Sync + 'static {
     #[doc(hidden)]
     fn recent_slow_calls(&self, _timeout: Duration) -> Answer<(NodeId, Vec<CallReport>)> {
         Box::pin(std::future::ready(Err(CallError::unavailable("this node records no slow calls"))))
+    }
+
+    /// Handles a request of a replica check.
+    #[doc(hidden)]
+    fn check(&self, _call: CheckCall, _timeout: Duration) -> Answer<CheckReply> {
+        Box::pin(std::future::ready(Err(CallError::unavailable("this node does not support replica checks"))))
     }
 
     /// Gives the node in this process the report on a call of its embedded client that has needed several attempts.

@@ -59,6 +59,7 @@ mod router;
 pub use client::access::AccessChanged;
 pub use client::batch::{Fence, WriteBatch};
 pub use client::changes::{ChangesOptions, ChangesPage};
+pub use client::check::ReplicaCheck;
 #[doc(hidden)]
 pub use client::contention::Contention;
 pub use client::key::{Key, copied};
@@ -82,6 +83,7 @@ pub use endpoint::status::{NodeStatus, PartitionStatus};
 pub use endpoint::{Answer, Answers, Contact, Endpoint};
 pub use kontiki_observe::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
 pub use kontiki_tls::{Certificates, Credentials, Io, Issued, Pem, Secret, UserToken};
+pub use kontiki_types::check::{CheckedSpan, Finding};
 pub use kontiki_types::command::Route;
 pub use kontiki_types::counter::{AddRefusal, Increment, RefusedAdd};
 pub use kontiki_types::lease::Ttl;

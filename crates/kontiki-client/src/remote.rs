@@ -9,6 +9,7 @@
 
 mod breaker;
 mod calls;
+mod check;
 mod cluster_change;
 mod lease;
 mod namespace;

@@ -11,6 +11,7 @@
 
 mod access;
 mod call;
+mod check;
 mod choose;
 mod lease;
 mod level;
@@ -325,7 +326,7 @@ impl Router {
             (Action::GiveUp, _) => return Err(call.final_error(error)),
             (Action::NewSession, CallError::Reject(Reject::SessionExpired { session, .. })) => {
                 let session = *session;
-                call.last_error = Some(error);
+                call.note_error(error);
                 call.redirects += 1;
                 if call.redirects > REDIRECTS_MAX {
                     self.pause(call, Duration::ZERO).await?;
@@ -356,7 +357,7 @@ impl Router {
             }
             _ => false,
         };
-        call.last_error = Some(error);
+        call.note_error(error);
         match action {
             Action::Relocate if learned && free => {}
             Action::Relocate => {
@@ -436,7 +437,7 @@ impl Router {
     /// Records that the map changed during a multi-partition call, and backs off if it keeps changing.
     pub(crate) async fn regrouped(&self, call: &mut Call, reject: Reject) -> Result<(), CallError> {
         call.redirects += 1;
-        call.last_error = Some(reject.into());
+        call.note_error(reject.into());
         if call.redirects <= REDIRECTS_MAX { Ok(()) } else { self.pause(call, Duration::ZERO).await }
     }
 }

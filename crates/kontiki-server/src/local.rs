@@ -9,6 +9,7 @@
 //! Every request is validated before it has any effect, and every call returns a response or an error by its deadline.
 
 mod access;
+mod check;
 mod follower;
 mod idle;
 mod lease;
@@ -30,6 +31,7 @@ use futures::{FutureExt, TryFutureExt as _};
 use kontiki_client::{Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Joined, NodeStatus};
 use kontiki_observe::Stopwatch;
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, Need, OnBehalf, Refusals, Users};
+use kontiki_types::check::{CheckCall, CheckReply};
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
@@ -498,6 +500,11 @@ impl Endpoint for Local {
     fn recent_slow_calls(&self, _: Duration) -> Answer<(NodeId, Vec<CallReport>)> {
         let allowed = self.judge("Diagnostics/SlowCalls", Need::Observe);
         std::future::ready(allowed.map(|()| (self.this.node(), self.this.slow_calls().recent()))).boxed()
+    }
+
+    fn check(&self, call: CheckCall, timeout: Duration) -> Answer<CheckReply> {
+        let local = self.clone();
+        async move { local.bounded("check", timeout, local.check_now(call, timeout), CallError::unavailable).await }.boxed()
     }
 
     fn report_retries(&self, report: CallReport) {

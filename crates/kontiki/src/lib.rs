@@ -60,13 +60,15 @@
 pub use kontiki_client::{
     AccessChanged, Certificates, ChangesOptions, ChangesPage, Client, ClientOptions, DecodeKey, Deletion, Delivery, Dial,
     EncodeKey, Endpoint, Fence, Io, Issued, Join, Joined, Key, Lease, NodeStatus, Page, PageStream, PartitionStatus, Pem,
-    ScanOptions, ScanStream, Secret, Seen, TcpDial, Transaction, Update, UserToken, Watch, WatchOptions, WriteBatch, copied,
+    ReplicaCheck, ScanOptions, ScanStream, Secret, Seen, TcpDial, Transaction, Update, UserToken, Watch, WatchOptions,
+    WriteBatch, copied,
 };
 pub use kontiki_client::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
 pub use kontiki_server::{
     AdmissionOptions, EtcdOptions, HistoryOptions, LISTEN_ANYWHERE, LogOptions, LogRetention, Node, NodeBuilder, NodeOptions,
     RaftOptions, RocksOptions, SecurityOptions, SnapshotOptions, env, offline,
 };
+pub use kontiki_types::check::{CheckedSpan, Finding};
 pub use kontiki_types::command::Route;
 pub use kontiki_types::counter::{AddRefusal, Increment, RefusedAdd};
 pub use kontiki_types::lease::Ttl;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use kontiki_types::report::CallReport;
-use kontiki_types::{Error, NodeId, NodeInfo, PartitionId, PartitionMap, Reject, ReplicaId};
+use kontiki_types::{CallError, Error, NodeId, NodeInfo, PartitionId, PartitionMap, Reject, ReplicaId};
 
 use super::Client;
 use crate::endpoint::cluster_change::{ClusterChange, Join, Joined};
@@ -16,24 +16,25 @@ impl Client {
     /// within the timeout of one attempt. Former members are not queried.
     pub async fn status(&self) -> Result<Vec<(NodeInfo, Result<NodeStatus, Error>)>, Error> {
         let map = self.map_for_all().await?;
-        let members = map.nodes.iter().filter(|node| node.state.is_member());
-        let asked = members.map(|node| async {
-            let status = self.router().status(&map, node.id, self.call()).await;
-            (node.clone(), status.map_err(|error| self.failed(error)))
-        });
-        Ok(join_all(asked).await)
+        Ok(self.ask_members(&map, |node| self.router().status(&map, node, self.call())).await)
     }
 
     /// Returns the last 128 slow calls of each member, the oldest first. The members are queried as by [`Client::status`].
     /// Requires the permission `observe`.
     pub async fn slow_calls(&self) -> Result<Vec<(NodeInfo, Result<Vec<CallReport>, Error>)>, Error> {
         let map = self.map_for_all().await?;
-        let members = map.nodes.iter().filter(|node| node.state.is_member());
-        let asked = members.map(|node| async {
-            let calls = self.router().slow_calls(&map, node.id, self.call()).await;
-            (node.clone(), calls.map_err(|error| self.failed(error)))
-        });
-        Ok(join_all(asked).await)
+        Ok(self.ask_members(&map, |node| self.router().slow_calls(&map, node, self.call())).await)
+    }
+
+    /// Queries all members concurrently.
+    async fn ask_members<T, F: Future<Output = Result<T, CallError>>>(
+        &self,
+        map: &PartitionMap,
+        ask: impl Fn(NodeId) -> F,
+    ) -> Vec<(NodeInfo, Result<T, Error>)> {
+        let members: Vec<_> = map.nodes.iter().filter(|node| node.state.is_member()).cloned().collect();
+        let answers = join_all(members.iter().map(|node| ask(node.id)).collect::<Vec<_>>()).await;
+        members.into_iter().zip(answers).map(|(node, answer)| (node, answer.map_err(|error| self.failed(error)))).collect()
     }
 
     /// Returns the map for a query of all members, after trying to refresh it.

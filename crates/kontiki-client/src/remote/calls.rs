@@ -12,6 +12,7 @@ use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::{convert, error, v1};
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, OnBehalf, Refusals, Users};
+use kontiki_types::check::{CheckCall, CheckReply};
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
@@ -366,6 +367,10 @@ impl Endpoint for Remote {
 
     fn extensible_until(&self, deadline: Instant) -> Option<Arc<dyn Endpoint>> {
         Some(Arc::new(self.clone().yielding_until(deadline)))
+    }
+
+    fn check(&self, call: CheckCall, timeout: Duration) -> Answer<CheckReply> {
+        self.send_check(call, timeout)
     }
 
     fn recent_slow_calls(&self, timeout: Duration) -> Answer<(NodeId, Vec<CallReport>)> {

@@ -41,7 +41,8 @@ pub(crate) struct Call {
     pub(super) turn: usize,
     /// Where the last failed attempt went.
     pub(super) last_target: Option<(PartitionId, NodeId)>,
-    pub(super) last_error: Option<CallError>,
+    /// Boxed, because every call moves this struct several times and few calls have an error.
+    pub(super) last_error: Option<Box<CallError>>,
     /// Whether an attempt so far may have been applied.
     pub(super) may_be_applied: bool,
     /// The name of a call that reads or writes data, and its span if it is traced.
@@ -110,8 +111,15 @@ impl Call {
         if self.reserve.is_zero() || self.may_be_applied || self.left() >= self.reserve {
             return Ok(());
         }
-        self.last_error.get_or_insert_with(|| CallError::unavailable("opening a session left too little time for the write"));
+        if self.last_error.is_none() {
+            self.note_error(CallError::unavailable("opening a session left too little time for the write"));
+        }
         Err(self.expired())
+    }
+
+    /// Records why the last attempt failed.
+    pub(super) fn note_error(&mut self, error: CallError) {
+        self.last_error = Some(Box::new(error));
     }
 
     /// Records that an attempt at a node timed out.
@@ -152,7 +160,7 @@ impl Call {
     pub(super) fn expired(&self) -> CallError {
         let (timeout, attempts) = (self.timeout, self.attempts);
         let reason = format!("no answer within {timeout:?}, after {attempts} attempts; the last: {}", self.last());
-        match &self.last_error {
+        match self.last_error.as_deref() {
             _ if self.may_be_applied => CallError::ambiguous(reason),
             Some(CallError::Retry(Retry::Overloaded { what, limit, retry_after_ms })) => {
                 Retry::Overloaded { what: what.clone(), limit: *limit, retry_after_ms: *retry_after_ms }.into()
@@ -163,13 +171,13 @@ impl Call {
 
     /// The error when no later attempt can succeed.
     pub(super) fn given_up(&self) -> CallError {
-        let last = self.last_error.clone().filter(|last| matches!(last, CallError::Retry(_)));
+        let last = self.last_error.as_deref().cloned().filter(|last| matches!(last, CallError::Retry(_)));
         self.final_error(last.unwrap_or_else(|| CallError::unavailable(self.last())))
     }
 
     /// Describes the outcome of the last attempt.
     fn last(&self) -> String {
-        match &self.last_error {
+        match self.last_error.as_deref() {
             None => "nothing answered".to_owned(),
             // Use only the reason. The error that quotes this text is `Ambiguous` too, and already tells the user what to do.
             Some(CallError::Ambiguous(ambiguous)) if self.may_be_applied => ambiguous.reason.clone(),

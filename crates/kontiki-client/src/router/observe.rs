@@ -70,7 +70,8 @@ impl Router {
     /// attempt reports on the rest.
     #[cold]
     pub(super) fn report_retries(&self, call: &Call, target: &Target, since: Instant) {
-        let (Some(operation), Some(error), Some((_, node))) = (call.operation, &call.last_error, call.last_target) else {
+        let (Some(operation), Some(error), Some((_, node))) = (call.operation, call.last_error.as_deref(), call.last_target)
+        else {
             return;
         };
         let refusal = if let CallError::Retry(retry) = error { retry.to_string() } else { kind_of(error).to_owned() };

@@ -87,9 +87,9 @@ impl Router {
     /// Refreshes the map, and waits before the next attempt unless the new map can be used at once.
     pub(super) async fn refresh_and_pause(&self, call: &mut Call, seen: u64, why: &str) -> Result<(), CallError> {
         if let Err(error) = self.refresh(call, seen).await {
-            call.last_error = Some(error);
+            call.note_error(error);
         } else if call.last_error.is_none() {
-            call.last_error = Some(CallError::unavailable(why));
+            call.note_error(CallError::unavailable(why));
         }
         if self.map.view().generation > seen && call.pauses == 0 && call.redirects <= REDIRECTS_MAX {
             call.pauses += 1;
@@ -106,7 +106,7 @@ impl Router {
             match self.refresh(&call, seen).await {
                 Ok(()) => return Ok(()),
                 Err(error) if self.is_hopeless(&error) => return Err(error),
-                Err(error) => call.last_error = Some(error),
+                Err(error) => call.note_error(error),
             }
             self.pause(&mut call, Duration::ZERO).await?;
         }

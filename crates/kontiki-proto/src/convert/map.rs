@@ -45,7 +45,7 @@ pub fn descriptor_to(descriptor: &Descriptor) -> v1::Descriptor {
     }
 }
 
-fn replica(wire: v1::Replica) -> Replica {
+pub(super) fn replica(wire: v1::Replica) -> Replica {
     let role = match wire.role() {
         v1::Role::Unspecified | v1::Role::Voter => Role::Voter,
         v1::Role::Joining => Role::Joining,
@@ -54,7 +54,7 @@ fn replica(wire: v1::Replica) -> Replica {
     Replica { id: ReplicaId(wire.replica_id), node: NodeId(wire.node_id), role }
 }
 
-fn replica_to(replica: &Replica) -> v1::Replica {
+pub(super) fn replica_to(replica: &Replica) -> v1::Replica {
     let role = match replica.role {
         Role::Voter => v1::Role::Voter,
         Role::Joining => v1::Role::Joining,

@@ -9,6 +9,7 @@
 //! ```
 
 mod access;
+mod check;
 pub mod lease;
 mod map;
 pub mod namespace;

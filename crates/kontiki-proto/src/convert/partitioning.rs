@@ -91,7 +91,8 @@ impl From<ReplicaReport> for v1::ReplicaReport {
         let boundaries =
             boundaries.into_iter().map(|(key, reason)| v1::Boundary { key, reason: reason.name().to_owned() }).collect();
         let (descriptor, figures) = (Some(descriptor_to(&descriptor)), figures.map(Into::into));
-        Self { node_id: node.0, descriptor, has_state, seal, figures, capacity, boundaries, merges_unknown }
+        let (checked_ms, finding) = (report.checked_ms, report.finding.map(Into::into));
+        Self { node_id: node.0, descriptor, has_state, seal, figures, capacity, boundaries, merges_unknown, checked_ms, finding }
     }
 }
 
@@ -114,6 +115,7 @@ impl TryFrom<v1::ReplicaReport> for ReplicaReport {
         });
         report.boundaries = wire.boundaries.into_iter().map(|wire| (wire.key, BoundaryReason::named(&wire.reason))).collect();
         report.merges_unknown = wire.merges_unknown;
+        (report.checked_ms, report.finding) = (wire.checked_ms, wire.finding.map(Into::into));
         Ok(report)
     }
 }

@@ -6117,6 +6117,580 @@ pub struct Denied {
     #[prost(string, tag = "1")]
     pub message: ::prost::alloc::string::String,
 }
+/// Requests the node's slow calls.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlowCallsRequest {}
+/// The response to `SlowCalls`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SlowCallsResponse {
+    /// The node that responds.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Up to 128 calls, the oldest first.
+    #[prost(message, repeated, tag = "2")]
+    pub calls: ::prost::alloc::vec::Vec<CallReport>,
+}
+/// The value of the response metadata `kontiki-explanation-bin`. A node sends it, also with an error, if the request has the
+/// metadata `kontiki-explain`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Explanation {
+    /// The reports of all nodes that have worked on the call. The quickest are left out if the message would exceed 4 KiB.
+    #[prost(message, repeated, tag = "1")]
+    pub reports: ::prost::alloc::vec::Vec<CallReport>,
+}
+/// Where one call has spent its time on one node. It contains no keys and no values.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CallReport {
+    /// The kind of call, such as "write" or "scan".
+    #[prost(string, tag = "1")]
+    pub operation: ::prost::alloc::string::String,
+    /// The node that has made the report.
+    #[prost(uint64, optional, tag = "2")]
+    pub node_id: ::core::option::Option<u64>,
+    /// The partition that the call was for.
+    #[prost(uint64, optional, tag = "3")]
+    pub partition_id: ::core::option::Option<u64>,
+    /// When the call ended by the node's clock, in ms since the Unix epoch.
+    #[prost(uint64, tag = "4")]
+    pub ended_ms: u64,
+    /// The duration of the call in microseconds.
+    #[prost(uint64, tag = "5")]
+    pub took_us: u64,
+    /// Its stages, the longest first.
+    #[prost(message, repeated, tag = "6")]
+    pub stages: ::prost::alloc::vec::Vec<StageTime>,
+    /// If the call failed, the kind of error, such as "unavailable".
+    #[prost(string, optional, tag = "7")]
+    pub error: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// The time that a call has spent in one stage.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StageTime {
+    /// The stage, such as "commit". Later releases may add stages.
+    #[prost(string, tag = "1")]
+    pub stage: ::prost::alloc::string::String,
+    /// Its total duration in microseconds.
+    #[prost(uint64, tag = "2")]
+    pub took_us: u64,
+    /// The peer, disk or lock that the call waited for, in words. Empty if that is not known, or if the caller lacks the
+    /// permission `observe`.
+    #[prost(string, tag = "3")]
+    pub cause: ::prost::alloc::string::String,
+}
+/// Requests the check of one span.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckSpanRequest {
+    /// The partition and its epoch, from `Cluster.Partitions`.
+    #[prost(message, optional, tag = "1")]
+    pub route: ::core::option::Option<Route>,
+    /// Empty for the partition's first span, otherwise `next` of the previous response.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub from: ::prost::bytes::Bytes,
+}
+/// The response to `CheckSpan`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckSpanResponse {
+    /// The partition.
+    #[prost(uint64, tag = "1")]
+    pub partition_id: u64,
+    /// The number of replicas that were compared.
+    #[prost(uint32, tag = "2")]
+    pub replicas: u32,
+    /// The number of equal records, including old versions and metadata.
+    #[prost(uint64, tag = "3")]
+    pub records: u64,
+    /// The uncompressed size of those records.
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+    /// Present if the replicas differ at the end of the span, or if one of them is damaged.
+    #[prost(message, optional, tag = "5")]
+    pub finding: ::core::option::Option<Finding>,
+    /// Where the partition's next span begins. Empty after its last span.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub next: ::prost::bytes::Bytes,
+}
+/// A difference between the replicas of a partition, or damage to one of them.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Finding {
+    /// When it was found, in ms since the Unix epoch.
+    #[prost(uint64, tag = "1")]
+    pub at_ms: u64,
+    /// What was found, in words. It contains no keys and no values.
+    #[prost(string, tag = "2")]
+    pub detail: ::prost::alloc::string::String,
+    /// The span in which it was found, in words. It may contain keys.
+    #[prost(string, tag = "3")]
+    pub span: ::prost::alloc::string::String,
+    /// The replicas that were stopped in order to be replaced. Empty if no majority agrees.
+    #[prost(message, repeated, tag = "4")]
+    pub replaced: ::prost::alloc::vec::Vec<Replica>,
+}
+/// A leader's request for the checksum of one page of a replica.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckPageRequest {
+    /// A `PageRequest` in the nodes' own encoding.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub page: ::prost::bytes::Bytes,
+}
+/// The response to `CheckPage`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckPageResponse {
+    /// A `PageReply` in the nodes' own encoding.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub reply: ::prost::bytes::Bytes,
+}
+/// Generated client implementations.
+pub mod diagnostics_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Looks inside the called node. No call is forwarded.
+    #[derive(Debug, Clone)]
+    pub struct DiagnosticsClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> DiagnosticsClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> DiagnosticsClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            DiagnosticsClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the node's most recent slow calls. It works even without a quorum. Requires the permission `observe`.
+        ///   grpcurl -plaintext 127.0.0.1:7601 kontiki.v1.Diagnostics/SlowCalls
+        pub async fn slow_calls(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SlowCallsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SlowCallsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Diagnostics/SlowCalls",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Diagnostics", "SlowCalls"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Compares the replicas of a partition in one span of its keys, which takes about half a second. A replica that differs from a
+        /// majority is stopped and replaced. Call the partition's leader. Requires the permission `admin` and cluster level 14.
+        pub async fn check_span(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckSpanRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckSpanResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Diagnostics/CheckSpan",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Diagnostics", "CheckSpan"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Only for nodes.
+        pub async fn check_page(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckPageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckPageResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Diagnostics/CheckPage",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Diagnostics", "CheckPage"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod diagnostics_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with DiagnosticsServer.
+    #[async_trait]
+    pub trait Diagnostics: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the node's most recent slow calls. It works even without a quorum. Requires the permission `observe`.
+        ///   grpcurl -plaintext 127.0.0.1:7601 kontiki.v1.Diagnostics/SlowCalls
+        async fn slow_calls(
+            &self,
+            request: tonic::Request<super::SlowCallsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SlowCallsResponse>,
+            tonic::Status,
+        >;
+        /// Compares the replicas of a partition in one span of its keys, which takes about half a second. A replica that differs from a
+        /// majority is stopped and replaced. Call the partition's leader. Requires the permission `admin` and cluster level 14.
+        async fn check_span(
+            &self,
+            request: tonic::Request<super::CheckSpanRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckSpanResponse>,
+            tonic::Status,
+        >;
+        /// Only for nodes.
+        async fn check_page(
+            &self,
+            request: tonic::Request<super::CheckPageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckPageResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Looks inside the called node. No call is forwarded.
+    #[derive(Debug)]
+    pub struct DiagnosticsServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> DiagnosticsServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for DiagnosticsServer<T>
+    where
+        T: Diagnostics,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/kontiki.v1.Diagnostics/SlowCalls" => {
+                    #[allow(non_camel_case_types)]
+                    struct SlowCallsSvc<T: Diagnostics>(pub Arc<T>);
+                    impl<
+                        T: Diagnostics,
+                    > tonic::server::UnaryService<super::SlowCallsRequest>
+                    for SlowCallsSvc<T> {
+                        type Response = super::SlowCallsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SlowCallsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Diagnostics>::slow_calls(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SlowCallsSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Diagnostics/CheckSpan" => {
+                    #[allow(non_camel_case_types)]
+                    struct CheckSpanSvc<T: Diagnostics>(pub Arc<T>);
+                    impl<
+                        T: Diagnostics,
+                    > tonic::server::UnaryService<super::CheckSpanRequest>
+                    for CheckSpanSvc<T> {
+                        type Response = super::CheckSpanResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CheckSpanRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Diagnostics>::check_span(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CheckSpanSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Diagnostics/CheckPage" => {
+                    #[allow(non_camel_case_types)]
+                    struct CheckPageSvc<T: Diagnostics>(pub Arc<T>);
+                    impl<
+                        T: Diagnostics,
+                    > tonic::server::UnaryService<super::CheckPageRequest>
+                    for CheckPageSvc<T> {
+                        type Response = super::CheckPageResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CheckPageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Diagnostics>::check_page(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CheckPageSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for DiagnosticsServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "kontiki.v1.Diagnostics";
+    impl<T> tonic::server::NamedService for DiagnosticsServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 /// Asks for a split or a merge.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReshapeRequest {
@@ -6232,6 +6806,12 @@ pub struct ReplicaReport {
     /// Reported together with `boundaries`.
     #[prost(bool, tag = "8")]
     pub merges_unknown: bool,
+    /// When the last complete check of the partition's replicas started, in ms since the Unix epoch.
+    #[prost(uint64, optional, tag = "9")]
+    pub checked_ms: ::core::option::Option<u64>,
+    /// What a replica check has found. It is reported until a later check passes the same span.
+    #[prost(message, optional, tag = "10")]
+    pub finding: ::core::option::Option<Finding>,
 }
 /// The resources of a node, as far as they are known.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9075,360 +9655,6 @@ pub mod pinned_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "kontiki.v1.Pinned";
     impl<T> tonic::server::NamedService for PinnedServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
-/// Requests the node's slow calls.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SlowCallsRequest {}
-/// The response to `SlowCalls`.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SlowCallsResponse {
-    /// The node that responds.
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-    /// Up to 128 calls, the oldest first.
-    #[prost(message, repeated, tag = "2")]
-    pub calls: ::prost::alloc::vec::Vec<CallReport>,
-}
-/// The value of the response metadata `kontiki-explanation-bin`. A node sends it, also with an error, if the request has the
-/// metadata `kontiki-explain`.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Explanation {
-    /// The reports of all nodes that have worked on the call. The quickest are left out if the message would exceed 4 KiB.
-    #[prost(message, repeated, tag = "1")]
-    pub reports: ::prost::alloc::vec::Vec<CallReport>,
-}
-/// Where one call has spent its time on one node. It contains no keys and no values.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CallReport {
-    /// The kind of call, such as "write" or "scan".
-    #[prost(string, tag = "1")]
-    pub operation: ::prost::alloc::string::String,
-    /// The node that has made the report.
-    #[prost(uint64, optional, tag = "2")]
-    pub node_id: ::core::option::Option<u64>,
-    /// The partition that the call was for.
-    #[prost(uint64, optional, tag = "3")]
-    pub partition_id: ::core::option::Option<u64>,
-    /// When the call ended by the node's clock, in ms since the Unix epoch.
-    #[prost(uint64, tag = "4")]
-    pub ended_ms: u64,
-    /// The duration of the call in microseconds.
-    #[prost(uint64, tag = "5")]
-    pub took_us: u64,
-    /// Its stages, the longest first.
-    #[prost(message, repeated, tag = "6")]
-    pub stages: ::prost::alloc::vec::Vec<StageTime>,
-    /// If the call failed, the kind of error, such as "unavailable".
-    #[prost(string, optional, tag = "7")]
-    pub error: ::core::option::Option<::prost::alloc::string::String>,
-}
-/// The time that a call has spent in one stage.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StageTime {
-    /// The stage, such as "commit". Later releases may add stages.
-    #[prost(string, tag = "1")]
-    pub stage: ::prost::alloc::string::String,
-    /// Its total duration in microseconds.
-    #[prost(uint64, tag = "2")]
-    pub took_us: u64,
-    /// The peer, disk or lock that the call waited for, in words. Empty if that is not known, or if the caller lacks the
-    /// permission `observe`.
-    #[prost(string, tag = "3")]
-    pub cause: ::prost::alloc::string::String,
-}
-/// Generated client implementations.
-pub mod diagnostics_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// Reports what the called node has observed about itself. Requires the permission `observe`.
-    #[derive(Debug, Clone)]
-    pub struct DiagnosticsClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> DiagnosticsClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> DiagnosticsClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            DiagnosticsClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Returns the node's most recent slow calls. The call is never forwarded, so it works even without a quorum.
-        ///   grpcurl -plaintext 127.0.0.1:7601 kontiki.v1.Diagnostics/SlowCalls
-        pub async fn slow_calls(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SlowCallsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SlowCallsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/kontiki.v1.Diagnostics/SlowCalls",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("kontiki.v1.Diagnostics", "SlowCalls"));
-            self.inner.unary(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-pub mod diagnostics_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with DiagnosticsServer.
-    #[async_trait]
-    pub trait Diagnostics: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns the node's most recent slow calls. The call is never forwarded, so it works even without a quorum.
-        ///   grpcurl -plaintext 127.0.0.1:7601 kontiki.v1.Diagnostics/SlowCalls
-        async fn slow_calls(
-            &self,
-            request: tonic::Request<super::SlowCallsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SlowCallsResponse>,
-            tonic::Status,
-        >;
-    }
-    /// Reports what the called node has observed about itself. Requires the permission `observe`.
-    #[derive(Debug)]
-    pub struct DiagnosticsServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> DiagnosticsServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for DiagnosticsServer<T>
-    where
-        T: Diagnostics,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/kontiki.v1.Diagnostics/SlowCalls" => {
-                    #[allow(non_camel_case_types)]
-                    struct SlowCallsSvc<T: Diagnostics>(pub Arc<T>);
-                    impl<
-                        T: Diagnostics,
-                    > tonic::server::UnaryService<super::SlowCallsRequest>
-                    for SlowCallsSvc<T> {
-                        type Response = super::SlowCallsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SlowCallsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Diagnostics>::slow_calls(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SlowCallsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for DiagnosticsServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "kontiki.v1.Diagnostics";
-    impl<T> tonic::server::NamedService for DiagnosticsServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

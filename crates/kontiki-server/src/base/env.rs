@@ -21,7 +21,7 @@ use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -123,6 +123,11 @@ pub trait DataDirs: Send + Sync + 'static {
     /// wait ten minutes.
     fn measuring(&self) -> Periods {
         Periods::default()
+    }
+
+    /// Returns the default period of replica checks in the background. A simulation shortens it because it cannot wait a week.
+    fn check_period(&self) -> Duration {
+        Duration::from_secs(7 * 24 * 60 * 60)
     }
 
     /// Returns the number of CPU cores that the node may use, in thousandths, if known. The `auto` load limit for splitting

@@ -7,6 +7,7 @@ pub(crate) mod announce;
 pub(crate) mod audit;
 pub(crate) mod bootstrap;
 pub(crate) mod changes;
+pub(crate) mod checks;
 pub(crate) mod disk_recovery;
 pub(crate) mod failed_merges;
 pub(crate) mod failure_detector;

@@ -58,6 +58,9 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
         return;
     }
     let map = this.map_copy().current();
+    if this.groups().is_some_and(|groups| groups.damage().is_some()) {
+        return reset_engine(this, &map).await;
+    }
     for group in this.replicas().iter().filter(|group| is_merged_away(this, group, &map)) {
         remove(this, group).await;
     }
@@ -94,9 +97,7 @@ fn is_removed(held: ReplicaId, known: &Descriptor, map: &Descriptor, own: NodeId
 /// kept as long as its left neighbour on this node may still absorb it.
 fn is_merged_away(this: &ThisNode, group: &Group, map: &PartitionMap) -> bool {
     let own = group.descriptor();
-    let is_superseded =
-        map.lookup(&own.range.start).is_some_and(|heir| heir.id != own.id && heir.epoch.bounds > own.epoch.bounds);
-    if !is_superseded || map.get(own.id).is_some() {
+    if !is_superseded(&own, map) || map.get(own.id).is_some() {
         return false;
     }
     let Some(Seal { into, .. }) = group.reader().seal() else { return true };
@@ -105,6 +106,24 @@ fn is_merged_away(this: &ThisNode, group: &Group, map: &PartitionMap) -> bool {
         Some(left) => left.epoch.bounds > into.epoch.bounds && !left.range.overlaps(&own.range),
         None => !this.is_broken(into.partition),
     }
+}
+
+/// Replaces the damaged engine once the map proves that all its replicas have been removed. They cannot be deleted one by one,
+/// because the engine may no longer accept writes.
+async fn reset_engine(this: &ThisNode, map: &PartitionMap) {
+    let Some(groups) = this.groups() else { return };
+    let is_gone = |group: &Group| match map.get(group.partition()) {
+        Some(listed) => is_removed(group.replica(), &group.descriptor(), listed, this.node()),
+        None => is_superseded(&group.descriptor(), map),
+    };
+    if let Err(fault) = groups.reset_engine(is_gone).await {
+        tracing::error!(%fault, "the damaged data files could not be replaced yet");
+    }
+}
+
+/// Returns whether another partition has taken over a partition's keys in a merge.
+fn is_superseded(own: &Descriptor, map: &PartitionMap) -> bool {
+    map.lookup(&own.range.start).is_some_and(|heir| heir.id != own.id && heir.epoch.bounds > own.epoch.bounds)
 }
 
 async fn remove(this: &ThisNode, group: &Group) {

@@ -5,25 +5,71 @@ use std::convert::Infallible;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::HeaderMap;
+use kontiki_client::Endpoint as _;
 use kontiki_proto::v1::diagnostics_server::Diagnostics;
-use kontiki_proto::{TRACEPARENT_METADATA, convert, v1};
+use kontiki_proto::{TRACEPARENT_METADATA, convert, error, v1};
+use kontiki_types::check::{CheckCall, CheckReply};
+use kontiki_types::{CallError, Fault, Reject, encoding};
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 use tracing::{Instrument as _, Span};
 
-use crate::state::this_node::ThisNode;
+use super::{origin, time_for};
+use crate::local::Local;
 
 /// `kontiki.v1.Diagnostics`.
-pub(crate) struct DiagnosticsService(pub(crate) ThisNode);
+pub(crate) struct DiagnosticsService(pub(crate) Local);
+
+impl DiagnosticsService {
+    /// Serves a call of a replica check. `response` converts the reply, and returns `None` for a reply of another kind.
+    async fn check<M, T>(
+        &self,
+        method: &'static str,
+        request: Request<M>,
+        call: impl FnOnce(M) -> Result<CheckCall, Reject>,
+        response: impl FnOnce(CheckReply) -> Option<T>,
+    ) -> Result<Response<T>, Status> {
+        let (local, time) = (self.0.called_from(origin(request.extensions())), time_for(&request));
+        let serve = async {
+            let reply = local.check(call(request.into_inner())?, time).await?;
+            response(reply).ok_or_else(|| CallError::from(Fault::Invariant(format!("{method} has the wrong kind of reply"))))
+        };
+        let result = serve.await.map(Response::new).map_err(|failure| error::to_status(&failure));
+        self.0.this().metrics().grpc(method, &result);
+        result
+    }
+}
 
 #[tonic::async_trait]
 impl Diagnostics for DiagnosticsService {
     async fn slow_calls(&self, _: Request<v1::SlowCallsRequest>) -> Result<Response<v1::SlowCallsResponse>, Status> {
-        let calls = self.0.slow_calls().recent().into_iter().map(Into::into).collect();
-        let result = Ok(Response::new(v1::SlowCallsResponse { node_id: self.0.node().0, calls }));
-        self.0.metrics().grpc("Diagnostics/SlowCalls", &result);
+        let calls = self.0.this().slow_calls().recent().into_iter().map(Into::into).collect();
+        let result = Ok(Response::new(v1::SlowCallsResponse { node_id: self.0.this().node().0, calls }));
+        self.0.this().metrics().grpc("Diagnostics/SlowCalls", &result);
         result
+    }
+
+    async fn check_span(&self, request: Request<v1::CheckSpanRequest>) -> Result<Response<v1::CheckSpanResponse>, Status> {
+        let call = |v1::CheckSpanRequest { route, from }| {
+            let route = route.ok_or_else(|| Reject::invalid("the request has no route; take one from Cluster.Partitions"))?;
+            Ok(CheckCall::Span(convert::route_from(route), from))
+        };
+        let response = |reply| if let CheckReply::Span(span) = reply { Some(span.into()) } else { None };
+        self.check("Diagnostics/CheckSpan", request, call, response).await
+    }
+
+    async fn check_page(&self, request: Request<v1::CheckPageRequest>) -> Result<Response<v1::CheckPageResponse>, Status> {
+        let call = |v1::CheckPageRequest { page }| {
+            encoding::decode(&page)
+                .map(CheckCall::Page)
+                .map_err(|error| Reject::invalid(format!("the page does not parse: {error}")))
+        };
+        let response = |reply| match reply {
+            CheckReply::Page(page) => Some(v1::CheckPageResponse { reply: encoding::encode(&page).into() }),
+            CheckReply::Span(_) => None,
+        };
+        self.check("Diagnostics/CheckPage", request, call, response).await
     }
 }
 

@@ -66,6 +66,8 @@ const METHODS: &[(&str, Need<'static>)] = &[
     ("Cluster/Decommission", Need::Admin),
     ("Cluster/RemoveNode", Need::Admin),
     ("Diagnostics/SlowCalls", Need::Observe),
+    ("Diagnostics/CheckSpan", Need::Admin),
+    ("Diagnostics/CheckPage", Need::Node),
     ("Partitioning/Report", Need::Observe),
     ("Partitioning/Settings", Need::Observe),
     ("Partitioning/Split", Need::Admin),

@@ -98,7 +98,7 @@ impl Services {
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let kv = Relay::new(Metered::new(kv, this.buffers()), this.clone(), peers.clone());
         let cluster = Relay::new(Metered::new(cluster, this.buffers()), this.clone(), peers.clone());
-        let diagnostics = DiagnosticsServer::new(DiagnosticsService(this.clone()));
+        let diagnostics = DiagnosticsServer::new(DiagnosticsService(Local::new(this.clone())));
         let diagnostics = Relay::new(Metered::new(diagnostics, this.buffers()), this.clone(), peers.clone());
         let peer = PeerServer::new(PeerService::new(this.clone(), peers));
         let routes = Routes::new(health_service.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))

@@ -138,6 +138,13 @@ impl NodeBuilder {
         self
     }
 
+    /// The time within which the replicas of each partition that this node leads are compared once, in the background. At least a
+    /// second. `Duration::MAX` leaves only [`Client::check_replicas`](kontiki_client::Client::check_replicas). Default: a week.
+    pub fn check_period(mut self, period: Duration) -> Self {
+        self.more.check_period = Some(period);
+        self
+    }
+
     /// The node's memory budget in bytes, at least [`MEMORY_BYTES_MIN`](kontiki_types::limits::MEMORY_BYTES_MIN). The sizes of
     /// its caches, memtables and buffers derive from it, and large calls that do not fit get `Overloaded`. Nothing is allocated
     /// in advance.

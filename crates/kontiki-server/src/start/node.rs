@@ -28,8 +28,8 @@ use crate::base::env::{DataDir, Env};
 use crate::base::memory::MemorySettings;
 use crate::base::options::NodeOptions;
 use crate::cluster::{
-    access_change, address_discovery, announce, audit, bootstrap, disk_recovery, failure_detector, level, map_sync, measure,
-    membership, namespaces, ping, placement, readiness, reconcile, replica, restored, rivals, rules,
+    access_change, address_discovery, announce, audit, bootstrap, checks, disk_recovery, failure_detector, level, map_sync,
+    measure, membership, namespaces, ping, placement, readiness, reconcile, replica, restored, rivals, rules,
 };
 use crate::directory::identity::{self, Identity};
 use crate::directory::{self, incarnation};
@@ -65,6 +65,7 @@ pub(super) struct BuilderOptions {
     pub(super) memory: MemorySettings,
     pub(super) inherits_cuts: bool,
     pub(super) slow_call: Option<Duration>,
+    pub(super) check_period: Option<Duration>,
 }
 
 /// A running node. Dropping it stops it immediately, without transferring its leaderships. [`Node::stop`] stops it
@@ -124,6 +125,7 @@ impl Node {
         let mut options = options.without_urls();
         let shares = more.memory.apply(&mut options)?;
         options.check()?;
+        let check_period = checks::valid_period(more.check_period.unwrap_or_else(|| env.data_dirs.check_period()))?;
         let mut sockets = Sockets::take(&env, &options, tls_only).await?;
         let (stopping, cut) = (CancellationToken::new(), CancellationToken::new());
         // If the start fails or is cancelled, these guards stop whatever is already being served.
@@ -193,6 +195,7 @@ impl Node {
         let (audit, audit_rows) = mpsc::channel(audit::WAITING_MAX);
         let parts = Parts {
             identity,
+            dir: Arc::downgrade(&dir),
             addr,
             zone,
             lineage,
@@ -239,6 +242,7 @@ impl Node {
         running.tasks.push(tokio::spawn(map_sync::inform(this.clone(), [client.clone(), for_steps])));
         running.tasks.push(tokio::spawn(ping::run(this.clone(), peers.clone())));
         running.tasks.push(tokio::spawn(membership::run(this.clone(), peers.clone(), changes.clone())));
+        running.tasks.push(tokio::spawn(checks::run(this.clone(), check_period)));
         // Tasks are running now, so any failure from here on must stop them.
         let etcd_addr = sockets.etcd.as_ref().map(|(_, addr)| addr.clone());
         let (cuts, inherits_cuts) = (options.cuts(), more.inherits_cuts);

@@ -17,6 +17,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
 use self::access::AccessMetrics;
+use self::checks::CheckMetrics;
 pub(crate) use self::health::HealthMetrics;
 use self::leases::LeaseMetrics;
 use self::namespaces::NamespaceMetrics;
@@ -28,6 +29,7 @@ use self::watch::WatchMetrics;
 use crate::state::tenants::Tenants;
 
 mod access;
+mod checks;
 mod health;
 mod leases;
 mod namespaces;
@@ -269,6 +271,7 @@ impl Metrics {
         }
         let mut of_scrape = Registry::with_prefix(PREFIX);
         of_scrape.register_collector(Box::new(health));
+        of_scrape.register_collector(Box::new(groups.map(CheckMetrics::of).unwrap_or_default()));
         let mut text = String::new();
         let written = encode_registry(&mut text, &of_scrape).and_then(|()| encode(&mut text, &self.inner.registry));
         written.expect("invariant: writing to a String does not fail");

@@ -7,7 +7,7 @@ mod status;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::base::blocking::blocking;
+use crate::base::env::DataDir;
 use crate::base::remote::{QUESTION_TIME_MAX, remote};
 use crate::directory::cluster_ids::is_derived;
 use crate::directory::identity::Identity;
@@ -82,6 +83,8 @@ struct Inner {
     reshaping: Reshaping,
     meters: Meters,
     usage: UsageBook,
+    /// Held during a replica check that a caller has requested.
+    requested_check: tokio::sync::Mutex<()>,
 }
 
 /// The replicas and their storage engine.
@@ -94,6 +97,8 @@ struct Serving {
 pub(crate) struct Parts {
     /// The cluster and node that the data directory belongs to.
     pub identity: Identity,
+    /// The data directory. It is unlocked when the node stops, even if a client still holds this state.
+    pub dir: Weak<dyn DataDir>,
     /// The address at which others reach the node.
     pub addr: String,
     /// The node's failure domain.
@@ -159,6 +164,7 @@ impl ThisNode {
             reshaping: Reshaping::default(),
             meters: Meters::default(),
             usage: UsageBook::default(),
+            requested_check: tokio::sync::Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -249,6 +255,16 @@ impl ThisNode {
     /// The engine, until the node has stopped.
     pub(crate) fn engine(&self) -> Option<Arc<dyn Engine>> {
         self.inner.serving.load().as_ref().map(|serving| serving.engine.clone())
+    }
+
+    /// The data directory, until the node has stopped.
+    pub(crate) fn dir(&self) -> Option<Arc<dyn DataDir>> {
+        self.inner.parts.dir.upgrade()
+    }
+
+    /// The lock that is held during a replica check that a caller has requested.
+    pub(crate) fn requested_check(&self) -> &tokio::sync::Mutex<()> {
+        &self.inner.requested_check
     }
 
     /// The node's slow calls.

@@ -1,0 +1,77 @@
+//! Replica checks on request.
+
+use bytes::Bytes;
+use kontiki_types::check::{CheckedSpan, PageReply, PageRequest};
+use kontiki_types::command::Route;
+use kontiki_types::{CallError, Error, KeyRange, NodeId, PartitionId, Reject};
+
+use super::Client;
+
+/// A comparison of replicas in progress. It advances only while [`ReplicaCheck::next`] is awaited.
+#[derive(Debug)]
+#[must_use = "a check does nothing until `next` is awaited"]
+pub struct ReplicaCheck {
+    client: Client,
+    /// The internal keys that remain to be checked. `None` once the check is complete.
+    remaining: Option<KeyRange>,
+    /// The partition that is partly checked, and the position of its next span.
+    resume: Option<(Route, Bytes)>,
+}
+
+impl ReplicaCheck {
+    /// Checks the next span, which takes about half a second. Returns `None` once all spans have been checked. After an error, the
+    /// next call tries the same span again.
+    ///
+    /// A partition that is split or merged meanwhile is checked again from its start.
+    pub async fn next(&mut self) -> Result<Option<CheckedSpan>, Error> {
+        let Some(remaining) = self.remaining.clone() else { return Ok(None) };
+        let checked = self.client.router().check_span(&remaining.start, self.resume.as_ref(), self.client.call()).await;
+        let (descriptor, span) = checked.map_err(|error| self.client.failed(error))?;
+        self.resume = (!span.is_last()).then(|| (descriptor.route(), span.next.clone()));
+        if span.is_last() {
+            let end = descriptor.range.end;
+            self.remaining = (!end.is_empty() && remaining.contains(&end)).then(|| KeyRange::new(end, remaining.end));
+        }
+        Ok(Some(span))
+    }
+}
+
+/// Replica checks. The cluster also runs them by itself, once a week by default.
+impl Client {
+    /// Compares the replicas of all partitions, in all namespaces, span by span. A replica that differs from a majority is stopped
+    /// and replaced. Requires the permission `admin`, and every voter of a partition must answer.
+    ///
+    /// ```no_run
+    /// # async fn check(client: kontiki_client::Client) -> Result<(), kontiki_client::Error> {
+    /// let mut check = client.check_replicas();
+    /// while let Some(span) = check.next().await? {
+    ///     if let Some(finding) = span.finding {
+    ///         eprintln!("{}: {}", span.partition, finding.detail);
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn check_replicas(&self) -> ReplicaCheck {
+        ReplicaCheck { client: self.clone(), remaining: Some(KeyRange::default()), resume: None }
+    }
+
+    /// Like [`Client::check_replicas`], for the keys that one partition holds now.
+    pub async fn check_partition(&self, partition: PartitionId) -> Result<ReplicaCheck, Error> {
+        let range = self.refresh_map().await?.get(partition).map(|descriptor| descriptor.range.clone());
+        let unknown = || Reject::invalid(format!("there is no partition {partition}; `kontiki partitions` lists them"));
+        let remaining = Some(range.ok_or_else(|| self.failed(unknown().into()))?);
+        Ok(ReplicaCheck { remaining, ..self.check_replicas() })
+    }
+
+    /// Checks the first span of the partition that holds an internal key.
+    #[doc(hidden)]
+    pub async fn check_first_span(&self, key: &[u8]) -> Result<(), Error> {
+        self.router().check_span(key, None, self.call()).await.map(drop).map_err(|error| self.failed(error))
+    }
+
+    /// Asks one node for the digest of a page, on behalf of the partition's leader.
+    #[doc(hidden)]
+    pub async fn check_page(&self, node: NodeId, page: PageRequest) -> Result<PageReply, CallError> {
+        self.router().check_page(node, page, self.call()).await
+    }
+}

@@ -1,0 +1,45 @@
+//! Routes the calls of replica checks.
+
+use bytes::Bytes;
+use kontiki_types::check::{CheckCall, CheckReply, CheckedSpan, PageReply, PageRequest};
+use kontiki_types::command::Route;
+use kontiki_types::{CallError, Descriptor, Fault, Level, NodeId, PartitionMap};
+
+use super::{Aim, Call, Failure, Place, Router, Target};
+
+impl Router {
+    /// Checks one span of the partition that holds `key`, and returns that partition's descriptor with the result. The span begins
+    /// at the position in `resume` if that belongs to the same range, and otherwise at the start of the partition.
+    pub(crate) async fn check_span(
+        &self,
+        key: &[u8],
+        resume: Option<&(Route, Bytes)>,
+        mut call: Call,
+    ) -> Result<(Descriptor, CheckedSpan), CallError> {
+        self.await_level(Level::REPLICA_CHECKS, "replica checks", &mut call).await?;
+        let place = |map: &PartitionMap| map.index_of(key).map_or(Place::Nowhere, |at| Place::At(at, map.partitions[at].clone()));
+        let send = |target: &Target, descriptor: Descriptor, time| {
+            let is_same = |route: &Route| (route.partition, route.epoch.bounds) == (descriptor.id, descriptor.epoch.bounds);
+            let from = resume.filter(|(route, _)| is_same(route)).map(|(_, from)| from.clone()).unwrap_or_default();
+            let reply = target.endpoint.check(CheckCall::Span(target.route, from), time);
+            Box::pin(async move { Ok((descriptor, reply.await?)) }) as _
+        };
+        match self.perform(&mut call, Aim::Leader, place, send).await.map_err(Failure::into_call)?.1 {
+            (descriptor, CheckReply::Span(span)) => Ok((descriptor, span)),
+            (_, other) => Err(unexpected(&other)),
+        }
+    }
+
+    /// Asks one node for the digest of a page.
+    pub(crate) async fn check_page(&self, node: NodeId, page: PageRequest, call: Call) -> Result<PageReply, CallError> {
+        let map = self.map_with(node, &call).await;
+        match self.ask_node(&map, node, &call, |to, time| to.check(CheckCall::Page(page.clone()), time), |_| node).await? {
+            CheckReply::Page(reply) => Ok(reply),
+            other => Err(unexpected(&other)),
+        }
+    }
+}
+
+fn unexpected(reply: &CheckReply) -> CallError {
+    Fault::Invariant(format!("a request of a check was answered with {reply:?}")).into()
+}

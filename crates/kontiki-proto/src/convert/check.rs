@@ -1,0 +1,37 @@
+//! Converts the results of replica checks to and from protobuf.
+
+use kontiki_types::PartitionId;
+use kontiki_types::check::{CheckedSpan, Finding};
+
+use super::map::{replica, replica_to};
+use crate::v1;
+
+impl From<Finding> for v1::Finding {
+    fn from(Finding { at_ms, detail, span, replaced, .. }: Finding) -> Self {
+        Self { at_ms, detail, span, replaced: replaced.iter().map(replica_to).collect() }
+    }
+}
+
+impl From<v1::Finding> for Finding {
+    fn from(wire: v1::Finding) -> Self {
+        let mut finding = Self::default();
+        (finding.at_ms, finding.detail, finding.span) = (wire.at_ms, wire.detail, wire.span);
+        finding.replaced = wire.replaced.into_iter().map(replica).collect();
+        finding
+    }
+}
+
+impl From<CheckedSpan> for v1::CheckSpanResponse {
+    fn from(CheckedSpan { partition, replicas, records, bytes, finding, next, .. }: CheckedSpan) -> Self {
+        Self { partition_id: partition.0, replicas, records, bytes, finding: finding.map(Into::into), next }
+    }
+}
+
+impl From<v1::CheckSpanResponse> for CheckedSpan {
+    fn from(wire: v1::CheckSpanResponse) -> Self {
+        let mut span = Self::default();
+        (span.partition, span.replicas, span.next) = (PartitionId(wire.partition_id), wire.replicas, wire.next);
+        (span.records, span.bytes, span.finding) = (wire.records, wire.bytes, wire.finding.map(Into::into));
+        span
+    }
+}

@@ -1,0 +1,157 @@
+//! The background loops of replica checks (`docs/design/checks.md`). Each node checks the partitions that it leads, removes the
+//! replicas that differ, and has its own replicas replaced if its data files are damaged.
+
+pub(crate) mod page;
+pub(crate) mod span;
+mod verdict;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kontiki_placement::change;
+use kontiki_raft::Group;
+use kontiki_types::check::{CheckState, ROUND_PPM};
+use kontiki_types::{CallError, Error, ErrorKind, Level, PartitionId, Role};
+use tokio::time::{Instant, sleep, timeout};
+
+use self::span::Pace;
+use crate::state::this_node::ThisNode;
+
+/// The polling interval of all loops.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The timeout of one span, which is several times its usual duration.
+const SPAN_WITHIN: Duration = Duration::from_secs(60);
+/// The timeout of a request to another partition's leader.
+const CALL_WITHIN: Duration = Duration::from_secs(5);
+/// The bounds of the pause between attempts at a repair. It doubles while the repair makes no progress.
+const RETRY_MIN: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(60);
+
+/// Returns the period of background checks, if it is not too short.
+pub(crate) fn valid_period(period: Duration) -> Result<Duration, Error> {
+    if period >= LOOK_EVERY {
+        return Ok(period);
+    }
+    let why = format!(
+        "the period of replica checks is {period:?}, and the minimum is {LOOK_EVERY:?}; give a longer one, or turn them off"
+    );
+    Err(Error::new(ErrorKind::Config, why))
+}
+
+/// Runs until the node stops. Each partition is checked once per `period`. With `Duration::MAX`, it is checked only on request.
+pub(crate) async fn run(this: ThisNode, period: Duration) {
+    let loops = futures::future::join3(check_in_background(&this, period), remove_stopped(&this), give_up_damaged(&this));
+    this.stopping().run_until_cancelled(Box::pin(loops)).await;
+}
+
+async fn check_in_background(this: &ThisNode, period: Duration) {
+    if period == Duration::MAX {
+        return;
+    }
+    // A node that has just started has more urgent work. For a period of a week, the delay is ten minutes.
+    let delay = period / 1000;
+    sleep(delay).await;
+    let mut failed_at: BTreeMap<PartitionId, Instant> = BTreeMap::new();
+    loop {
+        sleep(LOOK_EVERY).await;
+        if !this.level().allows(Level::REPLICA_CHECKS) {
+            continue;
+        }
+        failed_at.retain(|_, at| at.elapsed() < delay);
+        for partition in this.replicas().iter().filter(|group| group.is_leader()).map(Group::partition).collect::<Vec<_>>() {
+            let Some(group) = this.replica(partition).filter(|_| !failed_at.contains_key(&partition)) else { continue };
+            let state = group.reader().check_state();
+            if !is_due(&state, this.wall_ms(), period) {
+                continue;
+            }
+            let checked = timeout(SPAN_WITHIN, span::check(this, &group, state.next.clone(), Pace::BACKGROUND)).await;
+            if let Err(error) = checked.unwrap_or_else(|_| Err(CallError::unavailable("it took too long"))) {
+                tracing::debug!(%partition, %error, "a replica check is postponed");
+                failed_at.insert(partition, Instant::now());
+            }
+        }
+    }
+}
+
+/// Returns whether the round's progress has fallen behind the share of the period that has passed. A start far in the future comes
+/// from a wrong clock, and must not postpone the check.
+fn is_due(state: &CheckState, now_ms: u64, period: Duration) -> bool {
+    u128::from(now_ms.abs_diff(state.started_ms)) * u128::from(ROUND_PPM) >= period.as_millis() * u128::from(state.done_ppm)
+}
+
+/// Starts the removal of the replicas that a check has stopped. Placement then adds new ones.
+async fn remove_stopped(this: &ThisNode) {
+    let mut pause = RETRY_MIN;
+    loop {
+        let mut has_tried = false;
+        for group in this.replicas().into_iter().filter(Group::is_leader) {
+            let descriptor = group.descriptor();
+            let stopped = group.reader().check_state().to_remove(&descriptor);
+            if stopped.is_empty() || descriptor.is_changing() {
+                continue;
+            }
+            has_tried = true;
+            let removal = async { group.set_descriptor(change(&descriptor, &[], &stopped, &Default::default())?).await };
+            match removal.await {
+                Ok(()) => tracing::warn!(partition = %descriptor.id, ?stopped, "replicas that failed a check are being removed"),
+                Err(error) => {
+                    tracing::info!(partition = %descriptor.id, %error, "replicas that failed a check are not removed yet")
+                }
+            }
+        }
+        // Placement cancels a removal while the remaining replicas have no majority.
+        pause = next_pause(pause, has_tried);
+        sleep(pause).await;
+    }
+}
+
+/// While this node's data files are damaged, asks the leader of each of its replicas for a check, which then finds the damage.
+async fn give_up_damaged(this: &ThisNode) {
+    let mut pause = RETRY_MIN;
+    loop {
+        let Some(groups) = this.groups() else { return };
+        groups.all().iter().filter_map(Group::corruption).for_each(|fault| groups.note_fault(&fault));
+        let damaged: Vec<_> =
+            groups.damage().iter().flat_map(|_| groups.all()).map(|group| (group.partition(), group.replica())).collect();
+        drop(groups);
+        let mut has_tried = false;
+        for (partition, replica) in damaged {
+            let map = this.map_copy().current();
+            let Some(descriptor) = map.get(partition) else { continue };
+            let Some(own) = descriptor.replica_on(this.node()).filter(|own| own.id == replica) else { continue };
+            let request = async {
+                let client = this.client(CALL_WITHIN)?;
+                match own.role {
+                    Role::Voter => client.check_first_span(&descriptor.range.start).await,
+                    Role::Joining => client.change_replicas(partition, descriptor.epoch.conf, vec![], vec![replica]).await,
+                    Role::Leaving => Ok(()),
+                }
+            };
+            has_tried = true;
+            if let Err(error) = request.await {
+                tracing::info!(%partition, %error, "the replica in the damaged data files cannot be replaced yet");
+            }
+        }
+        pause = next_pause(pause, has_tried);
+        sleep(pause).await;
+    }
+}
+
+fn next_pause(pause: Duration, has_tried: bool) -> Duration {
+    if has_tried { (pause * 2).min(RETRY_MAX) } else { RETRY_MIN }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_is_spread_over_the_period() {
+        let state = |done_ppm| CheckState { started_ms: 10_000, done_ppm, ..CheckState::default() };
+        let is_due_at = |done_ppm, now_ms| is_due(&state(done_ppm), now_ms, Duration::from_secs(4));
+        assert!(is_due(&CheckState::default(), 1, Duration::from_secs(4)), "a partition that was never checked");
+        assert!(!is_due_at(ROUND_PPM / 4, 10_999) && is_due_at(ROUND_PPM / 4, 11_000));
+        assert!(!is_due_at(ROUND_PPM, 13_999) && is_due_at(ROUND_PPM, 14_000));
+        assert!(!is_due_at(ROUND_PPM, 9_000) && is_due_at(ROUND_PPM, 6_000), "the last leader's clock was ahead");
+    }
+}

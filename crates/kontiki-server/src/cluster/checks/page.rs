@@ -1,0 +1,70 @@
+//! Answers a leader's request for the digest of one page of this node's replica, and saves the pages that differ.
+
+use std::io;
+
+use kontiki_storage::machine::Machine;
+use kontiki_types::check::{PageReply, PageRequest};
+use kontiki_types::{CallError, Fault};
+
+use crate::base::env::DataDir;
+use crate::state::this_node::ThisNode;
+
+/// The start of the names of saved pages. They continue with the time, so that they sort by age.
+const SAVED_PREFIX: &str = "check-";
+/// The number of saved pages that a node keeps.
+const SAVED_MAX: usize = 8;
+
+/// Reads a page from the view that the replica has taken for the check.
+pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageReply, CallError> {
+    let (partition, node) = (request.partition, this.node());
+    let held = this.groups().zip(this.replica(partition).filter(|group| group.replica() == request.replica));
+    let missing = || CallError::unavailable(format!("replica {} of {partition} is not open on {node}", request.replica));
+    let (groups, group) = held.ok_or_else(missing)?;
+    let digest = match groups.damage().or_else(|| group.corruption()) {
+        Some(fault) => Err(fault),
+        None => {
+            let (view, wall_ms) = (group.check_view(request.begun).await?, this.wall_ms());
+            let dir = this.dir().filter(|_| request.saves);
+            let read = move || {
+                let export = Machine::export(view, partition)?.filter(|export| export.header().applied_index == request.begun);
+                let export =
+                    export.ok_or_else(|| Fault::Invariant(format!("the view of {partition} is not that of its check")))?;
+                let PageRequest { from, to, bytes_max, begun, .. } = &request;
+                if let Some(dir) = dir {
+                    let name = format!("{SAVED_PREFIX}{wall_ms}-{partition}-entry{begun}-{node}.txt");
+                    match save(dir.as_ref(), &name, &export.page_as_text(from, to, *bytes_max as usize)) {
+                        Ok(()) => {
+                            tracing::warn!(%partition, file = %dir.path().join(name).display(), "the span that differs is saved")
+                        }
+                        Err(error) => tracing::warn!(%partition, %error, "the span that differs cannot be saved"),
+                    }
+                }
+                export.digest(from, to, *bytes_max as usize)
+            };
+            groups.read_blocking(read).await?
+        }
+    };
+    match digest {
+        Ok(digest) => Ok(Ok(digest)),
+        Err(fault @ (Fault::Corrupt { .. } | Fault::Format { .. })) => {
+            groups.note_fault(&fault);
+            tracing::error!(%partition, %fault, "a check has found damage in this node's replica");
+            // Other faults name a record, whose key must not appear in the finding's detail.
+            let is_of_files = this.engine().is_some_and(|engine| engine.is_damage(&fault));
+            Ok(Err(if is_of_files { fault.to_string() } else { format!("a record is wrong; the log of {node} has the details") }))
+        }
+        Err(fault) => Err(CallError::unavailable(format!("{node} cannot read its replica of {partition}: {fault}"))),
+    }
+}
+
+/// Writes a file at the top of the data directory, and removes the oldest saved pages. Blocks.
+fn save(dir: &dyn DataDir, name: &str, text: &str) -> io::Result<()> {
+    let root = dir.root()?;
+    let mut saved: Vec<_> = root.list()?.into_iter().filter(|name| name.starts_with(SAVED_PREFIX)).collect();
+    saved.sort();
+    saved.iter().rev().skip(SAVED_MAX - 1).try_for_each(|old| root.remove(old))?;
+    let file = root.open(name, true)?;
+    file.write_at(0, text.as_bytes())?;
+    file.sync_data()?;
+    root.sync_dir()
+}

@@ -1,0 +1,180 @@
+//! Checks one span of a partition, on its leader.
+//!
+//! ```text
+//!   Begin: every replica takes a view ── page by page: compare the digests ── End: store the progress and the finding
+//! ```
+//!
+//! A span ends when its time is used up, at the end of the partition, or with the first page that differs.
+
+use std::time::Duration;
+
+use futures::future::{join_all, try_join_all};
+use kontiki_raft::Group;
+use kontiki_storage::machine::{describe_span, share_before};
+use kontiki_types::check::{CheckState, CheckedSpan, Finding, PageReply, PageRequest, ROUND_PPM};
+use kontiki_types::{Bytes, CallError, Descriptor, Replica, Role};
+use tokio::time::{Instant, sleep};
+
+use super::verdict::{Verdict, compare};
+use crate::state::this_node::ThisNode;
+
+/// The timeout of the request for one page.
+const PAGE_WITHIN: Duration = Duration::from_secs(2);
+/// The other replicas may read this many times as much as the first, because they may have compacted less.
+const SLACK: u32 = 4;
+
+/// How fast a check reads.
+#[derive(Clone, Copy)]
+pub(crate) struct Pace {
+    /// The size of a page, as a multiple of the node's unit of 256 KiB.
+    page_units: u32,
+    /// The pause between two pages.
+    pause: Duration,
+    /// The time after which no further page is begun.
+    time: Duration,
+}
+
+impl Pace {
+    /// About 4 MiB a second, in spans of 100 MiB.
+    pub(super) const BACKGROUND: Self = Self { page_units: 1, pause: Duration::from_millis(60), time: Duration::from_secs(25) };
+
+    /// As fast as possible, for a caller that waits at most `timeout`.
+    pub(crate) fn on_request(timeout: Duration) -> Self {
+        Self { page_units: 4, pause: Duration::ZERO, time: (timeout / 4).min(Duration::from_millis(500)) }
+    }
+}
+
+/// The replicas that are being compared, and the view that they have taken.
+struct Comparison<'a> {
+    this: &'a ThisNode,
+    descriptor: &'a Descriptor,
+    /// The voters that are not leaving. This node's replica comes first.
+    replicas: Vec<Replica>,
+    begun: u64,
+    page_bytes: u32,
+}
+
+/// Checks the span that begins at the position `from`. Fails if one of the voters does not answer.
+pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pace) -> Result<CheckedSpan, CallError> {
+    let stopped = || CallError::unavailable(format!("{} has stopped", this.node()));
+    let (descriptor, until) = (group.descriptor(), Instant::now() + pace.time);
+    let page_bytes = this.groups().ok_or_else(stopped)?.check_page_bytes() * pace.page_units;
+    let mut replicas: Vec<_> = descriptor.replicas.iter().filter(|replica| replica.role == Role::Voter).copied().collect();
+    if replicas.is_empty() {
+        return Err(CallError::unavailable(format!("all replicas of {} are being moved", descriptor.id)));
+    }
+    replicas.sort_by_key(|replica| replica.node != this.node());
+    let (mut state, started_ms) = (group.begin_check().await?, this.wall_ms());
+    let comparison = Comparison { this, descriptor: &descriptor, replicas, begun: state.begun, page_bytes };
+    if from.is_empty() {
+        state.started_ms = started_ms;
+    }
+    let (span, is_complete) = comparison.run(&mut state, from, pace.pause, until).await?;
+    let (engine, of, next) = (this.engine().ok_or_else(stopped)?, descriptor.clone(), span.next.clone());
+    state.next = span.next.clone();
+    state.done_ppm = match span.is_last() {
+        true => ROUND_PPM,
+        // The estimate only paces the checks, so a finding must not be lost over it.
+        false => this.read_blocking(move || share_before(engine.as_ref(), &of, &next)).await?.unwrap_or(state.done_ppm),
+    };
+    if is_complete {
+        state.completed_ms = state.started_ms;
+    }
+    let stops_itself = span.finding.is_some() && state.stops(group.replica());
+    match group.end_check(descriptor.epoch, state).await {
+        // A leader that differs stops when it applies the entry, and so gets no reply.
+        Err(error) if !(stops_itself && group.corruption().is_some()) => Err(error),
+        _ => Ok(span),
+    }
+}
+
+impl Comparison<'_> {
+    /// Compares pages, and updates the finding in `state`. Also returns whether the end of the partition was reached.
+    async fn run(
+        &self,
+        state: &mut CheckState,
+        from: Bytes,
+        pause: Duration,
+        until: Instant,
+    ) -> Result<(CheckedSpan, bool), CallError> {
+        let voters = self.descriptor.replicas.iter().filter(|replica| replica.votes()).count();
+        let mut span = CheckedSpan::default();
+        (span.partition, span.replicas, span.next) = (self.descriptor.id, self.replicas.len() as u32, from);
+        loop {
+            let from = std::mem::take(&mut span.next);
+            let (to, replies) = self.read_page(&from).await?;
+            let (agreed, problem) = match compare(&replies, voters) {
+                Verdict::Equal(digest) => (Some(digest), None),
+                Verdict::Outvoted { agreed, replaced, detail } => (Some(agreed), Some((detail, replaced))),
+                // The round ends here, because the following pages would probably repeat a finding that only an operator can resolve.
+                Verdict::Undecided { detail } => (None, Some((detail, Vec::new()))),
+            };
+            if let Some(digest) = &agreed {
+                (span.records, span.bytes, span.next) = (span.records + digest.records, span.bytes + digest.bytes, to.clone());
+            }
+            if let Some((detail, replaced)) = problem {
+                let mut finding = Finding::default();
+                (finding.at_ms, finding.span) = (self.this.wall_ms(), describe_span(&from, &to));
+                (finding.detail, finding.replaced) = (detail, replaced);
+                self.report(&finding, &replies, (&from, &to)).await;
+                (state.finding, span.finding) = (Some((finding.clone(), from)), Some(finding));
+            } else if !self.descriptor.is_changing() {
+                // While a stopped replica is still being replaced, the remaining ones prove nothing new.
+                state.finding.take_if(|(_, at)| from <= *at && (to.is_empty() || *at < to));
+            }
+            if span.finding.is_some() || span.is_last() || Instant::now() >= until {
+                let is_complete = agreed.is_some() && span.is_last();
+                return Ok((span, is_complete));
+            }
+            if !pause.is_zero() {
+                sleep(pause).await;
+            }
+        }
+    }
+
+    /// Returns the end of the page that begins at `from`, and every replica's reply for exactly that page.
+    async fn read_page(&self, from: &Bytes) -> Result<(Bytes, Vec<(Replica, PageReply)>), CallError> {
+        let mut replies: Vec<Option<PageReply>> = vec![None; self.replicas.len()];
+        replies[0] = Some(self.ask(self.replicas[0], (from, &Bytes::new()), self.page_bytes, false).await?);
+        loop {
+            // Each repetition moves the end closer to `from`. The empty position comes last.
+            let ends = replies.iter().flatten().flatten().map(|digest| &digest.to);
+            let to = ends.filter(|to| !to.is_empty()).min().cloned().unwrap_or_default();
+            let is_final = |reply: &PageReply| reply.as_ref().ok().is_none_or(|digest| digest.to == to);
+            if replies.iter().all(|reply| reply.as_ref().is_some_and(is_final)) {
+                return Ok((to, self.replicas.iter().copied().zip(replies.into_iter().flatten()).collect()));
+            }
+            let asked = self.replicas.iter().zip(replies).map(async |(replica, reply)| match reply.filter(is_final) {
+                Some(reply) => Ok(Some(reply)),
+                None => self.ask(*replica, (from, &to), self.page_bytes * SLACK, false).await.map(Some),
+            });
+            replies = try_join_all(asked).await?;
+        }
+    }
+
+    async fn ask(
+        &self,
+        replica: Replica,
+        (from, to): (&Bytes, &Bytes),
+        bytes_max: u32,
+        saves: bool,
+    ) -> Result<PageReply, CallError> {
+        let (partition, from, to) = (self.descriptor.id, from.clone(), to.clone());
+        let request = PageRequest { partition, replica: replica.id, begun: self.begun, from, to, bytes_max, saves };
+        let reply = self.this.client(PAGE_WITHIN)?.check_page(replica.node, request).await;
+        reply.map_err(|error| {
+            CallError::unavailable(format!("the replica of {partition} on {} cannot be compared: {error}", replica.node))
+        })
+    }
+
+    /// Logs a finding. If the replicas have read different records, each saves its own before any of them is deleted.
+    async fn report(&self, finding: &Finding, replies: &[(Replica, PageReply)], page: (&Bytes, &Bytes)) {
+        let outcome =
+            if finding.replaced.is_empty() { "no majority agrees, so nothing is changed" } else { "it will be replaced" };
+        tracing::error!(partition = %self.descriptor.id, span = finding.span, "a replica check has failed: {}; {outcome}", finding.detail);
+        let mut digests = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
+        if digests.next().is_some_and(|first| digests.any(|other| other != first)) {
+            join_all(self.replicas.iter().map(|replica| self.ask(*replica, page, self.page_bytes * SLACK, true))).await;
+        }
+    }
+}
