@@ -12,6 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -79,5 +80,5 @@ async fn answer(State(gate): State<Arc<Gate>>, request: Request) -> Response {
 
 /// Compares two secrets in constant time, so that the timing does not reveal where they differ.
 fn is_same_secret(given: &str, secret: &str) -> bool {
-    given.len() == secret.len() && given.bytes().zip(secret.bytes()).fold(0, |differing, (a, b)| differing | (a ^ b)) == 0
+    verify_slices_are_equal(given.as_bytes(), secret.as_bytes()).is_ok()
 }
