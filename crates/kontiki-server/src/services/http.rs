@@ -10,11 +10,12 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::header::{ACCEPT, CONTENT_TYPE, VARY};
+use http::header::{ACCEPT, CONTENT_TYPE, RETRY_AFTER, VARY};
 use http::{HeaderMap, StatusCode};
 use kontiki_types::access::Need;
 use kontiki_types::{CallError, Denial};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::base::security::SecurityOptions;
@@ -26,6 +27,30 @@ use crate::transport::incoming::Incoming;
 /// Answers the requests for `/`.
 type Pages = Box<dyn Fn(&http::Request<()>) -> BoxFuture<'static, http::Response<Bytes>> + Send + Sync>;
 
+/// The maximum number of requests for pages that are being answered or waiting.
+const PAGES_QUEUED_MAX: usize = 16;
+
+/// Pages are rendered one at a time, because each makes calls to all nodes.
+struct PageQueue {
+    places: Semaphore,
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl Default for PageQueue {
+    fn default() -> Self {
+        Self { places: Semaphore::new(PAGES_QUEUED_MAX), turn: tokio::sync::Mutex::default() }
+    }
+}
+
+impl PageQueue {
+    /// Renders a page after those that are already queued. Returns `None` at once if the queue is full.
+    async fn run<F: Future>(&self, render: impl FnOnce() -> F) -> Option<F::Output> {
+        let _place = self.places.try_acquire().ok()?;
+        let _turn = self.turn.lock().await;
+        Some(render().await)
+    }
+}
+
 /// The state behind the endpoints: the startup progress at first, then the node. A scheduler probes from the first moment, and
 /// must not conclude that a node is dead while it waits for its cluster or reads a long log.
 #[derive(Clone, Default)]
@@ -33,8 +58,7 @@ pub(crate) struct Probes {
     waits_for: Arc<Mutex<String>>,
     node: Arc<OnceLock<ThisNode>>,
     pub(crate) pages: Arc<OnceLock<Pages>>,
-    /// Pages are rendered one at a time, because each makes calls to all nodes.
-    page_turn: Arc<tokio::sync::Mutex<()>>,
+    page_queue: Arc<PageQueue>,
     /// Whether callers need no authentication, whatever the rules say.
     is_open: bool,
 }
@@ -111,9 +135,13 @@ async fn page(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Ori
     if let Some(refusal) = probes.refusal(this, &origin, "/", "these pages") {
         return refusal;
     }
-    let _turn = probes.page_turn.lock().await;
-    let response = pages(&request.map(drop));
-    response.await.map(Into::into)
+    match probes.page_queue.run(move || pages(&request.map(drop))).await {
+        Some(response) => response.map(Into::into),
+        None => {
+            let why = format!("{PAGES_QUEUED_MAX} requests for pages are already queued on this node; try again in a moment\n");
+            (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1")], why).into_response()
+        }
+    }
 }
 
 /// Fails for a node that a scheduler should restart.
@@ -130,5 +158,24 @@ async fn readyz(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<O
     match this.not_ready() {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(why) => probes.failing(&origin, &why),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_full_queue_refuses_pages_until_a_caller_leaves() {
+        let queue = PageQueue::default();
+        let mut queued: Vec<_> = (0..PAGES_QUEUED_MAX).map(|_| Box::pin(queue.run(pending::<()>))).collect();
+        assert!(queued.iter_mut().all(|page| page.now_or_never().is_none()));
+        assert_eq!(queue.run(|| ready(())).now_or_never(), Some(None));
+        drop(queued);
+        assert_eq!(queue.run(|| ready(())).now_or_never(), Some(Some(())));
     }
 }
