@@ -3,11 +3,13 @@
 mod access;
 mod backup;
 mod cert;
+mod check;
 mod cluster;
 mod console;
 mod etcd;
 mod explain;
 mod export;
+mod findings;
 mod import;
 mod keys;
 mod lease;
@@ -98,6 +100,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::Recover(asked) => recover::run(output, asked, !credentials()?.is_empty()).await,
         Task::Status => cluster::status(&connect().await?, output).await,
         Task::Slow => slow::list(&connect().await?, output).await,
+        Task::Check(partition) => check::run(&connect().await?, output, partition).await,
         Task::Console(listen) => console::run(with_keys().await?, output, listen).await,
         Task::Partition(task) => partition::run(&with_keys().await?, output, task).await,
         Task::Transactions => txn::list(&connect().await?, output).await,

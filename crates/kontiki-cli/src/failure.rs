@@ -11,7 +11,7 @@ use crate::signals;
 /// Exit codes, as `--help` lists them. A code exists only where a script would act differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// The key does not exist, or a condition did not hold.
+    /// The key does not exist, a condition did not hold, or a replica check has a finding.
     NotFound = 1,
     /// The request or the settings are invalid, or exceed a limit. clap uses the same code.
     Usage = 2,

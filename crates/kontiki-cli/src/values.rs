@@ -4,6 +4,7 @@ pub mod addresses;
 pub mod amounts;
 
 use std::ffi::OsStr;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::ValueEnum;
 use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
@@ -122,6 +123,12 @@ pub fn show_bytes(bytes: u64) -> String {
 /// A count of rows for people: `1 row`, `7 rows`.
 pub fn show_rows(rows: u64) -> String {
     if rows == 1 { "1 row".to_owned() } else { format!("{rows} rows") }
+}
+
+/// Converts a time in ms since the Unix epoch. The result is at most the end of the year 9999, because later times cannot be
+/// formatted.
+pub fn time_of(ms: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_millis(ms.min(253_402_300_799_999))
 }
 
 /// A span of time for people: `45 s`, `12 m 5 s`, `3 h 20 m`, `2 d 4 h`.

@@ -144,6 +144,8 @@ pub enum Task {
     Status,
     /// List the slow calls of the nodes.
     Slow,
+    /// Compare the replicas of one partition, or of all if `None`.
+    Check(Option<PartitionId>),
     /// Show or change the partitions.
     Partition(PartitionTask),
     /// Serve the web console at this address.
@@ -374,6 +376,7 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
         }
         Command::Status => Task::Status,
         Command::Slow => Task::Slow,
+        Command::Check(args) => Task::Check(args.partition),
         Command::Console(args) => Task::Console(args.listen),
         Command::Txn(TxnCommand::List) => Task::Transactions,
         Command::Partitions => Task::Partition(PartitionTask::List),

@@ -7,6 +7,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use kontiki::{Level, NodeId, PartitionId, ReadLevel, limits};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
+use super::check::CheckArgs;
 use super::console::ConsoleArgs;
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
 use super::counter::AddArgs;
@@ -189,6 +190,8 @@ pub enum Command {
     Status,
     /// List the recent slow calls of all nodes, and where they spent their time
     Slow,
+    /// Compare the replicas of each partition now, and replace those that differ
+    Check(CheckArgs),
     /// Serve a read-only web console on this machine, and print a link to it
     Console(ConsoleArgs),
     /// Show the partitions: range, leader, size, load and replicas of each

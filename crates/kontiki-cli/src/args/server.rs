@@ -112,6 +112,9 @@ pub struct ServerArgs {
     /// A call that takes this long is logged with its stages, and listed by `kontiki slow`; off disables both [default: 250ms]
     #[arg(long, env = "KONTIKI_SLOW_CALL", hide_env_values = true, value_name = "TIME")]
     pub slow_call: Option<String>,
+    /// Time within which the replicas of each partition are compared once in the background, at least 1s; off leaves only `kontiki check` [default: 7d]
+    #[arg(long, env = "KONTIKI_CHECK_PERIOD", hide_env_values = true, value_name = "TIME")]
+    pub check_period: Option<String>,
     /// OpenTelemetry collector to send traces to, by OTLP/gRPC without TLS, such as 127.0.0.1:4317 [default: no traces]
     #[arg(long, env = "KONTIKI_OTLP", hide_env_values = true, value_name = "URL")]
     pub otlp: Option<String>,

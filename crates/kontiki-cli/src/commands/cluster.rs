@@ -9,8 +9,8 @@ use kontiki::{
 use kontiki_client::{Client, NodeStatus, PartitionStatus};
 use serde_json::{Map, Value, json};
 
-use super::access;
 use super::partition::merge_advice;
+use super::{access, findings};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::log::say;
@@ -55,7 +55,8 @@ fn all_serve(statuses: &Statuses) -> Result<(), Stop> {
 
 /// Prints the status of each node. Exits with code 3 if a node is not serving.
 pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
-    let statuses = access::unless_denied(client.status().await?)?;
+    let (statuses, reports) = tokio::join!(client.status(), findings::reports(client));
+    let statuses = access::unless_denied(statuses?)?;
     let rows = statuses.iter().map(|(node, status)| {
         let mut cells = vec![node.id.to_string(), node.addr.clone(), state(status).to_owned()];
         if let Ok(status) = status {
@@ -83,9 +84,22 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     {
         say(&format!("kontiki: the replica of {partition} on {node} has stopped: {fault}"));
     }
+    warn_of_findings(client, &statuses, &reports);
     warn_of_zone_risks(client);
     // A closed pipe (`| head -1`) must not hide an unhealthy cluster.
     all_serve(&statuses).and(printed)
+}
+
+/// Warns about each finding of a replica check. This affects neither standard output nor the exit code.
+fn warn_of_findings(client: &Client, statuses: &Statuses, reports: &[ReplicaReport]) {
+    if reports.iter().all(|report| report.finding.is_none()) {
+        return;
+    }
+    for descriptor in &client.map().partitions {
+        if let Some(finding) = View::new(descriptor, statuses).newest(reports).and_then(|report| report.finding.as_ref()) {
+            say(&findings::warning(descriptor.id, finding));
+        }
+    }
 }
 
 /// Warns about each zone or host whose failure would leave a partition without a quorum. The cluster is still serving, so this
@@ -201,6 +215,12 @@ impl<'a> View<'a> {
         reports.iter().find(|report| report.node == leader && is_same(&report.descriptor))?.figures.as_ref()
     }
 
+    /// Returns the report of the replica that has applied the most entries.
+    fn newest<'r>(&self, reports: &'r [ReplicaReport]) -> Option<&'r ReplicaReport> {
+        let own = reports.iter().filter(|report| report.descriptor.id == self.descriptor.id);
+        own.max_by_key(|report| self.replicas.get(&report.node).map(|status| status.applied_index))
+    }
+
     fn cells(&self, figures: Option<&Figures>, output: Output) -> Vec<String> {
         let measured = |show: fn(&Figures) -> String| figures.map_or_else(|| "-".to_owned(), show);
         let mut cells = vec![
@@ -218,7 +238,7 @@ impl<'a> View<'a> {
         cells
     }
 
-    fn json(&self, figures: Option<&Figures>, encoding: Encoding) -> Value {
+    fn json(&self, figures: Option<&Figures>, newest: Option<&ReplicaReport>, encoding: Encoding) -> Value {
         let mut object = bounds_json(self.descriptor, encoding);
         object.insert("leader".to_owned(), self.leader().map(|node| node.0).into());
         object.insert("size_bytes".to_owned(), figures.map(|figures| figures.size_bytes).into());
@@ -232,6 +252,8 @@ impl<'a> View<'a> {
         if let Some(key) = hot_key(figures) {
             encoding.add_field(&mut object, "hot_key", key);
         }
+        object.insert("checked_ms".to_owned(), newest.and_then(|report| report.checked_ms).into());
+        object.insert("finding".to_owned(), newest.and_then(|report| report.finding.as_ref()).map(findings::to_json).into());
         let replicas = self.descriptor.replicas.iter().map(|replica| {
             let status = self.replicas.get(&replica.node).map_or(Value::Null, |status| replica_json(status));
             json!({ "node": replica.node.0, "replica": replica.id.0, "role": role(replica.role), "voter": replica.votes(), "status": status })
@@ -334,7 +356,8 @@ pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
     output.print(
         || output::table(Some(&header), views.iter().map(|(figures, view)| view.cells(*figures, output))),
         || {
-            let partitions: Vec<_> = views.iter().map(|(figures, view)| view.json(*figures, output.encoding)).collect();
+            let partitions: Vec<_> =
+                views.iter().map(|(figures, view)| view.json(*figures, view.newest(&reports), output.encoding)).collect();
             json!({ "partitions": partitions, "nodes": capacities_json(&reports) })
         },
     )?;
@@ -391,7 +414,7 @@ mod tests {
         );
         assert_eq!(view.cells(None, output)[4..], ["-", "-", "-", "size", "n1 ?"]);
         let fields = |json: Value| json!(["size_bytes", "load_us", "hot", "hot_key"].map(|name| json[name].clone()));
-        assert_eq!(fields(view.json(Some(&figures), Encoding::Text)), json!([3 << 20, 519_600, true, "counter"]));
-        assert_eq!(fields(view.json(None, Encoding::Text)), json!([null, null, false, null]));
+        assert_eq!(fields(view.json(Some(&figures), None, Encoding::Text)), json!([3 << 20, 519_600, true, "counter"]));
+        assert_eq!(fields(view.json(None, None, Encoding::Text)), json!([null, null, false, null]));
     }
 }

@@ -149,6 +149,9 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     if let Some(threshold) = settings.diagnostics.slow_call {
         builder = builder.slow_call(threshold);
     }
+    if let Some(period) = settings.diagnostics.check_period {
+        builder = builder.check_period(period);
+    }
     let options = NodeOptions { security, ..options(settings) };
     if options.raft != RaftOptions::default() {
         let RaftOptions { heartbeat_ms, election_min_ms, election_max_ms, .. } = options.raft;

@@ -1,7 +1,5 @@
 //! `slow`: lists the recent slow calls of all members.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use kontiki::{CallReport, Client, ErrorKind, Millis};
 use serde_json::{Value, json};
 
@@ -9,9 +7,7 @@ use super::reports;
 use crate::encoding::Encoding;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
-
-/// The end of the year 9999. Later times cannot be formatted.
-const TIME_MS_MAX: u64 = 253_402_300_799_999;
+use crate::values::time_of;
 
 /// Prints one row for each slow call, the newest last.
 pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
@@ -40,7 +36,7 @@ fn table(calls: &[CallReport]) -> String {
     let rows = calls.iter().cloned().map(|mut call| {
         reports::escape(&mut call);
         vec![
-            humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(call.ended_ms.min(TIME_MS_MAX))).to_string(),
+            humantime::format_rfc3339_millis(time_of(call.ended_ms)).to_string(),
             or_dash(call.node.map(|node| node.to_string())),
             call.operation.clone(),
             or_dash(call.partition.map(|partition| partition.to_string())),
@@ -54,6 +50,8 @@ fn table(calls: &[CallReport]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use kontiki::{NodeId, Stage, StageTime};
 
     use super::*;

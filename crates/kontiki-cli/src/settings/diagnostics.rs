@@ -1,4 +1,4 @@
-//! The settings for slow calls and traces.
+//! The settings for slow calls, replica checks and traces.
 
 use std::time::Duration;
 
@@ -12,12 +12,16 @@ use crate::values::{addresses, amounts};
 
 /// The default port of OTLP over gRPC.
 const OTLP_PORT: u16 = 4317;
+/// The shortest period of replica checks that a node accepts.
+const CHECK_PERIOD_MIN: Duration = Duration::from_secs(1);
 
-/// The settings for slow calls and traces.
+/// The settings for slow calls, replica checks and traces.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Diagnostics {
     /// A call that takes this long is slow. `Duration::MAX` means that none is, and `None` uses the default.
     pub slow_call: Option<Duration>,
+    /// The period of replica checks in the background. `Duration::MAX` turns them off, and `None` uses the default.
+    pub check_period: Option<Duration>,
     /// The URL of the collector. Without one, nothing is traced.
     pub otlp: Option<String>,
     /// The share of the requests without a `traceparent` that are traced, from 0 to 1. `None` uses the default.
@@ -29,18 +33,24 @@ impl Diagnostics {
     pub fn merge(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> Result<Self, Failure> {
         let one = |name, typed: &Option<String>, in_file: &Option<Line>| from.one(name, typed.clone(), in_file.clone());
         Ok(Self {
-            slow_call: read(one("slow_call", &args.slow_call, &file.slow_call), threshold)?,
+            slow_call: read(one("slow_call", &args.slow_call, &file.slow_call), time_or_off)?,
+            check_period: read(one("check_period", &args.check_period, &file.check_period), check_period)?,
             otlp: read(one("otlp", &args.otlp, &file.otlp), collector)?,
             trace_ratio: read(one("trace_ratio", &args.trace_ratio, &file.trace_ratio), ratio)?,
         })
     }
 }
 
-fn threshold(typed: &str) -> Result<Duration, String> {
+fn time_or_off(typed: &str) -> Result<Duration, String> {
     if bare(typed).eq_ignore_ascii_case("off") {
         return Ok(Duration::MAX);
     }
     amounts::duration(typed).map_err(|why| format!("{why}, or off"))
+}
+
+fn check_period(typed: &str) -> Result<Duration, String> {
+    let period = time_or_off(typed).ok().filter(|period| *period >= CHECK_PERIOD_MIN);
+    period.ok_or_else(|| format!("give a time of at least {CHECK_PERIOD_MIN:?}, such as 7d, or off"))
 }
 
 fn collector(typed: &str) -> Result<String, String> {

@@ -73,6 +73,8 @@ pub struct SettingsFile {
     pub rules_max_age: Option<Line>,
     #[serde(alias = "slow-call")]
     pub slow_call: Option<Line>,
+    #[serde(alias = "check-period")]
+    pub check_period: Option<Line>,
     pub otlp: Option<Line>,
     #[serde(alias = "trace-ratio")]
     pub trace_ratio: Option<Line>,

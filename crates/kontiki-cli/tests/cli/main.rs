@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that starts processes and looks at files")]
 
 mod addresses;
+mod checks;
 mod coordination;
 mod counters;
 mod explanations;
