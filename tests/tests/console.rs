@@ -11,7 +11,7 @@ use http_body_util::BodyExt as _;
 use kontiki::access::Right;
 use kontiki::console::Console;
 use kontiki::recipes::Lock;
-use kontiki::{Bytes, Node, NodeBuilder, QuotaChange, Secret, WriteBatch};
+use kontiki::{Bytes, Node, NodeBuilder, PartitionId, QuotaChange, Secret, WriteBatch};
 use kontiki_tests::processes::{self, Cluster, Cuts, DEADLINE};
 use kontiki_tests::program;
 use nix::sys::signal::{Signal, kill};
@@ -151,6 +151,17 @@ async fn slow_calls_are_listed_newest_first_with_their_stages() {
     for part in ["<th>n1</th>", "<rect class=\"stage commit\"", "(own fsync "] {
         assert!(written.contains(part), "{part} is missing: {written}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_shows_the_time_of_its_last_complete_check() {
+    let (node, _folder) = node(|builder| builder.check_period(Duration::MAX)).await;
+    let (client, console) = (node.client(), Console::new(node.client()).without_keys());
+    let times = async || page(&console, "?page=partitions", 200).await.matches("<td class=\"muted\">20").count();
+    assert_eq!(times().await, 0);
+    let mut check = client.check_partition(PartitionId(2)).await.unwrap();
+    while check.next().await.unwrap().is_some() {}
+    assert_eq!(times().await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

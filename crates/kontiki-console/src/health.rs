@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::future::{join, join_all};
 use kontiki_client::{
-    BoundaryReason, Client, Descriptor, Error, ErrorKind, Figures, Hot, Level, NodeId, NodeInfo, NodeState, NodeStatus,
+    BoundaryReason, Client, Descriptor, Error, ErrorKind, Figures, Finding, Hot, Level, NodeId, NodeInfo, NodeState, NodeStatus,
     PartitionId, PartitionStatus, ReplicaReport, Role,
 };
 
@@ -36,6 +36,10 @@ pub(crate) struct Partition {
     pub(crate) figures: Option<Figures>,
     /// The reason for the partition boundary at its start key.
     pub(crate) boundary: Option<BoundaryReason>,
+    /// When the last complete replica check started, in ms since the Unix epoch.
+    pub(crate) checked_ms: Option<u64>,
+    /// What a replica check has found. If keys are hidden, its span is empty and its detail is replaced.
+    pub(crate) finding: Option<Finding>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,6 +94,12 @@ impl Health {
             let report = report.filter(|report| report.descriptor.range == partition.descriptor.range);
             partition.figures = report.and_then(|report| report.figures.clone());
             partition.boundary = reasons.get(&partition.descriptor.range.start).map(|reason| **reason);
+            // A follower may be behind, so its report counts only if the leader's is missing.
+            let nodes = partition.leader.iter().chain(partition.replicas.iter().map(|(node, _)| node));
+            let mut known = nodes.filter_map(|node| reports.get(&(partition.descriptor.id, *node)));
+            if let Some(report) = known.find(|report| report.has_state) {
+                partition.note_checks(report, shows_keys);
+            }
         }
         Ok(Self { nodes, partitions, zone_risks: client.map().zone_risks() })
     }
@@ -113,7 +123,7 @@ impl Member {
 }
 
 impl Partition {
-    fn new(descriptor: &Descriptor, nodes: &[Member]) -> Self {
+    pub(crate) fn new(descriptor: &Descriptor, nodes: &[Member]) -> Self {
         let status_of = |id: NodeId| nodes.iter().find(|node| node.info.id == id)?.status.as_ref().ok();
         let replica_in = |id: NodeId| -> Option<&PartitionStatus> {
             let replicas = &status_of(id)?.partitions;
@@ -154,7 +164,25 @@ impl Partition {
             Some(_) if descriptor.is_changing() => PartitionState::Moving,
             Some(_) => PartitionState::Healthy,
         };
-        Self { descriptor: descriptor.clone(), replicas, leader, state, figures: None, boundary: None }
+        Self {
+            descriptor: descriptor.clone(),
+            replicas,
+            leader,
+            state,
+            figures: None,
+            boundary: None,
+            checked_ms: None,
+            finding: None,
+        }
+    }
+
+    /// Takes the results of replica checks from a replica's report.
+    pub(crate) fn note_checks(&mut self, report: &ReplicaReport, shows_keys: bool) {
+        (self.checked_ms, self.finding) = (report.checked_ms, report.finding.clone());
+        if let Some(finding) = self.finding.as_mut().filter(|_| !shows_keys) {
+            // The detail may quote an error of the storage engine, and is hidden like the message of a fault.
+            (finding.span, finding.detail) = (String::new(), "kontiki status shows the details".to_owned());
+        }
     }
 
     pub(crate) fn size_bytes(&self) -> u64 {

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use kontiki_client::access::EXPIRY_WARNING_MS;
-use kontiki_client::{NodeState, PartitionId};
+use kontiki_client::{Finding, NodeState, PartitionId};
 use maud::{Markup, html};
 
 use crate::health::{Health, Partition, PartitionState, ReplicaState};
@@ -13,6 +13,8 @@ use crate::text;
 
 /// The maximum number of partitions that the description of one problem lists.
 const NAMED_MAX: usize = 8;
+/// The maximum number of findings that are described in full.
+const FINDINGS_MAX: usize = 3;
 
 pub(crate) struct Problems(Vec<(Tone, String, String)>);
 
@@ -20,6 +22,7 @@ impl Problems {
     pub(crate) fn of(health: &Health) -> Self {
         let mut problems = Self(Vec::new());
         problems.of_partitions(health);
+        problems.of_findings(health);
         problems.of_nodes(health);
         problems.0.sort_by_key(|(tone, ..)| Reverse(*tone));
         problems
@@ -60,6 +63,23 @@ impl Problems {
             let advice = "It holds a majority of their replicas. Spread the nodes over at least three zones, and give nodes on \
                           one host the same zone.";
             self.0.push((Tone::Warning, title, format!("{advice} Affected: {}.", named(ids))));
+        }
+    }
+
+    /// Describes the first findings in full. A damaged disk can cause one in every partition, so the others are only named.
+    fn of_findings(&mut self, health: &Health) {
+        let tone = |finding: &Finding| if finding.replaced.is_empty() { Tone::Critical } else { Tone::Warning };
+        let mut found: Vec<_> =
+            health.partitions.iter().filter_map(|one| Some((one.descriptor.id, one.finding.as_ref()?))).collect();
+        found.sort_by_key(|(_, finding)| Reverse(tone(finding)));
+        let (first, others) = found.split_at(found.len().min(FINDINGS_MAX));
+        for (id, finding) in first {
+            self.0.push((tone(finding), format!("A replica check of {id} has failed"), described(*id, finding)));
+        }
+        if let Some((_, worst)) = others.first() {
+            let ids: Vec<_> = others.iter().map(|(id, _)| *id).collect();
+            let title = format!("Replica checks have failed in {}", text::count(ids.len(), "more partition"));
+            self.0.push((tone(worst), title, format!("Run kontiki status to see all findings. Affected: {}.", named(&ids))));
         }
     }
 
@@ -106,7 +126,71 @@ impl Problems {
     }
 }
 
+fn described(partition: PartitionId, finding: &Finding) -> String {
+    let span = if finding.span.is_empty() { String::new() } else { format!(", in the span {}", finding.span) };
+    let nodes = finding.replaced.iter().map(|replica| replica.node.to_string()).collect::<Vec<_>>().join(" and ");
+    let outcome = if nodes.is_empty() {
+        "No majority agrees, so no replica was replaced, and reads may fail or return wrong data. The manual's page on replica \
+         checks says how to repair the partition."
+            .to_owned()
+    } else {
+        format!(
+            "The partition's data on {nodes} is no longer used, and is replaced by a new copy. Check the disk and the memory there."
+        )
+    };
+    format!(
+        "Found at {}{span}: {}. {outcome} This is listed until a later check passes that span, so run kontiki check --partition \
+         {partition} after the repair.",
+        text::time(finding.at_ms),
+        finding.detail,
+    )
+}
+
 fn named(ids: &[PartitionId]) -> String {
     let first = ids.iter().take(NAMED_MAX).map(PartitionId::to_string).collect::<Vec<_>>().join(", ");
     if ids.len() > NAMED_MAX { format!("{first} and {} more", ids.len() - NAMED_MAX) } else { first }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use kontiki_client::{Descriptor, KeyRange, NodeId, ReplicaReport};
+
+    use super::*;
+
+    /// Renders the problems of a cluster with a finding in each of its five partitions. Only p5 has no agreeing majority.
+    fn rendered(shows_keys: bool) -> String {
+        let partition = |id| {
+            let mut report = ReplicaReport::new(NodeId(3), Descriptor::new(PartitionId(id), KeyRange::default(), &[NodeId(3)]));
+            let mut finding = Finding::default();
+            (finding.detail, finding.span) = ("<b>differs".into(), "from key `<script>secret`".into());
+            finding.replaced.extend(report.descriptor.replicas.iter().filter(|_| id < 5));
+            report.finding = Some(finding);
+            let mut partition = Partition::new(&report.descriptor, &[]);
+            partition.note_checks(&report, shows_keys);
+            partition
+        };
+        let health = Health { nodes: Vec::new(), partitions: (1..=5).map(partition).collect(), zone_risks: BTreeMap::new() };
+        Problems::of(&health).render().into_string()
+    }
+
+    #[test]
+    fn findings_stay_text_and_the_most_serious_comes_first() {
+        let page = rendered(true);
+        assert!(page.contains("`&lt;script&gt;secret`: &lt;b&gt;differs") && !page.contains("<script") && !page.contains("<b>"));
+        let parts =
+            ["check of p5", "No majority agrees", "check of p1", "data on n3", "in 2 more partitions", "Affected: p3, p4."];
+        let places = parts.map(|part| page.find(part).unwrap_or_else(|| panic!("{part} is missing: {page}")));
+        assert!(places.is_sorted(), "{page}");
+    }
+
+    #[test]
+    fn the_span_of_a_finding_is_hidden_with_the_keys() {
+        let page = rendered(false);
+        assert!(
+            page.contains("check of p5") && ["secret", "differs", "in the span"].iter().all(|part| !page.contains(part)),
+            "{page}"
+        );
+    }
 }

@@ -5,11 +5,12 @@ use maud::{Markup, html};
 
 use super::picture;
 use crate::health::{Health, Partition};
+use crate::layout::{self, Tone};
 use crate::problems::Problems;
-use crate::{layout, text};
+use crate::text;
 
 pub(super) fn page(health: &Health, shows_keys: bool) -> Markup {
-    let mut headings = vec!["Partition", "State", "Replicas", ">Size", ">Stored", ">Load", "Boundary"];
+    let mut headings = vec!["Partition", "State", "Replicas", ">Size", ">Stored", ">Load", "Checked", "Boundary"];
     headings.extend(shows_keys.then_some("First key"));
     html! {
         h1 { "Partitions" }
@@ -35,6 +36,10 @@ fn row(partition: &Partition, shows_keys: bool) -> Markup {
                 td.number { (text::load(figures.load_us)) }
             } @else {
                 @for _ in 0..3 { td.number.muted { "–" } }
+            }
+            td.muted {
+                @if partition.finding.is_some() { (layout::pill(Tone::Warning, "failed")) " " }
+                (partition.checked_ms.map_or_else(|| "–".to_owned(), text::time))
             }
             td.muted { (partition.boundary.map_or("–", BoundaryReason::name)) }
             @if shows_keys {
