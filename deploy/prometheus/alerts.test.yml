@@ -254,6 +254,26 @@ tests:
               runbook: docs/monitoring.md#kontikizonerisk
       - { eval_time: 70m, alertname: KontikiZoneRisk, exp_alerts: [] }
 
+  - name: a finding raises one alert at once, however many nodes report it
+    interval: 1m
+    input_series:
+      - series: kontiki_replica_check_findings{job="kontiki", instance="a"}
+        values: 0x4 1x9 0
+      - series: kontiki_replica_check_findings{job="kontiki", instance="b"}
+        values: 0x4 2x9 0
+      - series: kontiki_replica_check_findings{job="kontiki", instance="c"}
+        values: 0x15
+    alert_rule_test:
+      - { eval_time: 4m, alertname: KontikiReplicaCheckFailed, exp_alerts: [] }
+      - eval_time: 5m
+        alertname: KontikiReplicaCheckFailed
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kontiki }
+            exp_annotations:
+              summary: A replica check has found replicas that differ or are damaged.
+              runbook: docs/monitoring.md#kontikireplicacheckfailed
+      - { eval_time: 15m, alertname: KontikiReplicaCheckFailed, exp_alerts: [] }
+
   - name: only certificates from files need an operator
     interval: 1m
     input_series:

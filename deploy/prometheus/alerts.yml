@@ -111,6 +111,15 @@ groups:
           summary: "One zone or host holds a majority of the replicas in {{ $value }} of the partitions."
           runbook: docs/monitoring.md#kontikizonerisk
 
+      # A finding is never transient, so this alert has no delay.
+      - alert: KontikiReplicaCheckFailed
+        expr: max by (job) (kontiki_replica_check_findings) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: A replica check has found replicas that differ or are damaged.
+          runbook: docs/monitoring.md#kontikireplicacheckfailed
+
       # A node renews a certificate that it derives from the secret.
       - alert: KontikiCertificateExpiring
         expr: kontiki_certificate_expires_seconds{source="file"} < 14 * 86400
