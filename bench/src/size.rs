@@ -7,6 +7,9 @@
 //!   steady     puts at 70 % of the peak rate, for a long time
 //!   counter    adds to one counter, compared with puts
 //!   follower   the leader's processor time for the gets of an embedded follower
+//!   tracing    throughput with one call in a hundred traced
+//!   checks     latency during a replica check
+//!   console    the time of each page of the console, with many keys and partitions
 //!   budget     gigabytes of data under a small memory budget
 //!   grown      the same data with default settings: gets, puts and transfers
 //!   catch-up   a node that was down, and a node that was wiped, under write load
@@ -22,6 +25,7 @@ mod fill;
 mod follower;
 mod grown;
 mod keys;
+mod observe;
 mod page_cache;
 
 use std::path::PathBuf;
@@ -55,7 +59,7 @@ pub struct Plan {
     /// Only these [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
     pub part: Vec<Part>,
-    /// keys, embedded, steady: the number of keys
+    /// keys, embedded, steady, checks, console: the number of keys
     #[arg(long, default_value_t = 3_000_000, value_parser = clap::value_parser!(u64).range(1000..=100_000_000))]
     pub keys: u64,
     /// keys: Kontiki is measured again with this many times the keys; 1 leaves that out
@@ -97,6 +101,12 @@ pub enum Part {
     Counter,
     /// The leader's processor time for a get on an embedded follower, beside a forwarded get
     Follower,
+    /// Throughput with one call in a hundred traced, beside none
+    Tracing,
+    /// The 99th percentile of gets and puts during a replica check, beside none
+    Checks,
+    /// The time of each page of the console, with 200 partitions
+    Console,
     /// Failed calls and peak memory of an import and heavy loads under a small budget; name a slow disk with --dir
     Budget,
     /// Gets, puts and a service mix in a store that has grown by itself, beside one partition; transfers beside etcd
@@ -132,6 +142,9 @@ impl Run<'_> {
                 Part::Steady => keys::steady(self).await.map_err(Failure::doing("measuring a steady load")),
                 Part::Counter => counter::measure(self).await.map_err(Failure::doing("measuring a counter")),
                 Part::Follower => follower::measure(self).await.map_err(Failure::doing("measuring gets on a follower")),
+                Part::Tracing => observe::tracing(self).await.map_err(Failure::doing("measuring the cost of tracing")),
+                Part::Checks => observe::checks(self).await.map_err(Failure::doing("measuring replica checks")),
+                Part::Console => observe::console(self).await.map_err(Failure::doing("measuring the console")),
                 Part::Budget => budget::measure(self, &mut filled).await.map_err(Failure::doing("measuring the memory budget")),
                 Part::Grown => grown::on_three_nodes(self, &mut filled).await.map_err(Failure::doing("measuring a grown store")),
                 Part::CatchUp => catch_up::measure(self, &mut filled).await.map_err(Failure::doing("measuring catch-up")),

@@ -80,13 +80,7 @@ impl Run<'_> {
             }
         };
         if cluster.servers.settings().flags != flags {
-            cluster.servers.set_flags(flags);
-            for node in 1..=NODES {
-                (self.say)(&format!("restarting node {node} with {}", flags.join(" ")));
-                cluster.servers.kill(node)?;
-                cluster.start_and_catch_up(node, false).await?;
-            }
-            processes::wait_until_served(&mut cluster.servers, &cluster.client, NODES as usize).await?;
+            cluster.restart_with(self, flags).await?;
         }
         Ok(cluster)
     }
@@ -105,6 +99,17 @@ impl Cluster {
     /// The address of a node's metrics and readiness.
     pub(super) fn http(&self, node: u64) -> String {
         self.servers.settings().http.as_ref().and_then(|http| http.addr(node)).unwrap_or_default().to_owned()
+    }
+
+    /// Restarts the nodes one by one with these flags.
+    pub(super) async fn restart_with(&mut self, run: &Run<'_>, flags: &[&str]) -> Result<(), Failure> {
+        self.servers.set_flags(flags);
+        for node in 1..=NODES {
+            (run.say)(&format!("restarting node {node} with {}", flags.join(" ")));
+            self.servers.kill(node)?;
+            self.start_and_catch_up(node, false).await?;
+        }
+        processes::wait_until_served(&mut self.servers, &self.client, NODES as usize).await.map(drop)
     }
 
     /// Disables splits, and merges all user partitions into one. Returns how many there were before.

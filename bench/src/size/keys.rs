@@ -17,7 +17,7 @@ use crate::operation::Operation;
 use crate::usage::Usage;
 use crate::{Failure, leaders};
 
-const FLAGS: [&str; 2] = ["--memory", "512MiB"];
+pub(super) const FLAGS: [&str; 2] = ["--memory", "512MiB"];
 /// Connections that the callers of plain gRPC and of etcd share.
 const CONNECTIONS: usize = 12;
 /// The rate of the steady load, as a fraction of the peak rate.
@@ -90,7 +90,7 @@ async fn fill_and_settle(run: &Run<'_>, cluster: &Cluster, keyspace: &Keyspace, 
     cluster.await_compactions(run).await
 }
 
-async fn filled_cluster(run: &Run<'_>) -> Result<(Cluster, Arc<Keyspace>), Failure> {
+pub(super) async fn filled_cluster(run: &Run<'_>) -> Result<(Cluster, Arc<Keyspace>), Failure> {
     let keys = run.plan.keys;
     (run.say)(&format!("writing {keys} keys to Kontiki"));
     let (cluster, keyspace) = (run.start(&FLAGS).await?, Arc::new(Keyspace::new(keys, SMALL_VALUE_BYTES)));
