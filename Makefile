@@ -6,7 +6,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup check fix api proto build test test-quick upgrade sim sweep meta planted chaos chaos-all alerts alerts-drill trace-drill demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-size bench-growth bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
+.PHONY: help setup check fix api proto build test test-quick upgrade sim sweep meta planted chaos chaos-all alerts alerts-drill trace-drill slow-disk-drill demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-size bench-growth bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
 
 # ccache stands in for the C++ compiler by coming first in PATH; where it is not installed the folder is not there and nothing
 # changes. CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
@@ -120,6 +120,10 @@ alerts-drill: setup ## A real Prometheus scrapes three nodes with faults: alerts
 trace-drill: setup ## An OTLP receiver gets the spans of three nodes: a forwarded transaction is one tree, without keys or values
 	$(CARGO) build $(LOCKED) --workspace --all-targets # as for the tests
 	scripts/python trace-drill
+
+slow-disk-drill: setup ## Three nodes on disks of 10 MB/s: an import fails no call, and overload leaves no outcome unknown (needs root and cgroup v1)
+	$(CARGO) build $(LOCKED) --workspace --all-targets # as for the tests
+	scripts/slow-disk-drill $(ARGS)
 
 demo: setup ## Three nodes, a real import, a killed leader, and proof that nothing was lost
 	$(CARGO) build $(LOCKED) --workspace --bin kontiki --bin demo
