@@ -96,6 +96,8 @@ pub(crate) struct StateMachine {
     /// The log position of the last snapshot. `None` until openraft has requested a snapshot, because it expects none
     /// before that.
     snapshot_at: Option<Option<LogId>>,
+    /// The stored commit point. openraft applies the entries up to it while the replica is being opened.
+    replayed_to: Option<LogId>,
 }
 
 /// The arguments of `StateMachine::new`.
@@ -141,7 +143,7 @@ impl StateMachine {
         let next = machine.position().map_or(0, |_| machine.applied_index() + 1);
         let (applied, watched) = watch::channel(next);
         let machine = Some(Box::new(machine));
-        let (snapshot_at, this) = (None, partition);
+        let (snapshot_at, replayed_to, this) = (None, log.committed(), partition);
         let machine = Self {
             machine,
             partition: this,
@@ -159,6 +161,7 @@ impl StateMachine {
             effects,
             reshaped,
             snapshot_at,
+            replayed_to,
         };
         (machine, watched)
     }
@@ -291,6 +294,25 @@ impl StateMachine {
         .await
     }
 
+    /// Applies a chunk, and records a fault. If a replica check stops the replica, the commit point is made durable first, so
+    /// that the replica stops again while it is being opened, before it can serve a read.
+    async fn apply_or_stop(&mut self, chunk: Chunk) -> Result<(), io::Error> {
+        let last = chunk.last().map(|(entry, _)| entry.log_id);
+        let applied = self.apply_chunk(chunk).await;
+        let applied = self.noted(applied);
+        let has_failed_check = applied.is_err() && self.machine.as_ref().is_some_and(|machine| machine.has_failed_check());
+        let Some(last) = last.filter(|_| has_failed_check) else { return applied };
+        if Some(last) <= self.replayed_to {
+            // An error would keep the whole node from starting. `Groups::start` stops the replica instead.
+            return Ok(());
+        }
+        let log = &self.log;
+        if let Err(fault) = Box::pin(async { log.push_committed(last).await.and(log.settle().await) }).await {
+            tracing::warn!(partition = %self.partition, %fault, "after a restart, the replica will stop only once it has a leader");
+        }
+        applied
+    }
+
     /// Applies one chunk of log entries. It uses a single engine batch unless the entries change very many keys.
     async fn apply_chunk(&mut self, mut chunk: Chunk) -> Result<(), Fault> {
         let Some((last, _)) = chunk.last() else { return Ok(()) };
@@ -369,13 +391,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             bytes += entry_bytes(&entry);
             chunk.push((entry, responder));
             if bytes >= limits::ENTRY_BYTES_MAX || chunk.len() >= CHUNK_ENTRIES_MAX {
-                let applied = self.apply_chunk(std::mem::take(&mut chunk)).await;
-                self.noted(applied)?;
+                self.apply_or_stop(std::mem::take(&mut chunk)).await?;
                 bytes = 0;
             }
         }
-        let applied = self.apply_chunk(chunk).await;
-        self.noted(applied)
+        self.apply_or_stop(chunk).await
     }
 
     async fn try_create_snapshot_builder(&mut self, _force: bool) -> Option<SnapshotBuilder> {

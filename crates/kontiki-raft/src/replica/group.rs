@@ -24,6 +24,7 @@ use kontiki_types::{
 };
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::Fatal;
 use openraft::errors::{InitializeError, RaftError};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Duration, Instant};
@@ -394,7 +395,10 @@ impl Group {
     }
 
     fn fault_of(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<String> {
-        let told = metrics.running_state.as_ref().err().map(ToString::to_string);
+        let told = metrics.running_state.as_ref().err().map(|fatal| match (fatal, self.corruption()) {
+            (Fatal::Stopped, Some(corruption)) => corruption.to_string(),
+            _ => fatal.to_string(),
+        });
         told.or_else(|| self.has_ended().then(|| "its Raft core has ended, see the node's log; restart the node".to_owned()))
     }
 

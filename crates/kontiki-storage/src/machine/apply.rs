@@ -185,7 +185,7 @@ impl Machine {
         done.unwrap_or_else(panicked).inspect_err(|fault| {
             self.fault = Some(fault.clone());
             // A replica that has stopped for another reason still serves reads of the versions that it has.
-            if self.state.check.stops(self.replica) {
+            if self.has_failed_check() {
                 self.reader().retire();
             }
         })

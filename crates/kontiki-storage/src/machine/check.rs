@@ -5,8 +5,16 @@ use std::sync::Arc;
 use kontiki_types::check::{CheckCommand, CheckState};
 use kontiki_types::{Effect, Fault, Reject, Reply, encoding};
 
+use super::Machine;
 use super::apply::ApplyContext;
 use crate::schema::Key;
+
+impl Machine {
+    /// Returns whether the finding of a replica check has stopped this machine.
+    pub fn has_failed_check(&self) -> bool {
+        self.fault.is_some() && self.state.check.stops(self.replica)
+    }
+}
 
 impl ApplyContext<'_, '_> {
     /// Runs the command of log entry `index`. Returns a fault if the command stops this replica. The entry is then not applied,

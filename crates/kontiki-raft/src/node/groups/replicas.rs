@@ -253,7 +253,11 @@ impl Groups {
             freshness,
             quiescence,
         });
-        self.campaign_at_birth(&group).await;
+        match group.corruption() {
+            // The replay of its log has reached the finding of a replica check. It stays here until it is removed.
+            Some(_) => group.shutdown().await,
+            None => self.campaign_at_birth(&group).await,
+        }
         {
             let mut open = self.open.write();
             if !self.stopping.is_cancelled() {
