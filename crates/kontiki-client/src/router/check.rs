@@ -1,9 +1,14 @@
 //! Routes the calls of replica checks.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::Bytes;
 use kontiki_types::check::{CheckCall, CheckReply, CheckedSpan, PageReply, PageRequest};
 use kontiki_types::command::Route;
-use kontiki_types::{CallError, Descriptor, Fault, Level, NodeId, PartitionMap};
+use kontiki_types::{CallError, Descriptor, Fault, Level, NodeId, PartitionMap, Retry};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::{Aim, Call, Failure, Place, Router, Target};
 
@@ -18,13 +23,26 @@ impl Router {
     ) -> Result<(Descriptor, CheckedSpan), CallError> {
         self.await_level(Level::REPLICA_CHECKS, "replica checks", &mut call).await?;
         let place = |map: &PartitionMap| map.index_of(key).map_or(Place::Nowhere, |at| Place::At(at, map.partitions[at].clone()));
+        // The last attempts have little time, or go to followers. The error of the longest attempt names the replica that is missing.
+        let clearest: Arc<Mutex<Option<(Duration, CallError)>>> = Arc::default();
         let send = |target: &Target, descriptor: Descriptor, time| {
             let is_same = |route: &Route| (route.partition, route.epoch.bounds) == (descriptor.id, descriptor.epoch.bounds);
             let from = resume.filter(|(route, _)| is_same(route)).map(|(_, from)| from.clone()).unwrap_or_default();
             let reply = target.endpoint.check(CheckCall::Span(target.route, from), time);
-            Box::pin(async move { Ok((descriptor, reply.await?)) }) as _
+            let (clearest, since) = (clearest.clone(), Instant::now());
+            let note = move |error: &CallError| {
+                let (mut clearest, took) = (clearest.lock(), since.elapsed());
+                if is_unavailable(error) && clearest.as_ref().is_none_or(|(longest, _)| took >= *longest) {
+                    *clearest = Some((took, error.clone()));
+                }
+            };
+            Box::pin(async move { Ok((descriptor, reply.await.inspect_err(note)?)) }) as _
         };
-        match self.perform(&mut call, Aim::Leader, place, send).await.map_err(Failure::into_call)?.1 {
+        let explain = |failure: Failure| match (failure.into_call(), clearest.lock().take()) {
+            (error, Some((_, clearer))) if is_unavailable(&error) => clearer,
+            (error, _) => error,
+        };
+        match self.perform(&mut call, Aim::Leader, place, send).await.map_err(explain)?.1 {
             (descriptor, CheckReply::Span(span)) => Ok((descriptor, span)),
             (_, other) => Err(unexpected(&other)),
         }
@@ -38,6 +56,10 @@ impl Router {
             other => Err(unexpected(&other)),
         }
     }
+}
+
+fn is_unavailable(error: &CallError) -> bool {
+    matches!(error, CallError::Retry(Retry::Unavailable { .. }))
 }
 
 fn unexpected(reply: &CheckReply) -> CallError {

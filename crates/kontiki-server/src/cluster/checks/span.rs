@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::verdict::{Verdict, compare};
 use crate::state::this_node::ThisNode;
 
-/// The timeout of the request for one page.
+/// The longest timeout of the request for one page.
 const PAGE_WITHIN: Duration = Duration::from_secs(2);
 /// The other replicas may read this many times as much as the first, because they may have compacted less.
 const SLACK: u32 = 4;
@@ -32,15 +32,24 @@ pub(crate) struct Pace {
     pause: Duration,
     /// The time after which no further page is begun.
     time: Duration,
+    /// The timeout of the request for one page.
+    page_within: Duration,
 }
 
 impl Pace {
     /// About 4 MiB a second, in spans of 100 MiB.
-    pub(super) const BACKGROUND: Self = Self { page_units: 1, pause: Duration::from_millis(60), time: Duration::from_secs(25) };
+    pub(super) const BACKGROUND: Self =
+        Self { page_units: 1, pause: Duration::from_millis(60), time: Duration::from_secs(25), page_within: PAGE_WITHIN };
 
-    /// As fast as possible, for a caller that waits at most `timeout`.
+    /// As fast as possible, for a caller that waits at most `timeout`. A page times out before the caller does, so that the
+    /// error names the replica, but late enough for the caller's next attempt to get a longer timeout.
     pub(crate) fn on_request(timeout: Duration) -> Self {
-        Self { page_units: 4, pause: Duration::ZERO, time: (timeout / 4).min(Duration::from_millis(500)) }
+        Self {
+            page_units: 4,
+            pause: Duration::ZERO,
+            time: (timeout / 4).min(Duration::from_millis(500)),
+            page_within: (timeout / 10 * 7).min(PAGE_WITHIN),
+        }
     }
 }
 
@@ -52,6 +61,7 @@ struct Comparison<'a> {
     replicas: Vec<Replica>,
     begun: u64,
     page_bytes: u32,
+    page_within: Duration,
 }
 
 /// Checks the span that begins at the position `from`. Fails if one of the voters does not answer.
@@ -65,7 +75,8 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
     }
     replicas.sort_by_key(|replica| replica.node != this.node());
     let (mut state, started_ms) = (group.begin_check().await?, this.wall_ms());
-    let comparison = Comparison { this, descriptor: &descriptor, replicas, begun: state.begun, page_bytes };
+    let comparison =
+        Comparison { this, descriptor: &descriptor, replicas, begun: state.begun, page_bytes, page_within: pace.page_within };
     if from.is_empty() {
         state.started_ms = started_ms;
     }
@@ -161,7 +172,7 @@ impl Comparison<'_> {
     ) -> Result<PageReply, CallError> {
         let (partition, from, to) = (self.descriptor.id, from.clone(), to.clone());
         let request = PageRequest { partition, replica: replica.id, begun: self.begun, from, to, bytes_max, saves };
-        let reply = self.this.client(PAGE_WITHIN)?.check_page(replica.node, request).await;
+        let reply = self.this.client(self.page_within)?.check_page(replica.node, request).await;
         reply.map_err(|error| {
             CallError::unavailable(format!("the replica of {partition} on {} cannot be compared: {error}", replica.node))
         })
