@@ -233,7 +233,7 @@ async fn reclaim_part(groups: &Groups, part: Part, least: u64) -> Result<(), Fau
         engine.compact(&part.from, &part.to)?;
         Ok(Some((part.bytes, dead)))
     });
-    if let Some((bytes, dead)) = rewritten.await? {
+    if let Some((bytes, dead)) = rewritten.await.inspect_err(|fault| groups.note_fault(fault))? {
         tracing::info!(bytes, dead, "a part of the data was rewritten, of which much was old versions");
         groups.note_reclaim();
     }

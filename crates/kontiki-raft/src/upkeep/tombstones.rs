@@ -69,7 +69,8 @@ async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
     let (engine, range) = (groups.engine().clone(), sweep.clone());
     for part in try_blocking(groups.exec(), REMOVING, move || engine.parts(&range.from, &range.to, PART_BYTES)).await? {
         let engine = groups.engine().clone();
-        try_blocking(groups.exec(), REMOVING, move || engine.compact(&part.from, &part.to)).await?;
+        let compacted = try_blocking(groups.exec(), REMOVING, move || engine.compact(&part.from, &part.to)).await;
+        compacted.inspect_err(|fault| groups.note_fault(fault))?;
         groups.note_reclaim();
     }
     horizons.swept(&sweep);
