@@ -12,7 +12,7 @@ use crate::common::model::{Model, Plan, any_plans, descriptor};
 use crate::common::{BOTH, Place};
 
 /// Applies commands in one call, as the log entries that start at `index`.
-fn apply(machine: &mut Machine, index: u64, commands: &[Option<Command<Bytes>>]) -> Vec<Reply> {
+pub(crate) fn apply(machine: &mut Machine, index: u64, commands: &[Option<Command<Bytes>>]) -> Vec<Reply> {
     let encoded: Vec<_> = commands.iter().map(|command| command.as_ref().map(encoding::encode)).collect();
     let entries: Vec<Entry<'_>> = (index..)
         .zip(&encoded)

@@ -1,6 +1,7 @@
 //! The tests of the state machine, the engines and the Raft log through their public interfaces, as one program.
 
 mod adoption;
+mod checks;
 mod common;
 mod crash;
 mod ends;
