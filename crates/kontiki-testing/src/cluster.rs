@@ -260,7 +260,9 @@ impl Cluster {
         index.ok_or_else(|| Error::new(ErrorKind::Config, format!("there is no node {node}: the cluster has n1 to n{count}")))
     }
 
-    fn host(&self, node: impl Into<NodeId>) -> Result<Arc<Host>, Error> {
+    /// Returns a node's simulated machine. For Kontiki's own tests.
+    #[doc(hidden)]
+    pub fn host(&self, node: impl Into<NodeId>) -> Result<Arc<Host>, Error> {
         Ok(Arc::clone(&self.shared.hosts[self.index(node)?]))
     }
 }

@@ -5,6 +5,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -160,6 +161,10 @@ impl DataDirs for Dirs {
 
     fn measuring(&self) -> Periods {
         *self.0.periods.lock()
+    }
+
+    fn check_period(&self) -> Duration {
+        *self.0.check_period.lock()
     }
 
     fn millicores(&self) -> Option<u32> {

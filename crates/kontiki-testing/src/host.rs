@@ -32,6 +32,9 @@ use crate::dice::Dice;
 use crate::env;
 use crate::story::Story;
 
+/// The default period of replica checks, which is a week as in production.
+const CHECK_PERIOD: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
 /// How a process dies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Death {
@@ -85,6 +88,7 @@ pub struct Host {
     pub(crate) story: Arc<Story>,
     pub(crate) periods: Mutex<Periods>,
     pub(crate) millicores: Mutex<u32>,
+    pub(crate) check_period: Mutex<Duration>,
     options: NodeOptions,
     engine: Mutex<Arc<MemoryEngine>>,
     locked: AtomicBool,
@@ -147,6 +151,7 @@ impl Host {
             story,
             periods: Mutex::default(),
             millicores: Mutex::new(4000),
+            check_period: Mutex::new(CHECK_PERIOD),
             options,
             engine: Mutex::new(MemoryEngine::new()),
             locked: AtomicBool::new(false),
@@ -232,6 +237,11 @@ impl Host {
     /// value, even the few calls of a short test make the node count as busy.
     pub fn set_millicores(&self, millicores: u32) {
         *self.millicores.lock() = millicores;
+    }
+
+    /// Sets the period of the node's replica checks in the background, from its next start on. Default a week.
+    pub fn set_check_period(&self, period: Duration) {
+        *self.check_period.lock() = period;
     }
 
     /// Returns the newest cluster level (feature version) that the simulated release supports in the process start numbered

@@ -2,6 +2,7 @@
 
 mod births;
 mod bounds;
+pub(crate) mod checks;
 mod committed;
 mod content;
 mod durable;

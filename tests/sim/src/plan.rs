@@ -129,6 +129,8 @@ pub struct Plan {
     pub budgets: Option<Budgets>,
     /// Raft's timers, and how soon an idle group quiesces.
     pub raft: RaftOptions,
+    /// The period of replica checks. A quarter of the seeds have no checks, so that idle groups stay quiescent.
+    pub check_period_ms: Option<u64>,
     /// The kinds of fault that this seed has.
     pub kinds: BTreeSet<Kind>,
     /// The faults in time order, each with its index in the seed's full plan, before any shrinking.
@@ -360,6 +362,7 @@ impl Plan {
             snapshots: SnapshotOptions { chunk_bytes: *dice.pick(&[512, 4096, 65_536]), ..SnapshotOptions::default() },
             budgets: None,
             raft: RaftOptions::default(),
+            check_period_ms: *Dice::of(seed, "replica checks").pick(&[None, Some(2_000), Some(4_000), Some(8_000)]),
             kinds: BTreeSet::new(),
             faults: Vec::new(),
         }
@@ -469,6 +472,9 @@ impl fmt::Display for Plan {
         )?;
         if self.is_closed {
             writeln!(f, "the cluster is closed: nodes have a secret, clients have tokens")?;
+        }
+        if let Some(period_ms) = self.check_period_ms {
+            writeln!(f, "replicas are checked every {period_ms} ms")?;
         }
         if let Some(millicores) = self.millicores() {
             writeln!(f, "small machines of {millicores} millicores: partitions split and merge with the default settings")?;

@@ -45,6 +45,8 @@ pub struct Report {
     pub planned: (usize, usize),
     /// A lower bound on the number of linearizable reads that followers served.
     pub follower_reads: u64,
+    /// Lower bounds on the numbers of spans and of complete rounds that replica checks have compared.
+    pub checked: (usize, usize),
     /// How often the resource limits were reached, in a run with `Extra::SmallBudgets`.
     pub reached: Option<Reached>,
     /// A summary of what the checkers examined.
@@ -61,6 +63,7 @@ impl fmt::Display for Report {
         writeln!(f, "{simulated_ms} ms simulated, {faults} faults, {looks} looks at the invariants")?;
         writeln!(f, "{} calls: {ok} answered, {failed} certainly without effect, {unknown} unknown", self.history.len())?;
         writeln!(f, "{} linearizable reads on followers", self.follower_reads)?;
+        writeln!(f, "{} spans of replica checks\n{} rounds of replica checks", self.checked.0, self.checked.1)?;
         if let (splits @ 1.., merges) | (splits, merges @ 1..) = self.reshapes {
             writeln!(f, "{splits} splits, {merges} merges")?;
             writeln!(f, "{} splits by the planner\n{} merges by the planner", self.planned.0, self.planned.1)?;
@@ -201,6 +204,7 @@ impl Run {
             reshapes: self.watch.bounds.counts(),
             planned: self.watch.bounds.counts_by_planner(),
             follower_reads: self.by_followers.total(),
+            checked: self.watch.checks.counts(),
             reached: self.pressure.as_ref().map(Pressure::reached),
             judged: judgement.judged,
         }

@@ -14,6 +14,7 @@ use std::ops::Deref;
 
 use crate::cluster::Cluster;
 use crate::faults::Lost;
+use crate::invariants::checks::NoFinding;
 use crate::invariants::flapping::Flapping;
 use crate::invariants::{self, Invariant};
 use crate::shapes::{self, Shape};
@@ -26,7 +27,7 @@ use kontiki_types::NodeId;
 pub const LOOK_EVERY_STEPS: u64 = 10;
 /// The number of 1 ms steps between two comparisons of the replicas' contents.
 pub const COMPARE_EVERY_STEPS: u64 = 500;
-/// The number of steps between two checks of durability.
+/// The number of steps between two checks of durability, and of what replica checks have found.
 pub const PLATTERS_EVERY_STEPS: u64 = 100;
 
 /// The current state of all nodes.
@@ -78,6 +79,7 @@ pub struct Watch {
     contents: Vec<Box<dyn Invariant>>,
     platters: Vec<Box<dyn Invariant>>,
     pub(crate) bounds: Flapping,
+    pub(crate) checks: NoFinding,
     /// The violations found so far.
     pub violations: Vec<String>,
     /// The number of checks so far.
@@ -91,6 +93,7 @@ impl Default for Watch {
             contents: invariants::contents(),
             platters: invariants::platters(),
             bounds: Flapping::default(),
+            checks: NoFinding::default(),
             violations: Vec::new(),
             looks: 0,
         }
@@ -106,12 +109,13 @@ impl Watch {
         }
         let seen = Seen::look(cluster);
         self.looks += 1;
-        let mut due: Vec<&mut Box<dyn Invariant>> = self.cheap.iter_mut().collect();
+        let mut due: Vec<&mut (dyn Invariant + 'static)> = self.cheap.iter_mut().map(Box::as_mut).collect();
         if steps.is_multiple_of(COMPARE_EVERY_STEPS) {
-            due.extend(&mut self.contents);
+            due.extend(self.contents.iter_mut().map(Box::as_mut));
         }
         if steps.is_multiple_of(PLATTERS_EVERY_STEPS) {
-            due.extend(&mut self.platters);
+            due.extend(self.platters.iter_mut().map(Box::as_mut));
+            due.push(&mut self.checks);
         }
         // Injected disk errors are meant for the nodes, so the checks must not consume them.
         cluster.hosts().iter().for_each(|host| host.log.observed(true));

@@ -2,6 +2,7 @@
 
 mod budgets;
 mod older_copy;
+mod replica_checks;
 mod seeds;
 mod slow_calls;
 

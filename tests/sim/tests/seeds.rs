@@ -45,7 +45,14 @@ fn fixed_seeds_have_every_kind_of_fault() {
 
 #[test]
 fn fixed_seeds_find_nothing() {
-    sweep(FIXED.start, FIXED.end - FIXED.start, &[]);
+    let said = sweep(FIXED.start, FIXED.end - FIXED.start, &[]);
+    assert!(total(&said, " spans of replica checks") > 0 && total(&said, " rounds of replica checks") > 0, "{said}");
+}
+
+#[test]
+fn most_fixed_seeds_check_their_replicas_and_some_do_not() {
+    let (with, without): (Vec<_>, Vec<_>) = FIXED.partition(|seed| Plan::draw(*seed, &Cuts::default()).check_period_ms.is_some());
+    assert!(with.len() > without.len() && !without.is_empty(), "with checks: {with:?}, without: {without:?}");
 }
 
 #[test]

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use kontiki_raft::GroupStatus;
 use kontiki_storage::disk::SimulatedDisk;
-use kontiki_storage::engine::MemoryEngine;
+use kontiki_storage::engine::{Batch, Engine as _, MemoryEngine};
 use kontiki_storage::log::{Log, LogOptions, Record};
 use kontiki_storage::machine::{self, Machine};
-use kontiki_storage::system;
+use kontiki_storage::{schema, system};
 use kontiki_testing::look;
+use kontiki_types::check::{CheckState, Finding};
 use kontiki_types::{
     Bytes, ClusterLevel, Command, Descriptor, Epoch, Fault, KeyRange, Level, NamespaceId, NodeId, Op, PartitionId, PartitionMap,
     ReplicaId, StoreId, Version, Write, encoding, key,
@@ -16,6 +17,7 @@ use kontiki_types::{
 
 use super::Invariant;
 use super::bounds::Bounds;
+use super::checks::NoFinding;
 use super::committed::Committed;
 use super::content::SameContent;
 use super::durable::Durable;
@@ -259,4 +261,23 @@ fn a_replica_stops_over_a_defect() {
 
 fn deletes(command: &Command<&[u8]>) -> bool {
     matches!(command, Command::Writes { writes, .. } if writes.iter().any(|write| matches!(write.ops[..], [Op::Delete { .. }])))
+}
+
+#[test]
+fn a_finding_of_a_replica_check_is_a_false_alarm() {
+    let with = |state: &CheckState| {
+        let (node, mut batch) = (node(1, &[]), Batch::new());
+        batch.put(&schema::Key::<&[u8]>::Check { partition: PARTITION }.encode(), &encoding::encode(state));
+        node.engine.write(&batch).expect("written");
+        Seen::of(look::Seen { nodes: vec![node] }, Lost::default())
+    };
+    let mut invariant = NoFinding::default();
+    let begun = CheckState { begun: 3, ..CheckState::default() };
+    let partly = CheckState { started_ms: 7, next: "k".into(), ..begun.clone() };
+    let complete = CheckState { started_ms: 7, completed_ms: 7, ..begun.clone() };
+    for (state, counts) in [(&begun, (0, 0)), (&partly, (1, 0)), (&complete, (2, 1)), (&complete, (2, 1))] {
+        assert_eq!((invariant.check(&with(state)), invariant.counts()), (Ok(()), counts), "{state:?}");
+    }
+    let found = CheckState { finding: Some((Finding::default(), Bytes::new())), ..complete };
+    assert!(invariant.check(&with(&found)).is_err());
 }

@@ -12,7 +12,13 @@ use crate::single::replay;
 const RUN_WITHIN: Duration = Duration::from_secs(600);
 
 /// Identifies the report lines whose counts a sweep adds up, to show that the seeds exercise these code paths.
-const COUNTED: [&str; 3] = [" linearizable reads on followers", " splits by the planner", " merges by the planner"];
+const COUNTED: [&str; 5] = [
+    " linearizable reads on followers",
+    " spans of replica checks",
+    " rounds of replica checks",
+    " splits by the planner",
+    " merges by the planner",
+];
 
 /// The result of a finished run.
 pub(crate) struct Ended {

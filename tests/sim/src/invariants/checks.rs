@@ -1,0 +1,51 @@
+//! No replica check has a finding. No fault of a run changes a replica's data, so every finding is a false alarm. The checks
+//! are also counted here, to show that they run.
+//!
+//! Source: `docs/design/checks.md`.
+
+use std::collections::BTreeSet;
+
+use kontiki_storage::engine::Engine as _;
+use kontiki_storage::schema::Key;
+use kontiki_types::check::CheckState;
+use kontiki_types::{Bytes, PartitionId, encoding};
+
+use super::Invariant;
+use crate::watch::Seen;
+
+/// The spans and rounds whose end has been seen.
+#[derive(Default)]
+pub(crate) struct NoFinding {
+    /// The start time of each span's round, and the position at which the span ends.
+    spans: BTreeSet<(PartitionId, u64, Bytes)>,
+    /// The start time of each complete round.
+    rounds: BTreeSet<(PartitionId, u64)>,
+}
+
+impl Invariant for NoFinding {
+    fn name(&self) -> &'static str {
+        "replica checks raise no false alarm"
+    }
+
+    fn check(&mut self, seen: &Seen) -> Result<(), String> {
+        for (node, group) in seen.replicas() {
+            let partition = group.partition;
+            let stored = node.engine.get(&Key::<&[u8]>::Check { partition }.encode()).map_err(|fault| fault.to_string())?;
+            let Some(stored) = stored else { continue };
+            let state: CheckState = encoding::decode(&stored).map_err(|error| error.to_string())?;
+            if let Some((finding, _)) = state.finding {
+                return Err(format!("{partition} on {}, {}: {}", node.node, finding.span, finding.detail));
+            }
+            self.spans.extend((state.started_ms > 0).then_some((partition, state.started_ms, state.next)));
+            self.rounds.extend((state.completed_ms > 0).then_some((partition, state.completed_ms)));
+        }
+        Ok(())
+    }
+}
+
+impl NoFinding {
+    /// Returns the numbers of spans and of complete rounds.
+    pub(crate) fn counts(&self) -> (usize, usize) {
+        (self.spans.len(), self.rounds.len())
+    }
+}

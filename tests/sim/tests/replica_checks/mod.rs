@@ -1,0 +1,255 @@
+//! Changes a record behind a replica's back, and shows that replica checks find it and repair it. Also shows that checks which
+//! cannot reach a verdict change nothing.
+
+mod scene;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join;
+use kontiki_client::ErrorKind;
+use kontiki_testing::{Builder, Cluster, Hang, Outcome};
+use kontiki_types::check::{CheckCall, CheckState, Finding};
+use kontiki_types::{Bytes, Level, NodeId};
+use tokio::time::sleep;
+
+use self::scene::{KEY, PARTITION, RIGHT, Scene, WRONG, internal, run};
+
+const N1: NodeId = NodeId(1);
+const N2: NodeId = NodeId(2);
+const N3: NodeId = NodeId(3);
+
+/// How the difference is found.
+#[derive(Clone, Copy, PartialEq)]
+enum Found {
+    InBackground,
+    OnRequest,
+}
+
+/// Returns a cluster in which nothing moves, so that the first node stays the leader.
+fn steady() -> Builder {
+    Cluster::builder().options(|options| options.balance = false)
+}
+
+/// Changes the record on the replicas at these positions, where 0 is the leader, and expects exactly those to be replaced.
+fn finds_and_repairs(builder: Builder, positions: &'static [usize], found: Found) {
+    let period = if found == Found::InBackground { Duration::from_secs(2) } else { Duration::MAX };
+    run(builder.machines(move |host| host.set_check_period(period)), move |scene| async move {
+        let (leader, before) = (scene.until_balanced().await?, scene.descriptor().await?);
+        let mut replicas = before.replicas.clone();
+        replicas.sort_by_key(|replica| replica.node != leader);
+        let wrong: Vec<_> = positions.iter().map(|at| replicas[*at]).collect();
+        let repair = async {
+            wrong.iter().try_for_each(|replica| scene.set_value(replica.node, KEY, WRONG))?;
+            let returned = if found == Found::OnRequest { Some(scene.first_finding().await?.ok_or("no finding")?) } else { None };
+            let witness = before.replicas.iter().find(|replica| !wrong.contains(replica)).ok_or("no replica is right")?.node;
+            scene.until("the finding is stored", || scene.finding(witness).is_some()).await?;
+            let finding = scene.finding(witness).ok_or("the finding is gone")?;
+            assert!(returned.is_none_or(|returned| returned == finding), "{finding:?}");
+            assert_eq!(finding.replaced, wrong, "{finding:?}");
+            expect_span_around_the_key(&finding);
+            for replica in &wrong {
+                assert!(finding.detail.contains(&format!("on {} differs", replica.node)), "{finding:?}");
+                scene.expect_metric(witness, &format!("finding_info{{partition=\"2\",replaced_node=\"{}\"}} 1", replica.node.0));
+            }
+            assert!(!finding.detail.contains("key/"), "the detail contains a key: {finding:?}");
+            for replica in &before.replicas {
+                let (saved, is_wrong) = (scene.saved(replica.node)?, wrong.contains(replica));
+                assert!(saved.contains(KEY), "{} has saved {saved:?}", replica.node);
+                assert_eq!((saved.contains(WRONG), saved.contains(RIGHT)), (is_wrong, !is_wrong), "{}: {saved}", replica.node);
+            }
+            scene.until_replaced(&before, &wrong).await
+        };
+        scene.beside_writes(repair).await?;
+        scene.expect_healthy().await
+    });
+}
+
+fn expect_span_around_the_key(finding: &Finding) {
+    let (from, to) = finding.span.split_once(" to ").expect("a span has two ends");
+    let key_in = |end: &str| end.find("key/").map(|at| end[at..at + KEY.len()].to_owned());
+    let (from, to) = (key_in(from).expect("it starts at a key"), key_in(to).expect("it ends at a key"));
+    assert!(from.as_str() <= KEY && KEY < to.as_str(), "{finding:?}");
+}
+
+#[test]
+fn a_follower_that_differs_is_replaced_in_the_background() {
+    finds_and_repairs(Cluster::builder(), &[2], Found::InBackground);
+}
+
+#[test]
+fn a_leader_that_differs_is_replaced_in_the_background() {
+    finds_and_repairs(Cluster::builder(), &[0], Found::InBackground);
+}
+
+#[test]
+fn a_follower_that_differs_is_replaced_on_request() {
+    finds_and_repairs(Cluster::builder(), &[1], Found::OnRequest);
+}
+
+#[test]
+fn a_leader_that_differs_is_replaced_on_request() {
+    finds_and_repairs(Cluster::builder(), &[0], Found::OnRequest);
+}
+
+#[test]
+fn one_of_three_replicas_on_five_nodes_is_replaced() {
+    finds_and_repairs(Cluster::builder().nodes(5), &[1], Found::InBackground);
+}
+
+#[test]
+fn two_of_five_replicas_that_agree_with_each_other_are_replaced() {
+    finds_and_repairs(Cluster::builder().nodes(5).options(|options| options.replicas = 5), &[0, 3], Found::OnRequest);
+}
+
+#[test]
+fn a_stopped_replica_serves_no_read_and_its_repair_survives_crashes() {
+    run(Cluster::builder(), |scene| async move {
+        let before = scene.descriptor().await?;
+        scene.set_value(N3, KEY, WRONG)?;
+        assert_eq!(scene.read_on(N3).await?.as_deref(), Some(WRONG));
+        scene.first_finding().await?.ok_or("no finding")?;
+        let is_stopped = || scene.replica(N3).is_some_and(|replica| replica.fault().is_some());
+        scene.until("the replica stops", is_stopped).await?;
+        // Without the leader, the other replicas are no majority, so the stopped one cannot be removed.
+        scene.cluster.power_cut(N1).await?;
+        assert_eq!(scene.read_on(N3).await?, None);
+        assert_eq!(scene.descriptor_on(N2), Some(before.clone()), "the removal has begun before the crash");
+
+        scene.cluster.power_cut(N3).await?;
+        scene.cluster.restart(N3).await?;
+        scene.until("the node starts with the replica", || scene.replica(N3).is_some()).await?;
+        assert_eq!(scene.read_on(N3).await?, None, "before it has heard from a leader");
+        let fault = scene.replica(N3).and_then(|replica| replica.fault());
+        assert!(fault.as_ref().is_some_and(|fault| fault.contains("on n3 differs")), "{fault:?}");
+
+        scene.cluster.restart(N1).await?;
+        scene.until_replaced(&before, &before.replicas[2..]).await?;
+        scene.expect_healthy().await
+    });
+}
+
+#[test]
+fn without_a_majority_nothing_changes_and_the_finding_lasts_until_the_data_is_equal() {
+    run(Cluster::builder(), |scene| async move {
+        let (before, values) = (scene.descriptor().await?, [(N1, RIGHT), (N2, WRONG), (N3, "third")]);
+        values.iter().try_for_each(|(node, value)| scene.set_value(*node, KEY, value))?;
+        let finding = scene.first_finding().await?.ok_or("no finding")?;
+        assert_eq!((finding.detail.as_str(), &finding.replaced[..]), ("the replicas on n1, n2, n3 differ", &[][..]));
+        // A removal would begin within a second.
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(scene.descriptor().await?, before);
+        for (node, value) in values {
+            assert_eq!(scene.finding(node).as_ref(), Some(&finding));
+            scene.expect_metric(node, "finding_info{partition=\"2\",replaced_node=\"\"} 1");
+            assert!(scene.saved(node)?.contains(value));
+            assert_eq!(scene.read_on(node).await?.as_deref(), Some(value));
+        }
+        // Overwriting the key would not be enough, because its old version stays until the GC horizon passes it.
+        values.iter().try_for_each(|(node, _)| scene.set_value(*node, KEY, RIGHT))?;
+        scene.cluster.restart(N2).await?;
+        scene.cluster.restart(N3).await?;
+        scene.cluster.ready().await?;
+        scene.expect_healthy().await
+    });
+}
+
+#[test]
+fn a_check_continues_across_a_split_and_skips_no_key() {
+    run(Cluster::builder().latency(Duration::from_millis(10)), |scene| async move {
+        // Each of these values fills a page, so the partition has several spans, and `KEY` is in the last.
+        futures::future::try_join_all((0..80).map(|at| scene.client.put(format!("big/{at:02}"), vec![0; 600]))).await?;
+        scene.set_value(N3, KEY, WRONG)?;
+        let mut check = scene.client.check_partition(PARTITION).await?;
+        let first = check.next().await?.ok_or("no span")?;
+        assert!(!first.is_last() && first.finding.is_none(), "{first:?}");
+        let (second, _) = try_join(check.next(), scene.client.split_at("big/60")).await?;
+        let mut spans = Vec::from_iter(second);
+        while let Some(span) = check.next().await? {
+            spans.push(span);
+        }
+        let map = scene.client.refresh_map().await?;
+        let [left, right] = ["big/00", KEY].map(|key| map.lookup(&internal(key)).map(|descriptor| descriptor.id));
+        let ended: Vec<_> = spans.iter().filter(|span| span.is_last()).map(|span| Some(span.partition)).collect();
+        assert_eq!(ended, [left, right], "{spans:#?}");
+        let found: Vec<_> =
+            spans.iter().filter_map(|span| Some((Some(span.partition), span.finding.as_ref()?.replaced.first()?.node))).collect();
+        assert_eq!(found, [(right, N3)], "{spans:#?}");
+        Ok(())
+    });
+}
+
+/// Expects that a check fails with an error that names the third node, and that it continues once that node is repaired.
+async fn waits_for_the_third_node(scene: &Scene, repair: impl Future<Output = Result<(), kontiki_client::Error>>) -> Outcome {
+    let (before, mut check) = (scene.descriptor().await?, scene.client.check_partition(PARTITION).await?);
+    let error = check.next().await.expect_err("a replica does not answer");
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    assert!(error.to_string().contains("the replica of p2 on n3 cannot be compared"), "{error}");
+    assert_eq!([N1, N2].map(|node| scene.finding(node)), [None, None]);
+    repair.await?;
+    let span = check.next().await?.ok_or("the span was skipped")?;
+    assert!(span.replicas == 3 && span.records > 0 && span.finding.is_none(), "{span:?}");
+    assert_eq!(scene.descriptor().await?, before);
+    Ok(())
+}
+
+#[test]
+fn a_node_that_is_down_is_an_error_and_no_finding() {
+    run(steady(), |scene| async move {
+        scene.cluster.power_cut(N3).await?;
+        waits_for_the_third_node(&scene, scene.cluster.restart(N3)).await
+    });
+}
+
+#[test]
+fn a_disk_that_hangs_is_an_error_and_no_finding() {
+    run(steady(), |scene| async move {
+        scene.cluster.hang_disk(N3, Hang::Read).await?;
+        waits_for_the_third_node(&scene, scene.cluster.repair_disk(N3)).await
+    });
+}
+
+#[test]
+fn a_view_is_released_when_its_check_ends_or_is_abandoned() {
+    run(steady(), |scene| async move {
+        for is_abandoned in [false, true] {
+            let leader = scene.replica(N1).ok_or("no replica")?;
+            let proposer = leader.clone();
+            let state = scene.cluster.on(N1, |_| async move { proposer.begin_check().await }).await??;
+            let mut views = Vec::new();
+            for node in [N1, N2, N3] {
+                views.push(Arc::downgrade(&scene.replica(node).ok_or("no replica")?.check_view(state.begun).await?));
+            }
+            let kept = || views.iter().filter(|view| view.strong_count() > 0).count();
+            // A span in the background takes 25 s.
+            sleep(Duration::from_secs(if is_abandoned { 30 } else { 1 })).await;
+            assert_eq!(kept(), 3);
+            let since = scene.cluster.now();
+            if !is_abandoned {
+                scene.cluster.on(N1, |_| async move { leader.end_check(leader.descriptor().epoch, state).await }).await??;
+            }
+            scene.until("the views are released", || kept() == 0).await?;
+            assert!(is_abandoned || scene.cluster.now() - since < Duration::from_secs(1));
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn nothing_is_proposed_below_the_level_of_replica_checks() {
+    let builder = steady().options(|options| options.level_max = Level::FEW_PARTITIONS);
+    run(builder.machines(|host| host.set_check_period(Duration::from_secs(1))), |scene| async move {
+        let error = scene.client.with_timeout(Duration::from_secs(3)).check_replicas().next().await.expect_err("too early");
+        assert!(error.to_string().contains("replica checks need cluster level 14"), "{error}");
+        // A plain gRPC caller does not look at the level.
+        let call = CheckCall::Span(scene.descriptor().await?.route(), Bytes::new());
+        let checked =
+            scene.cluster.on(N1, |node| async move { node.endpoint().check(call, Duration::from_secs(1)).await }).await?;
+        assert!(checked.as_ref().is_err_and(|error| error.to_string().contains("level")), "{checked:?}");
+        sleep(Duration::from_secs(2)).await;
+        for node in [N1, N2, N3] {
+            assert_eq!(*scene.replica(node).ok_or("no replica")?.reader().check_state(), CheckState::default());
+        }
+        Ok(())
+    });
+}
