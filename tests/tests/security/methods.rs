@@ -21,7 +21,11 @@ use super::{Closed, channel, until, with_token};
 /// caller: plaintext, TLS without credentials, a user of all keys, an observer of all keys, an administrator, root, and a node.
 fn expected(service: &str, method: &str) -> &'static str {
     match (service, method) {
-        ("Peer", _) | ("Cluster", "Join") | ("Kv" | "Partitioning", "Step") | ("Namespaces", "Usage") => "UUPPPP.",
+        ("Peer", _)
+        | ("Cluster", "Join")
+        | ("Diagnostics", "CheckPage")
+        | ("Kv" | "Partitioning", "Step")
+        | ("Namespaces", "Usage") => "UUPPPP.",
         ("Kv", "Transactions") => "UUPP...",
         ("Kv" | "Watch" | "Leases" | "Pinned", _) | ("Cluster", "Partitions") | ("Namespaces", "List") => "UU.....",
         // An empty change is rejected as invalid before it is authorized.

@@ -7,6 +7,7 @@
 //!   watches      watches and leases: which keys they show, and what a revocation ends
 //!   namespaces   what a team may do and see in other namespaces
 //!   explanations who learns why a call was slow
+//!   checks       who may compare the replicas
 //!   etcd         the etcd front end
 //!   files        the program, with certificates from openssl; a change of secret; a connection flood
 //!   settings     a setting that requests protection gets it, or is refused or reported
@@ -14,6 +15,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test with real files, sockets and processes")]
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail as these do")]
 
+mod checks;
 mod etcd;
 mod explanations;
 mod files;

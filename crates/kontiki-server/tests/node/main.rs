@@ -8,6 +8,7 @@
 
 mod alone;
 mod answers;
+mod damage;
 mod disks;
 mod explanations;
 mod follower_reads;

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::{PATIENCE, channel, eventually, free_addrs, http_get, leading, start_when_free, stop, three_options};
 
-async fn start(options: &[NodeOptions]) -> Vec<Node> {
+pub(crate) async fn start(options: &[NodeOptions]) -> Vec<Node> {
     let nodes = try_join_all(options.iter().cloned().map(Node::start)).await.expect("all start");
     for node in &nodes {
         node.ready(PATIENCE).await.expect("ready");
