@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use kontiki::access::Right;
-use kontiki::{Level, Node, NodeOptions};
+use kontiki::{Client, Level, Node, NodeOptions};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::{program, progress};
 
@@ -87,6 +87,10 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
         revoke(cluster.node(1), level).await;
     }
     let adopted = if level >= Level::HARDENING { Some(left::adopted(&client).await) } else { None };
+    let is_checked = level >= Level::REPLICA_CHECKS;
+    if is_checked {
+        left::check(&client, cluster.nodes().len()).await;
+    }
     restart(&mut cluster).await;
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("full"), None).await;
@@ -107,32 +111,41 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
         has_revoked,
         has_successor,
         counted,
+        is_checked,
         ..left::end(&client, cluster.addrs(), now_ms()).await
     };
     left.requests.extend(adopted);
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("incremental"), Some(&folder.join("full"))).await;
     }
+    finish(&client, level, &mut left).await;
+    cluster.kill_all().await;
+    (cluster, left)
+}
+
+/// Makes the last changes, which no backup holds.
+async fn finish(client: &Client, level: Level, left: &mut Left) {
     if client.refresh_map().await.expect("a map").level >= Level::ACCESS {
         client.add_user("kept", Some(DEADLINE)).await.expect("added");
         client.grant("kept", [Right::Read.on_prefix("a/")]).await.expect("granted");
     }
     if level >= Level::FEW_PARTITIONS {
-        left::reasons(&client).await;
+        left::reasons(client).await;
         left.has_reasons = true;
     }
     if client.map().level >= Level::SPLITS {
-        left::reshape(&client).await;
+        left::reshape(client).await;
         left.is_reshaped = true;
+    }
+    if left.is_checked {
+        left::check(client, left.addrs.len()).await;
     }
     if client.map().level >= Level::TRANSACTIONS {
         // Leave a transaction lock, a commit decision and the outcome of an else branch in the store. None of them changes a row.
-        kontiki_tests::abandoned::prepare(&client, "a/last", "c/last", "never").await.expect("prepared");
+        kontiki_tests::abandoned::prepare(client, "a/last", "c/last", "never").await.expect("prepared");
         let failing = kontiki::WriteBatch::new().if_absent("b/last");
         client.write_or_else(failing, kontiki::WriteBatch::new().delete("a/absent")).await.expect("written");
     }
-    cluster.kill_all().await;
-    (cluster, left)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -67,6 +67,9 @@ pub(crate) struct Left {
     /// Whether [`reasons`] ran before [`reshape`].
     #[serde(default)]
     pub(crate) has_reasons: bool,
+    /// Whether [`check`] ran in the first half of the test data, and again after [`reshape`].
+    #[serde(default)]
+    pub(crate) is_checked: bool,
 }
 
 /// A request that has received a response, and is repeated later.
@@ -162,6 +165,7 @@ pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Le
         has_successor: false,
         counted: Vec::new(),
         has_reasons: false,
+        is_checked: false,
     }
 }
 
@@ -311,6 +315,31 @@ async fn has_reasons(client: &Client) {
     assert_eq!(all[&key::internal(NamespaceId::DEFAULT, b"b")], BoundaryReason::Manual);
 }
 
+/// Compares the replicas of all partitions, of which there must be `replicas` each, and finds nothing. Needs cluster level 14.
+pub(crate) async fn check(client: &Client, replicas: usize) {
+    let (mut check, mut records) = (client.check_replicas(), 0);
+    while let Some(span) = check.next().await.expect("checked") {
+        assert_eq!((span.replicas as usize, &span.finding), (replicas, &None), "{span:?}");
+        records += span.records;
+    }
+    assert!(records > 0, "nothing was compared");
+}
+
+/// Waits until every replica reports the complete round of [`check`].
+async fn is_checked(client: &Client) {
+    let reported = async {
+        loop {
+            let reports = client.replica_reports().await.expect("reported");
+            assert!(reports.iter().all(|report| report.finding.is_none()), "{reports:?}");
+            if !reports.is_empty() && reports.iter().all(|report| report.checked_ms.is_some()) {
+                return;
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(DEADLINE, reported).await.expect("every replica has been checked");
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -338,6 +367,9 @@ impl Left {
         }
         if self.has_reasons {
             has_reasons(client).await;
+        }
+        if self.is_checked {
+            is_checked(client).await;
         }
         if self.has_ends {
             has_ends(client, false).await;

@@ -79,7 +79,7 @@ async fn reaches_the_newest_level(nodes: &[Node]) {
     }
 }
 
-/// Checks all data, waits until the nodes reach the newest cluster level, and checks again.
+/// Checks all data, waits until the nodes reach the newest cluster level, and checks again. Then compares the replicas.
 async fn hold(nodes: &[Node], left: &Left) {
     for node in nodes {
         node.ready(DEADLINE).await.expect("ready");
@@ -89,6 +89,7 @@ async fn hold(nodes: &[Node], left: &Left) {
     for node in nodes {
         left.is_in(&node.client().with_timeout(DEADLINE)).await;
     }
+    left::check(&nodes[0].client().with_timeout(DEADLINE), nodes.len()).await;
 }
 
 /// Checks the user and the audit rows that the module `keep` creates from cluster level 3 on.

@@ -27,7 +27,7 @@ use tokio::process::Child;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::released;
+use super::{left, released};
 
 /// All partitions.
 const PARTITIONS: [u64; 4] = [1, 2, 3, 4];
@@ -194,6 +194,9 @@ async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises(
         change(&mut cluster, &load.client, 3, &old).await;
         led_by(&load, 3).await;
     }
+
+    // Each replica was written by both programs, at different entries.
+    left::check(&load.client.with_timeout(DEADLINE), 3).await;
 
     let rows = others.end().await;
     println!("{} rows were put by clients of the released program", rows.len());
