@@ -66,6 +66,19 @@ impl Export {
         text
     }
 
+    /// If a position lies among the versions of a key, and one of the newer versions is at or below the horizon, returns the key's
+    /// prefix. That happens when a span continues in a later view, in which the horizon has advanced.
+    fn settled_before(&self, position: &[u8]) -> Result<Vec<u8>, Fault> {
+        let Some(prefix) = schema::data_prefix(position) else { return Ok(Vec::new()) };
+        let at_horizon = [prefix, &(!self.header().horizon.0).to_be_bytes()].concat();
+        if at_horizon.as_slice() >= position {
+            return Ok(Vec::new());
+        }
+        let mut newer = self.view().cursor(&at_horizon, position)?;
+        newer.seek(&at_horizon)?;
+        Ok(if newer.valid() { prefix.to_vec() } else { Vec::new() })
+    }
+
     /// Visits the records in order, and returns the position at which it has stopped.
     fn walk(&self, from: &[u8], to: &[u8], bytes_max: usize, mut visit: impl FnMut(&[u8], &[u8])) -> Result<Bytes, Fault> {
         let mut read_bytes = 0;
@@ -77,13 +90,13 @@ impl Export {
             let mut cursor = self.view().cursor(start, end)?;
             cursor.seek(start)?;
             // The prefix of the last key for which a version at or below the horizon has been seen.
-            let mut settled = Vec::new();
+            let mut settled = self.settled_before(start)?;
             while cursor.valid() {
                 let (key, record) = (cursor.key(), cursor.value());
                 let old = schema::split_data(key).filter(|(_, version)| *version <= self.header().horizon);
                 let is_obsolete = old.is_some_and(|(prefix, _)| prefix == settled);
                 if read_bytes >= bytes_max.max(1) {
-                    // A page that began among a key's obsolete versions would take the first of them for the newest.
+                    // Skip the key's obsolete versions, so that the next page does not end among them on other replicas.
                     let position = if is_obsolete { schema::past(&settled) } else { key.to_vec() };
                     return Ok(Bytes::copy_from_slice(end.min(&position)));
                 }

@@ -30,10 +30,6 @@ const DAMAGED_TABLE: &str = "damaged-table";
 
 /// Durably requests that the next opening of the database replaces its contents with `records`.
 pub(super) fn request(path: &Path, records: &[(Bytes, Bytes)], damage: &Fault) -> Result<(), Fault> {
-    if let Some(table) = named_table(&damage.to_string()) {
-        // The copy is only for inspection, and a failing disk may not allow it.
-        let _ = fs::copy(path.join(table), path.join(DAMAGED_TABLE));
-    }
     let mut bytes = encoding::encode(&records);
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     let write = || {
@@ -43,7 +39,14 @@ pub(super) fn request(path: &Path, records: &[(Bytes, Bytes)], damage: &Fault) -
         fs::rename(path.join(MARKER_UNFINISHED), path.join(MARKER))?;
         File::open(path)?.sync_all()
     };
-    write().map_err(|error| Fault::io(format!("writing {}", path.join(MARKER).display()), error))
+    write().map_err(|error| Fault::io(format!("writing {}", path.join(MARKER).display()), error))?;
+    // The copy is only for inspection, and a failing or full disk may not allow it.
+    if let Some(table) = named_table(&damage.to_string()).map(|name| path.join(name)).filter(|table| table.exists())
+        && fs::copy(table, path.join(DAMAGED_TABLE)).is_err()
+    {
+        let _ = fs::remove_file(path.join(DAMAGED_TABLE));
+    }
+    Ok(())
 }
 
 /// Returns the name of the table file that one of RocksDB's messages mentions.
