@@ -65,8 +65,8 @@ impl Client {
 
     /// Checks the first span of the partition that holds an internal key.
     #[doc(hidden)]
-    pub async fn check_first_span(&self, key: &[u8]) -> Result<(), Error> {
-        self.router().check_span(key, None, self.call()).await.map(drop).map_err(|error| self.failed(error))
+    pub async fn check_first_span(&self, key: &[u8]) -> Result<CheckedSpan, Error> {
+        self.router().check_span(key, None, self.call()).await.map(|(_, span)| span).map_err(|error| self.failed(error))
     }
 
     /// Asks one node for the digest of a page, on behalf of the partition's leader.

@@ -91,7 +91,8 @@ pub struct NodeOptions {
     pub engine: RocksOptions,
     /// Limits on concurrent requests.
     pub admission: AdmissionOptions,
-    /// Whether the node that leads the system partition spreads leaders over the nodes. Default true.
+    /// Whether the node that leads the system partition spreads leaders and replicas over the nodes, replaces missing replicas, and
+    /// splits and merges partitions. Default true.
     pub balance: bool,
     /// The highest cluster level that this node lets its cluster reach. While any node holds the level down, all nodes can
     /// be rolled back to the previous version of the program, and the features of higher levels are unavailable. Default:

@@ -5,7 +5,7 @@ pub(crate) mod page;
 pub(crate) mod span;
 mod verdict;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kontiki_placement::change;
@@ -107,13 +107,15 @@ async fn remove_stopped(this: &ThisNode) {
 
 /// While this node's data files are damaged, asks the leader of each of its replicas for a check, which then finds the damage.
 async fn give_up_damaged(this: &ThisNode) {
-    let mut pause = RETRY_MIN;
+    // The replicas that a check has already stopped. A further check would pass without them, and clear the finding.
+    let (mut pause, mut stopped) = (RETRY_MIN, BTreeSet::new());
     loop {
         let Some(groups) = this.groups() else { return };
         groups.all().iter().filter_map(Group::corruption).for_each(|fault| groups.note_fault(&fault));
         let damaged: Vec<_> =
             groups.damage().iter().flat_map(|_| groups.all()).map(|group| (group.partition(), group.replica())).collect();
         drop(groups);
+        stopped.retain(|replica| damaged.contains(replica));
         let mut has_tried = false;
         for (partition, replica) in damaged {
             let map = this.map_copy().current();
@@ -122,9 +124,18 @@ async fn give_up_damaged(this: &ThisNode) {
             let request = async {
                 let client = this.client(CALL_WITHIN)?;
                 match own.role {
-                    Role::Voter => client.check_first_span(&descriptor.range.start).await,
+                    Role::Voter if stopped.contains(&(partition, replica)) => Ok(()),
+                    Role::Voter => {
+                        let finding = client.check_first_span(&descriptor.range.start).await?.finding;
+                        stopped.extend(finding.iter().flat_map(|finding| &finding.replaced).map(|one| (partition, one.id)));
+                        Ok(())
+                    }
                     Role::Joining => client.change_replicas(partition, descriptor.epoch.conf, vec![], vec![replica]).await,
-                    Role::Leaving => Ok(()),
+                    // A damaged leader cannot send the snapshot that its successor waits for.
+                    Role::Leaving => match this.replica(partition).filter(Group::is_leader) {
+                        Some(group) => Ok(group.hand_over(|_| true, 0).await?),
+                        None => Ok(()),
+                    },
                 }
             };
             has_tried = true;

@@ -15,16 +15,16 @@ use super::Groups;
 use crate::log::exec::try_blocking;
 use crate::replica::group::Group;
 
-/// A replica can be replaced only if a majority agrees without it.
-const VOTERS_MIN: usize = 3;
+/// A replica can be replaced only if this many others can agree without it.
+const OTHER_VOTERS_MIN: usize = 2;
 
 impl Groups {
     /// Starts a rebuild if the fault means that the engine's files are damaged, and if all replicas of this node can be replaced.
     pub fn note_fault(&self, fault: &Fault) {
         let is_replaceable = |group: &Group| {
             let descriptor = group.descriptor();
-            descriptor.node_of(group.replica()).is_none()
-                || descriptor.replicas.iter().filter(|replica| replica.votes()).count() >= VOTERS_MIN
+            let others = descriptor.replicas.iter().filter(|replica| replica.votes() && replica.id != group.replica());
+            descriptor.node_of(group.replica()).is_none() || others.count() >= OTHER_VOTERS_MIN
         };
         if self.engine().is_damage(fault)
             && self.level().allows(Level::REPLICA_CHECKS)
@@ -58,7 +58,7 @@ impl Groups {
         };
         try_blocking(self.exec(), "replacing the damaged engine", reset).await?;
         self.open.write().clear();
-        *self.damage.lock() = None;
+        (*self.damage.lock(), *self.closed.lock()) = (None, None);
         tracing::warn!("the damaged data files are deleted, and this node accepts replicas again");
         for (partition, _) in removed {
             self.forget(partition).await?;

@@ -130,8 +130,9 @@ impl Comparison<'_> {
                 self.report(&finding, &replies, (&from, &to)).await;
                 (state.finding, span.finding) = (Some((finding.clone(), from)), Some(finding));
             } else if !self.descriptor.is_changing() {
-                // While a stopped replica is still being replaced, the remaining ones prove nothing new.
-                state.finding.take_if(|(_, at)| from <= *at && (to.is_empty() || *at < to));
+                // Until a stopped replica has been replaced, the remaining ones prove nothing new. Placement keeps their number odd.
+                let is_replaced = |finding: &Finding| finding.replaced.is_empty() || voters % 2 == 1;
+                state.finding.take_if(|(finding, at)| is_replaced(finding) && from <= *at && (to.is_empty() || *at < to));
             }
             if span.finding.is_some() || span.is_last() || Instant::now() >= until {
                 let is_complete = agreed.is_some() && span.is_last();

@@ -13,6 +13,8 @@ use prometheus_client::registry::Unit;
 pub(super) struct CheckMetrics {
     /// The partition of each finding, and the node of each replica that it replaces. The node is empty if no majority agrees.
     findings: Vec<(String, String)>,
+    /// The number of partitions with a finding.
+    count: usize,
     /// The start of the oldest of the partitions' last complete rounds, in ms since the Unix epoch.
     completed_ms: u64,
 }
@@ -27,14 +29,15 @@ impl CheckMetrics {
             findings
                 .extend(nodes.chain(finding.replaced.is_empty().then(String::new)).map(|node| (partition.0.to_string(), node)));
         }
-        Self { findings, completed_ms: states.iter().map(|(_, state)| state.completed_ms).min().unwrap_or(0) }
+        let count = states.iter().filter(|(_, state)| state.finding.is_some()).count();
+        Self { findings, count, completed_ms: states.iter().map(|(_, state)| state.completed_ms).min().unwrap_or(0) }
     }
 }
 
 impl Collector for CheckMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let help = "Findings of replica checks in the partitions of this node";
-        encoder.encode_descriptor("replica_check_findings", help, None, MetricType::Gauge)?.encode_gauge(&self.findings.len())?;
+        encoder.encode_descriptor("replica_check_findings", help, None, MetricType::Gauge)?.encode_gauge(&self.count)?;
 
         let help = "Always 1 for each finding; the label replaced_node is empty if no majority agrees";
         let mut info = encoder.encode_descriptor("replica_check_finding_info", help, None, MetricType::Gauge)?;
