@@ -76,6 +76,8 @@ pub(super) struct State {
     pub(super) read_latencies: BTreeMap<NodeId, Duration>,
     /// How long a write takes to reach a node.
     pub(super) upload: Duration,
+    /// The extra time that opening a session takes.
+    pub(super) session_delay: Duration,
     /// All requests received, in order.
     pub(super) asked: Vec<Asked>,
     pub(super) maps_given: u32,

@@ -139,8 +139,7 @@ async fn a_large_refused_write_needs_more_time_to_be_sent_again() {
 async fn a_write_is_not_sent_if_its_session_was_slow_to_open_and_little_time_is_left() {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options()).with_timeout(Duration::from_secs(2));
-    client.refresh_map().await.expect("the map");
-    cluster.state().upload = Duration::from_millis(1500);
+    cluster.state().session_delay = Duration::from_millis(1500);
     let error = client.put("k", "v").await.expect_err("too slow");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert_eq!((cluster.state().sessions_opened, cluster.writes_asked().len()), (1, 0));

@@ -77,13 +77,18 @@ impl Endpoint for Node {
     }
 
     fn open_session(&self, route: Route, _: Duration) -> Answer<SessionId> {
-        self.answer(move |id, state| {
+        let delay = self.cluster.state().session_delay;
+        let opened = self.answer(move |id, state| {
             let partition = state.enter(id, route, true)?;
             partition.clock += 1;
             let session = SessionId { partition: route.partition, opened: Version(partition.clock) };
             partition.sessions.insert(session, Remembered::default());
             state.sessions_opened += 1;
             Ok(session)
+        });
+        Box::pin(async move {
+            tokio::time::sleep(delay).await;
+            opened.await
         })
     }
 
