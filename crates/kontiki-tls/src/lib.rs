@@ -35,7 +35,7 @@ mod x509;
 pub use certificates::{Certificates, Pem};
 pub use guard::{Credentials, Guard, Io, NodeCredentials, Own, READ_BUFFER_BYTES, TLS_FIRST_BYTE};
 pub use issue::{Issued, NODE_HOST};
-pub use secret::Secret;
+pub use secret::{Secret, is_same_secret};
 pub use tls::Tls;
 pub use token::UserToken;
 pub use x509::sha256;

@@ -93,3 +93,8 @@ impl FromStr for Secret {
         this.read().map(|_| this)
     }
 }
+
+/// Compares two secrets in constant time, so that the timing does not reveal where they differ.
+pub fn is_same_secret(given: &str, secret: &str) -> bool {
+    aws_lc_rs::constant_time::verify_slices_are_equal(given.as_bytes(), secret.as_bytes()).is_ok()
+}

@@ -30,7 +30,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kontiki", &["kontiki-server", "kontiki-client", "kontiki-console", "kontiki-recipes", "kontiki-testing", "kontiki-types"]),
     ("kontiki-recipes", &["kontiki-client", "kontiki-types"]),
     ("kontiki-console", &["kontiki-client", "kontiki-types"]),
-    ("kontiki-cli", &["kontiki", "kontiki-client", "kontiki-etcd", "kontiki-recipes"]),
+    ("kontiki-cli", &["kontiki", "kontiki-client", "kontiki-etcd", "kontiki-recipes", "kontiki-tls"]),
     ("kontiki-etcd", &["kontiki-client", "kontiki-proto", "kontiki-types"]),
     (
         "kontiki-chaos",

@@ -12,7 +12,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use aws_lc_rs::constant_time::verify_slices_are_equal;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -21,6 +20,7 @@ use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use kontiki::Client;
 use kontiki::console::Console;
+use kontiki_tls::is_same_secret;
 use nix::sys::signal::Signal;
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -76,9 +76,4 @@ async fn answer(State(gate): State<Arc<Gate>>, request: Request) -> Response {
         return (StatusCode::FORBIDDEN, [(CACHE_CONTROL, "no-store")], why).into_response();
     }
     gate.console.respond(&request).await.map(Body::from)
-}
-
-/// Compares two secrets in constant time, so that the timing does not reveal where they differ.
-fn is_same_secret(given: &str, secret: &str) -> bool {
-    verify_slices_are_equal(given.as_bytes(), secret.as_bytes()).is_ok()
 }
