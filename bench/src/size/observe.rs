@@ -149,10 +149,12 @@ pub(super) async fn console(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
 }
 
 async fn split(run: &Run<'_>, cluster: &Cluster) -> Result<(), Failure> {
-    (run.say)(&format!("splitting into {CONSOLE_PARTITIONS} partitions"));
     for number in 1..CONSOLE_PARTITIONS {
+        if number % 20 == 1 {
+            (run.say)(&format!("splitting: {number} of {CONSOLE_PARTITIONS} partitions"));
+        }
         let at = (u16::MAX / CONSOLE_PARTITIONS * number).to_be_bytes().to_vec();
         cluster.client.split_at(at).await.map_err(Failure::doing("splitting"))?;
     }
-    cluster.await_compactions(run).await
+    Ok(())
 }

@@ -82,7 +82,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "kontiki-types",
         ],
     ),
-    ("kontiki-bench", &["kontiki", "kontiki-client", "kontiki-recipes", "kontiki-tls"]),
+    ("kontiki-bench", &["kontiki", "kontiki-client", "kontiki-console", "kontiki-recipes", "kontiki-tls"]),
     ("kontiki-micro", &["kontiki-bench", "kontiki-client", "kontiki-storage", "kontiki-testing", "kontiki-types"]),
 ];
 
