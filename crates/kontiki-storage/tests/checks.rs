@@ -141,11 +141,19 @@ fn is_rejected(replies: &[Reply], words: &str) -> bool {
     matches!(replies, [Reply::Rejected(reject)] if reject.to_string().contains(words))
 }
 
+fn begun_at(index: u64) -> CheckState {
+    let mut state = CheckState::default();
+    state.begun = index;
+    state
+}
+
 /// Returns the result of the check that began at entry 1, in which the second replica differs.
 fn second_differs() -> CheckState {
     let mut finding = Finding::default();
     (finding.detail, finding.replaced) = ("it differs".to_owned(), vec![descriptor().replicas[1]]);
-    CheckState { begun: 1, finding: Some((finding, Bytes::new())), ..CheckState::default() }
+    let mut state = begun_at(1);
+    state.finding = Some((finding, Bytes::new()));
+    state
 }
 
 #[test]
@@ -172,9 +180,10 @@ fn a_stale_end_is_rejected_and_stops_no_replica() {
     }
     apply(&mut machine, 4, &[begin()]);
     assert!(is_rejected(&apply(&mut machine, 5, &[end(epoch, &second_differs())]), "another check"));
-    assert_eq!(*machine.reader().check_state(), CheckState { begun: 4, ..CheckState::default() });
+    assert_eq!(*machine.reader().check_state(), begun_at(4));
 
-    let state = CheckState { begun: 4, next: "next".into(), done_ppm: 5, started_ms: 6, completed_ms: 3, finding: None };
+    let mut state = begun_at(4);
+    (state.next, state.done_ppm, state.started_ms, state.completed_ms) = ("next".into(), 5, 6, 3);
     assert_eq!(apply(&mut machine, 6, &[end(epoch, &state)]), [Reply::None]);
     assert_eq!([&*machine.reader().check_state(), &*reopened(&place).reader().check_state()], [&state; 2]);
 }

@@ -31,6 +31,7 @@ pub enum CheckCommand {
 
 /// The progress and the result of a partition's checks. It is replicated, so a new leader continues where the last one stopped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct CheckState {
     /// The log index of the newest [`CheckCommand::Begin`].
     pub begun: u64,
@@ -101,6 +102,7 @@ impl CheckedSpan {
 
 /// A request for the checksum of one page of a replica's view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct PageRequest {
     /// The partition.
     pub partition: PartitionId,
@@ -118,8 +120,16 @@ pub struct PageRequest {
     pub saves: bool,
 }
 
+impl PageRequest {
+    /// Creates a request that saves nothing.
+    pub fn new(partition: PartitionId, replica: ReplicaId, begun: u64, (from, to): (Bytes, Bytes), bytes_max: u32) -> Self {
+        Self { partition, replica, begun, from, to, bytes_max, saves: false }
+    }
+}
+
 /// The checksum of a page. It is equal on all healthy replicas that end the page at the same position.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Digest {
     /// The position at which the page ends.
     pub to: Bytes,

@@ -14,7 +14,7 @@ use kontiki_types::check::{CheckState, ROUND_PPM};
 use kontiki_types::{CallError, Error, ErrorKind, Level, PartitionId, Role};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::span::Pace;
+use self::span::{PAGE_PAUSE, Pace};
 use crate::state::this_node::ThisNode;
 
 /// The polling interval of all loops.
@@ -52,8 +52,9 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
     let delay = period / 1000;
     sleep(delay).await;
     let mut failed_at: BTreeMap<PartitionId, Instant> = BTreeMap::new();
+    let mut pause = LOOK_EVERY;
     loop {
-        sleep(LOOK_EVERY).await;
+        sleep(std::mem::replace(&mut pause, LOOK_EVERY)).await;
         if !this.level().allows(Level::REPLICA_CHECKS) {
             continue;
         }
@@ -64,10 +65,15 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
             if !is_due(&state, this.wall_ms(), period) {
                 continue;
             }
-            let checked = timeout(SPAN_WITHIN, span::check(this, &group, state.next.clone(), Pace::BACKGROUND)).await;
-            if let Err(error) = checked.unwrap_or_else(|_| Err(CallError::unavailable("it took too long"))) {
-                tracing::debug!(%partition, %error, "a replica check is postponed");
-                failed_at.insert(partition, Instant::now());
+            let checked = timeout(SPAN_WITHIN, span::check(this, &group, state.next.clone(), Pace::in_background(period))).await;
+            match checked.unwrap_or_else(|_| Err(CallError::unavailable("it took too long"))) {
+                Ok(span) if span.is_last() => {}
+                // The next span may be due already.
+                Ok(_) => pause = PAGE_PAUSE,
+                Err(error) => {
+                    tracing::debug!(%partition, %error, "a replica check is postponed");
+                    failed_at.insert(partition, Instant::now());
+                }
             }
         }
     }
@@ -158,7 +164,11 @@ mod tests {
 
     #[test]
     fn a_round_is_spread_over_the_period() {
-        let state = |done_ppm| CheckState { started_ms: 10_000, done_ppm, ..CheckState::default() };
+        let state = |done_ppm| {
+            let mut state = CheckState::default();
+            (state.started_ms, state.done_ppm) = (10_000, done_ppm);
+            state
+        };
         let is_due_at = |done_ppm, now_ms| is_due(&state(done_ppm), now_ms, Duration::from_secs(4));
         assert!(is_due(&CheckState::default(), 1, Duration::from_secs(4)), "a partition that was never checked");
         assert!(!is_due_at(ROUND_PPM / 4, 10_999) && is_due_at(ROUND_PPM / 4, 11_000));

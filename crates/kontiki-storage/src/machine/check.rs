@@ -27,7 +27,9 @@ impl ApplyContext<'_, '_> {
                 refused(format!("a replica of {partition} that differs is about to be removed"))
             }
             CheckCommand::Begin => {
-                self.store_check(CheckState { begun: index, ..CheckState::clone(&self.state.check) }, Effect::CheckBegun);
+                let mut state = CheckState::clone(&self.state.check);
+                state.begun = index;
+                self.store_check(state, Effect::CheckBegun);
                 Ok(Reply::CheckBegun(index))
             }
             CheckCommand::End { state, .. } if state.begun != self.state.check.begun => {

@@ -31,7 +31,7 @@ impl Export {
     /// Returns the digest of the records between two [positions](kontiki_types::check). The page ends early once `bytes_max`
     /// bytes have been read. The first page also covers the descriptor, the clock and the GC horizon.
     pub fn digest(&self, from: &[u8], to: &[u8], bytes_max: usize) -> Result<Digest, Fault> {
-        let (mut checksum, mut records, mut bytes) = (crc32fast::Hasher::new(), 0, 0);
+        let (mut checksum, mut digest) = (crc32fast::Hasher::new(), Digest::default());
         if from.is_empty() {
             let header = self.header();
             checksum.update(&encoding::encode(&(&header.descriptor, header.clock, header.horizon)));
@@ -40,10 +40,11 @@ impl Export {
             checksum.update(&((key.len() as u64) << 32 | record.len() as u64).to_le_bytes());
             checksum.update(key);
             checksum.update(record);
-            records += 1;
-            bytes += (key.len() + record.len()) as u64;
+            digest.records += 1;
+            digest.bytes += (key.len() + record.len()) as u64;
         })?;
-        Ok(Digest { to, checksum: checksum.finalize(), records, bytes })
+        (digest.to, digest.checksum) = (to, checksum.finalize());
+        Ok(digest)
     }
 
     /// Returns the records of the same page as text with one line each, so that `diff` can compare two replicas. A fault ends

@@ -272,12 +272,15 @@ fn a_finding_of_a_replica_check_is_a_false_alarm() {
         Seen::of(look::Seen { nodes: vec![node] }, Lost::default())
     };
     let mut invariant = NoFinding::default();
-    let begun = CheckState { begun: 3, ..CheckState::default() };
-    let partly = CheckState { started_ms: 7, next: "k".into(), ..begun.clone() };
-    let complete = CheckState { started_ms: 7, completed_ms: 7, ..begun.clone() };
+    let mut begun = CheckState::default();
+    begun.begun = 3;
+    let (mut partly, mut complete) = (begun.clone(), begun.clone());
+    (partly.started_ms, partly.next) = (7, "k".into());
+    (complete.started_ms, complete.completed_ms) = (7, 7);
     for (state, counts) in [(&begun, (0, 0)), (&partly, (1, 0)), (&complete, (2, 1)), (&complete, (2, 1))] {
         assert_eq!((invariant.check(&with(state)), invariant.counts()), (Ok(()), counts), "{state:?}");
     }
-    let found = CheckState { finding: Some((Finding::default(), Bytes::new())), ..complete };
+    let mut found = complete;
+    found.finding = Some((Finding::default(), Bytes::new()));
     assert!(invariant.check(&with(&found)).is_err());
 }

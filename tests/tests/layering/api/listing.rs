@@ -20,6 +20,9 @@ const PUBLIC_CRATES: [&str; 6] =
 /// The enums used in the Raft log and in network messages. They may gain variants as long as only `kontiki_types` exports them.
 const LOG_AND_WIRE: &[&str] = &[
     "Bound",
+    "CheckCall",
+    "CheckCommand",
+    "CheckReply",
     "Command",
     "Condition",
     "Effect",

@@ -20,6 +20,8 @@ use crate::state::this_node::ThisNode;
 
 /// The longest timeout of the request for one page.
 const PAGE_WITHIN: Duration = Duration::from_secs(2);
+/// The pause between two pages in the background.
+pub(super) const PAGE_PAUSE: Duration = Duration::from_millis(60);
 /// The other replicas may read this many times as much as the first, because they may have compacted less.
 const SLACK: u32 = 4;
 
@@ -37,9 +39,10 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// About 4 MiB a second, in spans of 100 MiB.
-    pub(super) const BACKGROUND: Self =
-        Self { page_units: 1, pause: Duration::from_millis(60), time: Duration::from_secs(25), page_within: PAGE_WITHIN };
+    /// About 4 MiB a second, in spans of 100 MiB. A short period has shorter spans, so that one partition cannot use it up.
+    pub(super) fn in_background(period: Duration) -> Self {
+        Self { page_units: 1, pause: PAGE_PAUSE, time: (period / 8).min(Duration::from_secs(25)), page_within: PAGE_WITHIN }
+    }
 
     /// As fast as possible, for a caller that waits at most `timeout`. A page times out before the caller does, so that the
     /// error names the replica, but late enough for the caller's next attempt to get a longer timeout.
@@ -171,8 +174,9 @@ impl Comparison<'_> {
         bytes_max: u32,
         saves: bool,
     ) -> Result<PageReply, CallError> {
-        let (partition, from, to) = (self.descriptor.id, from.clone(), to.clone());
-        let request = PageRequest { partition, replica: replica.id, begun: self.begun, from, to, bytes_max, saves };
+        let partition = self.descriptor.id;
+        let mut request = PageRequest::new(partition, replica.id, self.begun, (from.clone(), to.clone()), bytes_max);
+        request.saves = saves;
         let reply = self.this.client(self.page_within)?.check_page(replica.node, request).await;
         reply.map_err(|error| {
             CallError::unavailable(format!("the replica of {partition} on {} cannot be compared: {error}", replica.node))

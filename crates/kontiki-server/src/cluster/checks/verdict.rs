@@ -60,8 +60,11 @@ mod tests {
 
     /// Compares one reply per character. Equal letters are equal digests, and `!` is damage.
     fn compared(replies: &str, voters: usize) -> String {
-        let reply =
-            |c| if c == '!' { Err("bad block".to_owned()) } else { Ok(Digest { checksum: c as u32, ..Digest::default() }) };
+        let reply = |c| {
+            let mut digest = Digest::default();
+            digest.checksum = c as u32;
+            if c == '!' { Err("bad block".to_owned()) } else { Ok(digest) }
+        };
         let replica = |id| Replica { id: ReplicaId(id), node: NodeId(id), role: Role::Voter };
         match compare(&(1..).map(replica).zip(replies.chars().map(reply)).collect::<Vec<_>>(), voters) {
             Verdict::Equal(_) => "equal".to_owned(),
