@@ -125,8 +125,9 @@ impl Router {
         let (begin, since) = (self.sessions.begin((target.partition, namespace), open), Instant::now());
         match Box::pin(tokio::time::timeout_at(call.deadline, begin)).await {
             Ok(ticket) => {
-                // Opening a session takes one commit, so the write would take as long again.
-                if ticket.is_ok() && since.elapsed() >= self.attempt_timeout / 2 {
+                // Opening a session takes one commit, so the write would take as long again. A slow failure may only mean that
+                // the leader has died, which is no reason to hold back a small write.
+                if since.elapsed() >= self.attempt_timeout / 2 && (ticket.is_ok() || !call.allowance.is_zero()) {
                     call.note_congestion(since.elapsed(), self.attempt_timeout);
                 }
                 ticket

@@ -146,6 +146,21 @@ async fn a_write_is_not_sent_if_its_session_was_slow_to_open_and_little_time_is_
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_a_large_write_is_held_back_after_its_session_has_timed_out() {
+    for (value_bytes, is_sent) in [(1, true), (1_000_000, false)] {
+        let cluster = Cluster::new(&[]);
+        let client = cluster.client(options()).with_timeout(Duration::from_secs(10));
+        cluster.state().session_delay = Duration::from_secs(60);
+        let recover = async {
+            tokio::time::sleep(Duration::from_secs(6)).await;
+            cluster.state().session_delay = Duration::ZERO;
+        };
+        let (written, ()) = tokio::join!(client.put("k", vec![7; value_bytes]), recover);
+        assert_eq!(written.map(drop).map_err(|error| error.kind()), if is_sent { Ok(()) } else { Err(ErrorKind::Unavailable) });
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_write_in_doubt_is_retried_until_its_deadline_despite_overload() {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options()).with_timeout(Duration::from_secs(10));
