@@ -142,7 +142,8 @@ async fn a_write_is_not_sent_if_its_session_was_slow_to_open_and_little_time_is_
     cluster.state().session_delay = Duration::from_millis(1500);
     let error = client.put("k", "v").await.expect_err("too slow");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert_eq!((cluster.state().sessions_opened, cluster.writes_asked().len()), (1, 0));
+    assert_eq!(cluster.state().sessions_opened, 1);
+    assert_eq!(cluster.writes_asked(), []);
 }
 
 #[tokio::test(start_paused = true)]
