@@ -11,6 +11,7 @@ KONTIKI_BIN names the program (default: the one of the dev profile). `prometheus
 import json
 import math
 import os
+import random
 import re
 import resource
 import shutil
@@ -102,6 +103,29 @@ class Drill(ExitStack):
         self.servers[node].kill()
         self.servers.pop(node).wait()
 
+    def stop(self, node: int) -> None:
+        """Stops a node cleanly, which makes it write its newest data to a table file."""
+        self.servers[node].terminate()
+        until(f"n{node} has stopped", lambda: self.servers[node].poll() is None)
+        if code := self.servers.pop(node).returncode:
+            raise DrillError(f"n{node} has exited with {code}")
+
+    def flip_bit(self, node: int, value: bytes) -> str:
+        """Flips a bit of a value in the newest table file that holds it, and returns the name of that file."""
+        middle = value[len(value) // 2 :][:32]
+        for table in sorted((self.folder / f"n{node}/data").glob("*.sst"), reverse=True):
+            content = bytearray(table.read_bytes())
+            if (at := content.find(middle)) >= 0:
+                content[at] ^= 1
+                table.write_bytes(content)
+                return table.name
+        raise DrillError(f"no table file of n{node} holds the value")
+
+    def replicas(self) -> dict[int, list[dict[str, Any]]]:
+        """Returns the replicas of each partition."""
+        partitions = json.loads(self.run("partitions", "--output", "json").stdout)["partitions"]
+        return {partition["partition"]: partition["replicas"] for partition in partitions}
+
     def break_disk(self, node: int) -> None:
         """Makes every write of the node to a file fail."""
         resource.prlimit(self.servers[node].pid, resource.RLIMIT_FSIZE, (0, 0))
@@ -174,6 +198,43 @@ def check_dashboard(drill: Drill) -> None:
     until(f"all {len(queries)} queries of the dashboard return data", without_data)
 
 
+def check_flipped_bit(drill: Drill) -> None:
+    # Random values cannot be compressed, so they can be found in a table file. Each is larger than a block, so the one in the
+    # middle shares its block with nothing that the node reads when it starts.
+    values = [random.Random(seed).randbytes(20_000) for seed in range(3)]
+    for number, value in enumerate(values):
+        drill.run("--encoding", "hex", "put", f"row/{number}".encode().hex(), value.hex())
+    # A check also waits until every replica has applied the rows.
+    until("a replica check passes", lambda: drill.run("check", check=False).returncode)
+    old = {(partition, one["replica"]) for partition, held in drill.replicas().items() for one in held if one["node"] == 3}
+    drill.stop(3)
+    table = drill.flip_bit(3, values[1])
+    drill.start(3)
+    until("n3 serves again", lambda: drill.run("status", check=False).returncode)
+    drill.expect(f"a bit is flipped in {table} of n3, and not read yet", set())
+
+    checked = drill.run("check", "--output", "json", check=False)
+    results = json.loads(checked.stdout)["partitions"] if checked.returncode == 1 else []
+    findings = [finding for result in results for finding in result["findings"]]
+    blamed = {one["node"] for finding in findings for one in finding["replaced"]}
+    if blamed != {3} or not all(table in finding["detail"] for finding in findings):
+        raise DrillError(f"`kontiki check` does not blame {table} of n3: {checked.stdout}{checked.stderr}")
+    repairing = ("KontikiNodeFault", "KontikiNodeNotReady", "KontikiPartitionsUnderReplicated", "KontikiCallsFailing")
+    drill.expect("a check finds it", {"KontikiReplicaCheckFailed"}, possible=repairing)
+
+    def unrepaired() -> list[int]:
+        return [
+            partition
+            for partition, held in drill.replicas().items()
+            if sum(one["role"] == "voter" and (partition, one["replica"]) not in old for one in held) != len(NODES)
+        ]
+
+    until("n3 has new replicas of all partitions", unrepaired)
+    drill.expect("the finding outlasts the repair", {"KontikiReplicaCheckFailed"})
+    drill.run("check")
+    drill.expect("a second check passes", set())
+
+
 def check_lost_nodes(drill: Drill) -> None:
     until("all replicas are idle", lambda: not drill.has_data("sum(kontiki_partitions_resting) == sum(kontiki_partitions)"))
     drill.kill(3)
@@ -238,6 +299,8 @@ def main() -> None:
             drill.start_prometheus()
             check_dashboard(drill)
             drill.expect("the cluster is healthy", set())
+            # Each restart adds a table file. With more of them, a compaction would find the flipped bit before the check does.
+            check_flipped_bit(drill)
             check_lost_nodes(drill)
             check_broken_disk(drill)
             check_overload(drill)
