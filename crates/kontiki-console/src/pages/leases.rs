@@ -47,7 +47,7 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error
         (locks)
         h2 { "Leases" }
         @if leases.is_empty() {
-            (layout::empty("There are no leases."))
+            (layout::empty("There are no leases that you may see."))
         } @else {
             (layout::table(&["Lease", "Home key", ">Keys", ">TTL", ">Time left"], rows))
         }
@@ -85,7 +85,7 @@ async fn locks(client: &Client, query: &Query, leases: &[LeaseStatus], are_more:
         h2 { "Locks and elections" }
         @if are_more { p.muted { "There are too many leases for one page, so locks and waiters may be missing here." } }
         @if locks.is_empty() {
-            (layout::empty("No lock is held."))
+            (layout::empty("There are no locks that you may see."))
         } @else {
             (layout::table(&["Name", ">Waiting", "Holder queued at", ">Fencing token"], rows))
         }

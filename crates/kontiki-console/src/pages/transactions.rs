@@ -38,7 +38,7 @@ pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
         h1 { "Transactions" small { "over several partitions, oldest first" } }
         @for (title, detail) in &missing { (layout::notice(Tone::Warning, title, detail)) }
         @if all.is_empty() {
-            (layout::empty("No transaction is in progress."))
+            (layout::empty("No leader has reported a transaction in progress."))
         } @else {
             (layout::table(&["Transaction", "Partition", "State", ">Locks", ">Age", "Anchor"], rows))
         }
