@@ -43,6 +43,8 @@ pub(crate) struct Call {
     pub(super) last_target: Option<(PartitionId, NodeId)>,
     /// Boxed, because every call moves this struct several times and few calls have an error.
     pub(super) last_error: Option<Box<CallError>>,
+    /// The error that preceded the latest redirects, if the last attempt was redirected.
+    before_redirect: Option<Box<CallError>>,
     /// Whether an attempt so far may have been applied.
     pub(super) may_be_applied: bool,
     /// The name of a call that reads or writes data, and its span if it is traced.
@@ -69,6 +71,7 @@ impl Call {
             turn: 0,
             last_target: None,
             last_error: None,
+            before_redirect: None,
             may_be_applied: false,
             operation: None,
             span: None,
@@ -111,6 +114,8 @@ impl Call {
         if self.reserve.is_zero() || self.may_be_applied || self.left() >= self.reserve {
             return Ok(());
         }
+        // A redirect does not explain why the call ends here.
+        self.last_error = self.before_redirect.take().or(self.last_error.take());
         if self.last_error.is_none() {
             self.note_error(CallError::unavailable("opening a session left too little time for the write"));
         }
@@ -119,7 +124,9 @@ impl Call {
 
     /// Records why the last attempt failed.
     pub(super) fn note_error(&mut self, error: CallError) {
-        self.last_error = Some(Box::new(error));
+        let is_redirect = matches!(error, CallError::Retry(Retry::NotLeader { leader: Some(_), .. }));
+        let earlier = self.last_error.replace(Box::new(error));
+        self.before_redirect = self.before_redirect.take().or(earlier).filter(|_| is_redirect);
     }
 
     /// Records that an attempt at a node timed out.
@@ -158,7 +165,9 @@ impl Call {
     /// Returns the error for a passed deadline. It is ambiguous if any attempt may have been applied. Otherwise the request
     /// was definitely not applied.
     pub(super) fn expired(&self) -> CallError {
-        let (timeout, attempts) = (self.timeout, self.attempts);
+        // A sub-call's timeout is what was left of its parent's, to the nanosecond.
+        let timeout = Duration::from_millis(self.timeout.as_micros().div_ceil(1000).try_into().unwrap_or(u64::MAX));
+        let attempts = self.attempts;
         let reason = format!("no answer within {timeout:?}, after {attempts} attempts; the last: {}", self.last());
         match self.last_error.as_deref() {
             _ if self.may_be_applied => CallError::ambiguous(reason),

@@ -162,6 +162,19 @@ async fn only_a_large_write_is_held_back_after_its_session_has_timed_out() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_redirect_does_not_hide_the_overload_that_ends_a_write() {
+    let cluster = Cluster::new(&[]);
+    let client = cluster.client(options()).with_timeout(Duration::from_secs(10));
+    let leader = Some(NodeId(1));
+    let partition = client.put("k", "v").await.map(|_| client.map().partitions.last().expect("a partition").id).expect("put");
+    let full = CallError::from(Retry::Overloaded { what: "proposals".into(), limit: 8, retry_after_ms: 200 });
+    cluster.state().faults.push_back(Fault::Fail(full));
+    cluster.state().faults.extend(vec![Fault::Fail(Retry::NotLeader { partition, leader }.into()); 1000]);
+    let error = client.put("k", "v").await.expect_err("never accepted");
+    assert_eq!(error.kind(), ErrorKind::Overloaded, "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_write_in_doubt_is_retried_until_its_deadline_despite_overload() {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options()).with_timeout(Duration::from_secs(10));

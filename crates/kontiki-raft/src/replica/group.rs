@@ -311,7 +311,10 @@ impl Group {
 
     /// Replicates and applies one command. The caller must check the limits.
     pub(crate) async fn propose(&self, command: Command<Bytes>) -> Result<Reply, CallError> {
-        self.inner.proposer.command(command).await
+        match self.inner.proposer.command(command).await {
+            Err(error @ CallError::Retry(Retry::Overloaded { .. })) => Err(Box::pin(self.refusal(error)).await),
+            result => result,
+        }
     }
 
     /// Writes the group's first membership entry. Call it on exactly one replica of a new group. Does nothing if the group
@@ -340,7 +343,7 @@ impl Group {
     pub async fn open_session(&self) -> Result<SessionId, CallError> {
         self.leads().await?;
         let command = Command::OpenSession { stamp_ms: (self.inner.wall_ms)() };
-        match self.inner.proposer.command(command).await? {
+        match self.propose(command).await? {
             Reply::SessionOpened(session) => Ok(session),
             other => Err(unexpected(other)),
         }
@@ -350,7 +353,7 @@ impl Group {
     pub async fn advance_clock(&self, to: Version) -> Result<Version, CallError> {
         self.leads().await?;
         self.check_not_far_ahead(to)?;
-        match self.inner.proposer.command(Command::AdvanceClock { to }).await? {
+        match self.propose(Command::AdvanceClock { to }).await? {
             Reply::Clock(clock) => Ok(clock),
             other => Err(unexpected(other)),
         }

@@ -357,7 +357,7 @@ impl Packer {
             done(Err(CallError::unavailable(format!("the replica of {partition} has stopped: {fatal}"))));
             return;
         }
-        let bypass = self.bypass.clone();
+        let (bypass, lease) = (self.bypass.clone(), self.quiescence.lease());
         worker::spawn(async move {
             let reply = async {
                 let noted = async {
@@ -373,7 +373,7 @@ impl Packer {
             };
             let result = match bypass.or(reply).await {
                 Some(Ok(Ok(response))) => Ok(response.data),
-                Some(Ok(Err(error))) => Err(write_error(partition, error)),
+                Some(Ok(Err(error))) => Err(write_error(partition, lease, error)),
                 Some(Err(_)) => {
                     Err(CallError::ambiguous(format!("the replica of {partition} stopped while the entry was under way")))
                 }
@@ -464,13 +464,11 @@ fn command_of(steps: Vec<Step<Bytes>>, after: Version, stamp_ms: u64) -> Command
     Command::Writes { stamp_ms, writes: writes.collect() }
 }
 
-fn write_error(partition: PartitionId, error: ClientWriteError<TypeConfig>) -> CallError {
+fn write_error(partition: PartitionId, lease: Duration, error: ClientWriteError<TypeConfig>) -> CallError {
     match error {
-        // This replica is the leader, but no majority has replied to it recently. Another leader may be elected, unless the
-        // disks of all nodes are stalled.
-        ClientWriteError::ForwardToLeader(ForwardToLeader { reason: ForwardReason::LeaseExpired, .. }) => CallError::unavailable(
-            format!("no majority of {partition} answers its leader: nodes are down, or their disks or the network are stalled"),
-        ),
+        // This replica is the leader, but no majority has answered its appends recently. `Group::refusal` replaces this error
+        // unless the majority is only slow.
+        ClientWriteError::ForwardToLeader(ForwardToLeader { reason: ForwardReason::LeaseExpired, .. }) => waited_too_long(lease),
         ClientWriteError::ForwardToLeader(forward) => {
             let leader = forward.leader_node.map(|node| NodeId(node.node));
             CallError::Retry(Retry::NotLeader { partition, leader })

@@ -176,7 +176,7 @@ impl Check {
 }
 
 /// Returns whether these replicas and the leader form a majority of each voter set.
-fn is_quorum(members: &StoredMembership, leader: ReplicaId, others: &[u64]) -> bool {
+pub(super) fn is_quorum(members: &StoredMembership, leader: ReplicaId, others: &[u64]) -> bool {
     let counts = |voter: &&u64| **voter == leader.0 || others.contains(voter);
     members.membership().get_joint_config().iter().all(|set| set.iter().filter(counts).count() > set.len() / 2)
 }

@@ -12,11 +12,12 @@ use kontiki_types::report::{Millis, StageTime};
 use kontiki_types::txn::{Step, StepReply, TxnStep};
 use kontiki_types::{CallError, Epoch, NodeId, Op, PartitionId, Reply, Retry, Version, Write, WriteReply, limits};
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{Duration, Instant, timeout_at};
+use tokio::time::{Duration, Instant, timeout, timeout_at};
 
 use super::{Group, LOCK_WAIT_MAX, unexpected};
 use crate::replica::claims::Claim;
 use crate::replica::proposer::overloaded;
+use crate::replica::read_index::is_quorum;
 use crate::replica::timeline::Causes;
 
 /// How long a small `Prepare` may wait in the proposal queue. This is half of the transaction coordinator's timeout for one
@@ -25,6 +26,10 @@ const PREPARE_PATIENCE: Duration = Duration::from_secs(1);
 /// How long a `Prepare` waits for expiring keys to be deleted. This is half of the timeout of the transaction's locks in other
 /// partitions.
 const EXPIRY_PATIENCE: Duration = Duration::from_millis(limits::LOCK_PATIENCE_MS / 2);
+/// A majority that takes longer than this to answer an append counts as lost, not as slow.
+const SLOW_MAJORITY_WITHIN: Duration = Duration::from_secs(4);
+/// How long a refusal waits for a leadership check. The callers of an isolated leader lose this time in finding its successor.
+const CHECK_WITHIN: Duration = Duration::from_millis(50);
 
 impl Group {
     /// Replicates and applies one write, and returns its reply. Works only on the leader. The caller must check the limits.
@@ -113,7 +118,7 @@ impl Group {
                 }
                 Ok((StepReply::Rejected(reject), _)) => return Err(reject.into()),
                 Ok((reply, _)) => return Ok(reply),
-                Err(error @ CallError::Retry(Retry::Overloaded { .. })) => return Err(self.outage().unwrap_or(error)),
+                Err(error @ CallError::Retry(Retry::Overloaded { .. })) => return Err(Box::pin(self.refusal(error)).await),
                 Err(error) => return Err(self.named(error).await),
             };
             // Release the reserved memory before waiting, because the lock's holder may need it in order to finish.
@@ -142,16 +147,42 @@ impl Group {
         }
     }
 
-    /// Returns an `Unavailable` error if the proposal queue is stuck because the disk hangs or the quorum is lost. That error
+    /// Returns the error for a write that could not be proposed: `overloaded`, unless there is an [outage](Group::outage).
+    pub(super) async fn refusal(&self, overloaded: CallError) -> CallError {
+        // A follower answers appends only once it has stored them, but it answers a leadership check at once. So the check tells
+        // a slow majority from a lost one. Its replies are recorded, and its result does not matter.
+        if self.disk().hang().is_none() && self.has_working_majority() && !self.is_confirmed() {
+            let _ = timeout(CHECK_WITHIN, self.inner.read_index.wait()).await;
+        }
+        self.outage().unwrap_or(overloaded)
+    }
+
+    /// Returns an `Unavailable` error if no write can be proposed because the disk hangs or the quorum is lost. That error
     /// replaces `Overloaded`, after which a caller retries on the same node and would never find the successor of an isolated
     /// leader.
     pub(super) fn outage(&self) -> Option<CallError> {
         if let Some(hang) = self.disk().hang() {
             return Some(CallError::unavailable(hang.to_string()));
         }
-        let confirmed_ago = self.led_ago(&self.raft().metrics().borrow_watched());
-        let is_confirmed = self.is_leader() && confirmed_ago.is_some_and(|ago| ago <= self.quiescence().lease());
-        (!is_confirmed).then(|| CallError::unavailable(format!("no majority of {} answers its leader", self.partition())))
+        if self.has_working_majority() && self.is_confirmed() {
+            return None;
+        }
+        let why = "nodes are down, or their disks or the network are stalled";
+        Some(CallError::unavailable(format!("no majority of {} answers its leader: {why}", self.partition())))
+    }
+
+    /// Returns whether a majority has confirmed this leader within its lease.
+    fn is_confirmed(&self) -> bool {
+        self.led_ago(&self.raft().metrics().borrow_watched()).is_some_and(|ago| ago <= self.quiescence().lease())
+    }
+
+    /// Returns whether this replica is the leader, and a majority has answered its appends or heartbeats lately.
+    fn has_working_majority(&self) -> bool {
+        let watched = self.raft().metrics();
+        let now = watched.borrow_watched();
+        let since = Instant::now().checked_sub(SLOW_MAJORITY_WITHIN.max(self.quiescence().lease()));
+        let alive: Vec<_> = self.acknowledged().alive_since(now.current_term, since).iter().map(|replica| replica.0).collect();
+        now.state.is_leader() && is_quorum(&now.membership_config, self.replica(), &alive)
     }
 
     /// Marks the keys of a writer that is blocked by a lock as awaited, so that new transactions let the writer go first.
