@@ -103,7 +103,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
     }
 
     /// Returns an error while the key is absent or does not parse, in which case [`Watched::get`] returns an older value.
-    /// The error is also logged.
+    /// The problem is also logged, without details, because they may quote the value.
     pub fn problem(&self) -> Option<Error> {
         self.known.now().problem
     }
@@ -156,7 +156,8 @@ fn know<T: DeserializeOwned>(key: &[u8], rows: &Rows, old: Option<&Known<T>>) ->
         (Ok(value), _) => Ok(Known { good: Arc::new(value), version: seen, problem: None, seen }),
         (Err(error), None) => Err(error),
         (Err(error), Some(old)) => {
-            tracing::error!(%error, "the last good value stays in use");
+            // The error may quote the value, which must not reach the log.
+            tracing::error!(key = %key::display(key), "the value is missing or invalid; the last good one stays in use");
             Ok(Known { problem: Some(error), seen, ..old.clone() })
         }
     }

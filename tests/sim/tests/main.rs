@@ -2,8 +2,10 @@
 
 mod budgets;
 mod older_copy;
+mod overload;
 mod replica_checks;
 mod seeds;
 mod slow_calls;
+mod spans;
 
 kontiki_testing::deterministic!();
