@@ -29,7 +29,6 @@ use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt as _};
 use kontiki_client::{Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Joined, NodeStatus};
-use kontiki_observe::Stopwatch;
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, Need, OnBehalf, Refusals, Users};
 use kontiki_types::check::{CheckCall, CheckReply};
 use kontiki_types::command::Route;
@@ -49,7 +48,7 @@ use kontiki_types::{
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::report::Ended;
+use self::report::Timed;
 use crate::cluster::namespaces::{pinning, usage};
 use crate::cluster::{access_change, changes};
 use crate::state::origin::Origin;
@@ -204,25 +203,16 @@ impl Local {
         if self.this.lags_behind(&self.origin) {
             Box::pin(self.this.catch_up(&self.origin)).await?;
         }
-        let mut stopwatch = Stopwatch::start(since);
-        if let Some(partition) = partition.filter(|_| kontiki_observe::may_trace()) {
-            stopwatch.trace(self.span(operation, partition));
-        }
+        let mut timed = Timed::start(self, operation, partition, since);
         let result = tokio::select! {
             biased;
-            done = timeout(within, poll_fn(|cx| stopwatch.poll(work.as_mut(), cx))) => match done {
+            done = timeout(within, poll_fn(|cx| timed.stopwatch.poll(work.as_mut(), cx))) => match done {
                 Ok(done) => done,
                 Err(_) => Err(late(format!("{} did not finish within {} ms", self.this.node(), within.as_millis()))),
             },
             () = self.this.cut().cancelled() => Err(late(format!("{} was stopped meanwhile", self.this.node()))),
         };
-        let at = Instant::now();
-        let took = at - since;
-        if let Some(partition) = partition
-            && (took >= self.this.slow_calls().threshold || kontiki_observe::is_explaining() || stopwatch.span().is_some())
-        {
-            self.report(&Ended { operation, partition, took, at, error: result.as_ref().err() }, &mut stopwatch);
-        }
+        let took = timed.end(result.as_ref().err());
         if self.on_follower {
             self.this.metrics().follower_read(result.is_ok());
         }

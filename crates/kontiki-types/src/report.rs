@@ -121,7 +121,7 @@ pub struct CallReport {
     pub took: Duration,
     /// Its stages, the longest first.
     pub stages: Vec<StageTime>,
-    /// If the call failed, the name of its `ErrorKind`.
+    /// If the call failed, the name of its `ErrorKind`, or `cancelled` if its caller stopped waiting.
     pub error: Option<String>,
 }
 

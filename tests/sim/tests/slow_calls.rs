@@ -8,7 +8,7 @@ use kontiki_raft::RaftOptions;
 use kontiki_testing::{Cluster, Outcome};
 use kontiki_types::txn::{Part, StepReply, TxnId, TxnStep};
 use kontiki_types::{NodeId, Op, PartitionId, key};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// A key of the partition that n1 leads, and one of the partition that n2 leads.
 const KEY: &str = "a-private-key";
@@ -171,6 +171,23 @@ fn a_write_without_a_majority_names_the_silent_followers() {
             report.error.as_deref() == Some("ambiguous") && cause(report, Stage::Commit).is_some_and(names_both)
         };
         expect_one(&client, &explanation, "a commit that waits for n2 and n3", fits).await
+    });
+}
+
+#[test]
+fn a_slow_call_is_reported_if_its_caller_stops_waiting() {
+    run(|cluster, client| async move {
+        let embedded = cluster.on(N1, |node| async move { node.client() }).await?;
+        let writer = embedded.clone();
+        cluster.on(N1, |_| async move { writer.put(KEY, VALUE).await }).await??;
+        cluster.hold([N1], [N2, N3]).await?;
+        let written = cluster.on(N1, |_| async move { timeout(2 * SLOW, embedded.put(KEY, VALUE)).await }).await?;
+        assert!(written.is_err(), "{written:?}");
+        cluster.heal().await;
+        let reports = listed(&client).await?;
+        let fits = |report: &CallReport| report.error.as_deref() == Some("cancelled") && cause(report, Stage::Commit).is_some();
+        assert!(reports.iter().any(fits), "{}", shown(&reports));
+        Ok(())
     });
 }
 

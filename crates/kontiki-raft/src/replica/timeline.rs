@@ -156,7 +156,11 @@ impl Commit {
         let Some((node, answered_at)) = self.follower else { return own };
         let after = answered_at - proposed_at;
         let follower = format!("{node} answered after {}", Millis::from(after));
-        if self.own_fsync.is_none_or(|took| took > after) {
+        let total = self.at - proposed_at;
+        let rest = self.own_fsync.map(|took| total.saturating_sub(took.max(after))).filter(|rest| *rest > total / 2);
+        if let Some(rest) = rest {
+            format!("this node waited {} for a processor or an earlier fsync; {follower}; {own}", Millis::from(rest))
+        } else if self.own_fsync.is_none_or(|took| took > after) {
             format!("{own}; {follower}")
         } else {
             format!("{follower}{}; {own}", peer(node))
@@ -195,6 +199,14 @@ mod tests {
         assert_eq!(told(&recent, start, 100, 450), [&queue, commit, "apply 20 ms", "reply 30 ms"]);
         assert_eq!(told(&recent, start, 500, 900), ["commit 400 ms (no answer from n2)"]);
         assert_eq!(told(&recent, start, 600, 900), ["queue 300 ms (behind an entry with commit 400 ms (no answer from n2))"]);
+    }
+
+    #[test]
+    fn a_commit_that_neither_a_follower_nor_its_fsync_explains_blames_the_leader() {
+        let (mut recent, start) = (Recent::default(), Instant::now());
+        recent.push(entry(start, [0, 0, 400, 400], (20, 10)));
+        let cause = "this node waited 380 ms for a processor or an earlier fsync; n3 answered after 20 ms; own fsync 10 ms";
+        assert_eq!(told(&recent, start, 0, 400), [format!("commit 400 ms ({cause})")]);
     }
 
     #[test]

@@ -12,28 +12,77 @@ use tracing::{Span, debug_span};
 
 use super::Local;
 
+/// Times a call, and reports it when it ends. A slow call is also reported if its caller stops waiting for it.
+pub(super) struct Timed<'a> {
+    pub(super) stopwatch: Stopwatch,
+    local: &'a Local,
+    operation: &'static str,
+    /// `None` for a call that is never reported, and once the call has ended.
+    partition: Option<PartitionId>,
+    since: Instant,
+}
+
+impl<'a> Timed<'a> {
+    #[inline]
+    pub(super) fn start(local: &'a Local, operation: &'static str, partition: Option<PartitionId>, since: Instant) -> Self {
+        let mut stopwatch = Stopwatch::start(since);
+        if let Some(partition) = partition.filter(|_| kontiki_observe::may_trace()) {
+            stopwatch.trace(local.span(operation, partition));
+        }
+        Self { stopwatch, local, operation, partition, since }
+    }
+
+    /// Ends the call, and returns its duration.
+    #[inline]
+    pub(super) fn end(&mut self, error: Option<&CallError>) -> Duration {
+        self.end_with(|| error.map(|error| Error::from(error.clone()).kind().name()))
+    }
+
+    #[inline]
+    fn end_with(&mut self, error: impl FnOnce() -> Option<&'static str>) -> Duration {
+        let at = Instant::now();
+        let took = at - self.since;
+        let is_slow = took >= self.local.this.slow_calls().threshold;
+        if let Some(partition) = self.partition.take()
+            && (is_slow || kontiki_observe::is_explaining() || self.stopwatch.span().is_some())
+        {
+            self.local.report(&Ended { operation: self.operation, partition, took, at, error: error() }, &mut self.stopwatch);
+        }
+        took
+    }
+}
+
+impl Drop for Timed<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        if self.partition.is_some() && !std::thread::panicking() {
+            self.end_with(|| Some("cancelled"));
+        }
+    }
+}
+
 /// A call that has just ended.
-pub(super) struct Ended<'a> {
-    pub(super) operation: &'static str,
-    pub(super) partition: PartitionId,
-    pub(super) took: Duration,
-    pub(super) at: Instant,
-    pub(super) error: Option<&'a CallError>,
+struct Ended {
+    operation: &'static str,
+    partition: PartitionId,
+    took: Duration,
+    at: Instant,
+    error: Option<&'static str>,
 }
 
 impl Local {
     /// Returns the span in which this node serves a call.
     #[cold]
-    pub(super) fn span(&self, operation: &'static str, partition: PartitionId) -> Span {
+    fn span(&self, operation: &'static str, partition: PartitionId) -> Span {
         debug_span!(target: TRACE_TARGET, "serve", operation, %partition, node = %self.this.node(), stages = Empty, error = Empty)
     }
 
     /// Gives the report of a call to its span, to its caller's explanation and, if it was slow, to the node's list.
     #[cold]
-    pub(super) fn report(&self, call: &Ended<'_>, stopwatch: &mut Stopwatch) {
+    fn report(&self, call: &Ended, stopwatch: &mut Stopwatch) {
         let mut report = CallReport::new(call.operation, call.took);
         report.partition = Some(call.partition);
-        report.error = call.error.map(|error| Error::from(error.clone()).kind().name().to_owned());
+        report.error = call.error.map(str::to_owned);
         for (stage, mut took) in stopwatch.stop(call.at) {
             if stage == Stage::Commit {
                 for part in self.stages_of_write(call, stopwatch) {
@@ -65,7 +114,7 @@ impl Local {
         kontiki_observe::collect(report);
     }
 
-    fn stages_of_write(&self, call: &Ended<'_>, stopwatch: &Stopwatch) -> Vec<StageTime> {
+    fn stages_of_write(&self, call: &Ended, stopwatch: &Stopwatch) -> Vec<StageTime> {
         let (Some(group), Some(queued_at)) = (self.this.replica(call.partition), stopwatch.queued_at()) else {
             return Vec::new();
         };
