@@ -178,6 +178,10 @@ impl Group {
         if let Some(hang) = self.disk().refusal_of_appends() {
             return Err(TransportError::Unreachable(hang.to_string()));
         }
+        // openraft would log an error for every heartbeat that it cannot pass to a stopped core.
+        if self.has_ended() {
+            return Err(super::inbound::stopped(&self.fault().unwrap_or_else(|| "it was shut down".to_owned())));
+        }
         self.check_may_replay(&request)?;
         let is_empty = request.entries.is_empty();
         let reply = self.raft().append_entries(request).await.map_err(|error| super::inbound::stopped(&error))?;

@@ -103,6 +103,21 @@ fn two_of_five_replicas_that_agree_with_each_other_are_replaced() {
 }
 
 #[test]
+fn the_span_with_a_malformed_record_is_saved_before_its_replica_is_replaced() {
+    run(Cluster::builder().machines(|host| host.set_check_period(Duration::MAX)), |scene| async move {
+        let before = scene.descriptor().await?;
+        scene.add_malformed_record(N3)?;
+        let finding = scene.first_finding().await?.ok_or("no finding")?;
+        assert!(finding.detail.contains("a record is wrong"), "{finding:?}");
+        for node in [N1, N2, N3] {
+            assert!(scene.saved(node)?.contains(KEY), "on {node}");
+        }
+        scene.until_replaced(&before, &before.replicas[2..]).await?;
+        scene.expect_healthy().await
+    });
+}
+
+#[test]
 fn a_stopped_replica_serves_no_read_and_its_repair_survives_crashes() {
     run(Cluster::builder(), |scene| async move {
         let before = scene.descriptor().await?;

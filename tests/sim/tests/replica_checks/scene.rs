@@ -73,6 +73,13 @@ impl Scene {
         Ok(engine.write(&batch).and_then(|()| engine.flush())?)
     }
 
+    /// Durably adds an old version of [`KEY`], with a record that does not parse, to one node's engine.
+    pub(super) fn add_malformed_record(&self, node: NodeId) -> Outcome {
+        let (engine, mut batch) = (self.cluster.host(node)?.engine(), Batch::new());
+        batch.put(&Key::Data { key: internal(KEY), version: Version::ZERO }.encode(), &[u8::MAX]);
+        Ok(engine.write(&batch).and_then(|()| engine.flush())?)
+    }
+
     /// Reads [`KEY`] from one node's replica, at the weakest level. Returns `None` if the replica refuses.
     pub(super) async fn read_on(&self, node: NodeId) -> Outcome<Option<String>> {
         let route = self.descriptor_on(node).ok_or("the node has no replica")?.route();

@@ -13,6 +13,8 @@ use crate::state::this_node::ThisNode;
 const SAVED_PREFIX: &str = "check-";
 /// The number of saved pages that a node keeps.
 const SAVED_MAX: usize = 8;
+/// The start of the reply of a replica whose files are intact, but hold a malformed record.
+pub(super) const MALFORMED_RECORD: &str = "a record is wrong";
 
 /// Reads a page from the view that the replica has taken for the check.
 pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageReply, CallError> {
@@ -51,7 +53,11 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
             tracing::error!(%partition, %fault, "a check has found damage in this node's replica");
             // Other faults name a record, whose key must not appear in the finding's detail.
             let is_of_files = this.engine().is_some_and(|engine| engine.is_damage(&fault));
-            Ok(Err(if is_of_files { fault.to_string() } else { format!("a record is wrong; the log of {node} has the details") }))
+            Ok(Err(if is_of_files {
+                fault.to_string()
+            } else {
+                format!("{MALFORMED_RECORD}; the log of {node} has the details")
+            }))
         }
         Err(fault) => Err(CallError::unavailable(format!("{node} cannot read its replica of {partition}: {fault}"))),
     }

@@ -15,6 +15,7 @@ use kontiki_types::check::{CheckState, CheckedSpan, Finding, PageReply, PageRequ
 use kontiki_types::{Bytes, CallError, Descriptor, Replica, Role};
 use tokio::time::{Instant, sleep};
 
+use super::page::MALFORMED_RECORD;
 use super::verdict::{Verdict, compare};
 use crate::state::this_node::ThisNode;
 
@@ -189,8 +190,12 @@ impl Comparison<'_> {
             if finding.replaced.is_empty() { "no majority agrees, so nothing is changed" } else { "it will be replaced" };
         tracing::error!(partition = %self.descriptor.id, span = finding.span, "a replica check has failed: {}; {outcome}", finding.detail);
         let mut digests = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
-        if digests.next().is_some_and(|first| digests.any(|other| other != first)) {
-            join_all(self.replicas.iter().map(|replica| self.ask(*replica, page, self.page_bytes * SLACK, true))).await;
+        let is_malformed = replies.iter().any(|(_, reply)| reply.as_ref().is_err_and(|why| why.starts_with(MALFORMED_RECORD)));
+        if is_malformed || digests.next().is_some_and(|first| digests.any(|other| other != first)) {
+            let saved = join_all(self.replicas.iter().map(|replica| self.ask(*replica, page, self.page_bytes * SLACK, true)));
+            for error in saved.await.into_iter().filter_map(Result::err) {
+                tracing::warn!(%error, "the span that differs may not have been saved");
+            }
         }
     }
 }
