@@ -95,6 +95,7 @@ async fn keys_and_values_stay_text() {
     }
     let refused = page(&console, "?page=keys&at=%3Cscript%3E", 400).await;
     assert!(refused.contains("`&lt;script&gt;` is not a version"), "{refused}");
+    assert!(refused.contains("<title>Keys"), "the error is not on the page that was asked for: {refused}");
 
     let earlier = page(&console, &links(&page(&console, text, 200).await, "rel=\"prev\"")[0], 200).await;
     assert!(earlier.contains("\nfirst</pre>"), "{earlier}");

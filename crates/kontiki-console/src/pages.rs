@@ -40,10 +40,7 @@ pub(crate) fn response(status: StatusCode, content_type: &'static str, body: Byt
 }
 
 pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> Response<Bytes> {
-    let (query, refused) = match Query::parse(query) {
-        Ok(query) => (query, None),
-        Err(why) => (Query::default(), Some(Error::new(ErrorKind::Invalid, why))),
-    };
+    let (query, refused) = Query::parse(query);
     let section = match query.page.as_str() {
         "style" => return response(StatusCode::OK, "text/css; charset=utf-8", include_str!("style.css").into()),
         "icon" => return response(StatusCode::OK, "image/svg+xml", include_str!("icon.svg").into()),
@@ -61,7 +58,7 @@ pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> R
     }
     let late = |_| Err(Error::new(ErrorKind::Unavailable, format!("no answer within {} s", PAGE_MAX.as_secs())));
     let answer = match refused {
-        Some(error) => Err(error),
+        Some(why) => Err(Error::new(ErrorKind::Invalid, why)),
         None => timeout(PAGE_MAX, answer(client, shows_keys, &query)).await.unwrap_or_else(late),
     };
     match answer {

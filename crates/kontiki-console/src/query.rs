@@ -30,29 +30,35 @@ pub(crate) struct Query {
 }
 
 impl Query {
-    pub(crate) fn parse(query: &str) -> Result<Self, String> {
-        let mut parsed = Self::default();
+    /// Returns the valid parameters, and what is wrong with the first invalid one.
+    pub(crate) fn parse(query: &str) -> (Self, Option<String>) {
+        let (mut parsed, mut refused) = (Self::default(), None);
         for (name, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
-            let bytes: Vec<u8> = percent_decode_str(&value.replace('+', " ")).collect();
-            let word = String::from_utf8_lossy(&bytes).trim().to_owned();
-            let wrong = |what: &str| format!("`{}` is not {what}", text::short(&bytes, 64));
-            match name {
-                "key" => parsed.key = bytes.into(),
-                "typed" => parsed.key = text::unescape(&bytes).into(),
-                "from" => parsed.from = bytes.into(),
-                _ if word.is_empty() => {}
-                "page" => parsed.page = word,
-                "namespace" => parsed.namespace = Some(word),
-                "at" => {
-                    let what = "a version or a time; give a number, or a time in UTC such as 2030-01-31 14:05:00";
-                    parsed.at = Some(version(&word).ok_or_else(|| wrong(what))?);
-                }
-                "lease" => parsed.lease = word.parse().map_err(|_| wrong("a lease id; give up to 16 hexadecimal digits"))?,
-                "before" => parsed.before = Some(word.parse().map_err(|_| wrong("the number of an audit row"))?),
-                _ => {}
-            }
+            refused = refused.or(parsed.set(name, value).err());
         }
-        Ok(parsed)
+        (parsed, refused)
+    }
+
+    fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+        let bytes: Vec<u8> = percent_decode_str(&value.replace('+', " ")).collect();
+        let word = String::from_utf8_lossy(&bytes).trim().to_owned();
+        let wrong = |what: &str| format!("`{}` is not {what}", text::short(&bytes, 64));
+        match name {
+            "key" => self.key = bytes.into(),
+            "typed" => self.key = text::unescape(&bytes).into(),
+            "from" => self.from = bytes.into(),
+            _ if word.is_empty() => {}
+            "page" => self.page = word,
+            "namespace" => self.namespace = Some(word),
+            "at" => {
+                let what = "a version or a time; give a number, or a time in UTC such as 2030-01-31 14:05:00";
+                self.at = Some(version(&word).ok_or_else(|| wrong(what))?);
+            }
+            "lease" => self.lease = word.parse().map_err(|_| wrong("a lease id; give up to 16 hexadecimal digits"))?,
+            "before" => self.before = Some(word.parse().map_err(|_| wrong("the number of an audit row"))?),
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Returns a link to a page in the same namespace.

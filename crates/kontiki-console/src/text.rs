@@ -63,9 +63,13 @@ pub(crate) fn short(key: &[u8], characters_max: usize) -> String {
     text.chars().take(half).chain(['…']).chain(text.chars().skip(count - half)).collect()
 }
 
-/// Returns a value as text, unless it is binary.
+/// Returns a value as text, unless it is binary or has characters that make a browser reorder the text.
 pub(crate) fn as_text(value: &[u8]) -> Option<&str> {
-    let is_binary = |character: char| character.is_control() && !matches!(character, '\n' | '\r' | '\t');
+    let is_binary = |character: char| match character {
+        '\n' | '\r' | '\t' => false,
+        '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => true,
+        other => other.is_control(),
+    };
     std::str::from_utf8(value).ok().filter(|text| !text.contains(is_binary))
 }
 
@@ -125,6 +129,12 @@ pub(crate) fn count(number: usize, noun: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_value_that_reorders_its_text_is_not_shown_as_text() {
+        assert_eq!(as_text("שלום\n".as_bytes()), Some("שלום\n"));
+        assert_eq!(as_text("invoice\u{202e}gpj.exe".as_bytes()), None);
+    }
 
     #[test]
     fn a_key_can_be_typed_as_it_is_shown() {

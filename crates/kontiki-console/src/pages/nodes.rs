@@ -44,7 +44,7 @@ pub(super) fn table(health: &Health) -> Markup {
                 th { (node.info.id) }
                 td { (layout::pill(tone, word)) }
                 td { code { (node.info.addr) } }
-                td { @if node.info.zone.is_empty() { "–" } @else { (node.info.zone) } }
+                td { @if node.info.zone.is_empty() { "–" } @else { (text::escape(node.info.zone.as_bytes())) } }
                 @if let Ok(status) = &node.status {
                     @let leads = health.partitions.iter().filter(|partition| partition.leader == Some(node.info.id)).count();
                     td.number { (leads) " of " (status.partitions.len()) }

@@ -20,7 +20,8 @@ pub(super) fn page(health: &Health) -> Markup {
     };
     html! {
         h1 {
-            (first.map(|status| status.cluster_name.as_str()).filter(|name| !name.is_empty()).unwrap_or("Overview"))
+            @let name = first.map(|status| status.cluster_name.as_str()).filter(|name| !name.is_empty());
+            (text::escape(name.unwrap_or("Overview").as_bytes()))
             @if let Some(status) = first {
                 small { "cluster level " (status.cluster_level) " · access " (status.access.mode) }
             }
