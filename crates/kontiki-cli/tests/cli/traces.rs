@@ -45,6 +45,13 @@ async fn a_collector_that_never_answers_delays_neither_calls_nor_the_stop() {
     let mut server = Server::start(&[], &variables, Stdio::piped()).await;
     let (mut log, mut text) = (server.child.stderr.take().expect("piped"), String::new());
     let _connection = timeout(DEADLINE, collector.accept()).await.expect("it connects in time").expect("accepted");
+    // These calls have more spans than the queue holds. A full queue that blocked would outlast their timeout.
+    let client = kontiki::Client::connect([server.addr.clone()]).await.expect("connects").with_timeout(STOPS_WITHIN);
+    let mut pace = tokio::time::interval(Duration::from_millis(1));
+    for _ in 0..6000 {
+        pace.tick().await;
+        client.get("k").await.expect("it is served");
+    }
     serves_and_stops_promptly(server).await;
     log.read_to_string(&mut text).await.expect("read");
     assert_eq!(text, "");
