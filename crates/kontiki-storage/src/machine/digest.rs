@@ -18,12 +18,6 @@ use crate::schema::{self, Key};
 /// The share of a round that the data records account for, in parts per million. The rest is a margin for the other records and
 /// for interruptions.
 const DATA_PPM: u32 = ROUND_PPM / 10 * 9;
-/// A page of small records takes milliseconds, for which the scheduler would keep a client's call waiting. So the reading thread
-/// yields the processor after this many bytes.
-const YIELD_EVERY_BYTES: usize = 8 * 1024;
-/// It yields only within this many bytes of a page, the size of a page in the background. On a saturated machine every yield takes
-/// milliseconds, and a larger page could time out.
-const YIELD_WITHIN_BYTES: usize = 256 * 1024;
 
 impl Export {
     /// Returns a hash of the whole replica, including its log position. It is stable only within one build. For tests.
@@ -88,7 +82,7 @@ impl Export {
 
     /// Visits the records in order, and returns the position at which it has stopped.
     fn walk(&self, from: &[u8], to: &[u8], bytes_max: usize, mut visit: impl FnMut(&[u8], &[u8])) -> Result<Bytes, Fault> {
-        let (mut read_bytes, mut yield_at) = (0, YIELD_EVERY_BYTES);
+        let mut read_bytes = 0;
         for (start, end) in ranges(self.header()) {
             let (start, end) = (from.max(&start), if to.is_empty() { &end } else { to.min(&end) });
             if start >= end {
@@ -108,10 +102,6 @@ impl Export {
                     return Ok(Bytes::copy_from_slice(end.min(&position)));
                 }
                 read_bytes += key.len() + record.len();
-                if (yield_at..YIELD_WITHIN_BYTES).contains(&read_bytes) {
-                    std::thread::yield_now();
-                    yield_at = read_bytes + YIELD_EVERY_BYTES;
-                }
                 match old {
                     None => visit(key, record),
                     Some(_) if is_obsolete => {}
