@@ -77,6 +77,7 @@ impl<B> Life<B> {
 
 /// The expiry that is recorded in a stored row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(alias = "expiry")]
 pub enum Lifetime {
     /// The key has a TTL.
     Timed {
@@ -90,6 +91,7 @@ pub enum Lifetime {
 /// When an existing key will expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "expiry", alias = "time_to_live")]
 pub enum Ttl {
     /// The key has neither a TTL nor a lease.
     Unlimited,

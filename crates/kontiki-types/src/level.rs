@@ -38,6 +38,7 @@ use crate::error::CallError;
 
 /// A set of commands and formats. Each level includes all lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[doc(alias = "cluster_version")]
 pub struct Level(pub u8);
 
 impl Level {

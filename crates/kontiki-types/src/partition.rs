@@ -29,6 +29,7 @@ pub enum ClockKind {
 /// The version of a partition's membership and range. `conf` grows with membership changes, `bounds` with splits and
 /// merges.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[doc(alias = "RegionEpoch")]
 pub struct Epoch {
     /// The membership epoch, which grows with each membership change.
     pub conf: u64,
@@ -75,6 +76,7 @@ impl Replica {
 
 /// A partition: its key range and its replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(alias = "region", alias = "shard")]
 pub struct Descriptor {
     /// The id of the partition and of its Raft group.
     pub id: PartitionId,

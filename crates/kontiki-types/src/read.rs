@@ -14,6 +14,7 @@ use crate::version::Version;
 
 /// The consistency level of a read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(alias = "consistency")]
 pub enum ReadLevel {
     /// Sees every write that was acknowledged before the read started. The leader or a nearby follower serves it, once a
     /// quorum has confirmed the leader.
@@ -24,6 +25,7 @@ pub enum ReadLevel {
     AtLeast(Token),
     /// Served by any replica whose data is no staler than the bound. The reply states the data's age. Works without a
     /// quorum.
+    #[doc(alias = "stale_read", alias = "bounded_staleness")]
     BoundedStale {
         /// The maximum staleness accepted, in ms.
         age_ms_max: u64,
@@ -92,6 +94,7 @@ pub struct Scan {
 /// One key with its newest value as of the read version. The rows of a page share one buffer, so copy any rows that you
 /// keep for long.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(alias = "KeyValue", alias = "KvPair")]
 pub struct Row {
     /// The key. The client and the services convert it from an internal key to a user key.
     pub key: Bytes,
@@ -141,6 +144,7 @@ pub enum ReadData {
 /// A read token, which holds the highest version that a client has read or written in each partition. A read with this token sees
 /// at least those versions, on any node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(alias = "read_token", alias = "read_your_writes")]
 pub struct Token {
     /// Highest version seen, by partition.
     pub seen: BTreeMap<PartitionId, Version>,

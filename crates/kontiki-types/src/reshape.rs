@@ -92,6 +92,7 @@ pub enum Bound {
 /// The outcome of a split or merge that an operator requested.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "split", alias = "merge")]
 pub struct Reshaped {
     /// Whether this call changed the boundaries. If not, they were already as requested, possibly because the cluster
     /// completed an attempt that had timed out.

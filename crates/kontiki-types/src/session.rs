@@ -31,6 +31,7 @@ impl fmt::Display for SessionId {
 
 /// One request of one session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[doc(alias = "idempotency_key")]
 pub struct RequestId {
     /// The session.
     pub session: SessionId,

@@ -11,6 +11,7 @@ use crate::partition::ClockKind;
 
 /// A commit timestamp. 0 means "never written"; [`Version::MAX`] reads the newest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[doc(alias = "revision", alias = "mod_revision", alias = "commit_timestamp")]
 pub struct Version(pub u64);
 
 /// The number of counter bits below the milliseconds.

@@ -15,6 +15,7 @@ use crate::{ClusterId, NamespaceId, Reject, Version, encoding, key};
 /// A resume token. It records that all events up to this point were delivered. A watch of the same keys can resume from it,
 /// with any client and on any node. Its binary and text forms stay readable in later versions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(alias = "resume_token", alias = "ResumeToken", alias = "bookmark")]
 pub struct Mark {
     cluster: ClusterId,
     frontier: Frontier,
