@@ -16,10 +16,10 @@ pub(crate) mod batch;
 pub(crate) mod changes;
 pub(crate) mod check;
 pub(crate) mod contention;
-mod informed;
 pub(crate) mod key;
 mod keys;
 pub(crate) mod lease;
+mod map_updates;
 mod namespace;
 mod partitioning;
 mod public_error;
@@ -38,8 +38,8 @@ use kontiki_types::access::OnBehalf;
 use kontiki_types::{CallError, ClusterId, Error, ErrorKind, NamespaceId, NodeId, PartitionId, PartitionMap, Token, Version};
 use parking_lot::Mutex;
 
-use self::informed::informing;
 use self::lease::renewer::Renewer;
+use self::map_updates::with_map_updates;
 use self::public_error::public;
 use crate::dial::{Dial, TcpDial, secured};
 use crate::endpoint::Endpoint;
@@ -145,7 +145,7 @@ impl Client {
         }
         let shared = Arc::new_cyclic(|client| {
             let known = KnownCluster::default();
-            let connect = informing(client.clone(), remotes(dial, options.clone(), move || known.clone()));
+            let connect = with_map_updates(client.clone(), remotes(dial, options.clone(), move || known.clone()));
             Shared::new(None, seeds, connect, &options)
         });
         let client = Self::over(shared, &options);

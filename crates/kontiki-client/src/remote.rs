@@ -50,7 +50,7 @@ use tonic::{Code, Request, Status};
 use tower::service_fn;
 
 use self::breaker::{Breaker, Outcome};
-use self::pipeline::{CallContext, Carried, Lane, Pipeline};
+use self::pipeline::{CallContext, CallStream, Pipeline, Submitted};
 use self::silence::Silence;
 pub(crate) use self::unusable::Unusable;
 use self::wrong_server::Greeting;
@@ -124,7 +124,7 @@ struct Node {
     /// Used to create clients for the rarely called services.
     channel: Channel,
     pipeline: Pipeline,
-    watches: Mutex<Weak<watch::Line>>,
+    watches: Mutex<Weak<watch::WatchStream>>,
     breaker: Mutex<Breaker>,
     last: LastCall,
     silence: Silence,
@@ -133,7 +133,7 @@ struct Node {
     unreached: Mutex<Option<CallError>>,
     /// The endpoints that reach other nodes through this node.
     onward: Mutex<BTreeMap<NodeId, Arc<Node>>>,
-    home: Arc<Home>,
+    home: Arc<RuntimeSentinel>,
 }
 
 /// Whether the last call reached the node.
@@ -166,9 +166,9 @@ impl LastCall {
 
 /// An idle task that detects the shutdown of the connection's tokio runtime. The task finishes only then, and the connection is
 /// gone too.
-struct Home(JoinHandle<()>);
+struct RuntimeSentinel(JoinHandle<()>);
 
-impl Home {
+impl RuntimeSentinel {
     fn here() -> Arc<Self> {
         Arc::new(Self(tokio::spawn(std::future::pending())))
     }
@@ -178,7 +178,7 @@ impl Home {
     }
 }
 
-impl Drop for Home {
+impl Drop for RuntimeSentinel {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -191,7 +191,7 @@ impl Node {
         channel: Channel,
         breaker: Breaker,
         silence: Silence,
-        home: Arc<Home>,
+        home: Arc<RuntimeSentinel>,
     ) -> Self {
         Self {
             addr,
@@ -257,7 +257,7 @@ impl Remote {
             .connect_with_connector_lazy(connector);
         let silence = Silence::new(activity, options.keep_alive_interval + options.keep_alive_timeout);
         let breaker = Breaker::new(options.breaker_failures, options.breaker_open);
-        let node = Node { greeting, ..Node::new(addr.into(), None, channel, breaker, silence, Home::here()) };
+        let node = Node { greeting, ..Node::new(addr.into(), None, channel, breaker, silence, RuntimeSentinel::here()) };
         let (node, known) = (Arc::new(node), KnownCluster::default());
         Ok(Self { node, known, on_behalf: Bytes::new(), deadline: None, allows_follower: false })
     }
@@ -328,33 +328,33 @@ impl Remote {
         let call = pin!(async {
             let since = Instant::now();
             let until = self.deadline.unwrap_or_else(|| since + timeout);
-            let place = self.node.pipeline.enter();
+            let in_flight = self.node.pipeline.enter();
             let mut question = question;
             // The explanation of a call arrives in its metadata, which a call on the stream does not have.
-            if place.has_company && !kontiki_observe::is_explaining() {
+            if in_flight.is_concurrent && !kontiki_observe::is_explaining() {
                 let context = CallContext { on_behalf: self.on_behalf.clone(), traceparent: kontiki_observe::traceparent() };
                 let bytes = question.encoded_len() + context.size_bytes();
-                if let Some(lane) = self.lane().filter(|_| Lane::takes(bytes)) {
-                    match lane.carry(question, context, bytes, since, (timeout, until)).await {
-                        Carried::Sent(result) => return result,
-                        Carried::Kept(kept) => question = kept,
+                if let Some(call_stream) = self.call_stream().filter(|_| CallStream::takes(bytes)) {
+                    match call_stream.submit(question, context, bytes, since, (timeout, until)).await {
+                        Submitted::Sent(result) => return result,
+                        Submitted::Unsent(kept) => question = kept,
                     }
                 }
             }
             // Boxed, to keep the futures of the many calls that use the stream small.
-            Box::pin(self.ask_alone(question, timeout.min(until.saturating_duration_since(Instant::now())))).await
+            Box::pin(self.ask_unary(question, timeout.min(until.saturating_duration_since(Instant::now())))).await
         });
         self.call(timeout, applies, call).await
     }
 
     /// Returns the shared stream to the node if it is open. Otherwise starts opening one, but only if the cluster id is known,
     /// because the id is sent just once, when the stream is opened.
-    fn lane(&self) -> Option<Arc<Lane>> {
-        self.node.pipeline.lane(|calls| self.known.get().map(|_| (self.node.kv.clone(), self.addressed(calls))))
+    fn call_stream(&self) -> Option<Arc<CallStream>> {
+        self.node.pipeline.call_stream(|calls| self.known.get().map(|_| (self.node.kv.clone(), self.addressed(calls))))
     }
 
     /// Sends one request as a separate gRPC call.
-    async fn ask_alone(&self, question: Question, timeout: Duration) -> Result<Answered, Status> {
+    async fn ask_unary(&self, question: Question, timeout: Duration) -> Result<Answered, Status> {
         let mut kv = self.node.kv.clone();
         Ok(match question {
             Question::Get(message) => Answered::Get(observe::message(kv.get(self.request(message, timeout)).await?)),

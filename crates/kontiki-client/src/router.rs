@@ -46,7 +46,7 @@ use tracing::debug;
 
 pub(crate) use call::Call;
 pub(crate) use read::Served;
-pub(crate) use watch::Follower;
+pub(crate) use watch::PartitionStream;
 pub(crate) use write::Extent;
 
 use self::map_cache::{MapCache, View};
@@ -104,7 +104,7 @@ enum Aim {
 }
 
 /// The result of looking up a request's keys in the partition map.
-enum Place<R> {
+enum Location<R> {
     /// The request belongs to one partition. Contains the partition's index in the map, and the request to send there.
     At(usize, R),
     /// The map has no partition for the request.
@@ -113,13 +113,13 @@ enum Place<R> {
     Across(Reject),
 }
 
-impl Place<()> {
+impl Location<()> {
     /// Attaches the request to send.
-    fn with<R>(self, asked: R) -> Place<R> {
+    fn with<R>(self, asked: R) -> Location<R> {
         match self {
-            Self::At(at, ()) => Place::At(at, asked),
-            Self::Nowhere => Place::Nowhere,
-            Self::Across(reject) => Place::Across(reject),
+            Self::At(at, ()) => Location::At(at, asked),
+            Self::Nowhere => Location::Nowhere,
+            Self::Across(reject) => Location::Across(reject),
         }
     }
 }
@@ -209,14 +209,14 @@ impl Router {
         &self,
         call: &mut Call,
         aim: Aim,
-        place: impl Fn(&PartitionMap) -> Place<R>,
+        place: impl Fn(&PartitionMap) -> Location<R>,
     ) -> Result<(Target, R), Failure> {
         loop {
             let view = self.view();
             let (at, asked) = match place(&view.map) {
-                Place::At(at, asked) => (at, asked),
-                Place::Across(reject) => return Err(Failure::Across(reject)),
-                Place::Nowhere => {
+                Location::At(at, asked) => (at, asked),
+                Location::Across(reject) => return Err(Failure::Across(reject)),
+                Location::Nowhere => {
                     Box::pin(self.refresh_and_pause(call, view.generation, "the map has no partition for the key yet")).await?;
                     continue;
                 }
@@ -248,7 +248,7 @@ impl Router {
         &self,
         call: &mut Call,
         aim: Aim,
-        place: impl Fn(&PartitionMap) -> Place<R>,
+        place: impl Fn(&PartitionMap) -> Location<R>,
         send: impl Fn(&Target, R, Duration) -> Answer<T>,
     ) -> Result<(PartitionId, T), Failure> {
         loop {

@@ -16,7 +16,7 @@ use super::Client;
 use crate::endpoint::Endpoint;
 
 /// How long to wait for all members to confirm that they enforce a change of the access rules.
-const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A committed change of the access rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,7 +70,7 @@ impl Client {
     /// Waits for the members to enforce the given version of the access rules.
     pub(super) async fn confirmed(&self, version: u64) -> AccessChanged {
         let router = self.router();
-        let patient = self.with_timeout(CONFIRM_WITHIN.min(self.timeout / 2));
+        let patient = self.with_timeout(CONFIRM_TIMEOUT.min(self.timeout / 2));
         // The change is already committed, so the cached map is good enough if the refresh fails.
         let _ = router.refresh(&patient.call(), router.map.view().generation).await;
         let map = self.map();

@@ -53,6 +53,7 @@ impl Client {
     }
 
     /// Transfers the leadership of a partition to another of its replicas.
+    #[doc(alias = "move_leader")]
     pub async fn transfer_leader(&self, partition: PartitionId, to: NodeId) -> Result<(), Error> {
         self.router().transfer_leader(partition, to, self.call()).await.map_err(|error| self.failed(error))
     }
@@ -95,6 +96,7 @@ impl Client {
     ///
     /// A node that still responds is removed only with `force`. It then stops being a member, and any data that only it
     /// holds is lost.
+    #[doc(alias = "member_remove")]
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), Error> {
         let change = ClusterChange::Remove { node, force };
         self.router().change_cluster(change, self.call()).await.map(drop).map_err(|error| self.failed(error))

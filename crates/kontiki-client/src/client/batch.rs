@@ -12,6 +12,7 @@ use super::lease::Lease;
 
 /// A lock or similar claim on which a write can be made conditional. It is represented by a key whose version stays the same for
 /// as long as the claim is held.
+#[doc(alias = "fencing_token")]
 pub trait Fence {
     /// Returns the key, and the version that the key has while the fence is held.
     fn fence(&self) -> (Bytes, Version);
@@ -48,6 +49,7 @@ impl WriteBatch {
     }
 
     /// Adds the condition that the key does not exist.
+    #[doc(alias = "put_if_absent", alias = "create_if_not_exists")]
     pub fn if_absent(self, key: impl Into<Bytes>) -> Self {
         self.condition(Condition::Absent { key: key.into() })
     }
@@ -59,11 +61,13 @@ impl WriteBatch {
 
     /// Adds the condition that the key was last written at exactly this version, for compare-and-swap. `Version::ZERO`
     /// requires the key to be absent.
+    #[doc(alias = "compare_and_swap", alias = "cas", alias = "compare_and_set")]
     pub fn if_version(self, key: impl Into<Bytes>, version: Version) -> Self {
         self.condition(Condition::VersionIs { key: key.into(), version })
     }
 
     /// Adds the condition that the key has exactly this value.
+    #[doc(alias = "compare_and_swap", alias = "cas", alias = "compare_and_set")]
     pub fn if_value(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.condition(Condition::ValueIs { key: key.into(), value: value.into() })
     }
@@ -82,6 +86,7 @@ impl WriteBatch {
     /// read the range. An empty `end` means no upper bound.
     ///
     /// The range may contain at most `limits::CONDITION_RANGE_KEYS_MAX` keys in each partition.
+    #[doc(alias = "read_conflict_range")]
     pub fn if_unchanged(self, start: impl Into<Bytes>, end: impl Into<Bytes>, since: Version) -> Self {
         self.condition(Condition::Unchanged { start: start.into(), end: end.into(), since })
     }
@@ -94,6 +99,7 @@ impl WriteBatch {
     }
 
     /// Adds the condition that a lock, or another fence, is still held.
+    #[doc(alias = "fencing_token", alias = "is_owner")]
     pub fn guard(self, held: &impl Fence) -> Self {
         let (key, version) = held.fence();
         self.if_version(key, version)
@@ -101,6 +107,7 @@ impl WriteBatch {
 
     /// Sets a key with a TTL. The key expires no sooner than `ttl` after the write was sent. Overwriting the key replaces
     /// its expiry.
+    #[doc(alias = "ttl", alias = "expiry", alias = "put_with_ttl")]
     pub fn put_for(self, ttl: Duration, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.op(Op::PutFor { key: key.into(), value: value.into(), life: Box::new(Life::Ms(ms(ttl))) })
     }
@@ -109,6 +116,7 @@ impl WriteBatch {
     /// overwritten by then.
     ///
     /// The write fails with `ErrorKind::LeaseEnded` if the lease has already expired or been revoked.
+    #[doc(alias = "with_lease", alias = "attach")]
     pub fn put_with(self, lease: &Lease, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.using(lease).op(Op::PutFor { key: key.into(), value: value.into(), life: life_of(lease) })
     }
@@ -117,6 +125,7 @@ impl WriteBatch {
     /// that key.
     ///
     /// Do not store other binary keys under the prefix. A range delete in the same batch does not see the new key.
+    #[doc(alias = "versionstamp", alias = "sequential_key")]
     pub fn append(self, prefix: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
         self.op(Op::Append { slot: append_slot(prefix.as_ref()), value: value.into(), life: None })
     }
@@ -162,6 +171,7 @@ impl WriteBatch {
 
     /// Sets a key, and keeps its remaining TTL or its lease. A key that does not exist is created without either; add
     /// [`WriteBatch::if_exists`] to prevent that. Needs cluster level 12.
+    #[doc(alias = "ignore_lease", alias = "keep_ttl")]
     pub fn put_keeping_ttl(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.op(Op::PutKeepingTtl { key: key.into(), value: value.into() })
     }
@@ -169,6 +179,7 @@ impl WriteBatch {
     /// Adds to a counter, as [`Client::add`](crate::Client::add) does. To get the new value, call
     /// [`OpResult::number`](kontiki_types::OpResult::number) on this operation's result. If the increment is rejected, the whole
     /// write fails, even if it has an else branch (see `Client::write_or_else`).
+    #[doc(alias = "increment", alias = "atomic_add")]
     pub fn add(self, key: impl Into<Bytes>, increment: impl Into<Increment>) -> Self {
         self.op(Op::Add { key: key.into(), increment: Box::new(increment.into()) })
     }
@@ -183,6 +194,7 @@ impl WriteBatch {
     /// At most `limits::DELETE_RANGE_KEYS_MAX` keys are deleted in each partition. If there are more, the operation stops at the
     /// limit and its result says where to resume. However, if the batch has an else branch, a TTL, a lease, an append or an
     /// `add`, exceeding the limit fails the whole write. `Client::delete_range` handles ranges of any size.
+    #[doc(alias = "clear_range")]
     pub fn delete_range(self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         self.op(Op::DeleteRange { start: start.into(), end: end.into() })
     }

@@ -36,6 +36,7 @@ pub fn copied(data: impl AsRef<[u8]>) -> Bytes {
 /// # Ok::<(), kontiki_client::Error>(())
 /// ```
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[doc(alias = "tuple", alias = "subspace")]
 pub struct Key(Bytes);
 
 impl Key {

@@ -18,7 +18,7 @@ use super::keys::{internal, user};
 
 /// The state of a lease, as far as its holder knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum LeaseState {
     /// No write that grants the lease has been acknowledged yet.
     Ungranted,
     /// The lease does not expire before this instant.
@@ -27,7 +27,7 @@ enum Standing {
     Ended,
 }
 
-struct Held {
+struct LeaseInner {
     client: Client,
     /// The lease id, and the home key (which selects the lease's partition) with its namespace prefix.
     name: LeaseRef,
@@ -35,7 +35,7 @@ struct Held {
     ttl: Duration,
     /// How much longer than `ttl` the cluster keeps the lease.
     delay: Duration,
-    standing: watch::Sender<Standing>,
+    state: watch::Sender<LeaseState>,
     /// When the write that grants the lease was first sent, if the caller supplied its request id. A retry with that id gets the
     /// reply of the first attempt, so the TTL must count from then.
     first_sent: OnceLock<Instant>,
@@ -44,19 +44,20 @@ struct Held {
     was_refused: AtomicBool,
 }
 
-impl Held {
+impl LeaseInner {
     /// Records the acknowledgement of a grant or renewal that was sent at `sent`. One percent of the TTL is subtracted to
     /// allow for clock drift.
     fn confirm(&self, sent: Instant) {
-        let until = Standing::Until(sent + self.ttl - self.ttl / 100);
-        self.standing.send_if_modified(|now| *now != Standing::Ended && std::mem::replace(now, until) != until);
+        let until = LeaseState::Until(sent + self.ttl - self.ttl / 100);
+        self.state.send_if_modified(|now| *now != LeaseState::Ended && std::mem::replace(now, until) != until);
     }
 }
 
 /// A handle to a lease. The client renews the lease in the background until all clones of the handle are dropped, and the
 /// lease then expires after its TTL. [`Lease::end`] revokes it immediately.
 #[derive(Clone)]
-pub struct Lease(Arc<Held>);
+#[doc(alias = "keep_alive")]
+pub struct Lease(Arc<LeaseInner>);
 
 impl std::fmt::Debug for Lease {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -79,6 +80,7 @@ impl Lease {
     }
 
     /// Returns the home key of the lease, which determines its partition and the permissions needed to use it.
+    #[doc(alias = "home_key")]
     pub fn at(&self) -> Bytes {
         user(&self.0.name.at)
     }
@@ -90,37 +92,42 @@ impl Lease {
 
     /// Returns whether the lease may have expired, or is not granted yet. The result changes back to `false` if a later
     /// renewal succeeds.
+    #[doc(alias = "possibly_expired")]
     pub fn is_in_doubt(&self) -> bool {
-        !matches!(*self.0.standing.borrow(), Standing::Until(until) if Instant::now() < until)
+        !matches!(*self.0.state.borrow(), LeaseState::Until(until) if Instant::now() < until)
     }
 
     /// Waits until the lease may have expired: either one TTL has passed since the last successful renewal was sent, or the
     /// cluster reports that the lease is gone. The cluster does not remove the lease earlier, unless a caller revokes it.
+    #[doc(alias = "possibly_expired")]
     pub async fn in_doubt(&self) {
-        let mut standing = self.0.standing.subscribe();
+        let mut state = self.0.state.subscribe();
         loop {
-            let now = *standing.borrow_and_update();
+            let now = *state.borrow_and_update();
             match now {
-                Standing::Ungranted => drop(standing.changed().await),
-                Standing::Until(until) if Instant::now() < until => drop(timeout_at(until, standing.changed()).await),
-                Standing::Until(_) | Standing::Ended => return,
+                LeaseState::Ungranted => drop(state.changed().await),
+                LeaseState::Until(until) if Instant::now() < until => drop(timeout_at(until, state.changed()).await),
+                LeaseState::Until(_) | LeaseState::Ended => return,
             }
         }
     }
 
     /// Returns whether the lease is known to be gone: the cluster has reported that it expired or was revoked, or `end` was
     /// called on this handle or a clone.
+    #[doc(alias = "is_expired", alias = "is_revoked")]
     pub fn has_ended(&self) -> bool {
-        *self.0.standing.borrow() == Standing::Ended
+        *self.0.state.borrow() == LeaseState::Ended
     }
 
     /// Waits until the lease is known to have expired or been revoked.
+    #[doc(alias = "expired", alias = "revoked")]
     pub async fn ended(&self) {
         // The sender lives as long as `self`.
-        let _ = self.0.standing.subscribe().wait_for(|now| *now == Standing::Ended).await;
+        let _ = self.0.state.subscribe().wait_for(|now| *now == LeaseState::Ended).await;
     }
 
     /// Revokes the lease and deletes its keys. Keys outside the partition of the home key are deleted shortly afterwards.
+    #[doc(alias = "revoke")]
     pub async fn end(&self) -> Result<(), Error> {
         self.note_ended();
         self.0.client.end_lease(self.id(), self.at()).await.map(drop)
@@ -128,7 +135,7 @@ impl Lease {
 
     /// Returns the TTL in ms with which to grant the lease, or `None` if the lease is already granted, expired or revoked.
     pub(super) fn to_grant(&self) -> Option<u64> {
-        (*self.0.standing.borrow() == Standing::Ungranted).then(|| ms(self.0.ttl.saturating_add(self.0.delay)))
+        (*self.0.state.borrow() == LeaseState::Ungranted).then(|| ms(self.0.ttl.saturating_add(self.0.delay)))
     }
 
     /// Records the send time of a write that may grant the lease, in case the caller later retries that write with the same
@@ -147,7 +154,7 @@ impl Lease {
     }
 
     fn note_ended(&self) {
-        self.0.standing.send_replace(Standing::Ended);
+        self.0.state.send_replace(LeaseState::Ended);
     }
 }
 
@@ -158,6 +165,7 @@ impl Client {
     ///
     /// `at` is the home key, which selects the partition that stores the lease. That key is not read or written. Choose one
     /// close to the keys that you will attach to the lease.
+    #[doc(alias = "lease_grant", alias = "keep_alive")]
     pub async fn lease(&self, at: impl Into<Bytes>, ttl: Duration) -> Result<Lease, Error> {
         let lease = self.new_lease(at, ttl);
         self.write(WriteBatch::new().using(&lease)).await?;
@@ -171,19 +179,20 @@ impl Client {
 
     /// Like [`Client::new_lease`], but the cluster keeps the lease for `delay` longer than the holder considers it valid.
     pub fn new_delayed_lease(&self, at: impl Into<Bytes>, ttl: Duration, delay: Duration) -> Lease {
-        let name = LeaseRef { id: LeaseId(self.router().draw_lease()), at: key::internal(self.namespace, &at.into()) };
-        Lease(Arc::new(Held {
+        let name = LeaseRef { id: LeaseId(self.router().new_lease_id()), at: key::internal(self.namespace, &at.into()) };
+        Lease(Arc::new(LeaseInner {
             client: self.clone(),
             name,
             ttl,
             delay,
-            standing: watch::Sender::new(Standing::Ungranted),
+            state: watch::Sender::new(LeaseState::Ungranted),
             first_sent: OnceLock::new(),
             was_refused: AtomicBool::new(false),
         }))
     }
 
     /// Revokes any lease, given its id and home key, and deletes its keys. Returns whether the lease existed.
+    #[doc(alias = "lease_revoke", alias = "revoke_lease")]
     pub async fn end_lease(&self, id: LeaseId, at: impl Into<Bytes>) -> Result<bool, Error> {
         let reply = self.write(WriteBatch::new().end(id, at.into())).await?;
         Ok(reply.results.first() == Some(&OpResult::Deleted { existed: true }))
@@ -201,12 +210,14 @@ impl Client {
     }
 
     /// Returns the status and the keys of one lease, or `None` if it has expired or been revoked.
+    #[doc(alias = "lease_time_to_live")]
     pub async fn lease_status(&self, id: LeaseId) -> Result<Option<LeaseStatus>, Error> {
         Ok(self.list_leases(Listing::Only(id)).await?.into_iter().find(|lease| lease.ttl_ms > 0))
     }
 
     /// Returns when a key expires, or `None` if it does not exist. It reflects every write acknowledged before the call. For
     /// a leased key, [`Client::lease_status`] gives the time that the lease has left. Needs cluster level 12.
+    #[doc(alias = "expiry", alias = "time_to_live", alias = "get_key_ttl")]
     pub async fn ttl(&self, key: impl Into<Bytes>) -> Result<Option<Ttl>, Error> {
         let key = internal(self.namespace, &key.into())?;
         self.router().ttl(&key, self.call()).await.map_err(|error| self.failed(error))

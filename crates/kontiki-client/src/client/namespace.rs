@@ -17,6 +17,7 @@ impl Client {
     ///
     /// If the name previously belonged to another namespace, the returned client rejects versions (`ErrorKind::Version`)
     /// and sessions (`ErrorKind::Session`) from that period.
+    #[doc(alias = "keyspace", alias = "tenant")]
     pub async fn namespace(&self, name: &str) -> Result<Self, Error> {
         if name == DEFAULT_NAME {
             return Ok(self.in_namespace(NamespaceId::DEFAULT));
@@ -66,6 +67,7 @@ impl Client {
     ///
     /// A pinned namespace is an etcd-compatible namespace in a single partition. The returned client can read and watch it,
     /// but only etcd clients can write to it (see `docs/etcd.md`).
+    #[doc(alias = "etcd")]
     pub async fn pin_namespace(&self, name: &str) -> Result<Self, Error> {
         if let Ok(known) = self.namespace(name).await
             && known.is_pinned().await?

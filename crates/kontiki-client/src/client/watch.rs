@@ -23,7 +23,7 @@ use kontiki_types::watch::{Event, Mark};
 use tokio::time::{Instant, timeout};
 
 pub use self::options::WatchOptions;
-use self::watcher::{Told, Watcher};
+use self::watcher::{RawUpdate, Watcher};
 use super::Client;
 
 /// The maximum interval between two updates.
@@ -32,11 +32,13 @@ const UPDATE_EVERY: Duration = Duration::from_millis(900);
 /// One item of a watch stream: a batch of events, and the position after them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "WatchResponse")]
 pub struct Update {
     /// The writes. Events for the same key are in version order. May be empty.
     pub events: Vec<Event>,
     /// The resume token, which covers all events delivered so far. Store it together with the state that you derive from
     /// the events, and pass it to `WatchOptions::after` to resume.
+    #[doc(alias = "resume_token")]
     pub mark: Mark,
     /// An upper bound on the lag of the watch: every write acknowledged longer ago than this has been delivered. It grows
     /// while no replica is reachable. It is `None` until the watch has caught up.
@@ -106,24 +108,27 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(alias = "subscribe", alias = "change_feed")]
     pub fn watch(&self, options: WatchOptions) -> Watch {
-        let told = stream::try_unfold(Watcher::new(self.clone(), options), |mut watcher| async {
-            watcher.next().await.map(|told| Some((told, watcher)))
+        let raw = stream::try_unfold(Watcher::new(self.clone(), options), |mut watcher| async {
+            watcher.next().await.map(|raw| Some((raw, watcher)))
         });
         // If the watcher produces nothing for `UPDATE_EVERY`, yield an empty update that repeats the last resume token.
-        let updates = stream::unfold((told.boxed(), None::<(Mark, Option<Instant>)>), |(mut told, mut last)| async {
+        let updates = stream::unfold((raw.boxed(), None::<(Mark, Option<Instant>)>), |(mut raw, mut last)| async {
             let next = match &last {
-                None => told.next().await?,
-                Some((mark, complete_at)) => match timeout(UPDATE_EVERY, told.next()).await {
+                None => raw.next().await?,
+                Some((mark, complete_at)) => match timeout(UPDATE_EVERY, raw.next()).await {
                     Ok(next) => next?,
-                    Err(_) => Ok(Told { events: Vec::new(), mark: mark.clone(), complete_at: *complete_at, restarts: false }),
+                    Err(_) => {
+                        Ok(RawUpdate { events: Vec::new(), mark: mark.clone(), complete_at: *complete_at, restarts: false })
+                    }
                 },
             };
-            let update = next.map(|Told { events, mark, complete_at, restarts }| {
+            let update = next.map(|RawUpdate { events, mark, complete_at, restarts }| {
                 last = Some((mark.clone(), complete_at));
                 Update { events, mark, age: complete_at.map(|at| at.elapsed()), restarts }
             });
-            Some((update, (told, last)))
+            Some((update, (raw, last)))
         });
         Watch(updates.fuse().boxed())
     }

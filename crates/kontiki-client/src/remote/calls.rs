@@ -37,7 +37,7 @@ use crate::endpoint::status::NodeStatus;
 use crate::endpoint::{Answer, Answers, Contact, Endpoint};
 
 /// Returns the error for a response of the wrong type.
-fn mixed_up(applies: bool) -> CallError {
+fn wrong_response_type(applies: bool) -> CallError {
     error::from_status(&Status::internal("the response type does not match the request"), applies)
 }
 
@@ -70,7 +70,7 @@ impl Endpoint for Remote {
                 Answered::Write(response) => {
                     Ok((if response.took_else { Branch::Else } else { Branch::Then }, convert::write_reply(response)?))
                 }
-                _ => Err(mixed_up(true)),
+                _ => Err(wrong_response_type(true)),
             }
         })
     }
@@ -82,7 +82,7 @@ impl Endpoint for Remote {
                 Answered::Validate(v1::ValidateResponse { header: Some(header), unchanged }) => {
                     Ok(unchanged.then_some(Version(header.clock)))
                 }
-                _ => Err(mixed_up(false)),
+                _ => Err(wrong_response_type(false)),
             }
         })
     }
@@ -92,8 +92,8 @@ impl Endpoint for Remote {
         let message = v1::StepRequest { step: encoding::encode(&step).into(), waits, route: Some(convert::route_to(route)) };
         Box::pin(async move {
             match this.ask(Question::Step(message), timeout, true).await? {
-                Answered::Step(response) => encoding::decode(&response.reply).map_err(|_| mixed_up(true)),
-                _ => Err(mixed_up(true)),
+                Answered::Step(response) => encoding::decode(&response.reply).map_err(|_| wrong_response_type(true)),
+                _ => Err(wrong_response_type(true)),
             }
         })
     }
@@ -162,7 +162,7 @@ impl Endpoint for Remote {
                 Answered::Get(response) => convert::reply_of_get(response),
                 Answered::BatchGet(response) => convert::reply_of_batch_get(response),
                 Answered::Clock(response) => convert::reply_of_clock(response),
-                _ => Err(mixed_up(false)),
+                _ => Err(wrong_response_type(false)),
             }
         })
     }
@@ -173,7 +173,7 @@ impl Endpoint for Remote {
             let question = Question::Clock(convert::clock_request(route, &ReadLevel::Linearizable, to));
             match this.ask(question, timeout, false).await? {
                 Answered::Clock(response) => Ok(convert::reply_of_clock(response)?.clock),
-                _ => Err(mixed_up(false)),
+                _ => Err(wrong_response_type(false)),
             }
         })
     }
@@ -282,11 +282,11 @@ impl Endpoint for Remote {
         Box::pin(async move {
             let answered = match is_small {
                 true => this.ask(question, timeout, applies).await,
-                false => Box::pin(this.call(timeout, applies, this.ask_alone(question, timeout))).await,
+                false => Box::pin(this.call(timeout, applies, this.ask_unary(question, timeout))).await,
             };
             match answered? {
-                Answered::Pinned(response) => encoding::decode_answer(&response.answer).map_err(|_| mixed_up(applies)),
-                _ => Err(mixed_up(applies)),
+                Answered::Pinned(response) => encoding::decode_answer(&response.answer).map_err(|_| wrong_response_type(applies)),
+                _ => Err(wrong_response_type(applies)),
             }
         })
     }

@@ -2,7 +2,7 @@
 //! watch ends.
 //!
 //! ```text
-//!   watch ── create, credit, cancel ──> Line ──> node
+//!   watch ── create, credit, cancel ──> WatchStream ──> node
 //!         <── its own queue, bounded by its flow-control credit ── one task reads all responses, and never waits for a watch
 //! ```
 
@@ -37,7 +37,7 @@ const STAMP_EVERY: Duration = Duration::from_secs(1);
 type Received = Result<(Delivery, u64), Status>;
 
 /// The gRPC stream that all watches on one node share.
-pub(super) struct Line {
+pub(super) struct WatchStream {
     /// This channel needs no bound: a watch sends only one create request, one cancel request, and one message for each quarter
     /// of its flow-control credit that it consumes.
     requests: mpsc::UnboundedSender<(u64, Option<Asked>)>,
@@ -48,13 +48,13 @@ pub(super) struct Line {
     began: Instant,
 }
 
-impl Line {
+impl WatchStream {
     fn send(&self, id: u64, request: Option<Asked>) {
         // The error can be ignored, because the watch learns from its queue that the stream has ended.
         let _ = self.requests.send((id, request));
     }
 
-    fn hand_out(&self, response: v1::WatchResponse) -> Result<(), Status> {
+    fn dispatch(&self, response: v1::WatchResponse) -> Result<(), Status> {
         let received = match response.failure {
             Some(failure) => Err(error::from_failure(failure)),
             None => {
@@ -76,7 +76,7 @@ impl Line {
 
 /// The reading side of a stream. Dropping it ends the stream's watches, even when the drop is caused by a runtime shutdown.
 struct Reader {
-    line: Weak<Line>,
+    shared: Weak<WatchStream>,
     why: Status,
 }
 
@@ -94,9 +94,9 @@ impl Reader {
                 _ = ticks.tick() => None,
                 response = responses.next() => Some(response.unwrap_or_else(|| Err(self.why.clone()))),
             };
-            let Some(line) = self.line.upgrade() else { return };
-            match response.map(|response| line.hand_out(response?)) {
-                None => line.send(0, None),
+            let Some(shared) = self.shared.upgrade() else { return };
+            match response.map(|response| shared.dispatch(response?)) {
+                None => shared.send(0, None),
                 Some(Ok(())) => {}
                 Some(Err(status)) => return self.why = status,
             }
@@ -106,44 +106,44 @@ impl Reader {
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        let queues = self.line.upgrade().and_then(|line| line.queues.lock().take());
+        let queues = self.shared.upgrade().and_then(|shared| shared.queues.lock().take());
         queues.iter().flat_map(BTreeMap::values).for_each(|queue| drop(queue.send(Err(self.why.clone()))));
     }
 }
 
 /// One watch on a stream. Dropping it cancels the watch.
-struct Watched {
-    line: Arc<Line>,
+struct WatchHandle {
+    shared: Arc<WatchStream>,
     id: u64,
     queue: mpsc::UnboundedReceiver<Received>,
     /// The flow-control credit that the watch has consumed but not yet granted back to the node.
     owed: u64,
 }
 
-impl Watched {
-    fn on(line: Arc<Line>, create: v1::CreateWatch) -> Self {
-        let (id, (sender, queue)) = (line.next_id.fetch_add(1, Ordering::Relaxed), mpsc::unbounded_channel());
-        if let Some(queues) = &mut *line.queues.lock() {
+impl WatchHandle {
+    fn on(shared: Arc<WatchStream>, create: v1::CreateWatch) -> Self {
+        let (id, (sender, queue)) = (shared.next_id.fetch_add(1, Ordering::Relaxed), mpsc::unbounded_channel());
+        if let Some(queues) = &mut *shared.queues.lock() {
             queues.insert(id, sender);
         }
-        line.send(id, Some(Asked::Create(create)));
-        Self { line, id, queue, owed: 0 }
+        shared.send(id, Some(Asked::Create(create)));
+        Self { shared, id, queue, owed: 0 }
     }
 
     async fn next(&mut self) -> Result<Delivery, Status> {
         let (delivery, cost) = self.queue.recv().await.ok_or_else(ended)??;
         self.owed = self.owed.saturating_add(cost);
         if self.owed >= CREDIT / 4 {
-            self.line.send(self.id, Some(Asked::Credit(std::mem::take(&mut self.owed))));
+            self.shared.send(self.id, Some(Asked::Credit(std::mem::take(&mut self.owed))));
         }
         Ok(delivery)
     }
 }
 
-impl Drop for Watched {
+impl Drop for WatchHandle {
     fn drop(&mut self) {
-        self.line.queues.lock().as_mut().map(|queues| queues.remove(&self.id));
-        self.line.send(self.id, Some(Asked::Cancel(v1::CancelWatch {})));
+        self.shared.queues.lock().as_mut().map(|queues| queues.remove(&self.id));
+        self.shared.send(self.id, Some(Asked::Cancel(v1::CancelWatch {})));
     }
 }
 
@@ -157,20 +157,21 @@ impl Remote {
     }
 
     /// Returns the open watch stream to the node, or opens a new one.
-    fn line(&self) -> Arc<Line> {
+    fn watch_stream(&self) -> Arc<WatchStream> {
         let mut known = self.node.watches.lock();
-        if let Some(line) = known.upgrade().filter(|line| line.queues.lock().is_some()) {
-            return line;
+        if let Some(shared) = known.upgrade().filter(|shared| shared.queues.lock().is_some()) {
+            return shared;
         }
         let ((requests, mut waiting), began) = (mpsc::unbounded_channel(), Instant::now());
-        let line = Arc::new(Line { requests, queues: Mutex::new(Some(BTreeMap::new())), next_id: AtomicU64::new(1), began });
-        *known = Arc::downgrade(&line);
+        let shared =
+            Arc::new(WatchStream { requests, queues: Mutex::new(Some(BTreeMap::new())), next_id: AtomicU64::new(1), began });
+        *known = Arc::downgrade(&shared);
         let stamped = move |(id, request)| v1::WatchRequest { id, request, stamp_ms: began.elapsed().as_millis() as u64 };
         let request = self.addressed(stream::poll_fn(move |context| waiting.poll_recv(context).map(|next| next.map(stamped))));
         let mut node = self.watch_client();
         let opening = async move { node.stream(request).await.map(tonic::Response::into_inner) };
-        tokio::spawn(Reader { line: known.clone(), why: ended() }.run(opening));
-        line
+        tokio::spawn(Reader { shared: known.clone(), why: ended() }.run(opening));
+        shared
     }
 
     pub(super) fn open_watch(&self, route: Route, asked: Subscription, timeout: Duration) -> Answer<Answers<Delivery>> {
@@ -183,7 +184,7 @@ impl Remote {
                 ..convert::watch::create(route, asked, cluster)?
             };
             let opening = async {
-                let mut watched = Watched::on(this.line(), create);
+                let mut watched = WatchHandle::on(this.watch_stream(), create);
                 watched.next().await.map(|first| (first, watched))
             };
             let ((first, watched), addr) = (this.call(timeout, false, opening).await?, this.node.addr.clone());

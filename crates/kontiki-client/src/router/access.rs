@@ -7,12 +7,12 @@ use std::time::Duration;
 use kontiki_types::access::{AccessChange, Fingerprint, Refusals, Users};
 use kontiki_types::{CallError, Denial, KeyRange, Level, NodeId, PartitionId, PartitionMap};
 
-use super::write::{place_of_key, place_of_partition};
-use super::{Aim, Call, Failure, Place, Router, Target};
+use super::write::{locate_key, locate_partition};
+use super::{Aim, Call, Failure, Location, Router, Target};
 use crate::endpoint::{Answer, Endpoint};
 
-pub(super) fn system(map: &PartitionMap) -> Place<()> {
-    place_of_partition(map, PartitionId::SYSTEM)
+pub(super) fn system(map: &PartitionMap) -> Location<()> {
+    locate_partition(map, PartitionId::SYSTEM)
 }
 
 impl Router {
@@ -88,9 +88,6 @@ impl Router {
     /// Checks that the caller may write a whole range.
     pub(crate) async fn check_write(&self, range: &KeyRange, mut call: Call) -> Result<(), CallError> {
         let send = |target: &Target, (), time| target.endpoint.check_write(range.clone(), time);
-        self.perform(&mut call, Aim::Near, |map| place_of_key(map, &range.start), send)
-            .await
-            .map(drop)
-            .map_err(Failure::into_call)
+        self.perform(&mut call, Aim::Near, |map| locate_key(map, &range.start), send).await.map(drop).map_err(Failure::into_call)
     }
 }

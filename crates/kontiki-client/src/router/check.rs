@@ -10,7 +10,7 @@ use kontiki_types::{CallError, Descriptor, Fault, Level, NodeId, PartitionMap, R
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Aim, Call, Failure, Place, Router, Target};
+use super::{Aim, Call, Failure, Location, Router, Target};
 
 impl Router {
     /// Checks one span of the partition that holds `key`, and returns that partition's descriptor with the result. The span begins
@@ -22,7 +22,8 @@ impl Router {
         mut call: Call,
     ) -> Result<(Descriptor, CheckedSpan), CallError> {
         self.await_level(Level::REPLICA_CHECKS, "replica checks", &mut call).await?;
-        let place = |map: &PartitionMap| map.index_of(key).map_or(Place::Nowhere, |at| Place::At(at, map.partitions[at].clone()));
+        let place =
+            |map: &PartitionMap| map.index_of(key).map_or(Location::Nowhere, |at| Location::At(at, map.partitions[at].clone()));
         // The last attempts have little time, or go to followers. The error of the longest attempt names the replica that is missing.
         let clearest: Arc<Mutex<Option<(Duration, CallError)>>> = Arc::default();
         let send = |target: &Target, descriptor: Descriptor, time| {

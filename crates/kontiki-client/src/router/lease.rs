@@ -9,8 +9,8 @@ use kontiki_types::{Bytes, CallError, KeyRange, Level, PartitionId, PartitionMap
 use tokio::time::Instant;
 
 use super::read::shape;
-use super::write::{place_of_key, place_of_partition};
-use super::{Aim, Call, Failure, Place, Router, Target};
+use super::write::{locate_key, locate_partition};
+use super::{Aim, Call, Failure, Location, Router, Target};
 
 const WHAT: &str = "leases and keys with a TTL";
 
@@ -21,7 +21,7 @@ impl Router {
     }
 
     /// Generates a random id for a new lease.
-    pub(crate) fn draw_lease(&self) -> u64 {
+    pub(crate) fn new_lease_id(&self) -> u64 {
         // Clients with the same seed generate the same random numbers. Mix in the newest version that this client has seen, which
         // is rarely the same for two clients.
         (self.pace.pick(u32::MAX as usize) as u64) << 32 ^ self.pace.pick(u32::MAX as usize) as u64 ^ self.newest().0
@@ -55,12 +55,12 @@ impl Router {
         self.await_leases(&mut call).await?;
         let place = |map: &PartitionMap| {
             let Some(places) = leases.iter().map(|lease| map.index_of(&lease.at)).collect::<Option<Vec<_>>>() else {
-                return Place::Nowhere;
+                return Location::Nowhere;
             };
             match places.first() {
-                None => Place::Nowhere,
-                Some(at) if places.iter().all(|other| other == at) => Place::At(*at, ()),
-                Some(at) => Place::Across(Reject::StaleEpoch { partition: map.partitions[*at].id, descriptors: vec![] }),
+                None => Location::Nowhere,
+                Some(at) if places.iter().all(|other| other == at) => Location::At(*at, ()),
+                Some(at) => Location::Across(Reject::StaleEpoch { partition: map.partitions[*at].id, descriptors: vec![] }),
             }
         };
         let send = |target: &Target, (), time| {
@@ -98,7 +98,7 @@ impl Router {
                 let send = |target: &Target, (), time| {
                     target.endpoint.leases_in(target.route, key::namespace_of(&range.start), listing, time)
                 };
-                self.perform(&mut call, Aim::Leader, |map| place_of_partition(map, *partition), send).await.map(|(_, page)| page)
+                self.perform(&mut call, Aim::Leader, |map| locate_partition(map, *partition), send).await.map(|(_, page)| page)
             };
             match try_join_all(touched.iter().map(|partition| ask(partition, call.part()))).await {
                 Ok(pages) if !touched.is_empty() && shape(&self.map.view().map, range) == touched => return Ok(joined(pages)),
@@ -112,7 +112,7 @@ impl Router {
     pub(crate) async fn ttl(&self, key: &Bytes, mut call: Call) -> Result<Option<Ttl>, CallError> {
         self.await_level(Level::COUNTERS, "reads of a remaining TTL", &mut call).await?;
         let send = |target: &Target, (), time| target.endpoint.key_ttl(target.route, key.clone(), time);
-        Ok(self.perform(&mut call, Aim::Leader, |map| place_of_key(map, key), send).await.map_err(Failure::into_call)?.1)
+        Ok(self.perform(&mut call, Aim::Leader, |map| locate_key(map, key), send).await.map_err(Failure::into_call)?.1)
     }
 
     /// Returns the first page of the keys in a range that have a TTL or a lease. Also returns the part of the range that is in
@@ -124,8 +124,8 @@ impl Router {
         mut call: Call,
     ) -> Result<(Lifetimes, KeyRange), CallError> {
         let place = |map: &PartitionMap| match map.index_of(&range.start) {
-            Some(home) => Place::At(home, range.intersect(&map.partitions[home].range)),
-            None => Place::Nowhere,
+            Some(home) => Location::At(home, range.intersect(&map.partitions[home].range)),
+            None => Location::Nowhere,
         };
         let send = |target: &Target, cut: KeyRange, time| {
             target.endpoint.lifetimes(target.route, cut.clone(), at, time).map_ok(|page| (page, cut)).boxed()

@@ -36,7 +36,7 @@ const MEASURE_EVERY: Duration = Duration::from_secs(10);
 /// setup or queueing.
 const PROBES: usize = 5;
 /// The timeout of one probe.
-const PROBE_WITHIN: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A follower is chosen only if its latency is at least this much below three quarters of the leader's.
 const GAIN_MIN: Duration = Duration::from_millis(1);
 
@@ -172,7 +172,7 @@ async fn latency(endpoint: Arc<dyn Endpoint>, route: Route, get: Read) -> Option
     let mut lowest = Duration::MAX;
     for _ in 0..PROBES {
         let since = Instant::now();
-        endpoint.read(route, ReadLevel::Linearizable, get.clone(), PROBE_WITHIN).await.ok()?;
+        endpoint.read(route, ReadLevel::Linearizable, get.clone(), PROBE_TIMEOUT).await.ok()?;
         lowest = lowest.min(since.elapsed());
     }
     Some(lowest)

@@ -6,7 +6,7 @@ use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::{CallError, Level, NodeId, PartitionId, PartitionMap, Reject, Reply};
 
 use super::access::system;
-use super::write::{final_refusal, place_of_partition};
+use super::write::{final_refusal, locate_partition};
 use super::{Aim, Call, Failure, Router, Target};
 
 impl Router {
@@ -61,7 +61,7 @@ impl Router {
             return self.ask_node(&map, node, &call, |to, time| to.reshape_step(partition, step.clone(), time), |_| node).await;
         }
         let send = |target: &Target, (), time| final_refusal(target.endpoint.reshape_step(partition, step.clone(), time));
-        let answer = self.perform(&mut call, Aim::Leader, |map| place_of_partition(map, partition), send).await;
+        let answer = self.perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), send).await;
         let reply: Result<Reply, Reject> = answer.map_err(Failure::into_call)?.1;
         Ok(reply?)
     }

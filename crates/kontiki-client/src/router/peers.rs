@@ -28,7 +28,7 @@ pub(crate) type Connect = Box<dyn Fn(&str) -> Arc<dyn Endpoint> + Send + Sync>;
 /// The minimum interval between two checks of whether a node responds at its own address again.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// The timeout of one check.
-const CHECK_WITHIN: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The endpoints of one client.
 pub(crate) struct Peers {
@@ -113,7 +113,7 @@ impl Peers {
         }
         checked.insert(node, now);
         // Any response is enough, even an error from the node.
-        let answer = direct.read(route, ReadLevel::BoundedStale { age_ms_max: u64::MAX }, Read::Clock, CHECK_WITHIN);
+        let answer = direct.read(route, ReadLevel::BoundedStale { age_ms_max: u64::MAX }, Read::Clock, CHECK_TIMEOUT);
         tokio::spawn(answer);
     }
 

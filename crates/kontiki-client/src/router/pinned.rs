@@ -4,13 +4,13 @@ use kontiki_types::pinned::{self, Answer, Change, Freshness, PinnedStep, Query};
 use kontiki_types::{CallError, KeyRange, NamespaceId, PartitionMap, limits};
 
 use super::session::Ticket;
-use super::{Aim, Call, Failure, Next, Place, Router};
+use super::{Aim, Call, Failure, Location, Next, Router};
 use crate::endpoint::Endpoint;
 
 /// Locates the partition of a namespace, if the map shows it as pinned.
-fn place(map: &PartitionMap, namespace: NamespaceId) -> Place<()> {
+fn place(map: &PartitionMap, namespace: NamespaceId) -> Location<()> {
     let at = map.index_of(&KeyRange::namespace(namespace).start).filter(|at| map.partitions[*at].is_pinned());
-    at.map_or(Place::Nowhere, |at| Place::At(at, ()))
+    at.map_or(Location::Nowhere, |at| Location::At(at, ()))
 }
 
 impl Router {

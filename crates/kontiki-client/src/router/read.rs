@@ -7,8 +7,8 @@ use kontiki_types::read::{Changes, Scan};
 use kontiki_types::{CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Version};
 
 use super::token::{level_for, suffices};
-use super::write::{place_of_key, place_of_partition};
-use super::{Aim, Call, Failure, Place, Router, Target};
+use super::write::{locate_key, locate_partition};
+use super::{Aim, Call, Failure, Location, Router, Target};
 use crate::endpoint::Endpoint;
 
 /// How many times one read may advance a partition's clock. Once is enough unless the leader changes.
@@ -44,12 +44,12 @@ impl Router {
     /// Reads keys of one partition. Fails with `Failure::Across` if they are in several.
     pub(crate) async fn get(&self, keys: &[Bytes], level: &ReadLevel, mut call: Call) -> Result<Served, Failure> {
         self.read(level, &mut call, |map| {
-            let Some((first, rest)) = keys.split_first() else { return Place::Nowhere };
-            let Some(at) = map.index_of(first) else { return Place::Nowhere };
+            let Some((first, rest)) = keys.split_first() else { return Location::Nowhere };
+            let Some(at) = map.index_of(first) else { return Location::Nowhere };
             let home = &map.partitions[at];
             match rest.iter().find(|key| !home.range.contains(key)) {
-                None => Place::At(at, Read::Get { keys: keys.to_vec() }),
-                Some(other) => Place::Across(Reject::CrossPartition {
+                None => Location::At(at, Read::Get { keys: keys.to_vec() }),
+                Some(other) => Location::Across(Reject::CrossPartition {
                     key_a: first.clone(),
                     first: home.id,
                     key_b: other.clone(),
@@ -65,10 +65,10 @@ impl Router {
         let cut = parking_lot::Mutex::new(KeyRange::default());
         let served = self
             .read(level, &mut call, |map| {
-                let Some(at) = near_end(map, scan) else { return Place::Nowhere };
+                let Some(at) = near_end(map, scan) else { return Location::Nowhere };
                 let range = scan.range.intersect(&map.partitions[at].range);
                 *cut.lock() = range.clone();
-                Place::At(at, Read::Scan(Scan { range, ..scan.clone() }))
+                Location::At(at, Read::Scan(Scan { range, ..scan.clone() }))
             })
             .await?;
         Ok((served, cut.into_inner()))
@@ -85,10 +85,10 @@ impl Router {
         let cut = parking_lot::Mutex::new(KeyRange::default());
         let served = self
             .read(&ReadLevel::Snapshot(at), &mut call, |map| {
-                let Some(home) = map.index_of(&changes.range.start) else { return Place::Nowhere };
+                let Some(home) = map.index_of(&changes.range.start) else { return Location::Nowhere };
                 let range = changes.range.intersect(&map.partitions[home].range);
                 *cut.lock() = range.clone();
-                Place::At(home, Read::Changes(Changes { range, ..changes.clone() }))
+                Location::At(home, Read::Changes(Changes { range, ..changes.clone() }))
             })
             .await?;
         Ok((served, cut.into_inner()))
@@ -96,13 +96,13 @@ impl Router {
 
     /// The clock of the partition that holds `key`.
     pub(crate) async fn clock_at(&self, key: &[u8], level: &ReadLevel, mut call: Call) -> Result<Served, CallError> {
-        let place = |map: &PartitionMap| place_of_key(map, key).with(Read::Clock);
+        let place = |map: &PartitionMap| locate_key(map, key).with(Read::Clock);
         self.read(level, &mut call, place).await.map_err(Failure::into_call)
     }
 
     /// The clock of one partition.
     async fn clock(&self, partition: PartitionId, level: &ReadLevel, mut call: Call) -> Result<Served, Failure> {
-        self.read(level, &mut call, |map| place_of_partition(map, partition).with(Read::Clock)).await
+        self.read(level, &mut call, |map| locate_partition(map, partition).with(Read::Clock)).await
     }
 
     /// Returns a common version for all partitions that overlap `range`. Returns `None` if there is only one partition,
@@ -161,17 +161,17 @@ impl Router {
 
     /// Advances one partition's clock to at least `to`.
     pub(crate) async fn advance(&self, partition: PartitionId, to: Version, call: Call) -> Result<Version, Failure> {
-        Ok(self.advance_where(|map| place_of_partition(map, partition), to, call).await?.1)
+        Ok(self.advance_where(|map| locate_partition(map, partition), to, call).await?.1)
     }
 
     /// Like [`Router::advance`], but for the partition that holds a key.
     pub(crate) async fn advance_at(&self, key: &[u8], to: Version, call: Call) -> Result<(PartitionId, Version), CallError> {
-        self.advance_where(|map| place_of_key(map, key), to, call).await.map_err(Failure::into_call)
+        self.advance_where(|map| locate_key(map, key), to, call).await.map_err(Failure::into_call)
     }
 
     async fn advance_where(
         &self,
-        place: impl Fn(&PartitionMap) -> Place<()>,
+        place: impl Fn(&PartitionMap) -> Location<()>,
         to: Version,
         mut call: Call,
     ) -> Result<(PartitionId, Version), Failure> {
@@ -183,7 +183,7 @@ impl Router {
         &self,
         mut level: &ReadLevel,
         call: &mut Call,
-        place: impl Fn(&PartitionMap) -> Place<Read>,
+        place: impl Fn(&PartitionMap) -> Location<Read>,
     ) -> Result<Served, Failure> {
         call.name("read");
         let (mut aim, mut clock_moves, mut has_tried_follower) = (aim_of(level), 0, false);

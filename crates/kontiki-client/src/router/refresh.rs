@@ -39,7 +39,7 @@ impl Router {
                     last = CallError::unavailable("the cluster has no partitions yet: it is being created");
                 }
                 Ok(map) => {
-                    self.hear(map);
+                    self.install_received(map);
                     return Ok(());
                 }
                 Err(CallError::Denied(denied)) if denied.reason == Denial::UntrustedNode => untrusted.push(denied),
@@ -69,7 +69,7 @@ impl Router {
     }
 
     /// Installs a map received from a node, unless it is empty.
-    pub(crate) fn hear(&self, map: PartitionMap) {
+    pub(crate) fn install_received(&self, map: PartitionMap) {
         if !map.partitions.is_empty() {
             self.replaced.refuted();
             self.map.install(map);

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   Sessions -------------------> Session { id, book }        one per partition and namespace, opened by the first write
-//!                                        |                    and shared by all callers; `book` tracks its sequence numbers
+//!                                        |                    and shared by all callers; `sequences` tracks its sequence numbers
 //!                                        | begin: a new sequence number
 //!                                        v
 //!                                      Ticket --drop--> the write is finished: `acknowledged_below` may advance past its number
@@ -40,7 +40,7 @@ const FULL_FOR_MAX: Duration = Duration::from_secs(5);
 
 /// The sequence numbers of one session.
 #[derive(Debug)]
-struct Book {
+struct Sequences {
     next: u64,
     outstanding: BTreeSet<u64>,
     span_max: u64,
@@ -48,7 +48,7 @@ struct Book {
     full_since: Option<Instant>,
 }
 
-impl Book {
+impl Sequences {
     fn new(span_max: u64) -> Self {
         Self { next: 1, outstanding: BTreeSet::new(), span_max, full_since: None }
     }
@@ -86,14 +86,14 @@ impl Book {
 #[derive(Debug)]
 struct Session {
     id: SessionId,
-    book: Mutex<Book>,
+    sequences: Mutex<Sequences>,
     /// Notified when a write finishes and releases its sequence number.
     room: Notify,
 }
 
 impl Session {
     fn begin(self: &Arc<Self>) -> Option<Ticket> {
-        let sequence = self.book.lock().begin()?;
+        let sequence = self.sequences.lock().begin()?;
         Some(Ticket { session: Arc::clone(self), sequence })
     }
 }
@@ -109,7 +109,7 @@ pub(crate) struct Ticket {
 impl Ticket {
     /// Returns the request id for the next attempt: the same sequence number, with the current `acknowledged_below`.
     pub(crate) fn request_id(&self) -> RequestId {
-        let acknowledged_below = self.session.book.lock().floor();
+        let acknowledged_below = self.session.sequences.lock().floor();
         RequestId { session: self.session.id, sequence: self.sequence, acknowledged_below }
     }
 
@@ -121,7 +121,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.session.book.lock().finish(self.sequence);
+        self.session.sequences.lock().finish(self.sequence);
         self.session.room.notify_waiters();
     }
 }
@@ -135,23 +135,23 @@ struct Slot {
 }
 
 /// The writes to one partition in one namespace share a session.
-pub(crate) type Place = (PartitionId, NamespaceId);
+pub(crate) type SessionKey = (PartitionId, NamespaceId);
 
 /// The sessions of one client.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    slots: Mutex<BTreeMap<Place, Arc<Slot>>>,
+    slots: Mutex<BTreeMap<SessionKey, Arc<Slot>>>,
 }
 
 impl Sessions {
     /// Like [`Sessions::begin`], but returns `None` instead of opening a session or waiting.
-    pub(crate) fn try_begin(&self, place: Place) -> Option<Ticket> {
+    pub(crate) fn try_begin(&self, place: SessionKey) -> Option<Ticket> {
         self.slots.lock().get(&place)?.current.lock().as_ref()?.begin()
     }
 
     /// Assigns a sequence number in the client's session for `place`. Opens the session with `open` if there is none, and waits
     /// while the session has no free number. This has no deadline, and fails only if `open` fails.
-    pub(crate) async fn begin<O>(&self, place: Place, open: O) -> Result<Ticket, CallError>
+    pub(crate) async fn begin<O>(&self, place: SessionKey, open: O) -> Result<Ticket, CallError>
     where
         O: AsyncFnOnce() -> Result<SessionId, CallError>,
     {
@@ -183,7 +183,7 @@ impl Sessions {
             if let Some(ticket) = session.begin() {
                 return Ok(ticket);
             }
-            let is_blocked = session.book.lock().is_blocked();
+            let is_blocked = session.sequences.lock().is_blocked();
             if is_blocked {
                 self.retire(place, session.id);
             } else {
@@ -194,7 +194,7 @@ impl Sessions {
 
     /// Stops using a session that is blocked by paused writes, or that the partition no longer knows. Its writes in progress run
     /// to completion, and the next write opens a new session.
-    pub(crate) fn retire(&self, place: Place, session: SessionId) {
+    pub(crate) fn retire(&self, place: SessionKey, session: SessionId) {
         let Some(slot) = self.slots.lock().get(&place).cloned() else { return };
         let mut current = slot.current.lock();
         if let Some(gone) = current.take_if(|known| known.id == session) {
@@ -205,8 +205,8 @@ impl Sessions {
 
 impl Slot {
     fn install(&self, id: SessionId) -> Arc<Session> {
-        let book = Mutex::new(Book::new(SESSION_REPLIES_MAX as u64));
-        let session = Arc::new(Session { id, book, room: Notify::new() });
+        let sequences = Mutex::new(Sequences::new(SESSION_REPLIES_MAX as u64));
+        let session = Arc::new(Session { id, sequences, room: Notify::new() });
         *self.current.lock() = Some(Arc::clone(&session));
         session
     }
@@ -330,23 +330,23 @@ mod tests {
     proptest! {
         #[test]
         fn numbers_are_never_given_twice_and_the_span_is_bounded(steps in proptest::collection::vec((any::<bool>(), any::<u8>()), 1..300)) {
-            let mut book = Book::new(8);
+            let mut sequences = Sequences::new(8);
             let mut given = BTreeSet::new();
             let mut open: Vec<u64> = Vec::new();
             for (begin, which) in steps {
                 if begin {
-                    if let Some(sequence) = book.begin() {
+                    if let Some(sequence) = sequences.begin() {
                         prop_assert!(given.insert(sequence));
                         open.push(sequence);
                     } else {
                         prop_assert!(!open.is_empty(), "an idle session has room");
                     }
                 } else if !open.is_empty() {
-                    book.finish(open.swap_remove(usize::from(which) % open.len()));
+                    sequences.finish(open.swap_remove(usize::from(which) % open.len()));
                 }
-                let floor = book.floor();
+                let floor = sequences.floor();
                 prop_assert!(open.iter().all(|sequence| *sequence >= floor && *sequence < floor + 8));
-                prop_assert!(floor <= book.next);
+                prop_assert!(floor <= sequences.next);
             }
         }
     }

@@ -7,7 +7,7 @@ use futures::StreamExt as _;
 use kontiki_types::{CallError, PartitionId};
 
 use super::retry::{Action, decide};
-use super::write::place_of_partition;
+use super::write::locate_partition;
 use super::{Aim, Call, Failure, Router, Target};
 use crate::endpoint::{Answer, Answers, Endpoint};
 
@@ -30,7 +30,7 @@ impl Router {
                 }
             }
             let send = |target: &Target, (), time| open(target.endpoint.as_ref(), time);
-            let opened = self.perform(&mut call(), Aim::Leader, |map| place_of_partition(map, partition), send).await;
+            let opened = self.perform(&mut call(), Aim::Leader, |map| locate_partition(map, partition), send).await;
             *stream = Some(opened.map_err(Failure::into_call)?.1);
         }
     }

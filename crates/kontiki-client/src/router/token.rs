@@ -17,7 +17,7 @@ use super::{Call, Router};
 /// partition, no refresh will find it.
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 /// A short timeout for the refresh, because the fallback, a linearizable read, does not need a newer map.
-const REFRESH_WITHIN: Duration = Duration::from_millis(250);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Returns whether it is enough for a replica of `partition` to reach the token's version for that partition.
 ///
@@ -53,6 +53,6 @@ impl Router {
             }
             *last = Some(Instant::now());
         }
-        self.refresh(&Call::new(call.left().min(REFRESH_WITHIN)), self.map.view().generation).await.is_ok()
+        self.refresh(&Call::new(call.left().min(REFRESH_TIMEOUT)), self.map.view().generation).await.is_ok()
     }
 }

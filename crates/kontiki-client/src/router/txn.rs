@@ -9,7 +9,7 @@ use kontiki_types::command::Route;
 use kontiki_types::txn::{Outcome, ReadRange, StepReply, TxnStatus, TxnStep};
 use kontiki_types::{CallError, Level, NodeId, PartitionMap, Reject, Version, limits};
 
-use super::{Aim, Call, Failure, Place, Router, Target};
+use super::{Aim, Call, Failure, Location, Router, Target};
 
 /// If a partition has more ranges than this to validate, the first request carries only one range. The partition's clock in the
 /// response may already prove that the others are unchanged.
@@ -100,7 +100,7 @@ impl Router {
         while !left.is_empty() {
             let reads = left.split_off(left.len().saturating_sub(count));
             let send = |target: &Target, (), time| target.endpoint.validate(target.route, reads.clone(), time);
-            let (_, Some(clock)) = self.perform(&mut call, Aim::Leader, |map| place_of_route(map, route), send).await? else {
+            let (_, Some(clock)) = self.perform(&mut call, Aim::Leader, |map| locate_route(map, route), send).await? else {
                 return Ok(None);
             };
             // Every write and every lock advances the partition's clock, so ranges that were read at the current clock value are
@@ -117,7 +117,7 @@ impl Router {
         call.allowance = limits::replication_allowance(step.size_bytes());
         loop {
             let (target, ()) =
-                self.target(&mut call, Aim::Leader, |map| place_of_route(map, route)).await.map_err(Failure::into_call)?;
+                self.target(&mut call, Aim::Leader, |map| locate_route(map, route)).await.map_err(Failure::into_call)?;
             let send = |time| target.endpoint.step(target.route, step.clone(), waits, time);
             match self.attempt(&mut call, &target, Aim::Leader, step.is_commit(), send).await? {
                 // An expired session does not prove an abort: the coordinating partition may have applied an earlier attempt, and
@@ -139,9 +139,9 @@ impl Router {
     }
 }
 
-fn place_of_route(map: &PartitionMap, route: Route) -> Place<()> {
+fn locate_route(map: &PartitionMap, route: Route) -> Location<()> {
     match map.partitions.iter().position(|known| known.id == route.partition && known.epoch.bounds == route.epoch.bounds) {
-        Some(at) => Place::At(at, ()),
-        None => Place::Across(Reject::StaleEpoch { partition: route.partition, descriptors: vec![] }),
+        Some(at) => Location::At(at, ()),
+        None => Location::Across(Reject::StaleEpoch { partition: route.partition, descriptors: vec![] }),
     }
 }

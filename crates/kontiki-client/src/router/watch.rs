@@ -9,7 +9,7 @@ use kontiki_types::watch::Subscription;
 use kontiki_types::{CallError, PartitionId, PartitionMap, ReadLevel, Reject, Version};
 use tokio::time::Instant;
 
-use super::{Aim, Call, Failure, Place, Router, Target};
+use super::{Aim, Call, Failure, Location, Router, Target};
 use crate::dial::activity::unless_stalled;
 use crate::endpoint::Answers;
 use crate::endpoint::delivery::Delivery;
@@ -18,36 +18,36 @@ use crate::endpoint::delivery::Delivery;
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 /// A replica counts as stale if the data that it delivers lags by more than this. A replica in contact with its leader reports a
 /// lag of at most about a second.
-const OLD_ABOVE: Duration = Duration::from_secs(2);
+const STALE_ABOVE: Duration = Duration::from_secs(2);
 /// How long a replica may be stale before another one is tried.
-const OLD_FOR: Duration = Duration::from_millis(1500);
+const STALE_FOR: Duration = Duration::from_millis(1500);
 /// A batch of events of at least this size shows that the watch is working through a backlog, so its lag is not blamed on the
 /// replica.
 const BACKLOG_BYTES: usize = 256 * 1024;
 
-/// A watch's stream of events from one partition. The name is unrelated to Raft followers.
-pub(crate) struct Follower {
+/// A watch's stream of events from one partition.
+pub(crate) struct PartitionStream {
     /// The subscription. Its `after` position advances with each delivery.
     asked: Subscription,
     open: Option<(Target, Answers<Delivery>)>,
-    old_since: Option<Instant>,
+    stale_since: Option<Instant>,
 }
 
-impl Follower {
+impl PartitionStream {
     pub(crate) fn new(asked: Subscription) -> Self {
-        Self { asked, open: None, old_since: None }
+        Self { asked, open: None, stale_since: None }
     }
 
     /// Records a delivery, and returns whether the replica has been stale for too long.
     fn note(&mut self, delivery: &Delivery) -> bool {
-        let is_young = delivery.complete_at.is_some_and(|at| delivery.made_at.saturating_duration_since(at) <= OLD_ABOVE);
+        let is_young = delivery.complete_at.is_some_and(|at| delivery.made_at.saturating_duration_since(at) <= STALE_ABOVE);
         let catches_up = || {
             let is_in_history = delivery.reached.as_even().is_none() && delivery.reached != self.asked.after;
             is_in_history || delivery.size_bytes() >= BACKLOG_BYTES
         };
-        self.old_since = if is_young || catches_up() { None } else { self.old_since.or(Some(delivery.made_at)) };
+        self.stale_since = if is_young || catches_up() { None } else { self.stale_since.or(Some(delivery.made_at)) };
         self.asked.after = delivery.reached.clone();
-        self.old_since.is_some_and(|since| delivery.made_at.saturating_duration_since(since) >= OLD_FOR)
+        self.stale_since.is_some_and(|since| delivery.made_at.saturating_duration_since(since) >= STALE_FOR)
     }
 }
 
@@ -56,11 +56,11 @@ impl Router {
     /// the timeout for each search for a replica.
     pub(crate) async fn follow(
         &self,
-        follower: &mut Follower,
+        partition_stream: &mut PartitionStream,
         call: impl Fn() -> Call,
     ) -> Result<(PartitionId, Delivery), Failure> {
         loop {
-            let mut call = match follower.open.as_mut() {
+            let mut call = match partition_stream.open.as_mut() {
                 None => call(),
                 Some((target, deliveries)) => {
                     // On a slow link, a delivery may be queued behind other data or take a long time to transfer.
@@ -69,8 +69,8 @@ impl Router {
                     let error = match next.flatten() {
                         Some(Ok(delivery)) => {
                             let partition = target.partition;
-                            if follower.note(&delivery)
-                                && let Some((_, deliveries)) = &mut follower.open
+                            if partition_stream.note(&delivery)
+                                && let Some((_, deliveries)) = &mut partition_stream.open
                             {
                                 let old = CallError::unavailable("the replica has not heard from its leader for some seconds");
                                 *deliveries = futures::stream::iter([Err(old)]).boxed();
@@ -81,14 +81,14 @@ impl Router {
                         None => CallError::unavailable(format!("the replica has sent nothing for {SILENT_AFTER:?}")),
                     };
                     let mut call = call();
-                    if let Some((target, _)) = follower.open.take() {
+                    if let Some((target, _)) = partition_stream.open.take() {
                         self.after(&mut call, &target, error, false).await?;
                     }
                     call
                 }
             };
-            follower.old_since = None;
-            follower.open = Some(self.subscribe(&follower.asked, &mut call).await?);
+            partition_stream.stale_since = None;
+            partition_stream.open = Some(self.subscribe(&partition_stream.asked, &mut call).await?);
         }
     }
 
@@ -106,9 +106,11 @@ impl Router {
 
     async fn subscribe(&self, asked: &Subscription, call: &mut Call) -> Result<(Target, Answers<Delivery>), Failure> {
         let place = |map: &PartitionMap| match map.cut(&asked.range).as_deref() {
-            None | Some([]) => Place::Nowhere,
-            Some([(at, _)]) => Place::At(*at, ()),
-            Some([(at, _), ..]) => Place::Across(Reject::StaleEpoch { partition: map.partitions[*at].id, descriptors: vec![] }),
+            None | Some([]) => Location::Nowhere,
+            Some([(at, _)]) => Location::At(*at, ()),
+            Some([(at, _), ..]) => {
+                Location::Across(Reject::StaleEpoch { partition: map.partitions[*at].id, descriptors: vec![] })
+            }
         };
         loop {
             let (target, ()) = self.target(call, Aim::Near, place).await?;

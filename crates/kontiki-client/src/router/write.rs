@@ -13,7 +13,7 @@ use kontiki_types::{
 use tokio::time::Instant;
 
 use super::session::Ticket;
-use super::{Aim, Call, Failure, Next, Place, Router, Target, limited};
+use super::{Aim, Call, Failure, Location, Next, Router, Target, limited};
 use crate::endpoint::Answer;
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
 
@@ -168,7 +168,7 @@ impl Router {
     /// Opens a session in the partition that holds `key`, for a caller that generates its own request ids.
     pub(crate) async fn open_session(&self, key: &[u8], mut call: Call) -> Result<(PartitionId, SessionId), CallError> {
         let open = |target: &Target, (), time| target.endpoint.open_session(target.route, time);
-        let opened = self.perform(&mut call, Aim::Leader, |map| place_of_key(map, key), open).await;
+        let opened = self.perform(&mut call, Aim::Leader, |map| locate_key(map, key), open).await;
         let (partition, session) = opened.map_err(Failure::into_call)?;
         self.named(session.opened);
         Ok((partition, session))
@@ -177,7 +177,7 @@ impl Router {
     /// Transfers the leadership of a partition.
     pub(crate) async fn transfer_leader(&self, partition: PartitionId, to: NodeId, mut call: Call) -> Result<(), CallError> {
         let transfer = |target: &Target, (), time| target.endpoint.transfer_leader(partition, to, time);
-        let moved = self.perform(&mut call, Aim::Leader, |map| place_of_partition(map, partition), transfer).await;
+        let moved = self.perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), transfer).await;
         moved.map_err(Failure::into_call)?;
         self.map.set_leader(partition, to);
         Ok(())
@@ -187,7 +187,7 @@ impl Router {
     pub(crate) async fn change_cluster(&self, change: ClusterChange, mut call: Call) -> Result<Option<Joined>, CallError> {
         let partition = change.partition();
         let send = |target: &Target, (), time| final_refusal(target.endpoint.change_cluster(change.clone(), time));
-        let answer = self.perform(&mut call, Aim::Leader, |map| place_of_partition(map, partition), send).await;
+        let answer = self.perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), send).await;
         Ok(answer.map_err(Failure::into_call)?.1?)
     }
 }
@@ -202,36 +202,36 @@ pub(super) fn final_refusal<T: 'static>(answer: Answer<T>) -> Answer<Result<T, R
     settled.boxed()
 }
 
-pub(super) fn place_of_key(map: &PartitionMap, key: &[u8]) -> Place<()> {
+pub(super) fn locate_key(map: &PartitionMap, key: &[u8]) -> Location<()> {
     match map.index_of(key) {
-        Some(at) => Place::At(at, ()),
-        None => Place::Nowhere,
+        Some(at) => Location::At(at, ()),
+        None => Location::Nowhere,
     }
 }
 
-pub(super) fn place_of_partition(map: &PartitionMap, partition: PartitionId) -> Place<()> {
+pub(super) fn locate_partition(map: &PartitionMap, partition: PartitionId) -> Location<()> {
     match map.partitions.iter().position(|descriptor| descriptor.id == partition) {
-        Some(at) => Place::At(at, ()),
-        None if map.partitions.is_empty() => Place::Nowhere,
-        None => {
-            Place::Across(Reject::invalid(format!("partition {partition} is not on the map; `partitions` lists those that are")))
-        }
+        Some(at) => Location::At(at, ()),
+        None if map.partitions.is_empty() => Location::Nowhere,
+        None => Location::Across(Reject::invalid(format!(
+            "partition {partition} is not on the map; `partitions` lists those that are"
+        ))),
     }
 }
 
 /// Locates the partition that coordinates a write (the one that holds `Txn::anchor`), and lists the other partitions that the
 /// write touches.
-fn place(map: &PartitionMap, txn: &Txn, extent: Extent) -> Place<Vec<PartitionId>> {
-    let Some(at) = map.index_of(txn.anchor()) else { return Place::Nowhere };
+fn place(map: &PartitionMap, txn: &Txn, extent: Extent) -> Location<Vec<PartitionId>> {
+    let Some(at) = map.index_of(txn.anchor()) else { return Location::Nowhere };
     let home = &map.partitions[at];
     if txn.lies_in(&home.range) {
-        return Place::At(at, Vec::new());
+        return Location::At(at, Vec::new());
     }
     if extent == Extent::Partition {
-        return Place::Across(Reject::StaleEpoch { partition: home.id, descriptors: vec![home.clone()] });
+        return Location::Across(Reject::StaleEpoch { partition: home.id, descriptors: vec![home.clone()] });
     }
-    let Some(parts) = txn.cut(map) else { return Place::Nowhere };
-    Place::At(at, parts.into_keys().filter(|other| *other != at).map(|other| map.partitions[other].id).collect())
+    let Some(parts) = txn.cut(map) else { return Location::Nowhere };
+    Location::At(at, parts.into_keys().filter(|other| *other != at).map(|other| map.partitions[other].id).collect())
 }
 
 /// Returns the rejection for a multi-partition write in a cluster that does not support transactions.

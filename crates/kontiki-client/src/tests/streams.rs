@@ -9,7 +9,7 @@ use kontiki_types::{CallError, NodeId, PartitionId, Read, ReadLevel, Reject, Ret
 
 use super::fake::{Cluster, Fault};
 use super::options;
-use super::wire::{Line, Pipes, TIME, connect, the_write};
+use super::wire::{LinkState, Pipes, TIME, connect, the_write};
 use crate::endpoint::Endpoint;
 use crate::{Client, Remote, WriteBatch};
 
@@ -123,7 +123,7 @@ async fn silence_on_a_stream_ends_each_call_in_its_time() {
     }
     assert!(start.elapsed() < Duration::from_millis(400), "{:?}", start.elapsed());
     // The stream keeps working.
-    *pipes.line.lock() = Line::Refused;
+    *pipes.line.lock() = LinkState::Refused;
     let read = || remote.read(route, ReadLevel::Linearizable, Read::Clock, TIME);
     join_all([read(), read()]).await.into_iter().for_each(|reply| drop(reply.expect("served")));
 }

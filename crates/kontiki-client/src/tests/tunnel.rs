@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::fake::{Cluster, Fault, NODES, addr};
 use super::options;
-use super::wire::{Line, Pipes, TIME, connect, the_write};
+use super::wire::{LinkState, Pipes, TIME, connect, the_write};
 use crate::endpoint::{Contact, Endpoint};
 use crate::{Client, ClientOptions, Remote, ScanOptions, WriteBatch};
 
@@ -42,13 +42,13 @@ async fn use_all(client: &Client, cluster: &Cluster) {
 
 #[tokio::test(start_paused = true)]
 async fn a_tunnel_to_one_node_is_enough() {
-    for (line, at_most) in [(Line::Refused, 1), (Line::Silent, 3), (Line::Lost, 3)] {
+    for (line, at_most) in [(LinkState::Refused, 1), (LinkState::Silent, 3), (LinkState::Lost, 3)] {
         let cluster = Cluster::new(&["m"]);
         cluster.lead(2, Some(2));
         cluster.lead(3, Some(3));
         let pipes = Pipes::new(&cluster);
         *pipes.line.lock() = line;
-        pipes.lines.lock().insert(TUNNEL.into(), Line::Works);
+        pipes.lines.lock().insert(TUNNEL.into(), LinkState::Works);
         pipes.tunnels.lock().insert(TUNNEL.into(), NodeId(1));
         let client = Client::connect_by(pipes.dial(), [TUNNEL], options()).await.expect("connects");
         let since = Instant::now();
@@ -60,7 +60,7 @@ async fn a_tunnel_to_one_node_is_enough() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_is_cut_from_the_leader_calls_it_through_another_node() {
-    for line in [Line::Refused, Line::Lost] {
+    for line in [LinkState::Refused, LinkState::Lost] {
         let cluster = Cluster::new(&["m"]);
         let pipes = Pipes::new(&cluster);
         let client = connect(&pipes).await;
@@ -117,7 +117,7 @@ async fn cut_by_silence(cluster: &Cluster) -> (Arc<Pipes>, Client) {
     let pipes = Pipes::new(cluster);
     let client = connect(&pipes).await;
     client.put("k", "0").await.expect("written");
-    pipes.lines.lock().insert(addr(NodeId(1)), Line::Silent);
+    pipes.lines.lock().insert(addr(NodeId(1)), LinkState::Silent);
     pipes.break_all();
     (pipes, client)
 }

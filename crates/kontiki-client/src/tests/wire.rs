@@ -228,7 +228,7 @@ impl ClusterApi for Service {
 
 /// The outcome of a connection attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Line {
+pub(super) enum LinkState {
     Works,
     Refused,
     /// The connection is accepted, but no data is ever sent.
@@ -240,9 +240,9 @@ pub(super) enum Line {
 /// A network in memory: every dialed pipe is served by the node at that address.
 pub(super) struct Pipes {
     cluster: Cluster,
-    pub(super) line: Mutex<Line>,
+    pub(super) line: Mutex<LinkState>,
     /// Overrides `line` for individual addresses.
-    pub(super) lines: Mutex<BTreeMap<String, Line>>,
+    pub(super) lines: Mutex<BTreeMap<String, LinkState>>,
     /// Addresses that lead to a node but are not in any map.
     pub(super) tunnels: Mutex<BTreeMap<String, NodeId>>,
     /// The number of calls that a node has forwarded to another node.
@@ -261,7 +261,7 @@ impl Pipes {
     pub(super) fn new(cluster: &Cluster) -> Arc<Self> {
         Arc::new(Self {
             cluster: cluster.clone(),
-            line: Mutex::new(Line::Works),
+            line: Mutex::new(LinkState::Works),
             lines: Mutex::default(),
             tunnels: Mutex::default(),
             passed_on: Arc::default(),
@@ -322,12 +322,12 @@ impl Dial for Dialer {
             pipes.dialing.notify_one();
             let line = pipes.lines.lock().get(&addr).copied().unwrap_or(*pipes.line.lock());
             match line {
-                Line::Refused => return Err(io::ErrorKind::ConnectionRefused.into()),
-                Line::Lost => return std::future::pending().await,
-                Line::Works | Line::Silent => {}
+                LinkState::Refused => return Err(io::ErrorKind::ConnectionRefused.into()),
+                LinkState::Lost => return std::future::pending().await,
+                LinkState::Works | LinkState::Silent => {}
             }
             let (near, far) = tokio::io::duplex(64 * 1024);
-            if line == Line::Silent {
+            if line == LinkState::Silent {
                 pipes.silent.lock().push(far);
                 return Ok(Box::new(near) as Box<dyn Io>);
             }
@@ -400,7 +400,7 @@ pub(super) fn the_write() -> (Route, Write<Bytes>) {
 #[tokio::test(start_paused = true)]
 async fn what_was_never_sent_is_not_in_doubt_and_the_breaker_saves_the_dials() {
     let pipes = Pipes::new(&Cluster::new(&[]));
-    *pipes.line.lock() = Line::Refused;
+    *pipes.line.lock() = LinkState::Refused;
     let options = ClientOptions { breaker_failures: 3, ..options() };
     let remote = Remote::new("node-1:7601", pipes.dial(), &options).expect("an address");
     let (route, write) = the_write();
@@ -412,7 +412,7 @@ async fn what_was_never_sent_is_not_in_doubt_and_the_breaker_saves_the_dials() {
     }
     assert_eq!(pipes.dialed.load(Ordering::SeqCst), 3, "then its breaker is open");
     assert!(!remote.is_reachable());
-    *pipes.line.lock() = Line::Works;
+    *pipes.line.lock() = LinkState::Works;
     tokio::time::advance(options.breaker_open).await;
     remote.map(TIME).await.expect("the probe goes through");
     assert!(remote.is_reachable());
@@ -422,7 +422,7 @@ async fn what_was_never_sent_is_not_in_doubt_and_the_breaker_saves_the_dials() {
 async fn silence_and_broken_connections_leave_a_write_in_doubt_and_a_read_not() {
     let cluster = Cluster::new(&[]);
     let pipes = Pipes::new(&cluster);
-    *pipes.line.lock() = Line::Silent;
+    *pipes.line.lock() = LinkState::Silent;
     let remote = Remote::new("node-1:7601", pipes.dial(), &options()).expect("an address");
     let (route, write) = the_write();
     let start = Instant::now();
@@ -436,7 +436,7 @@ async fn silence_and_broken_connections_leave_a_write_in_doubt_and_a_read_not() 
     assert!(matches!(error, CallError::Ambiguous(_)), "{error}");
     assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
 
-    *pipes.line.lock() = Line::Works;
+    *pipes.line.lock() = LinkState::Works;
     let remote = Remote::new("node-1:7601", pipes.dial(), &options()).expect("an address");
     remote.map(TIME).await.expect("connected");
     cluster.state().faults.push_back(super::fake::Fault::Hang);
@@ -474,7 +474,7 @@ async fn addresses_that_cannot_be_are_named_at_once() {
 async fn connecting_waits_for_a_cluster_that_comes_up_and_gives_up_in_time() {
     let cluster = Cluster::new(&[]);
     let pipes = Pipes::new(&cluster);
-    *pipes.line.lock() = Line::Refused;
+    *pipes.line.lock() = LinkState::Refused;
     let start = Instant::now();
     let error = Client::connect_by(pipes.dial(), NODES.map(addr), options()).await.expect_err("nobody there");
     assert_eq!(error.kind(), ErrorKind::Unavailable);
@@ -487,7 +487,7 @@ async fn connecting_waits_for_a_cluster_that_comes_up_and_gives_up_in_time() {
     while pipes.dialed.load(Ordering::SeqCst) < dialed + 3 {
         pipes.dialing.notified().await;
     }
-    *pipes.line.lock() = Line::Works;
+    *pipes.line.lock() = LinkState::Works;
     let client = connecting.await.expect("connects");
     assert_eq!(client.map().partitions.len(), 2);
 }

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Held, Standing};
+use super::{LeaseInner, LeaseState};
 use crate::router::Failure;
 
 /// The minimum interval between two rounds of renewals. Leases that become due in between share a request.
@@ -23,7 +23,7 @@ const ROUND_EVERY: Duration = Duration::from_millis(50);
 const ATTEMPT_MIN: Duration = Duration::from_millis(500);
 /// Dropped leases are purged from the schedule only once it has this many entries. In a smaller schedule, they stay until their
 /// renewal is due.
-const SWEPT_FROM: usize = 1024;
+const PURGE_ENTRIES_MIN: usize = 1024;
 
 /// The renewal schedule of one client, and the task that runs it. Cheap to clone.
 #[derive(Clone, Default)]
@@ -38,25 +38,25 @@ struct Inner {
 
 #[derive(Default)]
 struct Schedule {
-    due: BTreeMap<(Instant, u64), Weak<Held>>,
+    due: BTreeMap<(Instant, u64), Weak<LeaseInner>>,
     added: u64,
     /// The number of entries left after dropped leases were last purged.
-    swept_to: usize,
+    len_after_purge: usize,
     task: Option<JoinHandle<()>>,
 }
 
 impl Renewer {
     /// Schedules a renewal for a third of the TTL after `sent`, minus a jitter of up to a tenth of that interval.
-    pub(super) fn add(&self, lease: &Arc<Held>, sent: Instant) {
+    pub(super) fn add(&self, lease: &Arc<LeaseInner>, sent: Instant) {
         let third = lease.ttl / 3;
         self.add_at(lease, sent + third - third / 1000 * (lease.name.id.0 % 100) as u32);
     }
 
-    fn add_at(&self, lease: &Arc<Held>, due: Instant) {
+    fn add_at(&self, lease: &Arc<LeaseInner>, due: Instant) {
         let mut schedule = self.0.schedule.lock();
-        if schedule.due.len() >= SWEPT_FROM.max(2 * schedule.swept_to) {
+        if schedule.due.len() >= PURGE_ENTRIES_MIN.max(2 * schedule.len_after_purge) {
             schedule.due.retain(|_, lease| lease.strong_count() > 0);
-            schedule.swept_to = schedule.due.len();
+            schedule.len_after_purge = schedule.due.len();
         }
         if schedule.due.first_key_value().is_none_or(|((first, _), _)| due < *first) {
             self.0.sooner.notify_one();
@@ -95,25 +95,26 @@ impl Renewer {
 
     /// Removes the leases that are due for renewal from the schedule. Groups them by partition, and by the caller on whose behalf
     /// they are renewed.
-    fn take_due(&self) -> Vec<Vec<Arc<Held>>> {
+    fn take_due(&self) -> Vec<Vec<Arc<LeaseInner>>> {
         let due = {
             let mut schedule = self.0.schedule.lock();
             let later = schedule.due.split_off(&(Instant::now(), u64::MAX));
             std::mem::replace(&mut schedule.due, later)
         };
-        let mut by_caller: Vec<Vec<Arc<Held>>> = Vec::new();
-        for lease in due.values().filter_map(Weak::upgrade).filter(|lease| *lease.standing.borrow() != Standing::Ended) {
-            let shares = |one: &Held| !one.was_refused.load(Relaxed) && one.client.on_behalf == lease.client.on_behalf;
+        let mut by_caller: Vec<Vec<Arc<LeaseInner>>> = Vec::new();
+        for lease in due.values().filter_map(Weak::upgrade).filter(|lease| *lease.state.borrow() != LeaseState::Ended) {
+            let shares = |one: &LeaseInner| !one.was_refused.load(Relaxed) && one.client.on_behalf == lease.client.on_behalf;
             match by_caller.iter_mut().find(|leases| shares(&lease) && shares(&leases[0])) {
                 Some(leases) => leases.push(lease),
                 None => by_caller.push(vec![lease]),
             }
         }
-        let by_partition = |leases: Vec<Arc<Held>>| leases[0].client.clone().router().group_leases(leases, |lease| &lease.name);
+        let by_partition =
+            |leases: Vec<Arc<LeaseInner>>| leases[0].client.clone().router().group_leases(leases, |lease| &lease.name);
         by_caller.into_iter().flat_map(by_partition).collect()
     }
 
-    async fn renew(&self, leases: Vec<Arc<Held>>) {
+    async fn renew(&self, leases: Vec<Arc<LeaseInner>>) {
         let (client, names) = (leases[0].client.clone(), leases.iter().map(|lease| lease.name.clone()).collect::<Vec<_>>());
         let shortest = leases.iter().map(|lease| lease.ttl).min().unwrap_or_default();
         // Weak references ensure that a lease dropped during the request is not renewed again.
@@ -128,7 +129,7 @@ impl Renewer {
                     self.add(&lease, *sent);
                 }
                 Ok(_) | Err(Failure::Call(CallError::Reject(Reject::OtherCluster { .. }))) => {
-                    lease.standing.send_replace(Standing::Ended);
+                    lease.state.send_replace(LeaseState::Ended);
                 }
                 // Keep trying at the normal interval, because the permission may be restored before the lease expires.
                 Err(Failure::Call(CallError::Reject(_) | CallError::Denied(_))) if lease.was_refused.swap(true, Relaxed) => {

@@ -59,11 +59,13 @@ impl WatchOptions {
     }
 
     /// Resumes after a resume token, which must come from a watch of the same keys.
+    #[doc(alias = "resume_token", alias = "resume_after")]
     pub fn after(self, mark: Mark) -> Self {
         Self { from: Start::Mark(mark), ..self }
     }
 
     /// Delivers the writes after `version`, which must be the version of a scan of these keys.
+    #[doc(alias = "start_revision")]
     pub fn after_version(self, version: Version) -> Self {
         Self { from: Start::Version(version), ..self }
     }
@@ -73,6 +75,7 @@ impl WatchOptions {
     ///
     /// If the history after the watch's position is no longer retained, the watch restarts with a new snapshot instead of
     /// failing.
+    #[doc(alias = "initial_snapshot", alias = "initial_scan")]
     pub fn rows_first(self) -> Self {
         Self { rows_first: true, ..self }
     }
@@ -86,6 +89,7 @@ impl WatchOptions {
     }
 
     /// Allows a watch that is lagging to skip values that have been overwritten. The latest value is always delivered.
+    #[doc(alias = "coalesce")]
     pub fn newest_only(mut self) -> Self {
         self.filters.newest_only = true;
         self
@@ -110,6 +114,7 @@ impl WatchOptions {
     }
 
     /// Includes the previous row in each event. This costs one read per event.
+    #[doc(alias = "prev_kv")]
     pub fn with_previous(mut self) -> Self {
         self.filters.with_previous = true;
         self

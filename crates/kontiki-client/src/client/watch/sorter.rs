@@ -24,14 +24,14 @@ pub(super) struct Sorter {
     pub(super) until: Version,
     /// An instant and a version such that no write acknowledged before the instant has a higher version. Once that version is
     /// released, the instant becomes `complete_at`.
-    vouched: Option<(Instant, Version)>,
+    pending_complete_at: Option<(Instant, Version)>,
     /// Every write acknowledged before this instant has been released.
     pub(super) complete_at: Option<Instant>,
 }
 
 impl Sorter {
     pub(super) fn new(released: Version) -> Self {
-        Self { held: BTreeMap::new(), bytes: 0, released, until: Version::MAX, vouched: None, complete_at: None }
+        Self { held: BTreeMap::new(), bytes: 0, released, until: Version::MAX, pending_complete_at: None, complete_at: None }
     }
 
     /// Buffers events. Returns whether it lowered `until` and dropped the events above it, which must then be requested
@@ -48,7 +48,7 @@ impl Sorter {
         if self.take_above(until).is_empty() {
             return false;
         }
-        (self.until, self.vouched) = (until, None);
+        (self.until, self.pending_complete_at) = (until, None);
         true
     }
 
@@ -60,7 +60,7 @@ impl Sorter {
     /// Releases the events for one update, up to version `reached`. The events of one version are never split between updates.
     /// The caller guarantees that all partitions have delivered every write acknowledged before `complete_at`.
     pub(super) fn release(&mut self, reached: Version, complete_at: Option<Instant>) -> Vec<Event> {
-        self.vouched = self.vouched.or_else(|| Some((complete_at?, self.wanted().unwrap_or_default())));
+        self.pending_complete_at = self.pending_complete_at.or_else(|| Some((complete_at?, self.wanted().unwrap_or_default())));
         let mut events: Vec<Event> = Vec::new();
         let mut bytes = 0;
         self.released = self.released.max(reached);
@@ -73,7 +73,7 @@ impl Sorter {
             events.push(first.remove());
         }
         self.bytes -= bytes;
-        if let Some((at, _)) = self.vouched.take_if(|(_, version)| *version <= self.released) {
+        if let Some((at, _)) = self.pending_complete_at.take_if(|(_, version)| *version <= self.released) {
             self.complete_at = Some(at);
         }
         events

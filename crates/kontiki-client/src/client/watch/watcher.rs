@@ -22,17 +22,17 @@ use crate::client::Client;
 use crate::client::batch::WriteBatch;
 use crate::client::keys::user;
 use crate::endpoint::delivery::Delivery;
-use crate::router::{Extent, Failure, Follower};
+use crate::router::{Extent, Failure, PartitionStream};
 
 /// The minimum interval between two updates without events.
-const QUIET_EVERY: Duration = Duration::from_millis(400);
+const EMPTY_UPDATE_EVERY: Duration = Duration::from_millis(400);
 /// The minimum interval between two rounds of advancing the clocks of idle partitions. Each advance costs a log entry.
-const MOVE_EVERY: Duration = Duration::from_millis(400);
+const ADVANCE_CLOCKS_EVERY: Duration = Duration::from_millis(400);
 /// The delay after a failed attempt to find a replica.
-const AGAIN_AFTER: Duration = Duration::from_millis(100);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// Like `Update`, but instead of an age it has `complete_at`: every write acknowledged before that instant has been delivered.
-pub(super) struct Told {
+pub(super) struct RawUpdate {
     pub(super) events: Vec<Event>,
     pub(super) mark: Mark,
     pub(super) complete_at: Option<Instant>,
@@ -57,7 +57,7 @@ enum Phase {
     Events,
 }
 
-type Followed = (usize, Box<Follower>, Result<(PartitionId, Delivery), Failure>);
+type StreamOutcome = (usize, Box<PartitionStream>, Result<(PartitionId, Delivery), Failure>);
 
 /// The state machine of one watch.
 pub(super) struct Watcher {
@@ -70,22 +70,22 @@ pub(super) struct Watcher {
     pieces: Vec<Piece>,
     /// One partition stream for each piece that has not reached the sorter's version limit, `until`. If there are no streams, the
     /// range must be divided into pieces again.
-    following: FuturesUnordered<BoxFuture<'static, Followed>>,
+    streams: FuturesUnordered<BoxFuture<'static, StreamOutcome>>,
     sorter: Option<Sorter>,
     /// When the last update was delivered, and whether the watch had caught up by then.
-    told: Option<(Instant, bool)>,
-    moved_at: Option<Instant>,
+    last_update: Option<(Instant, bool)>,
+    advanced_at: Option<Instant>,
 }
 
 impl Watcher {
     pub(super) fn new(client: Client, options: WatchOptions) -> Self {
         let range = KeyRange::in_namespace(client.namespace, &options.start, &options.end);
-        let (cluster, phase, pieces, following) = (ClusterId([0; 16]), Phase::Begin, Vec::new(), FuturesUnordered::new());
-        Self { client, options, range, cluster, phase, pieces, following, sorter: None, told: None, moved_at: None }
+        let (cluster, phase, pieces, streams) = (ClusterId([0; 16]), Phase::Begin, Vec::new(), FuturesUnordered::new());
+        Self { client, options, range, cluster, phase, pieces, streams, sorter: None, last_update: None, advanced_at: None }
     }
 
     /// Waits for the next update.
-    pub(super) async fn next(&mut self) -> Result<Told, Error> {
+    pub(super) async fn next(&mut self) -> Result<RawUpdate, Error> {
         loop {
             let step = match self.phase.clone() {
                 Phase::Begin => {
@@ -97,10 +97,10 @@ impl Watcher {
                 Phase::Events => self.events().await,
             };
             match step {
-                Ok(Some(told)) => return Ok(told),
+                Ok(Some(update)) => return Ok(update),
                 Ok(None) => {}
                 Err(CallError::Reject(Reject::VersionTooOld { .. })) if self.options.rows_first => self.phase = Phase::Restart,
-                Err(error) if passes(&self.client, &error) => sleep(AGAIN_AFTER).await,
+                Err(error) if is_transient(&self.client, &error) => sleep(RETRY_AFTER).await,
                 Err(error) => return Err(self.client.failed(error)),
             }
         }
@@ -125,7 +125,7 @@ impl Watcher {
         Err(Error::new(ErrorKind::HistoryChanged, message))
     }
 
-    async fn begin(&mut self) -> Result<Told, CallError> {
+    async fn begin(&mut self) -> Result<RawUpdate, CallError> {
         self.options.check()?;
         limits::check_watched(&self.range)?;
         self.client.router().await_level(Level::LEASES, "watches", &mut self.client.call()).await?;
@@ -145,7 +145,7 @@ impl Watcher {
             }
             Start::Mark(mark) => self.resume(mark)?,
         }
-        Ok(self.tell(Vec::new(), false))
+        Ok(self.deliver(Vec::new(), false))
     }
 
     fn resume(&mut self, mark: Mark) -> Result<(), Reject> {
@@ -191,12 +191,12 @@ impl Watcher {
     fn start_at(&mut self, reached: Frontier, phase: Phase) {
         self.sorter = self.options.in_order.then(|| Sorter::new(reached.lowest()));
         self.pieces = vec![Piece { range: self.range.clone(), reached, complete_at: None }];
-        self.following.clear();
+        self.streams.clear();
         self.phase = phase;
     }
 
     /// Reads one page of the initial snapshot.
-    async fn rows(&mut self, from: Bytes, restarts: bool) -> Result<Told, CallError> {
+    async fn rows(&mut self, from: Bytes, restarts: bool) -> Result<RawUpdate, CallError> {
         let scan = Scan {
             range: KeyRange::new(from, self.range.end.clone()),
             reverse: false,
@@ -212,22 +212,22 @@ impl Watcher {
         };
         let next = resume.unwrap_or(cut.end);
         self.phase = if next == self.range.end { Phase::Events } else { Phase::Rows(next, false) };
-        Ok(self.tell(rows.into_iter().map(|row| Event::new(user(&row.key), Some(row.value), row.version)).collect(), restarts))
+        Ok(self.deliver(rows.into_iter().map(|row| Event::new(user(&row.key), Some(row.value), row.version)).collect(), restarts))
     }
 
     /// Processes one batch of events from a partition, and returns an update for the caller if one is due.
-    async fn events(&mut self) -> Result<Option<Told>, CallError> {
-        if let Some(told) = self.release() {
-            return Ok(Some(told));
+    async fn events(&mut self) -> Result<Option<RawUpdate>, CallError> {
+        if let Some(update) = self.release() {
+            return Ok(Some(update));
         }
-        if self.following.is_empty() {
-            self.cut();
+        if self.streams.is_empty() {
+            self.open_streams();
         }
-        let Some((at, follower, followed)) = self.following.next().await else { return Ok(None) };
+        let Some((at, partition_stream, followed)) = self.streams.next().await else { return Ok(None) };
         let (partition, delivery) = match followed {
             Ok(delivered) => delivered,
             Err(failure) => {
-                self.following.clear();
+                self.streams.clear();
                 return if let Failure::Call(error) = failure { Err(error) } else { Ok(None) };
             }
         };
@@ -238,43 +238,43 @@ impl Watcher {
         }
         let piece = &mut self.pieces[at];
         (piece.reached, piece.complete_at) = (reached, piece.complete_at.max(complete_at));
-        self.follow(at, follower);
+        self.follow(at, partition_stream);
         let events = Arc::unwrap_or_clone(events);
-        let Some(sorter) = &mut self.sorter else { return Ok(self.tell_if_due(events)) };
+        let Some(sorter) = &mut self.sorter else { return Ok(self.deliver_if_due(events)) };
         if sorter.hold(events) {
             for piece in &mut self.pieces {
                 (piece.reached, piece.complete_at) = (piece.reached.at_most(&piece.range, sorter.until), None);
             }
-            self.following.clear();
+            self.streams.clear();
         }
         Ok(None)
     }
 
     /// For `in_order`: delivers the events up to the version that all partitions have reached, and advances the clocks of
     /// partitions that are holding events back.
-    fn release(&mut self) -> Option<Told> {
+    fn release(&mut self) -> Option<RawUpdate> {
         let sorter = self.sorter.as_mut()?;
         let reached = self.pieces.iter().map(|piece| piece.reached.lowest()).min()?;
         let events = sorter.release(reached, complete_at(&self.pieces));
         if sorter.released >= sorter.until {
             sorter.until = Version::MAX;
-            self.following.clear();
+            self.streams.clear();
         }
         if let Some(wanted) = sorter.wanted().filter(|_| self.pieces.len() > 1)
-            && self.moved_at.is_none_or(|at| at.elapsed() >= MOVE_EVERY)
+            && self.advanced_at.is_none_or(|at| at.elapsed() >= ADVANCE_CLOCKS_EVERY)
         {
-            self.moved_at = Some(Instant::now());
+            self.advanced_at = Some(Instant::now());
             for piece in self.pieces.iter().filter(|piece| piece.reached.highest() < wanted) {
-                let (client, key) = (self.client.with_timeout(MOVE_EVERY * 5), piece.range.start.clone());
+                let (client, key) = (self.client.with_timeout(ADVANCE_CLOCKS_EVERY * 5), piece.range.start.clone());
                 // If this fails, the watch's reported `age` grows, and the next round retries.
                 tokio::spawn(async move { client.router().advance_at(&key, wanted, client.call()).await.is_ok() });
             }
         }
-        self.tell_if_due(events)
+        self.deliver_if_due(events)
     }
 
     /// Divides the range along the partition boundaries, and opens a stream for each piece.
-    fn cut(&mut self) {
+    fn open_streams(&mut self) {
         let (frontier, complete_at) = (self.frontier(), complete_at(&self.pieces));
         let ranges = self.client.map().cut(&self.range).unwrap_or_else(|| vec![(0, self.range.clone())]);
         self.pieces =
@@ -283,25 +283,25 @@ impl Watcher {
             let Piece { range, reached, .. } = &self.pieces[at];
             let asked =
                 Subscription { range: range.clone(), after: reached.clone(), until: self.until(), filters: self.options.filters };
-            self.follow(at, Box::new(Follower::new(asked)));
+            self.follow(at, Box::new(PartitionStream::new(asked)));
         }
     }
 
-    fn follow(&mut self, at: usize, mut follower: Box<Follower>) {
+    fn follow(&mut self, at: usize, mut partition_stream: Box<PartitionStream>) {
         if self.sorter.is_some() && self.until() < Version::MAX && self.pieces[at].reached.lowest() >= self.until() {
             return;
         }
         let client = self.client.clone();
-        let following = async move {
+        let next = async move {
             loop {
-                match client.router().follow(&mut follower, || client.call()).await {
+                match client.router().follow(&mut partition_stream, || client.call()).await {
                     // Retry here, so that an unavailable partition does not block the others.
-                    Err(Failure::Call(error)) if passes(&client, &error) => sleep(AGAIN_AFTER).await,
-                    followed => return (at, follower, followed),
+                    Err(Failure::Call(error)) if is_transient(&client, &error) => sleep(RETRY_AFTER).await,
+                    followed => return (at, partition_stream, followed),
                 }
             }
         };
-        self.following.push(following.boxed());
+        self.streams.push(next.boxed());
     }
 
     fn until(&self) -> Version {
@@ -319,18 +319,19 @@ impl Watcher {
         self.sorter.as_ref().map_or_else(|| complete_at(&self.pieces), |sorter| sorter.complete_at)
     }
 
-    fn tell_if_due(&mut self, events: Vec<Event>) -> Option<Told> {
-        let is_news = |(at, had_age): (Instant, bool)| at.elapsed() >= QUIET_EVERY || (!had_age && self.complete_at().is_some());
-        (!events.is_empty() || self.told.is_none_or(is_news)).then(|| self.tell(events, false))
+    fn deliver_if_due(&mut self, events: Vec<Event>) -> Option<RawUpdate> {
+        let is_news =
+            |(at, had_age): (Instant, bool)| at.elapsed() >= EMPTY_UPDATE_EVERY || (!had_age && self.complete_at().is_some());
+        (!events.is_empty() || self.last_update.is_none_or(is_news)).then(|| self.deliver(events, false))
     }
 
-    fn tell(&mut self, events: Vec<Event>, restarts: bool) -> Told {
+    fn deliver(&mut self, events: Vec<Event>, restarts: bool) -> RawUpdate {
         let frontier = self.sorter.as_ref().map_or_else(|| self.frontier(), |sorter| Frontier::even(sorter.released));
         let rows_from = if let Phase::Rows(from, _) = &self.phase { Some(from.clone()) } else { None };
         let complete_at = self.complete_at();
-        self.told = Some((Instant::now(), complete_at.is_some()));
+        self.last_update = Some((Instant::now(), complete_at.is_some()));
         let mark = Mark::new(self.cluster, frontier, rows_from).of_namespace(self.client.namespace);
-        Told { events, mark, complete_at, restarts }
+        RawUpdate { events, mark, complete_at, restarts }
     }
 }
 
@@ -340,6 +341,6 @@ fn complete_at(pieces: &[Piece]) -> Option<Instant> {
 }
 
 /// Returns whether an error is transient, so that the watch continues.
-fn passes(client: &Client, error: &CallError) -> bool {
+fn is_transient(client: &Client, error: &CallError) -> bool {
     !matches!(error, CallError::Reject(_) | CallError::Denied(_)) && !client.router().peers.is_over()
 }

@@ -20,23 +20,25 @@ fn name_of(question: Option<&Question>) -> u64 {
 }
 
 /// Returns a stream and its outgoing messages.
-fn lane() -> (Arc<Lane>, Outgoing) {
-    let lane = Arc::<Lane>::default();
-    (lane.clone(), Outgoing { lane, gathers: false })
+fn call_stream() -> (Arc<CallStream>, Outgoing) {
+    let call_stream = Arc::<CallStream>::default();
+    (call_stream.clone(), Outgoing { call_stream, gathers: false })
 }
 
 /// Creates a call with a deadline of one second.
-fn call(lane: &Arc<Lane>, name: u64, bytes: usize) -> BoxFuture<'static, Carried> {
-    let (lane, since) = (lane.clone(), Instant::now());
+fn call(call_stream: &Arc<CallStream>, name: u64, bytes: usize) -> BoxFuture<'static, Submitted> {
+    let (call_stream, since) = (call_stream.clone(), Instant::now());
     async move {
-        lane.carry(question(name), CallContext::default(), bytes, since, (Duration::MAX, since + Duration::from_secs(1))).await
+        call_stream
+            .submit(question(name), CallContext::default(), bytes, since, (Duration::MAX, since + Duration::from_secs(1)))
+            .await
     }
     .boxed()
 }
 
 /// Starts a call, and leaves it waiting for its response.
-fn ask(lane: &Arc<Lane>, name: u64, bytes: usize) -> BoxFuture<'static, Carried> {
-    let mut call = call(lane, name, bytes);
+fn ask(call_stream: &Arc<CallStream>, name: u64, bytes: usize) -> BoxFuture<'static, Submitted> {
+    let mut call = call(call_stream, name, bytes);
     assert!((&mut call).now_or_never().is_none(), "nothing answers yet");
     call
 }
@@ -50,79 +52,79 @@ fn sent(outgoing: &mut Outgoing) -> Option<Vec<u64>> {
 
 fn answer(id: u64) -> v1::StreamAnswer {
     let header = Some(v1::ResponseHeader { clock: id, ..Default::default() });
-    v1::StreamAnswer { id, response: Some(Answer::Get(v1::GetResponse { header, row: None })) }
+    v1::StreamAnswer { id, response: Some(Answered::Get(v1::GetResponse { header, row: None })) }
 }
 
 #[tokio::test(start_paused = true)]
 async fn whoever_is_ready_travels_along_and_answers_come_in_any_order() {
-    let (lane, mut outgoing) = lane();
-    let first = ask(&lane, 1, BYTES);
+    let (call_stream, mut outgoing) = call_stream();
+    let first = ask(&call_stream, 1, BYTES);
     assert!(outgoing.next().now_or_never().is_none(), "others are let in first");
-    let second = ask(&lane, 2, BYTES);
+    let second = ask(&call_stream, 2, BYTES);
     let message = outgoing.next().now_or_never().expect("now it leaves").expect("a message");
     let calls: Vec<_> = message.calls.iter().map(|call| (call.id, call.timeout_ms)).collect();
     assert_eq!(calls, [(1, 1000), (2, 1000)]);
     assert_eq!(sent(&mut outgoing), None);
-    lane.hand_out(vec![answer(2), answer(1), answer(77)]);
+    call_stream.dispatch(vec![answer(2), answer(1), answer(77)]);
     for (call, id) in [(first, 1), (second, 2)] {
-        let Carried::Sent(Ok(Answer::Get(response))) = call.await else { panic!("answered") };
+        let Submitted::Sent(Ok(Answered::Get(response))) = call.await else { panic!("answered") };
         assert_eq!(response.header.expect("a header").clock, id);
     }
-    assert!(lane.state.lock().in_flight.is_empty());
+    assert!(call_stream.state.lock().in_flight.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_message_and_the_calls_in_flight_have_their_bounds() {
-    let (lane, mut outgoing) = lane();
+    let (call_stream, mut outgoing) = call_stream();
     let half = STREAM_PACK_BYTES_MAX / 2;
-    let _large: Vec<_> = (0..3).map(|name| ask(&lane, name, half)).collect();
-    let _small: Vec<_> = (3..2000).map(|name| ask(&lane, name, BYTES)).collect();
+    let _large: Vec<_> = (0..3).map(|name| ask(&call_stream, name, half)).collect();
+    let _small: Vec<_> = (3..2000).map(|name| ask(&call_stream, name, BYTES)).collect();
     assert_eq!(sent(&mut outgoing), Some(vec![0]), "two halves and their frames are more than one message");
     assert_eq!(sent(&mut outgoing), Some(vec![1]));
     assert_eq!(sent(&mut outgoing).expect("the rest").len(), STREAM_CALLS_MAX - 2);
     assert_eq!(sent(&mut outgoing), None, "as many are under way as may be");
-    lane.hand_out(vec![answer(5), answer(9)]);
+    call_stream.dispatch(vec![answer(5), answer(9)]);
     assert_eq!(sent(&mut outgoing), Some(vec![1024, 1025]));
 }
 
 #[tokio::test(start_paused = true)]
 async fn what_the_node_would_leave_unread_goes_by_itself() {
-    let (lane, mut outgoing) = lane();
+    let (call_stream, mut outgoing) = call_stream();
     let in_flight = (STREAM_BYTES_MAX / STREAM_PACK_BYTES_MAX) as u64;
-    let _large: Vec<_> = (1..=in_flight).map(|name| ask(&lane, name, STREAM_PACK_BYTES_MAX)).collect();
+    let _large: Vec<_> = (1..=in_flight).map(|name| ask(&call_stream, name, STREAM_PACK_BYTES_MAX)).collect();
     while sent(&mut outgoing).is_some() {}
-    assert!(matches!(call(&lane, 77, 1).await, Carried::Kept(_)));
-    lane.hand_out(vec![answer(1)]);
-    drop(ask(&lane, 78, STREAM_PACK_BYTES_MAX));
-    let _next = ask(&lane, 79, STREAM_PACK_BYTES_MAX);
+    assert!(matches!(call(&call_stream, 77, 1).await, Submitted::Unsent(_)));
+    call_stream.dispatch(vec![answer(1)]);
+    drop(ask(&call_stream, 78, STREAM_PACK_BYTES_MAX));
+    let _next = ask(&call_stream, 79, STREAM_PACK_BYTES_MAX);
     assert_eq!(sent(&mut outgoing), Some(vec![79]));
 }
 
 #[tokio::test(start_paused = true)]
 async fn calls_that_never_end_do_not_hold_up_the_others_for_long() {
-    let (lane, mut outgoing) = lane();
-    let _slow: Vec<_> = (0..STREAM_CALLS_MAX as u64).map(|name| ask(&lane, name, BYTES)).collect();
+    let (call_stream, mut outgoing) = call_stream();
+    let _slow: Vec<_> = (0..STREAM_CALLS_MAX as u64).map(|name| ask(&call_stream, name, BYTES)).collect();
     assert_eq!(sent(&mut outgoing).expect("they leave").len(), STREAM_CALLS_MAX);
-    let waits = ask(&lane, 5000, BYTES);
+    let waits = ask(&call_stream, 5000, BYTES);
     tokio::time::advance(STUCK_AFTER / 2).await;
-    let waits_too = ask(&lane, 5001, BYTES);
+    let waits_too = ask(&call_stream, 5001, BYTES);
     tokio::time::advance(STUCK_AFTER / 2).await;
-    for call in [call(&lane, 5002, BYTES), waits, waits_too] {
-        assert!(matches!(call.await, Carried::Kept(_)));
+    for call in [call(&call_stream, 5002, BYTES), waits, waits_too] {
+        assert!(matches!(call.await, Submitted::Unsent(_)));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_call_given_up_before_it_left_is_forgotten() {
-    let (lane, mut outgoing) = lane();
-    let (first, second, third) = (ask(&lane, 1, BYTES), ask(&lane, 2, BYTES), ask(&lane, 3, BYTES));
+    let (call_stream, mut outgoing) = call_stream();
+    let (first, second, third) = (ask(&call_stream, 1, BYTES), ask(&call_stream, 2, BYTES), ask(&call_stream, 3, BYTES));
     drop(second);
     assert_eq!(sent(&mut outgoing), Some(vec![1, 3]));
     drop(first);
-    assert_eq!(lane.state.lock().in_flight.len(), 2, "the node works on it still");
-    lane.hand_out(vec![answer(1), answer(3)]);
-    assert!(matches!(third.await, Carried::Sent(Ok(_))));
-    let state = lane.state.lock();
+    assert_eq!(call_stream.state.lock().in_flight.len(), 2, "the node works on it still");
+    call_stream.dispatch(vec![answer(1), answer(3)]);
+    assert!(matches!(third.await, Submitted::Sent(Ok(_))));
+    let state = call_stream.state.lock();
     assert!(state.waiting.is_empty() && state.in_flight.is_empty());
 }
 
@@ -130,20 +132,20 @@ async fn a_call_given_up_before_it_left_is_forgotten() {
 async fn the_end_of_a_stream_speaks_for_what_was_sent_and_the_rest_comes_back() {
     let stops = error::to_status(&CallError::unavailable("n1 is stopping"));
     for (end, in_doubt) in [(Status::unknown("connection reset"), true), (stops, false)] {
-        let (lane, mut outgoing) = lane();
-        let gone = ask(&lane, 1, BYTES);
+        let (call_stream, mut outgoing) = call_stream();
+        let gone = ask(&call_stream, 1, BYTES);
         assert_eq!(sent(&mut outgoing), Some(vec![1]));
-        let kept = ask(&lane, 2, BYTES);
-        lane.end(&end);
-        let Carried::Sent(Err(status)) = gone.await else { panic!("it was sent") };
+        let kept = ask(&call_stream, 2, BYTES);
+        call_stream.end(&end);
+        let Submitted::Sent(Err(status)) = gone.await else { panic!("it was sent") };
         match error::from_status(&status, true) {
             CallError::Ambiguous(_) => assert!(in_doubt),
             CallError::Retry(Retry::Unavailable { .. }) => assert!(!in_doubt, "it was not looked at, and the node said so"),
             other => panic!("{other}"),
         }
-        let Carried::Kept(question) = kept.await else { panic!("it never left") };
+        let Submitted::Unsent(question) = kept.await else { panic!("it never left") };
         assert_eq!(name_of(Some(&question)), 2);
-        assert!(matches!(call(&lane, 3, BYTES).await, Carried::Kept(_)), "nothing more is taken");
+        assert!(matches!(call(&call_stream, 3, BYTES).await, Submitted::Unsent(_)), "nothing more is taken");
         assert!(outgoing.next().now_or_never().expect("at once").is_none());
     }
 }
@@ -160,14 +162,14 @@ fn no_code_of_a_broken_stream_says_that_a_write_was_not_applied() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_that_is_dropped_with_its_runtime_ends() {
-    let (lane, mut outgoing) = lane();
-    let stage = Arc::new(Mutex::new(Stage::Open(lane.clone())));
-    let run = Run::new(stage.clone(), lane.clone());
-    let gone = ask(&lane, 1, BYTES);
+    let (call_stream, mut outgoing) = call_stream();
+    let stage = Arc::new(Mutex::new(Stage::Open(call_stream.clone())));
+    let run = Run::new(stage.clone(), call_stream.clone());
+    let gone = ask(&call_stream, 1, BYTES);
     assert_eq!(sent(&mut outgoing), Some(vec![1]));
-    let kept = ask(&lane, 2, BYTES);
+    let kept = ask(&call_stream, 2, BYTES);
     drop(run);
-    assert!(matches!(gone.await, Carried::Sent(Err(_))));
-    assert!(matches!(kept.await, Carried::Kept(_)));
+    assert!(matches!(gone.await, Submitted::Sent(Err(_))));
+    assert!(matches!(kept.await, Submitted::Unsent(_)));
     assert!(matches!(*stage.lock(), Stage::Ended { .. }));
 }

@@ -21,7 +21,7 @@ const ASK_EVERY: Duration = Duration::from_secs(5);
 /// never send an update.
 const FOLLOWED_FOR: Duration = Duration::from_secs(60);
 /// The delay between the end of one subscription and the start of the next.
-const AGAIN_AFTER: Duration = Duration::from_millis(250);
+const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// The task that keeps the map up to date. It is aborted when its client is dropped.
 #[derive(Default)]
@@ -33,7 +33,7 @@ impl Drop for Task {
     }
 }
 
-async fn stay_informed(client: Weak<Shared>) {
+async fn keep_map_updated(client: Weak<Shared>) {
     let mut pause = ASK_EVERY;
     loop {
         sleep(pause).await;
@@ -47,22 +47,22 @@ async fn stay_informed(client: Weak<Shared>) {
         let Ok(mut maps) = node.maps(ASK_EVERY).await else { continue };
         let following = async {
             while let (Some(Ok(map)), Some(shared)) = (maps.next().await, client.upgrade()) {
-                shared.router.hear(map);
-                pause = AGAIN_AFTER;
+                shared.router.install_received(map);
+                pause = RETRY_AFTER;
             }
         };
         let _ = timeout(FOLLOWED_FOR, following).await;
     }
 }
 
-/// Wraps `connect` so that it also starts [`stay_informed`] in the runtime that owns the connections. If that runtime shuts
+/// Wraps `connect` so that it also starts [`keep_map_updated`] in the runtime that owns the connections. If that runtime shuts
 /// down, the next connection restarts the task in its own runtime.
-pub(super) fn informing(client: Weak<Shared>, connect: Connect) -> Connect {
+pub(super) fn with_map_updates(client: Weak<Shared>, connect: Connect) -> Connect {
     let task = Mutex::new(Task::default());
     Box::new(move |addr| {
         let mut task = task.lock();
         if task.0.as_ref().is_none_or(JoinHandle::is_finished) {
-            task.0 = Some(tokio::spawn(stay_informed(client.clone())));
+            task.0 = Some(tokio::spawn(keep_map_updated(client.clone())));
         }
         connect(addr)
     })
