@@ -9,7 +9,7 @@ use tokio::time::sleep;
 /// The maximum length of the name of a lock, a queue or a service.
 pub(crate) const NAME_BYTES_MAX: usize = 1024;
 /// The delay before repeating a call that failed for lack of a quorum. The client has already retried for its whole timeout.
-pub(crate) const AGAIN_AFTER: Duration = Duration::from_millis(200);
+pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// Returns `NAME/.KIND/`, the prefix of a recipe's keys. Rejects a name whose keys could overlap with those of another
 /// name.
@@ -28,12 +28,12 @@ pub(crate) fn home(name: &[u8], kind: &str) -> Result<Bytes, Error> {
 }
 
 /// Retries a call until it succeeds or fails permanently. The call must be idempotent.
-pub(crate) async fn insist<T, F: Future<Output = Result<T, Error>>>(mut call: impl FnMut() -> F) -> Result<T, Error> {
+pub(crate) async fn retry_transient<T, F: Future<Output = Result<T, Error>>>(mut call: impl FnMut() -> F) -> Result<T, Error> {
     loop {
         match call().await {
             Err(error) if error.is_retryable() => tracing::debug!(%error, "a recipe repeats a call"),
             answer => return answer,
         }
-        sleep(AGAIN_AFTER).await;
+        sleep(RETRY_AFTER).await;
     }
 }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use kontiki_client::{Client, Fence, WatchOptions};
 use kontiki_types::{Error, Version};
 
-use crate::line::{Line, Place};
 use crate::live::Live;
+use crate::wait_queue::{Candidate, WaitQueue};
 
 /// A leader election among all candidates that use the same name. A [`crate::Lock`] of that name shares the same wait
 /// queue.
@@ -32,7 +32,7 @@ use crate::live::Live;
 /// ```
 #[derive(Clone, Debug)]
 #[must_use = "an election does nothing until a candidate campaigns"]
-pub struct Election(Line);
+pub struct Election(WaitQueue);
 
 /// The current leader of an election.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,35 +41,37 @@ pub struct Leader {
     /// The value that the leader passed to `campaign`.
     pub value: Bytes,
     /// The fencing token of its term.
+    #[doc(alias = "fencing_token")]
     pub number: u64,
 }
 
 impl Election {
     /// Creates a handle for the named election. The rules for names are those of [`crate::Lock::new`].
     pub fn new(client: &Client, name: impl AsRef<[u8]>) -> Self {
-        Self(Line::new(client, name.as_ref()))
+        Self(WaitQueue::new(client, name.as_ref()))
     }
 
     /// Sets how long an unresponsive leader or candidate keeps its position in the wait queue. See [`crate::Lock::ttl`].
     pub fn ttl(self, ttl: Duration) -> Self {
-        Self(Line { ttl, ..self.0 })
+        Self(WaitQueue { ttl, ..self.0 })
     }
 
     /// Sets an extra delay before an unresponsive leader is replaced. See [`crate::Lock::delay`].
     pub fn delay(self, delay: Duration) -> Self {
-        Self(Line { delay, ..self.0 })
+        Self(WaitQueue { delay, ..self.0 })
     }
 
     /// Waits until this candidate is the leader. Dropping the future withdraws the candidate. The errors are those of
     /// [`crate::Lock::acquire`].
     pub async fn campaign(&self, value: impl Into<Bytes>) -> Result<Term, Error> {
-        let place = self.0.join(value.into()).await?;
-        let waited = place.turn().await;
-        Ok(Term(place.keep_if(waited).await?.0))
+        let candidate = self.0.join(value.into()).await?;
+        let waited = candidate.wait_until_first().await;
+        Ok(Term(candidate.keep_if(waited).await?.0))
     }
 
     /// Tracks the current leader, which is `None` while there is no candidate. A leader that has crashed is still reported
     /// until its TTL has passed.
+    #[doc(alias = "observe")]
     pub async fn follow(&self) -> Result<Live<Option<Leader>>, Error> {
         Live::begin(&self.0.client, WatchOptions::prefix(self.0.prefix()?), |places, _| {
             Ok(places.values().next().map(|(value, version)| Leader { value: value.clone(), number: version.0 }))
@@ -82,10 +84,11 @@ impl Election {
 /// Dropping it resigns in the background, as long as the runtime keeps running.
 #[derive(Debug)]
 #[must_use = "dropping a term resigns"]
-pub struct Term(Place);
+pub struct Term(Candidate);
 
 impl Term {
     /// Returns the fencing token, which increases with each new leader.
+    #[doc(alias = "fencing_token")]
     pub fn number(&self) -> u64 {
         self.0.version.0
     }
@@ -97,7 +100,7 @@ impl Term {
 
     /// Resigns, so that the next candidate becomes the leader. If this fails, the term ends when its TTL expires.
     pub async fn resign(self) -> Result<(), Error> {
-        self.0.tenancy.end().await
+        self.0.guard.end().await
     }
 }
 

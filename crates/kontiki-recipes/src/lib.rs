@@ -14,11 +14,11 @@
 //!
 //! ```text
 //!   table  queue  registry  watched  election  lock
-//!   line      a wait queue of candidates, in append order
-//!   live      a value that a task keeps up to date
-//!   mirror    an in-memory copy of a few rows
-//!   tenancy   a lease that is revoked on drop
-//!   calls     name validation, and retries through outages
+//!   wait_queue    a wait queue of candidates, in append order
+//!   live          a value that a task keeps up to date
+//!   mirror        an in-memory copy of a few rows
+//!   lease_guard   a lease that is revoked on drop
+//!   calls         name validation, and retries through outages
 //! ```
 //!
 //! **Invariant:** the recipes use no clock except `tokio::time`, no randomness of their own, and no sockets except through
@@ -26,14 +26,14 @@
 
 mod calls;
 mod election;
-mod line;
+mod lease_guard;
 mod live;
 mod lock;
 mod mirror;
 mod queue;
 mod registry;
 mod table;
-mod tenancy;
+mod wait_queue;
 mod watched;
 
 pub use election::{Election, Leader, Term};

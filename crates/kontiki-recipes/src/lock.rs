@@ -7,7 +7,7 @@ use kontiki_client::{Client, Fence};
 use kontiki_types::{Error, Version};
 use tokio::time::timeout;
 
-use crate::line::{Line, Place};
+use crate::wait_queue::{Candidate, WaitQueue};
 
 /// A distributed lock that is granted to its waiters in FIFO order. It is not reentrant: each call to `acquire` joins the
 /// wait queue separately.
@@ -30,25 +30,26 @@ use crate::line::{Line, Place};
 /// ```
 #[derive(Clone, Debug)]
 #[must_use = "a lock does nothing until it is acquired"]
-pub struct Lock(Line);
+#[doc(alias = "mutex")]
+pub struct Lock(WaitQueue);
 
 impl Lock {
     /// Creates a handle for the named lock, whose keys are stored under `NAME/.lock/`. The name must be 1 to 1024 bytes
     /// long and must not contain `/.lock`.
     pub fn new(client: &Client, name: impl AsRef<[u8]>) -> Self {
-        Self(Line::new(client, name.as_ref()))
+        Self(WaitQueue::new(client, name.as_ref()))
     }
 
     /// Sets how long an unresponsive holder or waiter keeps its position in the wait queue. The minimum is 500 ms, and the
     /// default is 10 s.
     pub fn ttl(self, ttl: Duration) -> Self {
-        Self(Line { ttl, ..self.0 })
+        Self(WaitQueue { ttl, ..self.0 })
     }
 
     /// Sets a grace period for a holder that cannot renew its lease. After [`Held::lost`] has returned for that holder, the
     /// next waiter is kept waiting for this long. An explicit release is not delayed.
     pub fn delay(self, delay: Duration) -> Self {
-        Self(Line { delay, ..self.0 })
+        Self(WaitQueue { delay, ..self.0 })
     }
 
     /// Waits until the lock is acquired. Dropping the future leaves the wait queue.
@@ -56,29 +57,30 @@ impl Lock {
     /// Joining the queue can fail like any write. After that, the wait survives outages of the store. It fails with
     /// `ErrorKind::LeaseEnded` if this waiter's lease expires because it was not renewed for a TTL.
     pub async fn acquire(&self) -> Result<Held, Error> {
-        let place = self.0.join(Bytes::new()).await?;
-        let waited = place.turn().await;
-        Ok(Held(place.keep_if(waited).await?.0))
+        let candidate = self.0.join(Bytes::new()).await?;
+        let waited = candidate.wait_until_first().await;
+        Ok(Held(candidate.keep_if(waited).await?.0))
     }
 
     /// Like [`Lock::acquire`], but returns `None` if another candidate holds the lock or is waiting for it.
+    #[doc(alias = "try_lock")]
     pub async fn try_acquire(&self) -> Result<Option<Held>, Error> {
         self.acquire_within(Duration::ZERO).await
     }
 
     /// Like [`Lock::acquire`], but returns `None` after waiting in the queue for `patience`.
     pub async fn acquire_within(&self, patience: Duration) -> Result<Option<Held>, Error> {
-        let place = self.0.join(Bytes::new()).await?;
-        let waited = if patience.is_zero() { None } else { timeout(patience, place.turn()).await.ok() };
+        let candidate = self.0.join(Bytes::new()).await?;
+        let waited = if patience.is_zero() { None } else { timeout(patience, candidate.wait_until_first()).await.ok() };
         let is_first = match waited {
             Some(waited) => waited.map(|()| true),
-            None => place.is_first().await,
+            None => candidate.is_first().await,
         };
-        let (place, is_first) = place.keep_if(is_first).await?;
+        let (candidate, is_first) = candidate.keep_if(is_first).await?;
         if is_first {
-            return Ok(Some(Held(place)));
+            return Ok(Some(Held(candidate)));
         }
-        place.tenancy.end().await.map(|()| None)
+        candidate.guard.end().await.map(|()| None)
     }
 }
 
@@ -86,10 +88,12 @@ impl Lock {
 /// the lock in the background, as long as the runtime keeps running.
 #[derive(Debug)]
 #[must_use = "dropping a held lock releases it"]
-pub struct Held(Place);
+#[doc(alias = "LockGuard")]
+pub struct Held(Candidate);
 
 impl Held {
     /// Returns the fencing token, which increases with each new holder.
+    #[doc(alias = "fencing_token")]
     pub fn number(&self) -> u64 {
         self.0.version.0
     }
@@ -103,8 +107,9 @@ impl Held {
     }
 
     /// Releases the lock, so that the next waiter can acquire it. If this fails, the lock is released when its TTL expires.
+    #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<(), Error> {
-        self.0.tenancy.end().await
+        self.0.guard.end().await
     }
 }
 

@@ -2,14 +2,14 @@
 //! order key run in FIFO order. The order keys are hashed into shards, called lanes, which workers claim.
 //!
 //! ```text
-//!   worker   a worker's main loop under one lease: claims lanes (shards of the queue), reads them, runs jobs
-//!   crew     the set of workers, their current claims, and the intended assignment of lanes
-//!   run      one attempt at a job, and the write that completes it
-//!   lane     the jobs of one lane in memory, and which of them may run
-//!   stored   keys and values
+//!   worker       a worker's main loop under one lease: claims lanes (shards of the queue), reads them, runs jobs
+//!   assignment   the set of workers, their current claims, and the intended assignment of lanes
+//!   run          one attempt at a job, and the write that completes it
+//!   lane         the jobs of one lane in memory, and which of them may run
+//!   stored       keys and values
 //! ```
 
-mod crew;
+mod assignment;
 mod lane;
 mod run;
 mod stored;
@@ -26,7 +26,7 @@ use tokio::time::sleep;
 pub use self::stored::{Job, JobError};
 use self::stored::{Keys, Stored, lane_of, number_of};
 use self::worker::Worker;
-use crate::calls::AGAIN_AFTER;
+use crate::calls::RETRY_AFTER;
 
 /// A durable job queue. Each job completes exactly once. Jobs that were pushed with the same order key (a message group id) run
 /// one at a time, in FIFO order.
@@ -119,12 +119,12 @@ impl Queue {
         }
         let worker = Worker { client: self.client.clone(), keys, ttl: self.ttl, attempts: self.attempts, concurrency };
         loop {
-            let Err(error) = worker.stay(&run).await;
+            let Err(error) = worker.serve(&run).await;
             if !error.is_retryable() && !matches!(error.kind(), ErrorKind::LeaseEnded | ErrorKind::Version) {
                 return Err(error);
             }
             tracing::warn!(%error, "a worker of a queue restarts");
-            sleep(AGAIN_AFTER).await;
+            sleep(RETRY_AFTER).await;
         }
     }
 

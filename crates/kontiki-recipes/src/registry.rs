@@ -23,12 +23,12 @@ use tokio::time::sleep;
 pub use self::channel::Channel;
 pub use self::instance::Instance;
 use self::instance::{instances, prefix};
-use crate::calls::AGAIN_AFTER;
+use crate::calls::RETRY_AFTER;
+use crate::lease_guard::LeaseGuard;
 use crate::live::Live;
-use crate::tenancy::Tenancy;
 
 /// The delay before retrying a re-registration that the store rejected. The permission may be granted later.
-const REFUSED_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const REFUSED_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// A service registry stored in a cluster, for service discovery and client-side load balancing.
 ///
@@ -47,6 +47,7 @@ const REFUSED_AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// ```
 #[derive(Clone)]
 #[must_use = "a registry does nothing until it is asked"]
+#[doc(alias = "service_discovery")]
 pub struct Registry {
     client: Client,
     ttl: Duration,
@@ -122,21 +123,21 @@ struct Entry {
 impl Entry {
     /// Writes the entry under a new lease. Each lease has its own key, so that a delayed write cannot take over the key of
     /// a newer lease.
-    async fn put(&self) -> Result<Tenancy, Error> {
+    async fn put(&self) -> Result<LeaseGuard, Error> {
         let lease = self.client.new_lease(self.prefix.clone(), self.ttl);
         let put =
             WriteBatch::new().put_with(&lease, [&self.prefix, lease.id().to_string().as_bytes()].concat(), self.json.clone());
-        Ok(Tenancy::begin(&self.client, lease, put).await?.0)
+        Ok(LeaseGuard::begin(&self.client, lease, put).await?.0)
     }
 
-    async fn put_after(&self, old: &Tenancy) -> Tenancy {
+    async fn put_after(&self, old: &LeaseGuard) -> LeaseGuard {
         old.lease.ended().await;
         loop {
             match self.put().await {
                 Ok(tenancy) => return tenancy,
                 Err(error) => {
                     tracing::warn!(%error, "an instance whose lease has expired or was revoked has not registered again yet");
-                    sleep(if error.is_retryable() { AGAIN_AFTER } else { REFUSED_AGAIN_AFTER }).await;
+                    sleep(if error.is_retryable() { RETRY_AFTER } else { REFUSED_RETRY_AFTER }).await;
                 }
             }
         }

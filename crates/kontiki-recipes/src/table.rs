@@ -199,6 +199,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
 
     /// Inserts or replaces a row that expires after `ttl`. Fails with `ErrorKind::Invalid` if the table has an index,
     /// because a row and its index entries would not expire atomically.
+    #[doc(alias = "ttl", alias = "expiry", alias = "put_with_ttl")]
     pub async fn put_for<Q: EncodeKey + ?Sized>(&self, ttl: Duration, key: &Q, value: &V) -> Result<(), Error>
     where
         K: Borrow<Q>,

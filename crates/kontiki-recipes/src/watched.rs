@@ -67,12 +67,12 @@ pub struct Watched<T> {
     key: Bytes,
     known: Live<Known<T>>,
     /// The version of the value that `changed` has last returned.
-    told: Version,
+    last_returned: Version,
 }
 
 impl<T> Clone for Watched<T> {
     fn clone(&self) -> Self {
-        Self { client: self.client.clone(), key: self.key.clone(), known: self.known.clone(), told: self.told }
+        Self { client: self.client.clone(), key: self.key.clone(), known: self.known.clone(), last_returned: self.last_returned }
     }
 }
 
@@ -82,7 +82,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
         let key = Bytes::copy_from_slice(key.as_ref());
         let watched = key.clone();
         let known = Live::begin(client, WatchOptions::key(key.clone()), move |rows, old| know(&watched, rows, old)).await?;
-        Ok(Self { client: client.clone(), key, told: known.now().version, known })
+        Ok(Self { client: client.clone(), key, last_returned: known.now().version, known })
     }
 
     /// Like [`Watched::new`], but first writes the value `first` if the key is absent.
@@ -112,7 +112,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
     pub async fn changed(&mut self) -> Result<Arc<T>, Error> {
         loop {
             let Known { good, version, .. } = self.known.changed().await?;
-            if std::mem::replace(&mut self.told, version) != version {
+            if std::mem::replace(&mut self.last_returned, version) != version {
                 return Ok(good);
             }
         }

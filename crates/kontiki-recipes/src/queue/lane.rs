@@ -48,11 +48,11 @@ impl Lane {
         for stored in jobs {
             self.jobs += 1;
             self.bytes += stored.size_bytes();
-            let turn = self.waiting.entry(stored.job.order_key.clone()).or_default();
-            if turn.is_empty() {
+            let fifo = self.waiting.entry(stored.job.order_key.clone()).or_default();
+            if fifo.is_empty() {
                 self.ready.insert(stored.job.number, stored.job.order_key.clone());
             }
-            turn.push_back(stored);
+            fifo.push_back(stored);
         }
     }
 
@@ -72,14 +72,14 @@ impl Lane {
     /// again until [`Lane::wake`] is called.
     pub(super) fn end_run(&mut self, order_key: &Bytes, kept: Option<Stored>) {
         self.running -= 1;
-        let Some(turn) = self.waiting.get_mut(order_key) else { return };
-        self.bytes -= turn.pop_front().map_or(0, |stored| stored.size_bytes());
+        let Some(fifo) = self.waiting.get_mut(order_key) else { return };
+        self.bytes -= fifo.pop_front().map_or(0, |stored| stored.size_bytes());
         if let Some(kept) = kept {
             self.bytes += kept.size_bytes();
-            return turn.push_front(kept);
+            return fifo.push_front(kept);
         }
         self.jobs -= 1;
-        if turn.is_empty() {
+        if fifo.is_empty() {
             self.waiting.remove(order_key);
         }
         self.wake(order_key);

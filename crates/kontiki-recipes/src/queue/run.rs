@@ -9,7 +9,7 @@ use kontiki_client::{Client, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Version};
 
 use super::stored::{Keys, Stored};
-use crate::calls::insist;
+use crate::calls::retry_transient;
 
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -20,7 +20,7 @@ pub(super) fn pause(failures: u32) -> Duration {
 }
 
 /// Returns the error for a worker that has lost its claims on the queue's lanes (shards).
-pub(super) fn dismissed(why: &str) -> Error {
+pub(super) fn lanes_lost(why: &str) -> Error {
     Error::new(ErrorKind::LeaseEnded, format!("the worker has lost its lanes: {why}"))
 }
 
@@ -64,14 +64,14 @@ impl Run {
     async fn write(&self, changes: WriteBatch) -> Result<(), Error> {
         let guard = WriteBatch::new().if_version(self.keys.claim(self.lane), self.claim);
         let guarded = guard.if_version(self.stored.key.clone(), self.stored.version).and(changes);
-        insist(|| self.client.write(guarded.clone())).await.map(drop)
+        retry_transient(|| self.client.write(guarded.clone())).await.map(drop)
     }
 
     async fn read_again(&self) -> Result<Option<Stored>, Error> {
-        let row = insist(|| self.client.get(self.stored.key.clone())).await?;
-        let claim = insist(|| self.client.get(self.keys.claim(self.lane))).await?;
+        let row = retry_transient(|| self.client.get(self.stored.key.clone())).await?;
+        let claim = retry_transient(|| self.client.get(self.keys.claim(self.lane))).await?;
         if claim.is_none_or(|claim| claim.version != self.claim) {
-            return Err(dismissed("a claim has ended while its job ran"));
+            return Err(lanes_lost("a claim has ended while its job ran"));
         }
         row.map(|row| Stored::read(self.lane, &row)).transpose()
     }

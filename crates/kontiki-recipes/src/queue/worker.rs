@@ -1,4 +1,4 @@
-//! The main loop of a worker, for the lifetime of one lease. [`Worker::stay`] does all the I/O, and [`Desk`] makes all the
+//! The main loop of a worker, for the lifetime of one lease. [`Worker::serve`] does all the I/O, and [`Scheduler`] makes all the
 //! decisions.
 //!
 //! ```text
@@ -17,13 +17,13 @@ use kontiki_client::{Client, Lease, ScanOptions, WatchOptions, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Version, key};
 use tokio::time::sleep;
 
-use super::crew::{Claim, Seat, seats};
+use super::assignment::{Assignment, Claim, assignments};
 use super::lane::{Lane, WINDOW_BYTES, WINDOW_JOBS};
-use super::run::{Run, dismissed, pause};
+use super::run::{Run, lanes_lost, pause};
 use super::stored::{Job, JobError, Keys, LANES, Stored};
-use crate::calls::insist;
+use crate::calls::retry_transient;
+use crate::lease_guard::LeaseGuard;
 use crate::mirror::{Mirror, next_update};
-use crate::tenancy::Tenancy;
 
 /// The time within which a write that claims or releases lanes usually shows up in the watch on the workers' keys.
 const CLAIMS_SHOW_AFTER: Duration = Duration::from_millis(100);
@@ -42,27 +42,27 @@ pub(super) struct Worker {
 
 impl Worker {
     /// Registers the worker, and processes jobs until an error occurs.
-    pub(super) async fn stay(&self, handler: &impl AsyncFn(Job) -> Result<WriteBatch, JobError>) -> Result<Infallible, Error> {
+    pub(super) async fn serve(&self, handler: &impl AsyncFn(Job) -> Result<WriteBatch, JobError>) -> Result<Infallible, Error> {
         let lease = self.client.new_lease(self.keys.crew(), self.ttl);
         let join = WriteBatch::new().put_with(&lease, self.keys.worker(&lease.id().to_string()), "");
-        let (_tenancy, _) = Tenancy::begin(&self.client, lease.clone(), join).await?;
+        let (_lease_guard, _) = LeaseGuard::begin(&self.client, lease.clone(), join).await?;
         // Start the watch before reading any lane, so that no job is missed between the read and the watch.
         let mut pushes = self.client.watch(WatchOptions::prefix(self.keys.jobs()).keys_only().without_deletes().newest_only());
         next_update(&mut pushes).await?;
         let mut crew = Mirror::new(&self.client, WatchOptions::prefix(self.keys.crew()));
-        let (mut desk, mut in_doubt) = (Desk::new(self.keys.clone(), lease.clone()), pin!(lease.in_doubt()));
+        let (mut scheduler, mut in_doubt) = (Scheduler::new(self.keys.clone(), lease.clone()), pin!(lease.in_doubt()));
         let (mut claims, mut reads) = (FuturesUnordered::new(), FuturesUnordered::new());
         let (mut runs, mut pauses) = (FuturesUnordered::new(), FuturesUnordered::new());
         loop {
-            desk.take_and_leave_lanes()?;
+            scheduler.take_and_leave_lanes()?;
             if claims.is_empty() {
-                claims.extend(desk.claims_to_write().map(|batch| self.claim(batch)));
+                claims.extend(scheduler.claims_to_write().map(|batch| self.claim(batch)));
             }
-            for (claimed, from) in desk.begin_reads() {
+            for (claimed, from) in scheduler.begin_reads() {
                 reads.push(self.read(claimed, from));
             }
             while runs.len() < self.concurrency
-                && let Some(((lane, claim), stored)) = desk.begin_run()
+                && let Some(((lane, claim), stored)) = scheduler.begin_run()
             {
                 let run =
                     Run { client: self.client.clone(), keys: self.keys.clone(), attempts: self.attempts, lane, claim, stored };
@@ -73,22 +73,23 @@ impl Worker {
             }
             tokio::select! {
                 biased;
-                () = &mut in_doubt => return Err(dismissed("no lease renewal was answered within the TTL")),
+                () = &mut in_doubt => return Err(lanes_lost("no lease renewal was answered within the TTL")),
                 update = crew.next() => if update?.1 {
-                    desk.seats = seats(&self.keys, &desk.id, &crew.rows).ok_or_else(|| dismissed("it is no longer registered"))?;
+                    scheduler.assignments = assignments(&self.keys, &scheduler.id, &crew.rows)
+                        .ok_or_else(|| lanes_lost("it is no longer registered"))?;
                 },
                 Some(written) = claims.next() => written?,
                 Some(read) = reads.next() => {
                     let (claimed, Read { jobs, unread, has_more }) = read?;
-                    desk.change(claimed, |lane| lane.end_read(jobs, unread, has_more));
+                    scheduler.change(claimed, |lane| lane.end_read(jobs, unread, has_more));
                 }
-                Some((claimed, order_key)) = pauses.next() => desk.change(claimed, |lane| lane.wake(&order_key)),
+                Some((claimed, order_key)) = pauses.next() => scheduler.change(claimed, |lane| lane.wake(&order_key)),
                 Some((kept, run)) = runs.next() => {
                     let (kept, claimed, order_key) = (kept?, (run.lane, run.claim), run.stored.job.order_key);
                     pauses.extend(kept.as_ref().map(|kept| after(pause(kept.job.failures), (claimed, order_key.clone()))));
-                    desk.change(claimed, |lane| lane.end_run(&order_key, kept));
+                    scheduler.change(claimed, |lane| lane.end_run(&order_key, kept));
                 }
-                update = next_update(&mut pushes) => update?.events.iter().for_each(|event| desk.pushed(&event.key)),
+                update = next_update(&mut pushes) => update?.events.iter().for_each(|event| scheduler.pushed(&event.key)),
             }
         }
     }
@@ -105,7 +106,7 @@ impl Worker {
     async fn read(&self, claimed: Claimed, from: Bytes) -> Result<(Claimed, Read), Error> {
         let rest = ScanOptions::range(from.clone(), key::prefix_end(&self.keys.lane(claimed.0)));
         let rest = rest.limit(WINDOW_JOBS.into()).page(WINDOW_JOBS, WINDOW_BYTES);
-        let page = insist(|| {
+        let page = retry_transient(|| {
             let mut pages = self.client.scan_pages(rest.clone());
             async move { pages.try_next().await }
         });
@@ -130,33 +131,40 @@ struct Read {
 }
 
 /// The lanes (queue shards) that a worker holds, and the logic that decides what it does next. It does no I/O.
-struct Desk {
+struct Scheduler {
     keys: Keys,
     lease: Lease,
     id: String,
     /// The claim and assignment of every lane. Empty until the set of workers is known.
-    seats: Vec<Seat>,
+    assignments: Vec<Assignment>,
     lanes: BTreeMap<usize, Lane>,
     /// For each lane, the version of the last claim that this worker gave up. The worker never runs jobs under that claim again.
     left: [Version; LANES],
 }
 
-impl Desk {
+impl Scheduler {
     fn new(keys: Keys, lease: Lease) -> Self {
-        Self { keys, id: lease.id().to_string(), lease, seats: Vec::new(), lanes: BTreeMap::new(), left: [Version::ZERO; LANES] }
+        Self {
+            keys,
+            id: lease.id().to_string(),
+            lease,
+            assignments: Vec::new(),
+            lanes: BTreeMap::new(),
+            left: [Version::ZERO; LANES],
+        }
     }
 
     /// Starts serving the lanes that this worker has claimed. Gives up each lane that is now assigned to another worker, once
     /// none of its jobs is running.
     fn take_and_leave_lanes(&mut self) -> Result<(), Error> {
-        for (at, seat) in self.seats.iter().enumerate() {
-            match (self.lanes.get(&at), seat.claim) {
-                (None, Claim::Own(claim)) if claim > self.left[at] && seat.is_due => {
+        for (at, assignment) in self.assignments.iter().enumerate() {
+            match (self.lanes.get(&at), assignment.claim) {
+                (None, Claim::Own(claim)) if claim > self.left[at] && assignment.is_due => {
                     self.lanes.insert(at, Lane::new(claim, self.keys.lane(at)));
                 }
                 (None, Claim::Own(claim)) => self.left[at] = claim,
-                (Some(lane), claim) if claim != Claim::Own(lane.claim) => return Err(dismissed("a claim has ended")),
-                (Some(lane), _) if !seat.is_due && lane.running == 0 => {
+                (Some(lane), claim) if claim != Claim::Own(lane.claim) => return Err(lanes_lost("a claim has ended")),
+                (Some(lane), _) if !assignment.is_due && lane.running == 0 => {
                     self.left[at] = lane.claim;
                     self.lanes.remove(&at);
                 }
@@ -168,15 +176,16 @@ impl Desk {
 
     /// Returns the batch that claims the free lanes assigned to this worker, and releases the lanes that it gave up.
     fn claims_to_write(&self) -> Option<WriteBatch> {
-        let batch = self.seats.iter().enumerate().fold(WriteBatch::new(), |batch, (at, seat)| match seat.claim {
-            Claim::Free if seat.is_due => {
-                batch.if_absent(self.keys.claim(at)).put_with(&self.lease, self.keys.claim(at), self.id.clone())
-            }
-            Claim::Own(claim) if claim == self.left[at] => {
-                batch.if_version(self.keys.claim(at), claim).delete(self.keys.claim(at))
-            }
-            _ => batch,
-        });
+        let batch =
+            self.assignments.iter().enumerate().fold(WriteBatch::new(), |batch, (at, assignment)| match assignment.claim {
+                Claim::Free if assignment.is_due => {
+                    batch.if_absent(self.keys.claim(at)).put_with(&self.lease, self.keys.claim(at), self.id.clone())
+                }
+                Claim::Own(claim) if claim == self.left[at] => {
+                    batch.if_version(self.keys.claim(at), claim).delete(self.keys.claim(at))
+                }
+                _ => batch,
+            });
         (!batch.is_empty()).then_some(batch)
     }
 
@@ -186,7 +195,7 @@ impl Desk {
 
     /// Takes the oldest runnable job from the lanes that are still assigned to this worker.
     fn begin_run(&mut self) -> Option<(Claimed, Stored)> {
-        let kept = self.lanes.iter_mut().filter(|(at, _)| self.seats[**at].is_due);
+        let kept = self.lanes.iter_mut().filter(|(at, _)| self.assignments[**at].is_due);
         let (_, at, lane) = kept.filter_map(|(at, lane)| Some((lane.oldest_ready()?, *at, lane))).min_by_key(|ready| ready.0)?;
         Some(((at, lane.claim), lane.begin_run()?))
     }

@@ -21,7 +21,7 @@ use super::instance::Instance;
 use crate::live::Live;
 
 /// How long a call waits for a connected instance.
-const CONNECTED_WITHIN: Duration = Duration::from_secs(5);
+const INSTANCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A load-balancing channel for tonic's generated clients. It is cheap to clone, and its connections close when the last
 /// clone is dropped.
@@ -80,7 +80,7 @@ impl Shared {
     }
 
     async fn call(self: Arc<Self>, mut request: Request<Body>) -> Result<Response<Body>, Status> {
-        let (mut open, deadline) = (self.open.clone(), Instant::now() + CONNECTED_WITHIN);
+        let (mut open, deadline) = (self.open.clone(), Instant::now() + INSTANCE_TIMEOUT);
         while Instant::now() < deadline {
             let chosen = self.choose(&open.borrow_and_update());
             match chosen {
@@ -93,7 +93,7 @@ impl Shared {
                 None => break,
             }
         }
-        let (service, waited) = (&self.service, CONNECTED_WITHIN.as_secs());
+        let (service, waited) = (&self.service, INSTANCE_TIMEOUT.as_secs());
         Err(Status::unavailable(format!("no instance of `{service}` has answered for {waited} s; the call was not sent")))
     }
 }

@@ -22,7 +22,7 @@ use super::instance::Instance;
 /// An instance is disconnected within a second after it stops sending data. While other data arrives, the acknowledgement of a
 /// ping may take longer, because on a slow link it is queued behind that data.
 const KEEP_ALIVE: KeepAlive = KeepAlive::new(Duration::from_millis(500), Duration::from_millis(400));
-const CONNECT_WITHIN: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay between connection attempts doubles from `PAUSE_FIRST` up to `PAUSE_MAX`.
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -97,7 +97,7 @@ pub(super) async fn keep(instance: Instance, dial: Arc<dyn Dial>, pool: Pool) {
 async fn serve(instance: &Instance, dial: &dyn Dial, pool: &Pool) -> Result<(), Failure> {
     let heard = Arc::new(Notify::new());
     let mut unheard = Some(Arc::clone(&heard));
-    let io = timeout(CONNECT_WITHIN, dial.dial(instance.address.clone())).await??;
+    let io = timeout(CONNECT_TIMEOUT, dial.dial(instance.address.clone())).await??;
     let io = InspectReader::new(Monitored::client(io, Arc::default(), KEEP_ALIVE), move |bytes: &[u8]| {
         if let Some(heard) = unheard.take_if(|_| !bytes.is_empty()) {
             heard.notify_one();
@@ -106,7 +106,7 @@ async fn serve(instance: &Instance, dial: &dyn Dial, pool: &Pool) -> Result<(), 
     let mut builder = Builder::new(TokioExecutor::new());
     builder.timer(TokioTimer::new()).keep_alive_interval(KEEP_ALIVE.interval).keep_alive_while_idle(true);
     builder.keep_alive_timeout(KeepAlive::LIBRARY_TIMEOUT);
-    let (sender, mut driver) = timeout(CONNECT_WITHIN, builder.handshake(TokioIo::new(io))).await??;
+    let (sender, mut driver) = timeout(CONNECT_TIMEOUT, builder.handshake(TokioIo::new(io))).await??;
     tokio::select! {
         biased;
         ended = &mut driver => return Ok(ended?),

@@ -19,24 +19,24 @@ pub(super) enum Claim {
 
 /// The claim and assignment of one lane (queue shard), as one worker sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Seat {
+pub(super) struct Assignment {
     pub(super) claim: Claim,
     /// Whether this worker should own the lane, regardless of which worker holds it.
     pub(super) is_due: bool,
 }
 
 /// Returns the state of every lane, or `None` if the worker is not registered.
-pub(super) fn seats(keys: &Keys, id: &str, crew: &Rows) -> Option<Vec<Seat>> {
+pub(super) fn assignments(keys: &Keys, id: &str, crew: &Rows) -> Option<Vec<Assignment>> {
     let (first, own) = (keys.worker(""), keys.worker(id));
     let workers: Vec<_> = crew.range(first.clone()..key::prefix_end(&first)).map(|(key, _)| key).collect();
     let rank = workers.iter().position(|key| **key == own)?;
-    let seat = |lane| {
+    let assignment = |lane| {
         let claim = match crew.get(&keys.claim(lane)) {
             None => Claim::Free,
             Some((holder, version)) if holder == id.as_bytes() => Claim::Own(*version),
             Some(_) => Claim::Other,
         };
-        Seat { claim, is_due: lane % workers.len() == rank }
+        Assignment { claim, is_due: lane % workers.len() == rank }
     };
-    Some((0..LANES).map(seat).collect())
+    Some((0..LANES).map(assignment).collect())
 }

@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 type Granting = Shared<BoxFuture<'static, Result<Seen<WriteReply>, Error>>>;
 
 /// A guard that revokes its lease on drop.
-pub(crate) struct Tenancy {
+pub(crate) struct LeaseGuard {
     pub(crate) lease: Lease,
     /// The write that grants the lease, while it is in progress. Revocation waits for it: if the revocation arrived first, the
     /// write's keys would remain for a TTL.
@@ -17,15 +17,15 @@ pub(crate) struct Tenancy {
     is_over: bool,
 }
 
-impl Tenancy {
+impl LeaseGuard {
     /// Sends the first write of a new lease. If the caller is cancelled in the meantime, the lease is still revoked.
     pub(crate) async fn begin(client: &Client, lease: Lease, first: WriteBatch) -> Result<(Self, Seen<WriteReply>), Error> {
         let client = client.clone();
         let granting = async move { client.write_with(first, None).await }.boxed().shared();
-        let mut tenancy = Self { lease, granting: Some(granting.clone()), is_over: false };
+        let mut guard = Self { lease, granting: Some(granting.clone()), is_over: false };
         let written = granting.await;
-        tenancy.granting = None;
-        Ok((tenancy, written?))
+        guard.granting = None;
+        Ok((guard, written?))
     }
 
     /// Revokes the lease and deletes its keys. If this fails, the lease expires after its TTL.
@@ -36,7 +36,7 @@ impl Tenancy {
     }
 }
 
-impl Drop for Tenancy {
+impl Drop for LeaseGuard {
     fn drop(&mut self) {
         // Without a runtime nothing can be sent, so the lease expires after its TTL.
         let (false, Ok(runtime)) = (self.is_over, Handle::try_current()) else { return };

@@ -20,19 +20,19 @@ use kontiki_client::{Client, ScanOptions, WatchOptions, WriteBatch};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key};
 use tokio::time::{sleep, timeout};
 
-use crate::calls::{AGAIN_AFTER, home};
+use crate::calls::{RETRY_AFTER, home};
+use crate::lease_guard::LeaseGuard;
 use crate::mirror::{Mirror, next_update};
-use crate::tenancy::Tenancy;
 
 /// The default TTL. Leases are renewed every third of the TTL, which is longer than a Raft election takes.
 const TTL: Duration = Duration::from_secs(10);
 /// How long to wait for an entry to be removed before returning an error. After that, the removal continues in the
 /// background.
-const LEAVING_TIME_MAX: Duration = Duration::from_secs(2);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A handle to one wait queue, with the settings for new entries.
 #[derive(Clone, Debug)]
-pub(crate) struct Line {
+pub(crate) struct WaitQueue {
     pub(crate) client: Client,
     pub(crate) name: Bytes,
     pub(crate) ttl: Duration,
@@ -42,7 +42,7 @@ pub(crate) struct Line {
     pub(crate) head: Arc<AtomicU64>,
 }
 
-impl Line {
+impl WaitQueue {
     pub(crate) fn new(client: &Client, name: &[u8]) -> Self {
         Self { client: client.clone(), name: Bytes::copy_from_slice(name), ttl: TTL, delay: Duration::ZERO, head: Arc::default() }
     }
@@ -53,20 +53,20 @@ impl Line {
     }
 
     /// Appends an entry to the queue, with a single write.
-    pub(crate) async fn join(&self, value: Bytes) -> Result<Place, Error> {
+    pub(crate) async fn join(&self, value: Bytes) -> Result<Candidate, Error> {
         let prefix = self.prefix()?;
         // Validated here, because the store sees only the sum of TTL and delay.
         kontiki_types::limits::check_ttl(u64::try_from(self.ttl.as_millis()).unwrap_or(u64::MAX))?;
         let lease = self.client.new_delayed_lease(prefix.clone(), self.ttl, self.delay);
         let append = WriteBatch::new().append_with(&lease, &prefix, value);
-        let (tenancy, written) = Tenancy::begin(&self.client, lease, append).await?;
+        let (guard, written) = LeaseGuard::begin(&self.client, lease, append).await?;
         let (client, version) = (self.client.clone(), written.value.version);
-        Ok(Place { client, key: WriteBatch::appended(&prefix, version, 0), prefix, version, tenancy, head: self.head.clone() })
+        Ok(Candidate { client, key: WriteBatch::appended(&prefix, version, 0), prefix, version, guard, head: self.head.clone() })
     }
 }
 
 /// A candidate's position in the queue.
-enum Sight {
+enum Position {
     /// No other candidate is ahead.
     First,
     /// The key of the predecessor, and the version at which it was read.
@@ -74,36 +74,36 @@ enum Sight {
 }
 
 /// An entry in the wait queue. Dropping it removes the entry.
-pub(crate) struct Place {
+pub(crate) struct Candidate {
     client: Client,
     prefix: Bytes,
     pub(crate) key: Bytes,
     pub(crate) version: Version,
-    pub(crate) tenancy: Tenancy,
+    pub(crate) guard: LeaseGuard,
     head: Arc<AtomicU64>,
 }
 
-impl std::fmt::Debug for Place {
+impl std::fmt::Debug for Candidate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Place").field("number", &self.version.0).field("lease", &self.tenancy.lease).finish()
+        f.debug_struct("Place").field("number", &self.version.0).field("lease", &self.guard.lease).finish()
     }
 }
 
-impl Place {
+impl Candidate {
     /// Returns whether the entry was first in the queue when it was written, and its lease is known to be valid. This is a
     /// snapshot read, which needs no quorum.
     pub(crate) async fn is_first_at_once(&self) -> Result<bool, Error> {
-        let sight = self.look(ReadLevel::Snapshot(self.version)).await?;
-        Ok(matches!(sight, Sight::First) && !self.tenancy.lease.is_in_doubt())
+        let position = self.read_position(ReadLevel::Snapshot(self.version)).await?;
+        Ok(matches!(position, Position::First) && !self.guard.lease.is_in_doubt())
     }
 
     /// Returns whether the entry is first now, and its lease is known to be valid.
     pub(crate) async fn is_first(&self) -> Result<bool, Error> {
-        Ok(matches!(self.look(ReadLevel::Linearizable).await?, Sight::First) && !self.tenancy.lease.is_in_doubt())
+        Ok(matches!(self.read_position(ReadLevel::Linearizable).await?, Position::First) && !self.guard.lease.is_in_doubt())
     }
 
     /// Waits until the entry is first, retrying through outages of the store.
-    pub(crate) async fn turn(&self) -> Result<(), Error> {
+    pub(crate) async fn wait_until_first(&self) -> Result<(), Error> {
         // The error can be ignored: unless it was transient, the next read reports it again.
         if self.is_first_at_once().await.unwrap_or(false) {
             return Ok(());
@@ -112,7 +112,7 @@ impl Place {
             match self.advance().await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
-                Err(error) if error.is_retryable() || error.kind() == ErrorKind::Version => sleep(AGAIN_AFTER).await,
+                Err(error) if error.is_retryable() || error.kind() == ErrorKind::Version => sleep(RETRY_AFTER).await,
                 Err(error) => return Err(error),
             }
         }
@@ -124,7 +124,7 @@ impl Place {
         match waited {
             Ok(value) => Ok((self, value)),
             Err(error) => {
-                let _ = timeout(LEAVING_TIME_MAX, self.tenancy.end()).await;
+                let _ = timeout(LEAVE_TIMEOUT, self.guard.end()).await;
                 Err(error)
             }
         }
@@ -133,15 +133,15 @@ impl Place {
     /// Checks the position once, and returns `true` if the entry is first. Otherwise waits until another check is needed,
     /// and returns `false`.
     async fn advance(&self) -> Result<bool, Error> {
-        match self.look(ReadLevel::Linearizable).await? {
+        match self.read_position(ReadLevel::Linearizable).await? {
             // The read may be outdated if this process was paused. The next renewal shows whether the lease is still valid.
-            Sight::First if self.tenancy.lease.is_in_doubt() => sleep(AGAIN_AFTER).await,
-            Sight::First => return Ok(true),
-            Sight::Behind(before, version) => {
+            Position::First if self.guard.lease.is_in_doubt() => sleep(RETRY_AFTER).await,
+            Position::First => return Ok(true),
+            Position::Behind(before, version) => {
                 let mut watch = self.client.watch(WatchOptions::key(before).without_puts().after_version(version));
                 let mut is_gone = false;
                 while !is_gone {
-                    is_gone = !next_update(&mut watch).await?.events.is_empty() || self.tenancy.lease.has_ended();
+                    is_gone = !next_update(&mut watch).await?.events.is_empty() || self.guard.lease.has_ended();
                 }
             }
         }
@@ -149,7 +149,7 @@ impl Place {
     }
 
     /// Reads this entry and its predecessor.
-    async fn look(&self, level: ReadLevel) -> Result<Sight, Error> {
+    async fn read_position(&self, level: ReadLevel) -> Result<Position, Error> {
         // Start the scan no later than this entry's key. `head` can be past this entry only if the entry is gone, and the scan
         // must detect that.
         let head = WriteBatch::appended(&self.prefix, self.version.min(Version(self.head.load(Relaxed))), 0);
@@ -160,9 +160,9 @@ impl Place {
         match &rows[..] {
             [own] if is_own(own) => {
                 self.head.fetch_max(self.version.0, Relaxed);
-                Ok(Sight::First)
+                Ok(Position::First)
             }
-            [own, before] if is_own(own) => Ok(Sight::Behind(before.key.clone(), scan.version().unwrap_or(self.version))),
+            [own, before] if is_own(own) => Ok(Position::Behind(before.key.clone(), scan.version().unwrap_or(self.version))),
             _ => {
                 let line = key::display(&self.prefix);
                 let why =
@@ -183,12 +183,12 @@ impl Place {
                     }
                 }
                 // The watch has failed. Retrying is not urgent, because `in_doubt` still reports a possible lease expiry in time.
-                sleep(5 * AGAIN_AFTER).await;
+                sleep(5 * RETRY_AFTER).await;
             }
         };
         tokio::select! {
             biased;
-            () = self.tenancy.lease.in_doubt() => {}
+            () = self.guard.lease.in_doubt() => {}
             () = removed => {}
         }
     }
