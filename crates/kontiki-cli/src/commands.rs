@@ -10,6 +10,7 @@ mod etcd;
 mod explain;
 mod export;
 mod findings;
+mod ignored_settings;
 mod import;
 mod keys;
 mod lease;
@@ -27,7 +28,6 @@ mod server;
 mod slow;
 mod systemd;
 mod txn;
-mod unheeded;
 mod user;
 mod watch;
 

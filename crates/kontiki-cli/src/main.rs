@@ -20,8 +20,8 @@ mod backup;
 mod checkpoint;
 mod commands;
 mod encoding;
+mod expiry;
 mod failure;
-mod lasting;
 mod log;
 mod output;
 mod paths;
@@ -67,10 +67,10 @@ fn main() -> ExitCode {
 /// Kills the process if exiting takes too long. On exit RocksDB joins its threads, and one of them may be blocked on a hung disk.
 /// Killing is safe, because every acknowledged write is in the Raft log.
 fn limit_exit() {
-    const EXIT_WITHIN: std::time::Duration = std::time::Duration::from_secs(3);
+    const EXIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
     // If the thread cannot be spawned, the exit merely has no time limit.
     let _ = std::thread::Builder::new().spawn(|| {
-        std::thread::sleep(EXIT_WITHIN);
+        std::thread::sleep(EXIT_TIMEOUT);
         let _ = nix::sys::signal::raise(nix::sys::signal::Signal::SIGKILL);
         // Reached only as PID 1 of a container, which cannot kill itself with SIGKILL.
         std::process::abort();

@@ -32,8 +32,8 @@ pub use self::fill::{Found, fill, send};
 use self::namespaces::Targets;
 pub use self::namespaces::create;
 use crate::backup::sync_folder;
+use crate::expiry::Pinned;
 use crate::failure::Failure;
-use crate::lasting::Pinned;
 use crate::log::say;
 use crate::settings::Cut;
 
@@ -54,17 +54,17 @@ const RESTORED: &str = "RESTORED";
 /// The lock file, which belongs to the process and is not moved with the data.
 const LOCK: &str = "LOCK";
 /// The timeout for the new node to become ready, and for each write.
-const PATIENCE: Duration = Duration::from_secs(60);
+const NODE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which the new node is polled.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// The data directory that is being built. It is marked as incomplete until the rebuild finishes.
 #[derive(Debug)]
-pub struct Place {
+pub struct TargetDir {
     data: PathBuf,
 }
 
-impl Place {
+impl TargetDir {
     /// Claims a directory that is new, empty, or left over from an interrupted rebuild. It must not contain any of the
     /// `sources`, which are the directories that the rows come from.
     pub fn claim(data: &Path, sources: &[PathBuf]) -> Result<Self, Failure> {
@@ -118,7 +118,7 @@ pub struct Plan {
 
 /// A node that is being filled.
 pub struct Rebuild {
-    place: Place,
+    place: TargetDir,
     node: Node,
     client: Client,
     plan: Plan,
@@ -126,7 +126,7 @@ pub struct Rebuild {
 
 impl Rebuild {
     /// Starts a node in the directory.
-    pub async fn begin(place: Place, plan: Plan) -> Result<Self, Failure> {
+    pub async fn begin(place: TargetDir, plan: Plan) -> Result<Self, Failure> {
         let (partitions, boundaries) = match plan.cut.clone() {
             Cut::Even(count) => (count, Vec::new()),
             Cut::At(keys) => (1, keys),
@@ -147,7 +147,7 @@ impl Rebuild {
         let mut builder = Node::builder(&options.data_dir).inherited_boundaries(plan.inherits_cut);
         *builder.options() = options;
         let node = builder.start().await?;
-        let client = node.client().with_timeout(PATIENCE);
+        let client = node.client().with_timeout(NODE_TIMEOUT);
         Ok(Self { place, node, client, plan })
     }
 
@@ -186,7 +186,7 @@ impl Rebuild {
     }
 
     async fn prepare(&self, above: Version) -> Result<(), Failure> {
-        self.node.ready(PATIENCE).await?;
+        self.node.ready(NODE_TIMEOUT).await?;
         let map = self.client.refresh_map().await?;
         for partition in map.partitions.iter().filter(|partition| partition.id != PartitionId::SYSTEM) {
             let first = key::split_internal(&partition.range.start).map_or(&[][..], |(_, user)| user);
@@ -241,7 +241,7 @@ impl Rebuild {
 
     async fn broken(&self) -> Failure {
         loop {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_EVERY).await;
             if let Some(fault) = self.fault() {
                 return fault;
             }

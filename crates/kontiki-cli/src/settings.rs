@@ -22,8 +22,8 @@ use kontiki::{EtcdOptions, Level, NodeId, RaftOptions, limits};
 
 pub use credentials::{CredentialSources, Credentials};
 pub use diagnostics::Diagnostics;
-pub use file::Lines;
-use file::{Line, SettingsFile};
+pub use file::SettingList;
+use file::{SettingValue, SettingsFile};
 use given::{Given, Source, Sources, one_of};
 
 use crate::args::{LogFormat, ServerArgs};
@@ -130,10 +130,10 @@ pub enum Cut {
 
 impl Cut {
     /// Parses a list of split keys. Keys in text encoding are not trimmed.
-    pub fn at(list: &Lines, encoding: Encoding) -> Result<Self, Failure> {
+    pub fn at(list: &SettingList, encoding: Encoding) -> Result<Self, Failure> {
         let typed: Vec<&str> = match list {
-            Lines::Joined(line) => unquoted(line.trim()).unwrap_or(line).split(',').collect(),
-            Lines::Single(keys) => keys.iter().map(String::as_str).collect(),
+            SettingList::Joined(line) => unquoted(line.trim()).unwrap_or(line).split(',').collect(),
+            SettingList::Single(keys) => keys.iter().map(String::as_str).collect(),
         };
         let typed = typed.into_iter().map(|key| if encoding == Encoding::Text { key } else { key.trim() });
         let typed: Vec<&str> = typed.filter(|key| !key.is_empty()).collect();
@@ -239,14 +239,14 @@ impl ServerSettings {
             doubts: [&zone, &cluster_name].into_iter().flatten().filter_map(quoted).collect(),
             zone: zone.map_or_else(String::new, |zone| zone.line()),
             cluster_name: cluster_name.map_or_else(String::new, |name| name.line()),
-            log: file.log.map(|Line(log)| log),
+            log: file.log.map(|SettingValue(log)| log),
             log_format: read(log_format, word)?,
         })
     }
 }
 
 fn etcd_options(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> Result<EtcdOptions, Failure> {
-    let one = |name, typed: &Option<String>, in_file: &Option<Line>| from.one(name, typed.clone(), in_file.clone());
+    let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| from.one(name, typed.clone(), in_file.clone());
     let (mut etcd, word) = (EtcdOptions::default(), |typed: &str| Ok(bare(typed).to_owned()));
     let listen = one("etcd", &args.etcd, &file.etcd);
     let advertise = one("etcd_advertise", &args.etcd_advertise, &file.etcd_advertise);
@@ -331,11 +331,11 @@ fn quoted(name: &Given) -> Option<String> {
 }
 
 /// Returns the path from a flag or variable, or otherwise from the settings file at `path`.
-fn path_setting(typed: Option<OsString>, file: Option<Line>, path: &Path) -> Result<Option<PathBuf>, Failure> {
+fn path_setting(typed: Option<OsString>, file: Option<SettingValue>, path: &Path) -> Result<Option<PathBuf>, Failure> {
     let typed = typed.filter(|typed| !typed.is_empty()).map(|typed| (typed, Path::new("")));
     // A path in the settings file is relative to that file, not to the working directory.
     let folder = path.parent().unwrap_or(Path::new(""));
-    let in_file = || file.filter(|Line(line)| !line.is_empty()).map(|Line(line)| (OsString::from(line), folder));
+    let in_file = || file.filter(|SettingValue(line)| !line.is_empty()).map(|SettingValue(line)| (OsString::from(line), folder));
     typed.or_else(in_file).map(|(given, folder)| paths::setting(&given, folder).map_err(Failure::config)).transpose()
 }
 

@@ -62,9 +62,9 @@ pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> R
         None => timeout(PAGE_MAX, answer(client, shows_keys, &query)).await.unwrap_or_else(late),
     };
     match answer {
-        Ok(Answer::Page(content)) => framed(StatusCode::OK, content),
-        Ok(Answer::Missing(content)) => framed(StatusCode::NOT_FOUND, content),
-        Ok(Answer::File(value)) => {
+        Ok(PageContent::Page(content)) => framed(StatusCode::OK, content),
+        Ok(PageContent::Missing(content)) => framed(StatusCode::NOT_FOUND, content),
+        Ok(PageContent::File(value)) => {
             let mut file = response(StatusCode::OK, "application/octet-stream", value);
             // The header is safe, because the name has only letters, digits, dots, dashes and underscores.
             let header = HeaderValue::try_from(format!("attachment; filename=\"{}\"", value::file_name(&query.key)));
@@ -86,15 +86,15 @@ pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> R
     }
 }
 
-enum Answer {
+enum PageContent {
     Page(Markup),
     /// A page about a key or a lease that does not exist.
     Missing(Markup),
     File(Bytes),
 }
 
-async fn answer(client: &Client, shows_keys: bool, query: &Query) -> Result<Answer, Error> {
-    Ok(Answer::Page(match query.page.as_str() {
+async fn answer(client: &Client, shows_keys: bool, query: &Query) -> Result<PageContent, Error> {
+    Ok(PageContent::Page(match query.page.as_str() {
         "keys" => keys::page(&in_namespace(client, query).await?, query).await?,
         "value" | "download" => return value::page(&in_namespace(client, query).await?, query).await,
         "leases" => leases::list(&in_namespace(client, query).await?, query).await?,

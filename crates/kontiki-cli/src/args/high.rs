@@ -18,7 +18,7 @@ use super::low::{
 use super::partition::PartitionTask;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::settings::{Cut, Lines, ServerSettings};
+use crate::settings::{Cut, ServerSettings, SettingList};
 use crate::values::addresses::Addresses;
 
 /// The default log filter of a server. At `info`, openraft would log every action of every Raft group.
@@ -410,7 +410,7 @@ fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Re
     };
     let cut = match args.boundaries.join(",") {
         keys if keys.trim_matches(',').is_empty() => args.partitions.map(Cut::Even),
-        keys => Some(Cut::at(&Lines::Joined(keys), encoding)?),
+        keys => Some(Cut::at(&SettingList::Joined(keys), encoding)?),
     };
     let (replicas, cluster_name, level_max) = (args.replicas, args.cluster_name, args.level_max);
     Ok(Task::Restore(Restore { cut, from, bases, data, replicas, cluster_name, level_max }))

@@ -8,8 +8,8 @@ use kontiki::{NamespaceId, Version, key};
 
 use super::part::PartReader;
 use super::{Base, Entry, Manifest, PARTS};
+use crate::expiry::SavedRow;
 use crate::failure::Failure;
-use crate::lasting::Kept;
 
 /// The maximum number of backups in a chain. A restore keeps a file open for each of them, and none can be deleted while the
 /// chain is needed.
@@ -232,14 +232,14 @@ impl Rows<'_> {
 
 impl Iterator for Rows<'_> {
     /// A row with its namespace id, and the version at which the row was written.
-    type Item = Result<((NamespaceId, Kept), Version), Failure>;
+    type Item = Result<((NamespaceId, SavedRow), Version), Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
         while !self.failed {
             match self.step()? {
                 Ok(Entry { key, value: Some(value), version, ttl_ms }) => {
                     let (namespace, key) = (key::namespace_of(&key), key.slice(key::NAMESPACE_PREFIX_BYTES..));
-                    return Some(Ok(((namespace, Kept { key, value, ttl_ms }), version)));
+                    return Some(Ok(((namespace, SavedRow { key, value, ttl_ms }), version)));
                 }
                 Ok(_) => {}
                 Err(failure) => {

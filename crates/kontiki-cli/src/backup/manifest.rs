@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::tenancy::{SavedNamespace, SavedRules};
 use super::{Header, Part, failed, replace};
+use crate::expiry::Pinned;
 use crate::failure::Failure;
-use crate::lasting::Pinned;
 
 /// The name of a cluster that was not given one.
 const DEFAULT_NAME: &str = "kontiki";

@@ -37,7 +37,7 @@ const BLOCK_BYTES_MAX: usize = BLOCK_BYTES + ENTRY_HEAD_BYTES + TTL_BYTES + ROW_
 const PUT: u8 = 1;
 const REMOVED: u8 = 2;
 /// The entry kind of a put with a TTL. It requires manifest format 3 or later.
-const TIMED: u8 = 3;
+const PUT_WITH_TTL: u8 = 3;
 /// The maximum combined size of a key and its value. The limit is combined because a pinned (etcd-compatible) namespace does not
 /// limit them separately.
 const ROW_BYTES_MAX: usize = limits::PINNED_REQUEST_BYTES_MAX;
@@ -150,7 +150,7 @@ impl PartWriter {
     /// Appends an entry. Entries must be added in key order.
     pub fn push(&mut self, change: &Entry) -> Result<(), Failure> {
         let (kind, value) = match &change.value {
-            Some(value) if change.ttl_ms.is_some() => (TIMED, value.as_ref()),
+            Some(value) if change.ttl_ms.is_some() => (PUT_WITH_TTL, value.as_ref()),
             Some(value) => (PUT, value.as_ref()),
             None => (REMOVED, &[][..]),
         };
@@ -159,7 +159,7 @@ impl PartWriter {
         self.block.extend((change.key.len() as u32).to_le_bytes());
         self.block.extend((value.len() as u32).to_le_bytes());
         self.block.extend(change.version.0.to_le_bytes());
-        if let (TIMED, Some(ttl_ms)) = (kind, change.ttl_ms) {
+        if let (PUT_WITH_TTL, Some(ttl_ms)) = (kind, change.ttl_ms) {
             self.part.timed += 1;
             self.block.extend(ttl_ms.to_le_bytes());
         }
@@ -356,7 +356,7 @@ fn parse(block: &mut Bytes) -> Option<Entry> {
     let (key_bytes, value_bytes) = (number(1)? as usize, number(5)? as usize);
     let version = Version(u64::from_le_bytes(head.get(9..17)?.try_into().ok()?));
     let mut ttl_ms = None;
-    if head[0] == TIMED {
+    if head[0] == PUT_WITH_TTL {
         ttl_ms = Some(block.try_get_u64_le().ok().filter(|ttl_ms| limits::check_ttl(*ttl_ms).is_ok())?);
     }
     if key_bytes == 0 || key_bytes > ROW_BYTES_MAX || block.len() < key_bytes.checked_add(value_bytes)? {
@@ -364,7 +364,7 @@ fn parse(block: &mut Bytes) -> Option<Entry> {
     }
     let (key, value) = (block.split_to(key_bytes), block.split_to(value_bytes));
     match head[0] {
-        PUT | TIMED => Some(Entry { key, value: Some(value), version, ttl_ms }),
+        PUT | PUT_WITH_TTL => Some(Entry { key, value: Some(value), version, ttl_ms }),
         REMOVED if value.is_empty() => Some(Entry { key, value: None, version, ttl_ms }),
         _ => None,
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kontiki::{ClusterId, Version};
 
 use super::*;
-use crate::lasting::Kept;
+use crate::expiry::SavedRow;
 
 const CLUSTER: ClusterId = ClusterId([0xc1; 16]);
 
@@ -34,7 +34,7 @@ fn made(dir: &Path, version: u64, base: Option<&Backup>, parts: &[&[Entry]]) -> 
 
 fn rows(dir: &Path, bases: &[PathBuf]) -> Result<Vec<String>, Failure> {
     let chain = Chain::open(dir, bases)?;
-    let told = |((_, Kept { key, value, ttl_ms }), version)| {
+    let told = |((_, SavedRow { key, value, ttl_ms }), version)| {
         let ttl = ttl_ms.map(|ttl_ms| format!(" for {ttl_ms}")).unwrap_or_default();
         format!("{}={}@{version}{ttl}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value))
     };

@@ -53,7 +53,7 @@ pub async fn run(client: &Client, only: Option<&str>, output: Output, asked: Bac
     if let Err(failure) = Progress::remove(&asked.to) {
         say(&format!("kontiki: the backup is complete, but {failure}"));
     }
-    told(output, "made", &asked.to, &manifest)
+    print_summary(output, "made", &asked.to, &manifest)
 }
 
 /// One run of the command.
@@ -313,7 +313,7 @@ fn described(dir: &Path, manifest: &Manifest) -> serde_json::Value {
     })
 }
 
-fn told(output: Output, done: &str, dir: &Path, manifest: &Manifest) -> Result<(), Stop> {
+fn print_summary(output: Output, done: &str, dir: &Path, manifest: &Manifest) -> Result<(), Stop> {
     let (rows, removed, bytes) = manifest.totals();
     output.confirm(
         || {

@@ -22,9 +22,9 @@ use crate::signals::Signals;
 use crate::text;
 
 /// The minimum interval between two progress lines of the same kind.
-const TELL_EVERY: Duration = Duration::from_secs(2);
+const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 /// The interval between progress lines once the import has caught up, a state that may last for hours.
-const TELL_AGAIN_EVERY: Duration = Duration::from_secs(60);
+const CAUGHT_UP_PROGRESS_EVERY: Duration = Duration::from_secs(60);
 
 fn pem(path: Option<&PathBuf>) -> Result<Option<String>, Failure> {
     let Some(path) = path else { return Ok(None) };
@@ -69,14 +69,14 @@ async fn protection_warning(client: &Client, asked: &EtcdImport) -> Option<&'sta
 /// Returns the kind of a progress line, its text, and the minimum interval before another line of that kind.
 fn line(progress: &Progress, once: bool) -> (u8, String, Duration) {
     match progress {
-        Progress::Copying { keys, total } => (u8::from(keys == total), format!("copied {keys} of {total} keys"), TELL_EVERY),
+        Progress::Copying { keys, total } => (u8::from(keys == total), format!("copied {keys} of {total} keys"), PROGRESS_EVERY),
         Progress::Following { revision, keeps_up: true } if !once => {
             let advice = "you can switch now: stop the writers of etcd, press Ctrl-C here, and point its clients at Kontiki";
-            (2, format!("caught up at revision {revision}, and following; {advice}"), TELL_AGAIN_EVERY)
+            (2, format!("caught up at revision {revision}, and following; {advice}"), CAUGHT_UP_PROGRESS_EVERY)
         }
-        Progress::Following { revision, .. } => (3, format!("catching up with etcd, at revision {revision}"), TELL_EVERY),
-        Progress::Delayed(why) => (4, why.clone(), TELL_EVERY),
-        _ => (5, format!("{progress:?}"), TELL_EVERY),
+        Progress::Following { revision, .. } => (3, format!("catching up with etcd, at revision {revision}"), PROGRESS_EVERY),
+        Progress::Delayed(why) => (4, why.clone(), PROGRESS_EVERY),
+        _ => (5, format!("{progress:?}"), PROGRESS_EVERY),
     }
 }
 
@@ -89,15 +89,15 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
     let client = client.pin_namespace(&name).await?;
     // SIGHUP keeps its default effect: a terminal that closes must not finish the import.
     let mut signals = Signals::listen_for(&[Signal::SIGINT, Signal::SIGTERM]);
-    let (finish, is_following, mut told) = (CancellationToken::new(), AtomicBool::new(false), None::<(u8, Instant)>);
+    let (finish, is_following, mut last_report) = (CancellationToken::new(), AtomicBool::new(false), None::<(u8, Instant)>);
     let mut tell = |progress: Progress| {
         if !matches!(progress, Progress::Delayed(_)) {
             is_following.store(matches!(progress, Progress::Following { .. }), Ordering::Relaxed);
         }
         let (kind, text, waits) = line(&progress, asked.once);
-        if told.is_none_or(|(last, at)| last != kind || at.elapsed() >= waits) {
+        if last_report.is_none_or(|(last, at)| last != kind || at.elapsed() >= waits) {
             say(&format!("kontiki: {text}"));
-            told = Some((kind, Instant::now()));
+            last_report = Some((kind, Instant::now()));
         }
     };
     if asked.once {

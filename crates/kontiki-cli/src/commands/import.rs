@@ -23,11 +23,11 @@ use serde_json::json;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::lines::{Line, Lines};
+use super::lines::{InputRow, Lines};
 use crate::args::Import;
 use crate::checkpoint::Checkpoint;
+use crate::expiry::SavedRow;
 use crate::failure::Failure;
-use crate::lasting::Kept;
 use crate::log::say;
 use crate::output::{Output, Stop};
 use crate::signals::Signals;
@@ -44,7 +44,7 @@ const WINDOW_BYTES_MIN: usize = 64 * 1024;
 const PUT_TIME_TARGET: Duration = Duration::from_secs(1);
 
 /// A put in flight. It yields the input line, the result and the time taken.
-type Flight = JoinHandle<(Line, Result<(), Error>, Duration)>;
+type PendingPut = JoinHandle<(InputRow, Result<(), Error>, Duration)>;
 
 /// Limits the bytes in flight to what the network carries in about a second. Otherwise many large rows could compete for a slow
 /// link until all of them time out.
@@ -54,16 +54,16 @@ struct ByteWindow {
 }
 
 impl ByteWindow {
-    fn size_of(line: &Line) -> usize {
+    fn size_of(line: &InputRow) -> usize {
         line.key.len() + line.value.len()
     }
 
     /// One row is always admitted, whatever its size.
-    fn admits(&self, line: &Line) -> bool {
+    fn admits(&self, line: &InputRow) -> bool {
         self.in_flight == 0 || self.in_flight + Self::size_of(line) <= self.limit
     }
 
-    fn acknowledge(&mut self, line: &Line, took: Duration) {
+    fn acknowledge(&mut self, line: &InputRow, took: Duration) {
         let size = Self::size_of(line);
         if took > PUT_TIME_TARGET {
             self.limit = self.limit.saturating_sub(size).max(WINDOW_BYTES_MIN);
@@ -159,7 +159,7 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     let put = putter(client.clone(), import.patience);
     // The first signal waits for the puts in flight. A second signal stops the import at once.
     let ended = tokio::select! {
-        ended = pump(&mut lines, &put, import.concurrency, &mut progress, interrupted(1)) => ended,
+        ended = put_rows(&mut lines, &put, import.concurrency, &mut progress, interrupted(1)) => ended,
         () = interrupted(2) => Err(Failure::interrupted("interrupted twice")),
     };
     progress.bar.finish_and_clear();
@@ -194,7 +194,7 @@ fn interrupted(times: usize) -> impl Future<Output = ()> {
 
 /// Returns a function that puts one row, retrying transient errors for up to `patience`. A blind put is idempotent, so it
 /// is retried even after an ambiguous result.
-fn putter(client: Client, patience: Duration) -> impl Fn(Kept) -> futures::future::BoxFuture<'static, Result<(), Error>> {
+fn putter(client: Client, patience: Duration) -> impl Fn(SavedRow) -> futures::future::BoxFuture<'static, Result<(), Error>> {
     move |row| {
         let client = client.clone();
         Box::pin(async move {
@@ -219,7 +219,7 @@ fn putter(client: Client, patience: Duration) -> impl Fn(Kept) -> futures::futur
 
 /// Puts the input rows concurrently until the input ends, a row fails, or `stop` completes. After an interruption it waits for
 /// the puts in flight, so that they need not be repeated.
-async fn pump<F>(
+async fn put_rows<F>(
     lines: &mut Lines,
     put: &F,
     window: usize,
@@ -227,23 +227,23 @@ async fn pump<F>(
     stop: impl Future<Output = ()>,
 ) -> Result<(), Failure>
 where
-    F: Fn(Kept) -> futures::future::BoxFuture<'static, Result<(), Error>>,
+    F: Fn(SavedRow) -> futures::future::BoxFuture<'static, Result<(), Error>>,
 {
     let mut stop = std::pin::pin!(stop);
-    let mut flights: FuturesOrdered<Flight> = FuturesOrdered::new();
+    let mut pending_puts: FuturesOrdered<PendingPut> = FuturesOrdered::new();
     let mut keys = HashSet::new();
     let mut bytes = ByteWindow { in_flight: 0, limit: WINDOW_BYTES_MIN };
-    let mut held: Option<Line> = None;
+    let mut held: Option<InputRow> = None;
     let (mut reading, mut stopped) = (true, false);
     // An invalid line is reported only after the rows before it are acknowledged.
     let mut bad_line = None;
-    while reading || held.is_some() || !flights.is_empty() {
-        if let Some(line) = held.take_if(|line| flights.len() < window && bytes.admits(line) && !keys.contains(&line.key)) {
+    while reading || held.is_some() || !pending_puts.is_empty() {
+        if let Some(line) = held.take_if(|line| pending_puts.len() < window && bytes.admits(line) && !keys.contains(&line.key)) {
             keys.insert(line.key.clone());
-            let putting = put(Kept { key: line.key.clone(), value: line.value.clone(), ttl_ms: line.ttl_ms });
+            let putting = put(SavedRow { key: line.key.clone(), value: line.value.clone(), ttl_ms: line.ttl_ms });
             bytes.in_flight += ByteWindow::size_of(&line);
             let since = Instant::now();
-            flights.push_back(tokio::spawn(async move { (line, putting.await, since.elapsed()) }));
+            pending_puts.push_back(tokio::spawn(async move { (line, putting.await, since.elapsed()) }));
             continue;
         }
         tokio::select! {
@@ -252,7 +252,7 @@ where
                 reading = false;
                 held = None;
             }
-            Some(flown) = flights.next(), if !flights.is_empty() => {
+            Some(flown) = pending_puts.next(), if !pending_puts.is_empty() => {
                 let (line, result, took) = flown.map_err(|error| Failure::internal(format!("a put did not complete: {error}")))?;
                 let key = || crate::encoding::Encoding::Text.show(&line.key);
                 result.map_err(|error| Failure { message: format!("line {} (key `{}`): {error}", line.after.lines, key()), ..Failure::from(error) })?;

@@ -23,9 +23,9 @@ impl Store {
         Self { puts: Arc::default(), under_way: Arc::default(), most_under_way: Arc::default(), permits }
     }
 
-    fn put(&self) -> impl Fn(Kept) -> BoxFuture<'static, Result<(), Error>> {
+    fn put(&self) -> impl Fn(SavedRow) -> BoxFuture<'static, Result<(), Error>> {
         let store = self.clone();
-        move |Kept { key, value, .. }| {
+        move |SavedRow { key, value, .. }| {
             let store = store.clone();
             Box::pin(async move {
                 {
@@ -101,7 +101,7 @@ async fn all_rows_arrive_and_the_window_holds() {
         }
         store.permits.add_permits(500);
     };
-    let (imported, ()) = tokio::join!(pump(&mut lines, &put, 16, &mut progress, std::future::pending()), full);
+    let (imported, ()) = tokio::join!(put_rows(&mut lines, &put, 16, &mut progress, std::future::pending()), full);
     imported.expect("imports");
     assert_eq!(store.rows().len(), 500);
     assert_eq!((progress.acknowledged.rows, progress.acknowledged.offset_bytes), (500, text.len() as u64));
@@ -113,7 +113,7 @@ async fn a_later_row_of_the_same_key_wins() {
     let text: String = (0..50).map(|at| row(if at % 2 == 0 { "same" } else { "other" }, &at.to_string())).collect();
     let files = Files::new(&text);
     let store = Store::new(100);
-    pump(&mut files.lines().await, &store.put(), 16, &mut files.progress(), std::future::pending()).await.expect("imports");
+    put_rows(&mut files.lines().await, &store.put(), 16, &mut files.progress(), std::future::pending()).await.expect("imports");
     let of = |key: &str| store.rows().into_iter().filter(|(k, _)| k == key).map(|(_, v)| v).collect::<Vec<_>>();
     let expected = |from: usize| (from..50).step_by(2).map(|at| Bytes::from(at.to_string())).collect::<Vec<_>>();
     assert_eq!((of("same"), of("other")), (expected(0), expected(1)));
@@ -124,14 +124,15 @@ async fn after_a_failure_the_import_goes_on_from_what_is_acknowledged() {
     let rows = |bad: &str| row("a", "1") + &row("b", "2") + &row(bad, "3") + &row("d", "4");
     let files = Files::new(&rows("bad"));
     let (store, mut progress) = (Store::new(100), files.progress());
-    let failure = pump(&mut files.lines().await, &store.put(), 2, &mut progress, std::future::pending()).await.expect_err("bad");
+    let failure =
+        put_rows(&mut files.lines().await, &store.put(), 2, &mut progress, std::future::pending()).await.expect_err("bad");
     assert!(failure.message.contains("line 3 (key `bad`): refused"), "{failure}");
     assert_eq!(progress.acknowledged.rows, 2);
     assert!(progress.save());
     // Repair the row. The input before it is unchanged, so the checkpoint still matches.
     std::fs::write(files.input(), rows("good")).expect("writes");
     let (store, mut progress) = (Store::new(100), files.progress());
-    pump(&mut files.lines().await, &store.put(), 2, &mut progress, std::future::pending()).await.expect("goes on");
+    put_rows(&mut files.lines().await, &store.put(), 2, &mut progress, std::future::pending()).await.expect("goes on");
     let keys: Vec<_> = store.rows().into_iter().map(|(key, _)| key).collect();
     assert_eq!(keys, ["good", "d"]);
     assert_eq!(progress.acknowledged.rows, 4);
@@ -143,7 +144,7 @@ async fn an_import_goes_on_where_no_checkpoint_can_be() {
     let (store, mut progress) = (Store::new(100), files.progress());
     progress.state = Some(files.folder.path().join("gone/state"));
     progress.saved = Instant::now() - SAVE_EVERY;
-    pump(&mut files.lines().await, &store.put(), 1, &mut progress, std::future::pending()).await.expect("imports");
+    put_rows(&mut files.lines().await, &store.put(), 1, &mut progress, std::future::pending()).await.expect("imports");
     assert_eq!((store.rows().len(), progress.complained), (2, true));
     assert!(!progress.save(), "and it is not said that it was noted");
 }
@@ -152,7 +153,8 @@ async fn an_import_goes_on_where_no_checkpoint_can_be() {
 async fn a_bad_line_is_told_after_the_rows_before_it() {
     let files = Files::new(&(row("a", "1") + "nonsense\n" + &row("c", "3")));
     let (store, mut progress) = (Store::new(100), files.progress());
-    let failure = pump(&mut files.lines().await, &store.put(), 8, &mut progress, std::future::pending()).await.expect_err("bad");
+    let failure =
+        put_rows(&mut files.lines().await, &store.put(), 8, &mut progress, std::future::pending()).await.expect_err("bad");
     assert!(failure.message.starts_with("line 2 of"), "{failure}");
     assert_eq!(progress.acknowledged.rows, 1);
     assert_eq!(store.rows().len(), 1);
@@ -171,7 +173,7 @@ async fn an_interruption_waits_for_what_is_under_way_and_keeps_it() {
         }
         permits.add_permits(1000);
     };
-    let failure = pump(&mut files.lines().await, &store.put(), 4, &mut progress, stop).await.expect_err("interrupted");
+    let failure = put_rows(&mut files.lines().await, &store.put(), 4, &mut progress, stop).await.expect_err("interrupted");
     assert_eq!(failure.exit as u8, 130);
     let rows = progress.acknowledged.rows;
     assert!((10..100).contains(&rows), "{rows} rows");
@@ -185,13 +187,13 @@ async fn a_checkpoint_on_disk_is_never_ahead_of_the_puts() {
     // Block the first put. Later puts complete, but the checkpoint does not pass them, because it advances in input order.
     let (store, mut progress) = (Store::new(100), files.progress());
     let put = store.put();
-    let first_waits = move |row: Kept| -> BoxFuture<'static, Result<(), Error>> {
+    let first_waits = move |row: SavedRow| -> BoxFuture<'static, Result<(), Error>> {
         if row.key == "k0" { Box::pin(std::future::pending()) } else { put(row) }
     };
     let seen = store.puts.clone();
     let mut lines = files.lines().await;
     tokio::select! {
-        _ = pump(&mut lines, &first_waits, 8, &mut progress, std::future::pending()) => panic!("the first put never ends"),
+        _ = put_rows(&mut lines, &first_waits, 8, &mut progress, std::future::pending()) => panic!("the first put never ends"),
         () = async { while seen.lock().expect("not poisoned").len() < 7 { tokio::task::yield_now().await; } } => {}
     }
     assert_eq!(progress.acknowledged.rows, 0);

@@ -9,8 +9,8 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, BufReader
 
 use crate::checkpoint::{Checkpoint, Fingerprint};
 use crate::encoding::take_field;
+use crate::expiry::SavedRow;
 use crate::failure::Failure;
-use crate::lasting::Kept;
 use crate::text::utf16::{AsUtf8, Order};
 use crate::text::without_mark;
 
@@ -22,7 +22,7 @@ const BUFFER_BYTES: usize = 256 * 1024;
 
 /// A row of the input, with the input position after it.
 #[derive(Debug)]
-pub struct Line {
+pub struct InputRow {
     /// The key.
     pub key: Bytes,
     /// The value.
@@ -118,7 +118,7 @@ impl Lines {
     }
 
     /// Returns the next row, or `None` at the end. Skips blank lines. Cancel-safe.
-    pub async fn next(&mut self) -> Result<Option<Line>, Failure> {
+    pub async fn next(&mut self) -> Result<Option<InputRow>, Failure> {
         self.begin().await?;
         loop {
             let room = LINE_BYTES_MAX + 1 - self.partial.len() as u64;
@@ -141,8 +141,8 @@ impl Lines {
                 continue;
             }
             self.place.rows += 1;
-            let Kept { key, value, ttl_ms } = parse(text.trim_ascii()).map_err(|reason| self.wrong(number, &reason))?;
-            return Ok(Some(Line { key, value, ttl_ms, after: self.place }));
+            let SavedRow { key, value, ttl_ms } = parse(text.trim_ascii()).map_err(|reason| self.wrong(number, &reason))?;
+            return Ok(Some(InputRow { key, value, ttl_ms, after: self.place }));
         }
     }
 
@@ -154,7 +154,7 @@ impl Lines {
 }
 
 /// Parses a row: a key, a value and an optional TTL. The only other field allowed is the version that `export` adds.
-fn parse(line: &[u8]) -> Result<Kept, String> {
+fn parse(line: &[u8]) -> Result<SavedRow, String> {
     let mut object: Map<String, Value> = serde_json::from_slice(line).map_err(|error| {
         if let Err(error) = std::str::from_utf8(line) {
             return format!("it is not UTF-8 text (at byte {}); save the file as UTF-8", error.valid_up_to() + 1);
@@ -180,7 +180,7 @@ fn parse(line: &[u8]) -> Result<Kept, String> {
     });
     match object.keys().next() {
         Some(unknown) => Err(format!("`{unknown}` is not a known field")),
-        None => Ok(Kept { key, value, ttl_ms: ttl_ms.transpose()? }),
+        None => Ok(SavedRow { key, value, ttl_ms: ttl_ms.transpose()? }),
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
         Lines::new("rows.jsonl", text.as_bytes(), None)
     }
 
-    async fn all(mut lines: Lines) -> Vec<Line> {
+    async fn all(mut lines: Lines) -> Vec<InputRow> {
         let mut found = Vec::new();
         while let Some(line) = lines.next().await.expect("reads") {
             found.push(line);

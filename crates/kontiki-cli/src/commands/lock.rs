@@ -37,7 +37,7 @@ use processes::Ended;
 /// relay.
 const PARENT: &str = "KONTIKI_LOCK_PARENT";
 /// How long to wait silently before printing what is being waited for.
-const TELL_AFTER: Duration = Duration::from_secs(1);
+const REPORT_WAIT_AFTER: Duration = Duration::from_secs(1);
 /// The time allowed for SIGKILL to take effect before the next holder starts.
 const KILL_TAKES: Duration = Duration::from_millis(500);
 /// The time allowed for an interrupted waiter to leave the wait queue. If that takes longer, its entry expires after the
@@ -102,7 +102,7 @@ async fn acquire(lock: &Lock, asked: &LockArgs, name: &str, output: Output) -> R
             None => lock.acquire().await.map(Some),
         }
     });
-    let acquired = match timeout(TELL_AFTER, &mut acquiring).await {
+    let acquired = match timeout(REPORT_WAIT_AFTER, &mut acquiring).await {
         Ok(acquired) => acquired,
         Err(_) => {
             if output.format == OutputFormat::Table {
@@ -167,7 +167,9 @@ impl Supervisor<'_> {
                 continue;
             }
             if self.job.ended().is_some() {
-                if ended_at.get_or_insert(checked_at).elapsed() >= TELL_AFTER && !std::mem::replace(&mut has_explained, true) {
+                if ended_at.get_or_insert(checked_at).elapsed() >= REPORT_WAIT_AFTER
+                    && !std::mem::replace(&mut has_explained, true)
+                {
                     self.explain_waiting();
                 }
                 // Escalate to SIGTERM, because shells start background processes with SIGINT and SIGQUIT ignored.

@@ -15,7 +15,7 @@ use crate::log::say;
 use crate::output::{self, Output, Stop};
 
 /// The polling interval while waiting.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_EVERY: Duration = Duration::from_millis(200);
 
 fn holds(map: &PartitionMap, node: NodeId) -> usize {
     map.partitions.iter().filter(|descriptor| descriptor.replica_on(node).is_some()).count()
@@ -84,7 +84,7 @@ pub async fn decommission(client: &Client, output: Output, node: NodeId, wait: b
             let message = format!("{node} was removed before it was empty; its replicas are rebuilt on other nodes");
             return Err(Error::new(ErrorKind::Unavailable, message).into());
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_EVERY).await;
         // Keep waiting through transient errors.
         map = client.refresh_map().await.unwrap_or(map);
     }

@@ -17,9 +17,9 @@ use crate::output::{self, Output, Stop};
 use crate::values::show_bytes;
 
 /// How long `split` waits for the new partitions to elect leaders, so that it can print the leaders.
-const LED_WITHIN: Duration = Duration::from_secs(1);
+const LEADERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The polling interval while waiting for the new partitions' leaders.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_EVERY: Duration = Duration::from_millis(10);
 
 /// Runs a `partition` subcommand.
 pub async fn run(client: &Client, output: Output, task: PartitionTask) -> Result<(), Stop> {
@@ -46,7 +46,7 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
     // and the map keeps the later one.
     let touched = done.iter().flat_map(|(_, reshaped)| &reshaped.partitions);
     let touched: BTreeMap<&Bytes, &Descriptor> = touched.map(|descriptor| (&descriptor.range.start, descriptor)).collect();
-    let statuses = once_led(client, touched.values().copied()).await;
+    let statuses = await_leaders(client, touched.values().copied()).await;
     let human = || {
         let old = done.iter().filter(|(_, reshaped)| !reshaped.changed).map(|(key, _)| {
             let right =
@@ -73,16 +73,16 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
     })
 }
 
-/// Returns the nodes' statuses once the new partitions have leaders, or after `LED_WITHIN`. The splits have succeeded
+/// Returns the nodes' statuses once the new partitions have leaders, or after `LEADERS_TIMEOUT`. The splits have succeeded
 /// either way.
-async fn once_led<'a>(client: &Client, partitions: impl Iterator<Item = &'a Descriptor> + Clone) -> Statuses {
-    let (client, until) = (client.with_timeout(LED_WITHIN), Instant::now() + LED_WITHIN);
+async fn await_leaders<'a>(client: &Client, partitions: impl Iterator<Item = &'a Descriptor> + Clone) -> Statuses {
+    let (client, until) = (client.with_timeout(LEADERS_TIMEOUT), Instant::now() + LEADERS_TIMEOUT);
     loop {
         let statuses = client.status().await.unwrap_or_default();
         if Instant::now() >= until || partitions.clone().all(|descriptor| leader_of(descriptor, &statuses).is_some()) {
             return statuses;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_EVERY).await;
     }
 }
 

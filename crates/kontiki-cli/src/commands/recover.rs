@@ -27,7 +27,7 @@ use crate::args::Recover;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::output::{self, Output, Stop};
-use crate::rebuild::{Place, Plan, Rebuild, SOURCES, send};
+use crate::rebuild::{Plan, Rebuild, SOURCES, TargetDir, send};
 use crate::settings::Cut;
 use crate::values::show_rows;
 
@@ -35,7 +35,7 @@ const ROWS_WAITING_MAX: usize = 1024;
 
 /// Runs `recover`.
 pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Result<(), Stop> {
-    let place = Place::claim(&asked.to, &asked.from)?;
+    let place = TargetDir::claim(&asked.to, &asked.from)?;
     let sources = place.scratch(SOURCES);
     let from = asked.from.clone();
     let survey = tokio::task::spawn_blocking(move || Survey::new(&from, &sources)).await;

@@ -18,11 +18,11 @@ use self::replaced::Replaced;
 use super::import::bar;
 use crate::args::{Restore, RestoreInto};
 use crate::backup::Chain;
+use crate::expiry::Pinned;
 use crate::failure::{Exit, Failure};
-use crate::lasting::Pinned;
 use crate::output::{Output, Stop};
 use crate::rebuild::versions::raise_clocks;
-use crate::rebuild::{Found, Place, Plan, Rebuild, create, fill, send};
+use crate::rebuild::{Found, Plan, Rebuild, TargetDir, create, fill, send};
 use crate::settings::Cut;
 use crate::text::for_shell;
 use crate::values::show_rows;
@@ -70,7 +70,7 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
         failure.with_advice(format!("nothing is restored: {data} is not complete, and the same command starts over"))
     };
     let sources: Vec<_> = chain.links().iter().map(|backup| backup.dir.clone()).collect();
-    let rebuild = Rebuild::begin(Place::claim(&asked.data, &sources)?, plan).await.map_err(incomplete)?;
+    let rebuild = Rebuild::begin(TargetDir::claim(&asked.data, &sources)?, plan).await.map_err(incomplete)?;
     let filled = feed(chain, newest.namespace_ids(), async |rows, took| rebuild.fill(rows, took).await).await;
     let rows = filled.map_err(incomplete)?;
     let cluster = rebuild.finish().await?;
@@ -147,7 +147,7 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
         let write = async |rows, took: &dyn Fn(u64)| fill(rows, &pinned, async |_| Ok(target.clone()), took).await;
         let rows = feed(chain, [source.id].into(), write).await?;
         if let Some(replaced) = &replaced {
-            replaced.be_passed_by(&target).await?;
+            replaced.raise_successor(&target).await?;
         } else {
             client.change_namespace(NamespaceChange::SetQuotas { name: draft.clone(), quotas: source.quotas.into() }).await?;
         }

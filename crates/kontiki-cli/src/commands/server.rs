@@ -6,9 +6,9 @@ use kontiki::{Error, HistoryOptions, Node, NodeBuilder, NodeOptions, RaftOptions
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, rlim_t, setrlimit};
 use nix::sys::signal::Signal;
 
+use super::ignored_settings::{self, Given};
 use super::machine;
 use super::systemd::Notifier;
-use super::unheeded::{self, Given};
 use crate::failure::Failure;
 use crate::output::Stop;
 use crate::settings::{Credentials, Cut, Diagnostics, ServerSettings};
@@ -133,7 +133,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     let systemd = Notifier::from_environment();
     systemd.send("STATUS=opening the data directory, or waiting to join a cluster");
     settings.doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
-    unheeded::variables();
+    ignored_settings::variables();
     announce_traces(&settings.diagnostics);
     let (replicas, is_cut) = (settings.replicas, settings.cut.is_some());
     let Credentials { secret, certificates, node_names, token: _ } = settings.credentials.load()?;
@@ -170,7 +170,8 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
             }
         };
         serve_console(&node, &options, &console_hosts);
-        let settled = tokio::spawn(unheeded::settled(node.client(), Given { replicas, cuts: is_cut.then(|| options.cuts()) }));
+        let settled =
+            tokio::spawn(ignored_settings::settled(node.client(), Given { replicas, cuts: is_cut.then(|| options.cuts()) }));
         let lost = tokio::select! {
             received = signals.next() => break (node, received.signal),
             never = systemd.report_readiness(&node) => match never {},

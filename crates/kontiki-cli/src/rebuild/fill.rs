@@ -10,8 +10,8 @@ use kontiki_etcd::import::Target;
 use tokio::sync::mpsc;
 
 use super::versions::first_revision;
+use crate::expiry::{Pinned, SavedRow};
 use crate::failure::Failure;
-use crate::lasting::{Kept, Pinned};
 
 /// The maximum size of one write, chosen so that several fit into a log entry.
 const BATCH_BYTES: usize = 512 * 1024;
@@ -21,7 +21,7 @@ const BATCH_ROWS: usize = 2048;
 const WRITES_AT_ONCE: usize = 16;
 
 /// A row, with the id of its namespace in the old cluster.
-pub type Found = Result<(NamespaceId, Kept), Failure>;
+pub type Found = Result<(NamespaceId, SavedRow), Failure>;
 
 /// Writes rows until the channel closes or a row fails. `target` returns the client for a namespace's rows. Reports progress by
 /// calling `took` with the number of durable rows.
@@ -91,12 +91,12 @@ impl Batch {
         Self { cut: end.map(|end| end.slice(key::NAMESPACE_PREFIX_BYTES..)), client, puts: WriteBatch::new(), bytes: 0 }
     }
 
-    fn takes(&self, row: &Kept) -> bool {
+    fn takes(&self, row: &SavedRow) -> bool {
         let has_room = self.puts.len() < BATCH_ROWS && self.bytes + row.key.len() + row.value.len() <= BATCH_BYTES;
         has_room && self.cut.as_ref().is_none_or(|cut| row.key < cut)
     }
 
-    fn with(self, row: Kept) -> Self {
+    fn with(self, row: SavedRow) -> Self {
         Self { bytes: self.bytes + row.key.len() + row.value.len(), puts: row.put(self.puts), ..self }
     }
 

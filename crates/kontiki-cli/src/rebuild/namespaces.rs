@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use kontiki::namespace::Namespace;
 use kontiki::{Client, Error, NamespaceChange, NamespaceId, QuotaChange, Quotas};
 
+use crate::expiry::Pinned;
 use crate::failure::Failure;
-use crate::lasting::Pinned;
 use crate::log::say;
 
 /// The namespaces of the new cluster, indexed by the ids that they had in the old cluster.

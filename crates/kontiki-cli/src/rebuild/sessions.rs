@@ -5,13 +5,13 @@
 use kontiki::{Error, ErrorKind, Node, PartitionId, Version};
 use tokio::time::{Instant, sleep};
 
-use super::{LOOK_EVERY, PATIENCE};
+use super::{NODE_TIMEOUT, POLL_EVERY};
 
 /// Makes all partitions of a new node reject sessions that were opened at or below the version `floor`, and reads below `floor`.
 /// Partitions that are split off later inherit both limits.
 pub(super) async fn refuse_up_to(node: &Node, floor: Version) -> Result<(), Error> {
     let groups = node.groups().ok_or_else(|| Error::new(ErrorKind::Internal, "the new node has stopped"))?;
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + NODE_TIMEOUT;
     for group in groups.all().iter().filter(|group| group.partition() != PartitionId::SYSTEM) {
         // Retry, because this is rejected until the new cluster has raised its cluster level (feature version), shortly after it
         // starts.
@@ -19,7 +19,7 @@ pub(super) async fn refuse_up_to(node: &Node, floor: Version) -> Result<(), Erro
             if Instant::now() >= until {
                 return Err(error.into());
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_EVERY).await;
         }
         group.advance_horizon(floor).await?;
     }

@@ -18,14 +18,14 @@ fn folder_with(names: &[&str]) -> tempfile::TempDir {
 fn only_an_empty_directory_or_what_was_interrupted_is_taken() {
     for names in [&["thesis.tex"][..], &["IDENTITY", "data/", "log/"], &["IDENTITY", "restoring/"], &["data/"]] {
         let folder = folder_with(names);
-        let failure = Place::claim(folder.path(), &[]).expect_err("not empty");
+        let failure = TargetDir::claim(folder.path(), &[]).expect_err("not empty");
         assert!(failure.message.contains("is not empty") && failure.exit as u8 == 5, "{failure}");
         assert_eq!(super::names(folder.path()).expect("listed").len(), names.len(), "nothing is removed");
     }
     let moving = ["restoring/node/", "restoring/node/IDENTITY", "data/", "log/", "STARTS"];
     for names in [&[][..], &["lost+found/"], &["restoring/"], &["restoring/sources/", "LOCK"], &moving] {
         let folder = folder_with(names);
-        let place = Place::claim(folder.path(), &[]).expect("taken");
+        let place = TargetDir::claim(folder.path(), &[]).expect("taken");
         let mut left = super::names(folder.path()).expect("listed");
         left.retain(|name| name != "lost+found");
         assert_eq!(left, [UNFINISHED], "{names:?}");
@@ -55,7 +55,7 @@ fn other_files_beside_an_interrupted_rebuild_are_refused_by_name() {
         (&["restoring/photos/"], "restoring/photos"),
     ] {
         let folder = folder_with(entries);
-        let failure = Place::claim(folder.path(), &[]).expect_err("not empty");
+        let failure = TargetDir::claim(folder.path(), &[]).expect_err("not empty");
         assert!(failure.message.contains(&format!("it holds `{foreign}`")), "{failure}");
         assert!(entries.iter().all(|entry| folder.path().join(entry).exists()), "nothing is removed: {entries:?}");
     }
@@ -66,7 +66,7 @@ fn a_source_inside_the_target_is_refused_even_through_a_link() {
     let folder = folder_with(&["target/restoring/sources/1/"]);
     let (target, link) = (folder.path().join("target"), folder.path().join("link"));
     std::os::unix::fs::symlink(target.join("restoring/sources/1"), &link).expect("linked");
-    let failure = Place::claim(&target, std::slice::from_ref(&link)).expect_err("it would remove the source");
+    let failure = TargetDir::claim(&target, std::slice::from_ref(&link)).expect_err("it would remove the source");
     assert!(failure.message.contains("it holds the source"), "{failure}");
     assert!(link.exists());
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use kontiki::{Certificates, Error, Pem, Secret, UserToken};
 
-use super::file::{Line, SettingsFile};
+use super::file::{SettingValue, SettingsFile};
 use super::given::Sources;
 use super::path_setting;
 use crate::args::ServerArgs;
@@ -21,7 +21,7 @@ use crate::values::addresses::asks_for_tls;
 
 /// The interval at which the certificate files are polled. Their contents are compared, so changed links and renames are
 /// detected too.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_EVERY: Duration = Duration::from_secs(1);
 /// The maximum size of a credential file: ten times an operating system's CA bundle.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
@@ -113,8 +113,9 @@ impl CredentialSources {
     }
 
     fn merge(args: &CredentialArgs, file: &SettingsFile, path: &Path) -> Result<Self, Failure> {
-        let one = |flag: &str, typed: &Option<OsString>, line: &Option<Line>| {
-            let texts = [typed.as_ref().map(|typed| typed.to_string_lossy().into_owned()), line.clone().map(|Line(line)| line)];
+        let one = |flag: &str, typed: &Option<OsString>, line: &Option<SettingValue>| {
+            let texts =
+                [typed.as_ref().map(|typed| typed.to_string_lossy().into_owned()), line.clone().map(|SettingValue(line)| line)];
             if texts.iter().flatten().any(|text| is_confidential(text) || text.contains("-----BEGIN")) {
                 return Err(Failure::config(format!("--{flag} is given the content of a file; give its name")));
             }
@@ -188,7 +189,7 @@ impl CredentialSources {
     async fn follow(self, certificates: Certificates, first: Pem) {
         let (mut handled, mut before) = (Ok(first.clone()), Ok(first));
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_EVERY).await;
             let sources = self.clone();
             let Ok(now) = tokio::task::spawn_blocking(move || sources.pem()).await else { return };
             // Reload only once the files have been unchanged for one interval, because a half-written list of certificates may
@@ -221,7 +222,9 @@ fn empty_settings(args: &CredentialArgs, file: &SettingsFile) -> Vec<String> {
     let mut empty: Vec<_> = variables.map(|name| format!("the variable {name}")).collect();
     for (name, typed, in_file) in files {
         empty.extend(typed.as_ref().filter(|typed| typed.is_empty()).map(|_| format!("--{}", name.replace('_', "-"))));
-        empty.extend(in_file.as_ref().filter(|Line(line)| line.is_empty()).map(|_| format!("{name} in the settings file")));
+        empty.extend(
+            in_file.as_ref().filter(|SettingValue(line)| line.is_empty()).map(|_| format!("{name} in the settings file")),
+        );
     }
     empty
 }

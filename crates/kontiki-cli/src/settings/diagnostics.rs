@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::file::{Line, SettingsFile};
+use super::file::{SettingValue, SettingsFile};
 use super::given::Sources;
 use super::read;
 use crate::args::ServerArgs;
@@ -31,7 +31,7 @@ pub struct Diagnostics {
 impl Diagnostics {
     /// Merges the flags with the settings file.
     pub fn merge(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> Result<Self, Failure> {
-        let one = |name, typed: &Option<String>, in_file: &Option<Line>| from.one(name, typed.clone(), in_file.clone());
+        let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| from.one(name, typed.clone(), in_file.clone());
         Ok(Self {
             slow_call: read(one("slow_call", &args.slow_call, &file.slow_call), time_or_off)?,
             check_period: read(one("check_period", &args.check_period, &file.check_period), check_period)?,

@@ -15,72 +15,72 @@ use crate::text;
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SettingsFile {
-    pub data: Option<Line>,
+    pub data: Option<SettingValue>,
     #[serde(alias = "node-id")]
-    pub node_id: Option<Line>,
-    pub listen: Option<Line>,
-    pub advertise: Option<Line>,
-    pub http: Option<Line>,
+    pub node_id: Option<SettingValue>,
+    pub listen: Option<SettingValue>,
+    pub advertise: Option<SettingValue>,
+    pub http: Option<SettingValue>,
     #[serde(alias = "console-hosts")]
-    pub console_hosts: Option<Lines>,
-    pub etcd: Option<Line>,
+    pub console_hosts: Option<SettingList>,
+    pub etcd: Option<SettingValue>,
     #[serde(alias = "etcd-advertise")]
-    pub etcd_advertise: Option<Line>,
+    pub etcd_advertise: Option<SettingValue>,
     #[serde(alias = "etcd-namespace")]
-    pub etcd_namespace: Option<Line>,
+    pub etcd_namespace: Option<SettingValue>,
     #[serde(alias = "etcd-version")]
-    pub etcd_version: Option<Line>,
+    pub etcd_version: Option<SettingValue>,
     #[serde(alias = "etcd-progress-every")]
-    pub etcd_progress_every: Option<Line>,
+    pub etcd_progress_every: Option<SettingValue>,
     #[serde(alias = "etcd-compact-after")]
-    pub etcd_compact_after: Option<Line>,
-    pub members: Option<Lines>,
-    pub join: Option<Lines>,
-    pub zone: Option<Line>,
-    pub replicas: Option<Line>,
+    pub etcd_compact_after: Option<SettingValue>,
+    pub members: Option<SettingList>,
+    pub join: Option<SettingList>,
+    pub zone: Option<SettingValue>,
+    pub replicas: Option<SettingValue>,
     #[serde(alias = "dead-after")]
-    pub dead_after: Option<Line>,
-    pub heartbeat: Option<Line>,
-    pub retention: Option<Line>,
+    pub dead_after: Option<SettingValue>,
+    pub heartbeat: Option<SettingValue>,
+    pub retention: Option<SettingValue>,
     #[serde(alias = "snapshot-rate")]
-    pub snapshot_rate: Option<Line>,
+    pub snapshot_rate: Option<SettingValue>,
     #[serde(alias = "disk-reserve")]
-    pub disk_reserve: Option<Line>,
-    pub memory: Option<Line>,
+    pub disk_reserve: Option<SettingValue>,
+    pub memory: Option<SettingValue>,
     #[serde(alias = "cache-size")]
-    pub cache_size: Option<Line>,
+    pub cache_size: Option<SettingValue>,
     #[serde(alias = "background-jobs")]
-    pub background_jobs: Option<Line>,
+    pub background_jobs: Option<SettingValue>,
     #[serde(alias = "level-max")]
-    pub level_max: Option<Line>,
-    pub partitions: Option<Line>,
-    pub boundaries: Option<Lines>,
+    pub level_max: Option<SettingValue>,
+    pub partitions: Option<SettingValue>,
+    pub boundaries: Option<SettingList>,
     #[serde(alias = "cluster-name")]
-    pub cluster_name: Option<Line>,
+    pub cluster_name: Option<SettingValue>,
     #[serde(alias = "tls-cert")]
-    pub tls_cert: Option<Line>,
+    pub tls_cert: Option<SettingValue>,
     #[serde(alias = "tls-key")]
-    pub tls_key: Option<Line>,
+    pub tls_key: Option<SettingValue>,
     #[serde(alias = "tls-ca")]
-    pub tls_ca: Option<Line>,
+    pub tls_ca: Option<SettingValue>,
     #[serde(alias = "node-names")]
-    pub node_names: Option<Lines>,
+    pub node_names: Option<SettingList>,
     #[serde(alias = "secret-file")]
-    pub secret_file: Option<Line>,
+    pub secret_file: Option<SettingValue>,
     #[serde(alias = "http-open")]
-    pub http_open: Option<Line>,
+    pub http_open: Option<SettingValue>,
     #[serde(alias = "rules-max-age")]
-    pub rules_max_age: Option<Line>,
+    pub rules_max_age: Option<SettingValue>,
     #[serde(alias = "slow-call")]
-    pub slow_call: Option<Line>,
+    pub slow_call: Option<SettingValue>,
     #[serde(alias = "check-period")]
-    pub check_period: Option<Line>,
-    pub otlp: Option<Line>,
+    pub check_period: Option<SettingValue>,
+    pub otlp: Option<SettingValue>,
     #[serde(alias = "trace-ratio")]
-    pub trace_ratio: Option<Line>,
-    pub log: Option<Line>,
+    pub trace_ratio: Option<SettingValue>,
+    pub log: Option<SettingValue>,
     #[serde(alias = "log-format")]
-    pub log_format: Option<Line>,
+    pub log_format: Option<SettingValue>,
 }
 
 impl SettingsFile {
@@ -107,11 +107,11 @@ impl SettingsFile {
 
 /// A single value, in the syntax of its flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line(pub String);
+pub struct SettingValue(pub String);
 
 /// Several values, either joined as in a flag or as a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Lines {
+pub enum SettingList {
     /// One string, with the separators of the command line.
     Joined(String),
     /// A list with one string per value.
@@ -121,57 +121,57 @@ pub enum Lines {
 struct Values;
 
 impl<'de> Visitor<'de> for Values {
-    type Value = Lines;
+    type Value = SettingList;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("text, a number, or a list of them")
     }
 
-    fn visit_str<E>(self, value: &str) -> Result<Lines, E> {
-        Ok(Lines::Joined(value.to_owned()))
+    fn visit_str<E>(self, value: &str) -> Result<SettingList, E> {
+        Ok(SettingList::Joined(value.to_owned()))
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<Lines, E> {
-        Ok(Lines::Joined(value.to_string()))
+    fn visit_bool<E>(self, value: bool) -> Result<SettingList, E> {
+        Ok(SettingList::Joined(value.to_string()))
     }
 
-    fn visit_i64<E>(self, value: i64) -> Result<Lines, E> {
-        Ok(Lines::Joined(value.to_string()))
+    fn visit_i64<E>(self, value: i64) -> Result<SettingList, E> {
+        Ok(SettingList::Joined(value.to_string()))
     }
 
-    fn visit_f64<E>(self, value: f64) -> Result<Lines, E> {
-        Ok(Lines::Joined(value.to_string()))
+    fn visit_f64<E>(self, value: f64) -> Result<SettingList, E> {
+        Ok(SettingList::Joined(value.to_string()))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Lines, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<SettingList, A::Error> {
         let mut each = Vec::new();
-        while let Some(Line(value)) = values.next_element()? {
+        while let Some(SettingValue(value)) = values.next_element()? {
             each.push(value);
         }
-        Ok(Lines::Single(each))
+        Ok(SettingList::Single(each))
     }
 
     /// Accepts members as a table from node id to address.
-    fn visit_map<A: MapAccess<'de>>(self, mut values: A) -> Result<Lines, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut values: A) -> Result<SettingList, A::Error> {
         let mut each = Vec::new();
-        while let Some((name, Line(value))) = values.next_entry::<String, _>()? {
+        while let Some((name, SettingValue(value))) = values.next_entry::<String, _>()? {
             each.push(format!("{name}={value}"));
         }
-        Ok(Lines::Single(each))
+        Ok(SettingList::Single(each))
     }
 }
 
-impl<'de> Deserialize<'de> for Lines {
+impl<'de> Deserialize<'de> for SettingList {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(Values)
     }
 }
 
-impl<'de> Deserialize<'de> for Line {
+impl<'de> Deserialize<'de> for SettingValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match Lines::deserialize(deserializer)? {
-            Lines::Joined(value) => Ok(Self(value)),
-            Lines::Single(_) => Err(serde::de::Error::custom("one value is expected here, not several")),
+        match SettingList::deserialize(deserializer)? {
+            SettingList::Joined(value) => Ok(Self(value)),
+            SettingList::Single(_) => Err(serde::de::Error::custom("one value is expected here, not several")),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
-use super::file::{Line, Lines};
+use super::file::{SettingList, SettingValue};
 use crate::failure::Failure;
 use crate::text::bare;
 
@@ -26,7 +26,7 @@ pub struct Given {
     /// Where it is from.
     pub source: Source,
     /// Its value.
-    pub lines: Lines,
+    pub lines: SettingList,
     /// The name of the settings file.
     file: String,
 }
@@ -45,8 +45,8 @@ impl Given {
     /// Returns the value as one string.
     pub fn line(&self) -> String {
         match &self.lines {
-            Lines::Joined(line) => line.clone(),
-            Lines::Single(lines) => lines.join(","),
+            SettingList::Joined(line) => line.clone(),
+            SettingList::Single(lines) => lines.join(","),
         }
     }
 
@@ -72,16 +72,16 @@ pub struct Sources<'a> {
 
 impl Sources<'_> {
     /// Selects a setting that has a single value.
-    pub fn one(&self, name: &'static str, typed: Option<String>, file: Option<Line>) -> Option<Given> {
-        self.several(name, typed.into_iter().collect(), file.map(|Line(line)| Lines::Joined(line)))
+    pub fn one(&self, name: &'static str, typed: Option<String>, file: Option<SettingValue>) -> Option<Given> {
+        self.several(name, typed.into_iter().collect(), file.map(|SettingValue(line)| SettingList::Joined(line)))
     }
 
     /// Selects a setting that has several values. Repeated flags are combined.
-    pub fn several(&self, name: &'static str, typed: Vec<String>, file: Option<Lines>) -> Option<Given> {
+    pub fn several(&self, name: &'static str, typed: Vec<String>, file: Option<SettingList>) -> Option<Given> {
         let typed_source =
             if self.from_environment.iter().any(|variable| variable == name) { Source::Environment } else { Source::Typed };
         let given = |source, lines| Given { name, source, lines, file: self.file.display().to_string() };
-        let typed = given(typed_source, Lines::Joined(typed.join(",")));
+        let typed = given(typed_source, SettingList::Joined(typed.join(",")));
         let file = file.map(|lines| given(Source::File, lines));
         let is_there = |given: &Given| !bare(&given.line()).trim_matches(',').trim().is_empty();
         Some(typed).filter(is_there).or(file.filter(is_there))

@@ -30,130 +30,140 @@ fn what_is_typed_wins_over_the_file_and_the_file_over_the_default() {
 struct Case {
     name: &'static str,
     forms: &'static [&'static str],
-    told: fn(&ServerSettings) -> String,
-    meant: &'static str,
+    actual: fn(&ServerSettings) -> String,
+    expected: &'static str,
 }
 
 const CASES: &[Case] = &[
-    Case { name: "node_id", forms: &["3", "n3", " 3 ", "'3'"], told: |s| s.node_id.to_string(), meant: "n3" },
+    Case { name: "node_id", forms: &["3", "n3", " 3 ", "'3'"], actual: |s| s.node_id.to_string(), expected: "n3" },
     Case {
         name: "listen",
         forms: &["10.0.0.1:7601", "http://10.0.0.1:7601/", "10.0.0.1", " 10.0.0.1:7601\r"],
-        told: |s| s.listen.clone(),
-        meant: "10.0.0.1:7601",
+        actual: |s| s.listen.clone(),
+        expected: "10.0.0.1:7601",
     },
-    Case { name: "listen", forms: &["[::1]:5", "http://[::1]:5"], told: |s| s.listen.clone(), meant: "[::1]:5" },
-    Case { name: "listen", forms: &[":5", "0.0.0.0:5"], told: |s| s.listen.clone(), meant: "0.0.0.0:5" },
+    Case { name: "listen", forms: &["[::1]:5", "http://[::1]:5"], actual: |s| s.listen.clone(), expected: "[::1]:5" },
+    Case { name: "listen", forms: &[":5", "0.0.0.0:5"], actual: |s| s.listen.clone(), expected: "0.0.0.0:5" },
     Case {
         name: "advertise",
         forms: &["a", "a:7601", "'a:7601'", "http://a:7601"],
-        told: |s| s.advertise.clone().unwrap_or_default(),
-        meant: "a:7601",
+        actual: |s| s.advertise.clone().unwrap_or_default(),
+        expected: "a:7601",
     },
     Case {
         name: "http",
         forms: &[":9090", "0.0.0.0:9090", "http://0.0.0.0:9090"],
-        told: |s| s.http.clone().unwrap_or_default(),
-        meant: "0.0.0.0:9090",
+        actual: |s| s.http.clone().unwrap_or_default(),
+        expected: "0.0.0.0:9090",
     },
     Case {
         name: "members",
         forms: &["1=a:7601,2=b:7601", "1=a, 2=b,", "n2=http://b:7601,n1=http://a:7601", "1 = a:7601 2 = b:7601"],
-        told: |s| format!("{:?}", s.members),
-        meant: "[(NodeId(1), \"a:7601\"), (NodeId(2), \"b:7601\")]",
+        actual: |s| format!("{:?}", s.members),
+        expected: "[(NodeId(1), \"a:7601\"), (NodeId(2), \"b:7601\")]",
     },
     Case {
         name: "join",
         forms: &["a:1,b:1", "a:1, b:1", "a:1 b:1,", "'a:1,b:1'", "http://a:1,http://b:1"],
-        told: |s| s.join.join(" "),
-        meant: "a:1 b:1",
+        actual: |s| s.join.join(" "),
+        expected: "a:1 b:1",
     },
-    Case { name: "partitions", forms: &["8", " 8 ", "'8'"], told: |s| format!("{:?}", s.cut), meant: "Some(Even(8))" },
+    Case { name: "partitions", forms: &["8", " 8 ", "'8'"], actual: |s| format!("{:?}", s.cut), expected: "Some(Even(8))" },
     Case {
         name: "boundaries",
         forms: &["g,p", "g,p,", "'g,p'"],
-        told: |s| format!("{:?}", s.cut),
-        meant: "Some(At([b\"g\", b\"p\"]))",
+        actual: |s| format!("{:?}", s.cut),
+        expected: "Some(At([b\"g\", b\"p\"]))",
     },
-    Case { name: "replicas", forms: &["5", "'5'"], told: |s| s.replicas.unwrap_or_default().to_string(), meant: "5" },
+    Case { name: "replicas", forms: &["5", "'5'"], actual: |s| s.replicas.unwrap_or_default().to_string(), expected: "5" },
     Case {
         name: "dead_after",
         forms: &["90", "90s", "1m30s", "1.5m", "1min 30s"],
-        told: |s| format!("{:?}", s.dead_after),
-        meant: "90s",
+        actual: |s| format!("{:?}", s.dead_after),
+        expected: "90s",
     },
     Case {
         name: "heartbeat",
         forms: &["300ms", "0.3s", "0.3", "'300ms'"],
-        told: |s| s.raft.heartbeat_ms.to_string(),
-        meant: "300",
+        actual: |s| s.raft.heartbeat_ms.to_string(),
+        expected: "300",
     },
-    Case { name: "retention", forms: &["7200", "2h", "120m", "'2h'"], told: |s| format!("{:?}", s.retention), meant: "7200s" },
+    Case {
+        name: "retention",
+        forms: &["7200", "2h", "120m", "'2h'"],
+        actual: |s| format!("{:?}", s.retention),
+        expected: "7200s",
+    },
     Case {
         name: "snapshot_rate",
         forms: &["16777216", "16MiB", "16M", "16mb", "16MiB/s"],
-        told: |s| s.snapshot_rate.unwrap_or_default().to_string(),
-        meant: "16777216",
+        actual: |s| s.snapshot_rate.unwrap_or_default().to_string(),
+        expected: "16777216",
     },
     Case {
         name: "disk_reserve",
         forms: &["1073741824", "1GiB", "1G", "1gb", "1024 MB"],
-        told: |s| s.disk_reserve.unwrap_or_default().to_string(),
-        meant: "1073741824",
+        actual: |s| s.disk_reserve.unwrap_or_default().to_string(),
+        expected: "1073741824",
     },
     Case {
         name: "memory",
         forms: &["536870912", "512MiB", "512Mi", "512m", "0.5G"],
-        told: |s| s.memory.as_ref().map_or(0, |budget| budget.bytes).to_string(),
-        meant: "536870912",
+        actual: |s| s.memory.as_ref().map_or(0, |budget| budget.bytes).to_string(),
+        expected: "536870912",
     },
-    Case { name: "cache_size", forms: &["1GiB", "1g"], told: |s| format!("{:?}", s.cache_size), meant: "Some(1073741824)" },
-    Case { name: "background_jobs", forms: &["4", "'4'"], told: |s| format!("{:?}", s.background_jobs), meant: "Some(4)" },
-    Case { name: "level_max", forms: &["9", " 9 ", "'9'"], told: |s| s.level_max.unwrap_or_default().to_string(), meant: "9" },
+    Case { name: "cache_size", forms: &["1GiB", "1g"], actual: |s| format!("{:?}", s.cache_size), expected: "Some(1073741824)" },
+    Case { name: "background_jobs", forms: &["4", "'4'"], actual: |s| format!("{:?}", s.background_jobs), expected: "Some(4)" },
+    Case {
+        name: "level_max",
+        forms: &["9", " 9 ", "'9'"],
+        actual: |s| s.level_max.unwrap_or_default().to_string(),
+        expected: "9",
+    },
     Case {
         name: "slow_call",
         forms: &["2", "2s", "2000ms"],
-        told: |s| format!("{:?}", s.diagnostics.slow_call),
-        meant: "Some(2s)",
+        actual: |s| format!("{:?}", s.diagnostics.slow_call),
+        expected: "Some(2s)",
     },
     Case {
         name: "slow_call",
         forms: &["off", "'OFF'"],
-        told: |s| (s.diagnostics.slow_call == Some(Duration::MAX)).to_string(),
-        meant: "true",
+        actual: |s| (s.diagnostics.slow_call == Some(Duration::MAX)).to_string(),
+        expected: "true",
     },
     Case {
         name: "check_period",
         forms: &["86400", "1d", "24h"],
-        told: |s| format!("{:?}", s.diagnostics.check_period),
-        meant: "Some(86400s)",
+        actual: |s| format!("{:?}", s.diagnostics.check_period),
+        expected: "Some(86400s)",
     },
     Case {
         name: "check_period",
         forms: &["off", "'OFF'"],
-        told: |s| (s.diagnostics.check_period == Some(Duration::MAX)).to_string(),
-        meant: "true",
+        actual: |s| (s.diagnostics.check_period == Some(Duration::MAX)).to_string(),
+        expected: "true",
     },
     Case {
         name: "otlp",
         forms: &["otel", "otel:4317", "http://otel:4317/", "'http://otel'"],
-        told: |s| s.diagnostics.otlp.clone().unwrap_or_default(),
-        meant: "http://otel:4317",
+        actual: |s| s.diagnostics.otlp.clone().unwrap_or_default(),
+        expected: "http://otel:4317",
     },
     Case {
         name: "trace_ratio",
         forms: &["1", "1.0", "'1'"],
-        told: |s| format!("{:?}", s.diagnostics.trace_ratio),
-        meant: "Some(1.0)",
+        actual: |s| format!("{:?}", s.diagnostics.trace_ratio),
+        expected: "Some(1.0)",
     },
     Case {
         name: "trace_ratio",
         forms: &["0", " 0.0 "],
-        told: |s| format!("{:?}", s.diagnostics.trace_ratio),
-        meant: "Some(0.0)",
+        actual: |s| format!("{:?}", s.diagnostics.trace_ratio),
+        expected: "Some(0.0)",
     },
-    Case { name: "zone", forms: &["rack 1"], told: |s| s.zone.clone(), meant: "rack 1" },
-    Case { name: "cluster_name", forms: &["prod"], told: |s| s.cluster_name.clone(), meant: "prod" },
+    Case { name: "zone", forms: &["rack 1"], actual: |s| s.zone.clone(), expected: "rack 1" },
+    Case { name: "cluster_name", forms: &["prod"], actual: |s| s.cluster_name.clone(), expected: "prod" },
 ];
 
 /// Builds the arguments that clap would produce for one flag.
@@ -192,22 +202,22 @@ fn flag(name: &str, value: &str) -> ServerArgs {
 
 #[test]
 fn every_setting_is_taken_in_every_form_from_every_source() {
-    for Case { name, forms, told, meant } in CASES {
+    for Case { name, forms, actual, expected } in CASES {
         for form in *forms {
             let settings = merge(flag(name, form), "").unwrap_or_else(|failure| panic!("{name} {form}: {failure}"));
-            assert_eq!(told(&settings), *meant, "--{name} {form}");
+            assert_eq!(actual(&settings), *expected, "--{name} {form}");
             let (text, dashes) = (toml::Value::from(*form), name.replace('_', "-"));
             let bare = if form.parse::<u64>().is_ok() { (*form).to_owned() } else { text.to_string() };
             for line in [format!("{name} = {text}"), format!("{dashes} = {text}"), format!("{name} = {bare}")] {
                 let settings = merge(flag("zone", ""), &line).unwrap_or_else(|failure| panic!("{line}: {failure}"));
-                assert_eq!(told(&settings), *meant, "{line}");
+                assert_eq!(actual(&settings), *expected, "{line}");
             }
         }
         // An empty value, which is how an absent optional setting is passed, counts as unset.
         let none = merge(flag("zone", ""), "").expect("merges");
         for empty in ["", " ", "\"\""] {
             let settings = merge(flag(name, empty), "").unwrap_or_else(|failure| panic!("{name} {empty:?}: {failure}"));
-            assert_eq!(told(&settings), told(&none), "--{name} {empty:?}");
+            assert_eq!(actual(&settings), actual(&none), "--{name} {empty:?}");
             let line = format!("{name} = {}", toml::Value::from(empty));
             assert_eq!(merge(flag("zone", ""), &line).expect("merges"), none, "{line}");
         }

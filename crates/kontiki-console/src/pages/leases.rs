@@ -9,7 +9,7 @@ use kontiki_client::{Client, Error, LeaseStatus, ScanOptions, Version};
 use kontiki_types::lease::{Listing, page_of};
 use maud::{Markup, html};
 
-use super::Answer;
+use super::PageContent;
 use crate::layout::{self, Tone};
 use crate::query::Query;
 use crate::text;
@@ -99,16 +99,18 @@ async fn holder(client: &Client, prefix: Bytes) -> Option<Version> {
     Some(page.rows.first()?.version)
 }
 
-pub(super) async fn one(client: &Client, query: &Query) -> Result<Answer, Error> {
+pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, Error> {
     let head = html! { h1 { "Lease " (query.lease) } };
     let Some(lease) = client.lease_status(query.lease).await? else {
-        return Ok(Answer::Missing(html! { (head) (layout::notice(Tone::Note, "The lease has ended, or never existed", "")) }));
+        return Ok(PageContent::Missing(
+            html! { (head) (layout::notice(Tone::Note, "The lease has ended, or never existed", "")) },
+        ));
     };
     let shown = &lease.keys[..lease.keys.len().min(ROWS_MAX)];
     let rows = html! {
         @for key in shown { tr { td.wide { a.file href=(query.link("value").with("key", key)) { (layout::key(key)) } } } }
     };
-    Ok(Answer::Page(html! {
+    Ok(PageContent::Page(html! {
         (head)
         dl.tiles.compact {
             (layout::tile("Home key", &text::short(&lease.at, 96)))

@@ -3,7 +3,7 @@
 use kontiki_client::{Client, Error, Level, ReadLevel, Row, Ttl, Version};
 use maud::{Markup, html};
 
-use super::{ANY_AGE, Answer, keys, may_read_stale, stale_notice};
+use super::{ANY_AGE, PageContent, keys, may_read_stale, stale_notice};
 use crate::layout::{self, Tone};
 use crate::query::Query;
 use crate::text;
@@ -13,7 +13,7 @@ const TEXT_BYTES_MAX: usize = 32 * 1024;
 const DUMP_BYTES_MAX: usize = 1024;
 const FILE_NAME_BYTES_MAX: usize = 64;
 
-pub(super) async fn page(client: &Client, query: &Query) -> Result<Answer, Error> {
+pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, Error> {
     let level = query.at.map_or(ReadLevel::Linearizable, ReadLevel::Snapshot);
     let (seen, is_stale) = match client.get_with(query.key.clone(), level).await {
         Err(error) if may_read_stale(query, &error) && query.page != "download" => {
@@ -30,16 +30,16 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<Answer, Error
         html! { @if query.at.is_some() { a.button href=(query.link("value").with("key", &query.key)) { "Newest version" } } };
     let Some(row) = seen.value else {
         let title = if query.at.is_some() { "The key did not exist at this version" } else { "The key does not exist" };
-        return Ok(Answer::Missing(html! { (head) (layout::notice(Tone::Note, title, "")) p.actions { (newest) } }));
+        return Ok(PageContent::Missing(html! { (head) (layout::notice(Tone::Note, title, "")) p.actions { (newest) } }));
     };
     if query.page == "download" {
-        return Ok(Answer::File(row.value));
+        return Ok(PageContent::File(row.value));
     }
     // The value is worth showing even if its expiry cannot be read.
     let has_ttl = query.at.is_none() && !is_stale && client.map().level >= Level::COUNTERS;
     let ttl = if has_ttl { client.ttl(query.key.clone()).await.ok().flatten() } else { None };
     let earlier = query.link("value").with("key", &query.key).at(Version(row.version.0.saturating_sub(1)));
-    Ok(Answer::Page(html! {
+    Ok(PageContent::Page(html! {
         (head)
         (facts(query, &row, ttl))
         p.actions {

@@ -12,8 +12,8 @@ use kontiki::{Client, ClusterId, Descriptor, Error, ErrorKind, Level, NamespaceI
 use crate::backup::{Base, Manifest};
 use crate::commands::access::unless_denied;
 use crate::commands::partition::set_with;
+use crate::expiry::Pinned;
 use crate::failure::Failure;
-use crate::lasting::Pinned;
 use crate::log::say;
 use crate::values::show_bytes;
 

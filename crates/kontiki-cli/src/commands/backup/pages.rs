@@ -11,7 +11,7 @@ use kontiki::{
 
 use crate::backup::{Entry, Manifest};
 use crate::commands::restore::replaced_name;
-use crate::lasting::{Kept, lifetimes};
+use crate::expiry::{SavedRow, lifetimes};
 use crate::log::say;
 
 /// A page to be written: its entries, and the start key of the next page (empty after the last page).
@@ -96,8 +96,8 @@ fn of_pinned(client: Client, from: Bytes, revision: Revision) -> Pages {
         };
         let found = answer.into_page().map_err(compacted)?;
         let next = asked.next_page(&found);
-        let entry = |Kept { key, value, ttl_ms }| Entry { key, value: Some(value), version: Version::ZERO, ttl_ms };
-        let changes = found.pairs.into_iter().filter_map(Kept::of_pair).map(entry).collect();
+        let entry = |SavedRow { key, value, ttl_ms }| Entry { key, value: Some(value), version: Version::ZERO, ttl_ms };
+        let changes = found.pairs.into_iter().filter_map(SavedRow::of_pair).map(entry).collect();
         let page = Page { changes, next: next.as_ref().map(|next| next.range.start.clone()).unwrap_or_default(), deleted: None };
         Ok(Some((page, (client, next))))
     };

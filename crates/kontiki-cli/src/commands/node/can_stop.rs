@@ -11,14 +11,14 @@ use kontiki_client::{Client, NodeStatus, PartitionStatus};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::{LOOK_EVERY, refuse_replaced};
+use super::{POLL_EVERY, refuse_replaced};
 use crate::commands::access::unless_denied;
 use crate::failure::{Exit, Failure};
 use crate::log::say;
 use crate::output::{Output, Stop};
 
 /// How long followers have to catch up before the check fails.
-const CATCH_UP_WITHIN: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The working replicas of each partition, by node.
 type Replicas<'a> = BTreeMap<PartitionId, BTreeMap<NodeId, &'a PartitionStatus>>;
@@ -60,11 +60,11 @@ async fn check(client: &Client, stopping: &[NodeId]) -> Result<Option<String>, F
         stopping.iter().try_for_each(|node| refuse_replaced(&map, *node))?;
         let obstacles = obstacles(&map, &working(&statuses), &mut committed, stopping);
         let Some(first) = obstacles.first() else { return Ok(None) };
-        if Instant::now() >= *until.get_or_insert_with(|| Instant::now() + CATCH_UP_WITHIN) {
+        if Instant::now() >= *until.get_or_insert_with(|| Instant::now() + CATCH_UP_TIMEOUT) {
             let others = obstacles.len() - 1;
             return Ok(Some(if others == 0 { first.clone() } else { format!("{first} (other partitions affected: {others})") }));
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_EVERY).await;
     }
 }
 

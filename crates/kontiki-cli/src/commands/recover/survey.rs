@@ -20,8 +20,8 @@ use kontiki::{ClusterId, Descriptor, Error, NodeId, PartitionId, Version, env, k
 
 use super::choice::{self, Held, Piece};
 use super::copy::{copy, of_source};
+use crate::expiry::{Pinned, SavedRow};
 use crate::failure::Failure;
-use crate::lasting::{Kept, Pinned};
 use crate::log::say;
 use crate::rebuild::Found;
 
@@ -185,12 +185,12 @@ impl Survey {
             let namespace = key::namespace_of(&keys.start);
             let rows: Box<dyn Iterator<Item = _>> = match self.survivors[&source.node].resolve(source.now.id, &self.decisions) {
                 Ok(resolved) if source.now.is_pinned() => {
-                    Box::new(resolved.pairs().map(move |pair| pair.map(|pair| (namespace, Kept::of_pair(pair)))))
+                    Box::new(resolved.pairs().map(move |pair| pair.map(|pair| (namespace, SavedRow::of_pair(pair)))))
                 }
                 Ok(resolved) => Box::new(
                     resolved
                         .rows_of_all(keys)
-                        .map(|row| row.map(|(id, key, value, lifetime)| (id, Kept::of(key, value, lifetime)))),
+                        .map(|row| row.map(|(id, key, value, lifetime)| (id, SavedRow::of(key, value, lifetime)))),
                 ),
                 Err(error) => Box::new(std::iter::once(Err(error))),
             };

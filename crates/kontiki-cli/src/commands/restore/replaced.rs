@@ -62,7 +62,7 @@ impl Replaced {
     }
 
     /// Ensures that `successor`, the restored namespace, issues only versions or revisions above all those of this namespace.
-    pub async fn be_passed_by(&self, successor: &Client) -> Result<(), Failure> {
+    pub async fn raise_successor(&self, successor: &Client) -> Result<(), Failure> {
         match (&self.client, self.revision().await?) {
             (_, Some(reached)) if reached >= revision(successor).await? => Err(Failure::usage(format!(
                 "the namespace has reached revision {reached} meanwhile, so the restored copy would reuse revisions"

@@ -14,7 +14,7 @@ pub type Pinned = BTreeMap<NamespaceId, Revision>;
 
 /// A row in a backup, export or recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Kept {
+pub struct SavedRow {
     /// The user key.
     pub key: Bytes,
     /// The value.
@@ -23,7 +23,7 @@ pub struct Kept {
     pub ttl_ms: Option<u64>,
 }
 
-impl Kept {
+impl SavedRow {
     /// Creates a row, or returns `None` for a key attached to a lease.
     pub fn of(key: Bytes, value: Bytes, lifetime: Option<Lifetime>) -> Option<Self> {
         match lifetime {
