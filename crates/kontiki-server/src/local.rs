@@ -55,7 +55,7 @@ use crate::state::origin::Origin;
 use crate::state::paused::InlineShare;
 use crate::state::tenants::Demand;
 use crate::state::this_node::ThisNode;
-use crate::txn::keeper;
+use crate::txn::resolver;
 use crate::watch::Turns;
 
 /// This node as an in-process endpoint. Cheap to clone.
@@ -282,7 +282,7 @@ impl Endpoint for Local {
     }
 
     fn transactions(&self, _: Duration) -> Answer<Vec<TxnStatus>> {
-        std::future::ready(self.judge("Kv/Transactions", Need::Admin).map(|()| keeper::list(&self.this))).boxed()
+        std::future::ready(self.judge("Kv/Transactions", Need::Admin).map(|()| resolver::list(&self.this))).boxed()
     }
 
     fn open_session(&self, route: Route, timeout: Duration) -> Answer<SessionId> {

@@ -16,13 +16,13 @@ use crate::state::this_node::ThisNode;
 
 /// The timeout of one Raft proposal, or of one request to another partition.
 const STEP_WITHIN: Duration = Duration::from_secs(3);
-/// How far `walk` looks ahead, in ms. It loads the keys whose TTL expires within this time.
-const WALK_AHEAD_MS: u64 = 70_000;
-/// A write that was being applied when `walk` started is expected to be in the engine after this long. If it takes longer, its
-/// keys wait for the next `walk`.
+/// How far `preload` looks ahead, in ms. It loads the keys whose TTL expires within this time.
+const PRELOAD_AHEAD_MS: u64 = 70_000;
+/// A write that was being applied when `preload` started is expected to be in the engine after this long. If it takes longer, its
+/// keys wait for the next `preload`.
 const APPLIED_WITHIN: Duration = Duration::from_millis(100);
 /// The pause before a follower compares its lease clock with the leader's again.
-const COMPARE_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const COMPARE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Proposes an expiry step to the Raft group, and returns how many leases and how many keys with a TTL the step removed.
 async fn propose(group: &Group, step: EndStep) -> Result<(u64, u64), CallError> {
@@ -54,24 +54,24 @@ impl Deleter {
 /// Deletes keys attached to remote leases (leases stored in another partition), and returns the number of leases whose keys it
 /// deleted. Keys that stay locked for the whole lock timeout belong to an abandoned transaction, and are left to the next check.
 async fn delete_remote(group: &Group, step: EndStep) -> Result<u64, CallError> {
-    let (mut deleter, mut ended) = (Deleter::default(), 0);
+    let (mut deleter, mut deleted) = (Deleter::default(), 0);
     let until = Instant::now() + Duration::from_millis(LOCK_PATIENCE_MS);
     loop {
-        ended += deleter.delete(group, &step).await?.0;
+        deleted += deleter.delete(group, &step).await?.0;
         if !deleter.is_blocked || Instant::now() >= until {
-            return Ok(ended);
+            return Ok(deleted);
         }
     }
 }
 
 /// The keys that an expiry step may delete.
 fn keys_of(group: &Group, step: &EndStep) -> Spans {
-    let (leases, timed): (&[LeaseId], &[Bytes]) = match step {
+    let (leases, ttl_keys): (&[LeaseId], &[Bytes]) = match step {
         EndStep::Expire { leases, keys } => (leases, keys),
         EndStep::Gone { leases, .. } => (leases, &[]),
         EndStep::Superseded { leases } => {
-            let ends = group.reader().ends();
-            let table = ends.lock();
+            let expiry = group.reader().ends();
+            let table = expiry.lock();
             return leases
                 .iter()
                 .flat_map(|(lease, upto)| table.keys_up_to(*lease, *upto))
@@ -80,9 +80,9 @@ fn keys_of(group: &Group, step: &EndStep) -> Spans {
         }
         EndStep::Time | EndStep::Renew { .. } | EndStep::Purge { .. } | EndStep::TrackGrants => (&[], &[]),
     };
-    let ends = group.reader().ends();
-    let table = ends.lock();
-    leases.iter().flat_map(|lease| table.keys_of(*lease)).chain(timed).map(|key| KeyRange::of_key(key)).collect()
+    let expiry = group.reader().ends();
+    let table = expiry.lock();
+    leases.iter().flat_map(|lease| table.keys_of(*lease)).chain(ttl_keys).map(|key| KeyRange::of_key(key)).collect()
 }
 
 /// Records the lease clock in the log.
@@ -102,7 +102,7 @@ pub(super) async fn compare(this: &ThisNode, group: &Group) -> Result<(), CallEr
     };
     let agreed = group.check_led_time(ask).await;
     if !matches!(agreed, Ok(true)) {
-        sleep(COMPARE_AGAIN_AFTER).await;
+        sleep(COMPARE_RETRY_AFTER).await;
     }
     agreed.map(drop)
 }
@@ -127,8 +127,8 @@ pub(super) async fn expire(this: &ThisNode, group: &Group) -> Result<(), CallErr
     let mut deleter = Deleter::default();
     while let Some(now_ms) = group.turn_led_time() {
         let (leases, keys, earliest, is_full) = {
-            let ends = group.reader().ends();
-            let table = ends.lock();
+            let expiry = group.reader().ends();
+            let table = expiry.lock();
             let (leases, room) = fitting(&table, table.over(now_ms).map(|(_, lease)| lease));
             let mut bytes = 0;
             let has_room = |key: &&Bytes| {
@@ -156,35 +156,35 @@ pub(super) async fn expire(this: &ThisNode, group: &Group) -> Result<(), CallErr
 }
 
 /// Loads into memory the keys whose TTL expires soon.
-pub(super) async fn walk(this: &ThisNode, group: &Group) -> Result<(), CallError> {
+pub(super) async fn preload(this: &ThisNode, group: &Group) -> Result<(), CallError> {
     let Some(now_ms) = group.turn_led_time() else { return Ok(()) };
-    let (ends, mut from) = (group.reader().ends(), Some(Bytes::new()));
-    ends.lock().keep_soon(now_ms + WALK_AHEAD_MS);
+    let (expiry, mut from) = (group.reader().ends(), Some(Bytes::new()));
+    expiry.lock().keep_soon(now_ms + PRELOAD_AHEAD_MS);
     sleep(APPLIED_WITHIN).await;
     while let Some(key) = from {
         let reader = group.reader().clone();
         let page = this.blocking(move || reader.walk_timed(&key)).await.map_err(CallError::from).and_then(|page| page);
-        from = page.inspect_err(|_| ends.lock().forget_soon())?;
+        from = page.inspect_err(|_| expiry.lock().forget_soon())?;
     }
     Ok(())
 }
 
-/// Deletes the keys attached to those remote leases (`guests`, which are stored in another partition) that have expired or been
+/// Deletes the keys attached to those `remotes` (leases stored in another partition) that have expired or been
 /// revoked. The keys stay as long as that partition does not respond.
-pub(super) async fn ask_about(this: &ThisNode, group: &Group, guests: &[LeaseRef]) -> Result<(), CallError> {
+pub(super) async fn check_remote(this: &ThisNode, group: &Group, remotes: &[LeaseRef]) -> Result<(), CallError> {
     let asked_at = group.reader().clock();
     let ttls =
-        this.client(STEP_WITHIN)?.renew_leases(guests, true).await.map_err(|error| CallError::unavailable(error.message()))?;
-    let mut gone: Vec<_> = guests.iter().zip(ttls).filter(|(_, ttl_ms)| *ttl_ms == 0).map(|(guest, _)| guest.id).collect();
+        this.client(STEP_WITHIN)?.renew_leases(remotes, true).await.map_err(|error| CallError::unavailable(error.message()))?;
+    let mut gone: Vec<_> = remotes.iter().zip(ttls).filter(|(_, ttl_ms)| *ttl_ms == 0).map(|(remote, _)| remote.id).collect();
     while !gone.is_empty() {
         let (leases, _) = fitting(&group.reader().ends().lock(), gone.iter().copied());
         gone.drain(..leases.len());
-        let ended = delete_remote(group, EndStep::Gone { leases, asked_at }).await?;
-        this.metrics().leases().followed(ended);
+        let deleted = delete_remote(group, EndStep::Gone { leases, asked_at }).await?;
+        this.metrics().leases().followed(deleted);
     }
     if this.level().allows(Level::CATCH_UP) {
-        let longest = guests.iter().map(|guest| guest.at.len()).max().unwrap_or(0);
-        for some in guests.chunks((ENTRY_BYTES_MAX / longest.max(1)).clamp(1, LEASE_CALL_MAX)) {
+        let longest = remotes.iter().map(|remote| remote.at.len()).max().unwrap_or(0);
+        for some in remotes.chunks((ENTRY_BYTES_MAX / longest.max(1)).clamp(1, LEASE_CALL_MAX)) {
             delete_superseded(this, group, some, asked_at).await?;
         }
     }
@@ -192,12 +192,12 @@ pub(super) async fn ask_about(this: &ThisNode, group: &Group, guests: &[LeaseRef
 }
 
 /// Deletes keys that were written before their lease was granted, because they belong to an earlier lease with the same id. All
-/// `guests` (remote leases) are stored in the same partition. Any of its replicas may respond, because a stale grant version only
-/// deletes fewer keys.
-async fn delete_superseded(this: &ThisNode, group: &Group, guests: &[LeaseRef], asked_at: Version) -> Result<(), CallError> {
+/// `remotes` (remote leases) are stored in the same partition. Any of its replicas may respond, because a stale grant version
+/// only deletes fewer keys.
+async fn delete_superseded(this: &ThisNode, group: &Group, remotes: &[LeaseRef], asked_at: Version) -> Result<(), CallError> {
     let client = this.client(STEP_WITHIN)?;
-    let Some(home) = guests.first().and_then(|first| Some(client.map().lookup(&first.at)?.id)) else { return Ok(()) };
-    let leases = guests.iter().map(|guest| (guest.id, guest.at.clone())).collect();
+    let Some(home) = remotes.first().and_then(|first| Some(client.map().lookup(&first.at)?.id)) else { return Ok(()) };
+    let leases = remotes.iter().map(|remote| (remote.id, remote.at.clone())).collect();
     let versions = match client.reshape_step(home, None, ReshapeStep::GrantVersions { leases }).await? {
         Reply::Steps(mut replies) => replies.pop(),
         _ => None,
@@ -206,22 +206,22 @@ async fn delete_superseded(this: &ThisNode, group: &Group, guests: &[LeaseRef], 
         return Err(CallError::unavailable(format!("{home} has not said when its leases were granted")));
     };
     let mut superseded: Vec<_> = {
-        let ends = group.reader().ends();
-        let table = ends.lock();
-        let bound = |(guest, granted_at): (&LeaseRef, Version)| {
+        let expiry = group.reader().ends();
+        let table = expiry.lock();
+        let bound = |(remote, granted_at): (&LeaseRef, Version)| {
             // Cap the version at `asked_at`, because a key written later may belong to a lease with the same id and a different
             // home key.
             let upto = Version(granted_at.0.checked_sub(1)?).min(asked_at);
-            let has_keys = table.place_of(guest.id) == Some(&guest.at) && table.keys_up_to(guest.id, upto).next().is_some();
-            has_keys.then_some((guest.id, upto))
+            let has_keys = table.place_of(remote.id) == Some(&remote.at) && table.keys_up_to(remote.id, upto).next().is_some();
+            has_keys.then_some((remote.id, upto))
         };
-        guests.iter().zip(versions).filter_map(bound).collect()
+        remotes.iter().zip(versions).filter_map(bound).collect()
     };
     while !superseded.is_empty() {
         let count = fitting(&group.reader().ends().lock(), superseded.iter().map(|(lease, _)| *lease)).0.len();
         let leases = superseded.drain(..count).collect();
-        let ended = delete_remote(group, EndStep::Superseded { leases }).await?;
-        this.metrics().leases().followed(ended);
+        let deleted = delete_remote(group, EndStep::Superseded { leases }).await?;
+        this.metrics().leases().followed(deleted);
     }
     Ok(())
 }

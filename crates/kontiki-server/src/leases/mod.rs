@@ -3,5 +3,5 @@
 //! **Invariant:** nothing here decides that something has expired. The state machine decides that when it applies the log entry,
 //! from the lease clock's timestamp in the entry.
 
+pub(crate) mod expiry_loop;
 mod jobs;
-pub(crate) mod keeper;

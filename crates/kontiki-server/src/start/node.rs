@@ -50,7 +50,7 @@ use crate::state::this_node::{Parts, ThisNode};
 use crate::transport::Peers;
 use crate::transport::handshake::{Acceptor, secured};
 use crate::transport::incoming::{GRPC_SHARE, HTTP_SHARE, Incoming, turn_away};
-use crate::txn::keeper;
+use crate::txn::resolver;
 
 /// How often readiness is checked for the gRPC health service.
 const HEALTH_EVERY: Duration = Duration::from_millis(250);
@@ -477,8 +477,8 @@ impl Starting<'_> {
             tokio::spawn(announce::run(this.clone())),
             tokio::spawn(restored::invite(this.clone(), options.members.clone(), options.node_id)),
             tokio::spawn(rivals::watch(this.clone(), options.members.clone(), options.node_id)),
-            tokio::spawn(keeper::run(this.clone())),
-            tokio::spawn(crate::leases::keeper::run(this.clone())),
+            tokio::spawn(resolver::run(this.clone())),
+            tokio::spawn(crate::leases::expiry_loop::run(this.clone())),
             tokio::spawn(address_discovery::run(this.clone(), address_discovery::told(options))),
             tokio::spawn(placement::run(this.clone(), own, client.clone(), options.balance, options.dead_after)),
         ]);

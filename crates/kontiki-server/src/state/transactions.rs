@@ -1,5 +1,5 @@
-//! The state that a node's transaction coordinators share with its transaction resolver (`txn/keeper.rs`). None of it survives a
-//! restart, and none needs to.
+//! The state that a node's transaction coordinators share with its transaction resolver (`txn/resolver.rs`). None of it survives
+//! a restart, and none needs to.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -17,7 +17,7 @@ use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, PartitionId, 
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use super::steps::{PATIENCE, Steps};
+use super::steps::{LOCK_TIMEOUT, Steps};
 use crate::state::this_node::ThisNode;
 
 /// A coordinator counts as a write of at least this size, so that admission control also bounds the number of coordinator
@@ -241,7 +241,7 @@ impl Coordinator {
 
     /// Runs one attempt. After an error, the attempt's outcome is unknown, and any locks are left to the transaction resolvers.
     async fn attempt(&mut self) -> Result<Ended, CallError> {
-        let steps = Steps::of(&self.this, self.within + PATIENCE)?;
+        let steps = Steps::of(&self.this, self.within + LOCK_TIMEOUT)?;
         let checks_leases = self.this.level().allows(Level::HARDENING);
         let is_page = self.txn.deletes_a_page() && self.this.level().allows(Level::CATCH_UP);
         let (map, (home, mut parts, mut leases)) = steps
@@ -328,7 +328,7 @@ impl Coordinator {
         let left = || (self.within * 3 / 4).saturating_sub(self.started.elapsed());
         let is_large = self.txn.size_bytes() >= LARGE_BYTES_MIN;
         let _preparing = is_large.then(|| Preparing::begin(&self.this, self.id));
-        let patience = if is_large { Duration::MAX } else { PATIENCE };
+        let patience = if is_large { Duration::MAX } else { LOCK_TIMEOUT };
         parts.sort_by_key(|(participant, _)| Some(participant.id) == self.contended);
         if (parts.len() == 1 || self.id.attempt > 0)
             && let Some((participant, step)) = parts.pop()
@@ -350,7 +350,7 @@ impl Coordinator {
 
     /// Resolves the attempt on its participants. Failures are left to the transaction resolvers.
     async fn resolve(&self, decision: Option<Decision>, ranges: &[KeyRange]) {
-        let Ok(steps) = Steps::of(&self.this, PATIENCE) else { return };
+        let Ok(steps) = Steps::of(&self.this, LOCK_TIMEOUT) else { return };
         if steps.resolve(self.id, decision, ranges).await.is_ok() && decision.is_some() {
             self.this.transactions().resolved.lock().insert(self.id);
         }

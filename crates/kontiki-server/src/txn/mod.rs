@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   coordinator   on the anchor's leader, one task for each commit: Prepare, Commit or Abort, Resolve
-//!   keeper        the resolver, one loop on each node: finishes abandoned transactions, and deletes decisions
+//!   resolver      one loop on each node: finishes abandoned transactions, and deletes decisions
 //!   steps         sends steps to the leaders of partitions
 //! ```
 //!
@@ -10,5 +10,5 @@
 //! that the transaction writes or, if it has no operations, the smallest key that it reads.
 
 pub(crate) mod coordinator;
-pub(crate) mod keeper;
+pub(crate) mod resolver;
 mod steps;

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::state::this_node::ThisNode;
 
 /// After this time a lock counts as abandoned.
-pub(super) const PATIENCE: Duration = Duration::from_millis(LOCK_PATIENCE_MS);
+pub(super) const LOCK_TIMEOUT: Duration = Duration::from_millis(LOCK_PATIENCE_MS);
 
 /// The maximum number of times that one step is resent because of splits and merges. After that, the transaction resolvers take
 /// over.

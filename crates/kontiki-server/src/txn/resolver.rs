@@ -15,7 +15,7 @@ use kontiki_types::txn::{Spans, TxnId, TxnStatus, TxnStep};
 use kontiki_types::{Bytes, CallError, PartitionId, key};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
-use super::steps::{PATIENCE, Steps};
+use super::steps::{LOCK_TIMEOUT, Steps};
 use crate::state::this_node::ThisNode;
 
 /// How often the resolver scans the replicas.
@@ -31,7 +31,7 @@ const FORGOTTEN_MAX: usize = 16 * 1024;
 const LISTED_MAX: usize = 4096;
 const LISTED_KEY_BYTES_MAX: usize = 256;
 
-type Place = (PartitionId, TxnId);
+type JobKey = (PartitionId, TxnId);
 
 enum Job {
     /// Asks the partition of this key (the transaction's anchor) for the outcome, aborting the transaction if it is undecided,
@@ -46,24 +46,24 @@ enum Job {
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode) {
     let (mut jobs, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
-    let mut tried = BTreeMap::<Place, Instant>::new();
+    let mut tried = BTreeMap::<JobKey, Instant>::new();
     let mut ticks = interval(LOOK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             biased;
             () = this.stopping().cancelled() => return,
-            Some(place) = jobs.next() => drop(busy.remove(&place)),
+            Some(job_key) = jobs.next() => drop(busy.remove(&job_key)),
             now = ticks.tick() => {
-                let mut due = look(&this);
-                tried = due.iter().filter_map(|(place, ..)| Some((*place, *tried.get(place)?))).collect();
+                let mut due = due_jobs(&this);
+                tried = due.iter().filter_map(|(job_key, ..)| Some((*job_key, *tried.get(job_key)?))).collect();
                 // Try the least recently tried first, so that jobs waiting for an unavailable partition do not starve the
                 // others.
-                due.sort_by_key(|(place, ..)| tried.get(place).copied());
-                for (place, group, job) in due {
-                    if busy.len() < JOBS_MAX && busy.insert(place) {
-                        tried.insert(place, now);
-                        jobs.push(work(&this, place, group, job));
+                due.sort_by_key(|(job_key, ..)| tried.get(job_key).copied());
+                for (job_key, group, job) in due {
+                    if busy.len() < JOBS_MAX && busy.insert(job_key) {
+                        tried.insert(job_key, now);
+                        jobs.push(run_job(&this, job_key, group, job));
                     }
                 }
             }
@@ -73,12 +73,12 @@ pub(crate) async fn run(this: ThisNode) {
 
 /// Records the age of the replicas' locks and decisions, and returns the jobs that are due. Followers track ages too, so
 /// that a new leader can act immediately.
-fn look(this: &ThisNode) -> Vec<(Place, Group, Job)> {
+fn due_jobs(this: &ThisNode) -> Vec<(JobKey, Group, Job)> {
     let (shared, metrics, now) = (this.transactions(), this.metrics().txn(), Instant::now());
     let resolved = std::mem::take(&mut *shared.resolved.lock());
     let mut seen = shared.seen.lock();
     let before = std::mem::take(&mut *seen);
-    let mut age = |place| now - *seen.entry(place).or_insert(before.get(&place).copied().unwrap_or(now));
+    let mut age = |job_key| now - *seen.entry(job_key).or_insert(before.get(&job_key).copied().unwrap_or(now));
     let (mut due, mut oldest) = (Vec::new(), Duration::ZERO);
     for group in this.replicas() {
         metrics.lock_waits.inc_by(group.take_lock_waits());
@@ -87,7 +87,7 @@ fn look(this: &ThisNode) -> Vec<(Place, Group, Job)> {
         for (txn, prepared) in group.reader().locks().iter() {
             let age = age((partition, txn));
             oldest = oldest.max(age);
-            if age >= PATIENCE {
+            if age >= LOCK_TIMEOUT {
                 plan(txn, Job::Release(prepared.anchor.clone()));
             }
         }
@@ -105,11 +105,11 @@ fn look(this: &ThisNode) -> Vec<(Place, Group, Job)> {
     due
 }
 
-async fn work(this: &ThisNode, place @ (partition, txn): Place, group: Group, job: Job) -> Place {
+async fn run_job(this: &ThisNode, job_key @ (partition, txn): JobKey, group: Group, job: Job) -> JobKey {
     // The timeout is generous, so that a job can still finish on a slow disk or network.
-    let within = 5 * PATIENCE;
+    let within = 5 * LOCK_TIMEOUT;
     let here = |step| group.step(group.descriptor().epoch, step, Duration::ZERO);
-    let worked = timeout(2 * within, async {
+    let result = timeout(2 * within, async {
         match job {
             Job::Release(anchor) => {
                 let (decision, _) = Steps::of(this, within)?.abort(txn, &anchor).await?;
@@ -124,10 +124,10 @@ async fn work(this: &ThisNode, place @ (partition, txn): Place, group: Group, jo
         }
         Ok::<_, CallError>(())
     });
-    if let Ok(Err(error)) = worked.await {
+    if let Ok(Err(error)) = result.await {
         tracing::debug!(%partition, %txn, %error, "a transaction is not finished yet; it is tried again");
     }
-    place
+    job_key
 }
 
 /// Lists the transactions in progress in the partitions that this node leads, oldest first.

@@ -13,9 +13,9 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::jobs;
 use crate::state::this_node::ThisNode;
 
-const TURN_EVERY: Duration = Duration::from_millis(100);
+const TICK_EVERY: Duration = Duration::from_millis(100);
 /// The number of ticks between checks of remote leases, which have keys in this partition but are stored in another.
-const GUESTS_EVERY: u64 = 10;
+const REMOTES_EVERY: u64 = 10;
 /// The lease clock is recorded in the log at least this often while any deadline is pending, in ms. If all nodes stop, the
 /// clock falls back by at most this much.
 const RECORD_EVERY_MS: u64 = 60_000;
@@ -23,7 +23,7 @@ const RECORD_EVERY_MS: u64 = 60_000;
 const RECORD_NEAR_EVERY_MS: u64 = 1000;
 /// Keys whose TTL expires soon are loaded into memory in advance. The next load starts this long before the end of the period
 /// that is already loaded, in ms.
-const WALK_BEFORE_MS: u64 = 10_000;
+const PRELOAD_BEFORE_MS: u64 = 10_000;
 
 /// A kind of job. Each partition runs at most one of each kind at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,24 +41,24 @@ enum Job {
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode) {
     let (mut running, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
-    let (mut ticks, mut turns, mut led) = (interval(TURN_EVERY), 0, BTreeMap::new());
+    let (mut ticks, mut tick_count, mut counts) = (interval(TICK_EVERY), 0, BTreeMap::new());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             biased;
             () = this.stopping().cancelled() => return,
             _ = ticks.tick() => {
-                turns += 1;
-                let led_before = std::mem::take(&mut led);
+                tick_count += 1;
+                let counts_before = std::mem::take(&mut counts);
                 for group in this.replicas().into_iter().filter(|group| group.reader().has_ends()) {
-                    let is_new = !led_before.contains_key(&group.partition());
-                    for (job, guests) in turn(&this, &group, (is_new, turns % GUESTS_EVERY == 0), &mut led) {
+                    let is_new = !counts_before.contains_key(&group.partition());
+                    for (job, remotes) in due_jobs(&this, &group, (is_new, tick_count % REMOTES_EVERY == 0), &mut counts) {
                         if busy.insert((group.partition(), job)) {
-                            running.push(work(&this, group.clone(), job, guests));
+                            running.push(run_job(&this, group.clone(), job, remotes));
                         }
                     }
                 }
-                this.metrics().leases().leases.set(led.values().sum::<usize>() as i64);
+                this.metrics().leases().leases.set(counts.values().sum::<usize>() as i64);
             }
             Some(done) = running.next() => drop(busy.remove(&done)),
         }
@@ -66,17 +66,17 @@ pub(crate) async fn run(this: ThisNode) {
 }
 
 /// Advances a replica's lease clock and returns the jobs that are due. If this node leads the partition, its lease count is
-/// recorded in `led`. `is_new` means that this node did not lead it at the previous tick.
-fn turn(
+/// recorded in `counts`. `is_new` means that this node did not lead it at the previous tick.
+fn due_jobs(
     this: &ThisNode,
     group: &Group,
-    (is_new, asks): (bool, bool),
-    led: &mut BTreeMap<PartitionId, usize>,
+    (is_new, checks_remote): (bool, bool),
+    counts: &mut BTreeMap<PartitionId, usize>,
 ) -> BTreeMap<Job, Vec<LeaseRef>> {
     let (now_ms, mut due) = (group.turn_led_time().filter(|_| group.reader().seal().is_none()), BTreeMap::<_, Vec<_>>::new());
     this.metrics().leases().stood.inc_by(group.take_time_stood().as_secs_f64());
-    let ends = group.reader().ends();
-    let mut table = ends.lock();
+    let expiry = group.reader().ends();
+    let mut table = expiry.lock();
     let Some(now_ms) = now_ms else {
         table.forget_soon();
         let has_deadlines = table.has_deadlines();
@@ -87,38 +87,38 @@ fn turn(
         }
         return due;
     };
-    led.insert(group.partition(), table.lease_count());
-    let is_over_at = |ms| table.over(ms).next().is_some() || table.timed_over(ms).next().is_some();
-    let record_every = if is_new || is_over_at(now_ms + RECORD_EVERY_MS) { RECORD_NEAR_EVERY_MS } else { RECORD_EVERY_MS };
+    counts.insert(group.partition(), table.lease_count());
+    let has_expired_at = |ms| table.over(ms).next().is_some() || table.timed_over(ms).next().is_some();
+    let record_every = if is_new || has_expired_at(now_ms + RECORD_EVERY_MS) { RECORD_NEAR_EVERY_MS } else { RECORD_EVERY_MS };
     let wanted = [
         (Job::Record, table.has_deadlines() && now_ms >= table.led_ms() + record_every),
-        (Job::Expire, is_over_at(now_ms)),
-        (Job::Walk, table.needs_walk(now_ms + WALK_BEFORE_MS)),
+        (Job::Expire, has_expired_at(now_ms)),
+        (Job::Walk, table.needs_walk(now_ms + PRELOAD_BEFORE_MS)),
     ];
     due.extend(wanted.into_iter().filter(|(_, is_due)| *is_due).map(|(job, _)| (job, Vec::new())));
-    let mut guests = Vec::new();
-    if asks {
+    let mut remotes = Vec::new();
+    if checks_remote {
         // The same job deletes keys left behind by an earlier lease with the same id.
-        guests = table.leases_with_older_keys();
-        guests.extend(table.guests());
+        remotes = table.leases_with_older_keys();
+        remotes.extend(table.guests());
     }
     drop(table);
     let map = this.map_copy().current();
-    guests
+    remotes
         .into_iter()
-        .for_each(|guest| due.entry(Job::Guests(map.lookup(&guest.at).map(|home| home.id))).or_default().push(guest));
+        .for_each(|remote| due.entry(Job::Guests(map.lookup(&remote.at).map(|home| home.id))).or_default().push(remote));
     due
 }
 
-async fn work(this: &ThisNode, group: Group, job: Job, guests: Vec<LeaseRef>) -> (PartitionId, Job) {
-    let worked = match job {
+async fn run_job(this: &ThisNode, group: Group, job: Job, remotes: Vec<LeaseRef>) -> (PartitionId, Job) {
+    let result = match job {
         Job::Record => jobs::record(&group).await,
         Job::Expire => jobs::expire(this, &group).await,
-        Job::Walk => jobs::walk(this, &group).await,
+        Job::Walk => jobs::preload(this, &group).await,
         Job::Compare => jobs::compare(this, &group).await,
-        Job::Guests(_) => jobs::ask_about(this, &group, &guests).await,
+        Job::Guests(_) => jobs::check_remote(this, &group, &remotes).await,
     };
-    if let Err(error) = worked {
+    if let Err(error) = result {
         tracing::debug!(partition = %group.partition(), ?job, %error, "an expiry job has failed; it will be retried");
     }
     (group.partition(), job)
