@@ -56,7 +56,7 @@ use crate::state::paused::InlineShare;
 use crate::state::tenants::Demand;
 use crate::state::this_node::ThisNode;
 use crate::txn::resolver;
-use crate::watch::Turns;
+use crate::watch::HistoryQueue;
 
 /// This node as an in-process endpoint. Cheap to clone.
 #[derive(Clone)]
@@ -326,7 +326,7 @@ impl Endpoint for Local {
     }
 
     fn watch(&self, route: Route, asked: Subscription, timeout: Duration) -> Answer<Answers<Delivery>> {
-        self.clone().watch_in_turns(route, asked, Turns::default(), timeout).boxed()
+        self.clone().watch_queued(route, asked, HistoryQueue::default(), timeout).boxed()
     }
 
     fn maps(&self, _: Duration) -> Answer<Answers<PartitionMap>> {

@@ -12,21 +12,26 @@ use kontiki_types::{CallError, Level, PartitionMap, Version, limits};
 
 use super::Local;
 use crate::state::origin::Origin;
-use crate::watch::{self, Turns};
+use crate::watch::{self, HistoryQueue};
 
 impl Local {
-    /// Like `Endpoint::watch`. Watches that share `turns` read history one at a time.
-    pub(crate) async fn watch_in_turns(
+    /// Like `Endpoint::watch`. Watches that share `history_queue` read history one at a time.
+    pub(crate) async fn watch_queued(
         self,
         route: Route,
         asked: Subscription,
-        turns: Turns,
+        history_queue: HistoryQueue,
         within: Duration,
     ) -> Result<Answers<Delivery>, CallError> {
-        self.bounded("watch", within, self.watch_now(route, asked, turns), CallError::unavailable).await
+        self.bounded("watch", within, self.watch_now(route, asked, history_queue), CallError::unavailable).await
     }
 
-    async fn watch_now(&self, route: Route, asked: Subscription, turns: Turns) -> Result<Answers<Delivery>, CallError> {
+    async fn watch_now(
+        &self,
+        route: Route,
+        asked: Subscription,
+        history_queue: HistoryQueue,
+    ) -> Result<Answers<Delivery>, CallError> {
         limits::check_watched(&asked.range)?;
         let read = ReadRange { range: asked.range.clone(), since: Version::ZERO }.first_change();
         self.judge_read("watch", route, &read)?;
@@ -38,7 +43,7 @@ impl Local {
         if !group.reader().has_state() {
             return Err(CallError::unavailable(format!("the replica of {} is being caught up", route.partition)));
         }
-        let deliveries = watch::watch(&self.this, &group, route, asked, turns)?;
+        let deliveries = watch::watch(&self.this, &group, route, asked, history_queue)?;
         // In rehearsal mode (a dry run of access control), a would-be refusal of the watch is counted only once. The stream holds
         // no reference to the replica, so that an unread stream cannot keep the node from closing.
         let local = self.called_from(Origin { is_counted: true, ..self.origin.clone() });

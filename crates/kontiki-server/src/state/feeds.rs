@@ -1,8 +1,8 @@
-//! The state of this node's watched replicas. Each has a `Feed`, which tracks its progress and its subscriptions (`Tap`). A
-//! subscription records when its range was last written. A feed holds no events and no queue, so a watcher that is behind
-//! costs it nothing.
+//! The state of this node's watched replicas. Each has a `Feed`, which tracks its progress and its subscriptions
+//! (`SharedSubscription`). A subscription records when its range was last written. A feed holds no events and no queue, so a
+//! watcher that is behind costs it nothing.
 
-mod taps;
+mod subscriptions;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-pub(crate) use self::taps::Tap;
-use self::taps::{Hits, Taps};
+pub(crate) use self::subscriptions::SharedSubscription;
+use self::subscriptions::{Hits, SubscriptionIndex};
 
 /// The maximum number of watches without a route, which this node runs through its own client. Other nodes may send each watch as
 /// much data as its flow control credit allows, and that data is buffered here.
@@ -29,7 +29,7 @@ const PAGES_MAX: usize = 4;
 /// The feeds of all watched replicas, and the limits that their watches share.
 pub(crate) struct Feeds {
     pub(crate) all: Mutex<BTreeMap<PartitionId, Arc<Feed>>>,
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
     unrouted: Arc<Semaphore>,
     pub(crate) pages: Semaphore,
     /// The node's own runtime, for tasks that watchers share. An embedded watcher's runtime may be paused, so the tasks must not
@@ -43,10 +43,10 @@ pub(crate) struct Feeds {
 
 impl Feeds {
     pub(crate) fn new(retention: Duration, tail_bytes: usize) -> Self {
-        let [places, unrouted] = [WATCHES_MAX, UNROUTED_MAX].map(|most| Arc::new(Semaphore::new(most)));
+        let [slots, unrouted] = [WATCHES_MAX, UNROUTED_MAX].map(|most| Arc::new(Semaphore::new(most)));
         Self {
             all: Mutex::default(),
-            places,
+            slots,
             unrouted,
             pages: Semaphore::new(PAGES_MAX),
             runtime: Handle::current(),
@@ -56,19 +56,19 @@ impl Feeds {
     }
 
     /// Takes admission slots for watches that this node's replicas serve.
-    pub(crate) fn admit(&self, places: usize) -> Result<OwnedSemaphorePermit, Retry> {
-        take(&self.places, places, "the number of watches of this node", WATCHES_MAX)
+    pub(crate) fn admit(&self, slots: usize) -> Result<OwnedSemaphorePermit, Retry> {
+        take(&self.slots, slots, "the number of watches of this node", WATCHES_MAX)
     }
 
     /// Takes admission slots for watches that name no partition (have no route), which this node runs on behalf of its callers.
-    pub(crate) fn admit_unrouted(&self, places: usize) -> Result<OwnedSemaphorePermit, Retry> {
-        take(&self.unrouted, places, "the number of this node's watches without a route", UNROUTED_MAX)
+    pub(crate) fn admit_unrouted(&self, slots: usize) -> Result<OwnedSemaphorePermit, Retry> {
+        take(&self.unrouted, slots, "the number of this node's watches without a route", UNROUTED_MAX)
     }
 }
 
-fn take(of: &Arc<Semaphore>, places: usize, what: &str, limit: usize) -> Result<OwnedSemaphorePermit, Retry> {
+fn take(of: &Arc<Semaphore>, slots: usize, what: &str, limit: usize) -> Result<OwnedSemaphorePermit, Retry> {
     let full = |_| Retry::Overloaded { what: what.to_owned(), limit: limit as u64, retry_after_ms: 500 };
-    of.clone().try_acquire_many_owned(u32::try_from(places).unwrap_or(u32::MAX)).map_err(full)
+    of.clone().try_acquire_many_owned(u32::try_from(slots).unwrap_or(u32::MAX)).map_err(full)
 }
 
 /// The state of one watched replica. It is valid for one range epoch, that is, until the next split or merge.
@@ -79,19 +79,19 @@ pub(crate) struct Feed {
 }
 
 struct State {
-    now: Now,
-    taps: Taps,
+    progress: Progress,
+    subscriptions: SubscriptionIndex,
     /// When a subscription was last removed, or the feed was created.
     idle_since: Instant,
 }
 
 /// A feed's progress.
 #[derive(Clone, Default)]
-pub(crate) struct Now {
+pub(crate) struct Progress {
     /// The closed version, at or below which no further write can appear. The subscriptions have recorded every write up to it.
     pub(crate) closed: Version,
     /// A freshness guarantee: every write that was acknowledged before this instant has at most this (closed) version.
-    pub(crate) vouched: Option<(Instant, Version)>,
+    pub(crate) freshness: Option<(Instant, Version)>,
     /// Incremented when every watcher should be sent its resume token.
     pub(crate) ticks: u64,
     /// The error that ended the feed, if any.
@@ -100,65 +100,72 @@ pub(crate) struct Now {
 
 impl Feed {
     pub(crate) fn new(reader: MachineReader, bounds: u64, closed: Version) -> Self {
-        let state = State { now: Now { closed, ..Now::default() }, taps: Taps::default(), idle_since: Instant::now() };
+        let state = State {
+            progress: Progress { closed, ..Progress::default() },
+            subscriptions: SubscriptionIndex::default(),
+            idle_since: Instant::now(),
+        };
         Self { reader, bounds, state: RwLock::new(state) }
     }
 
-    /// Returns the subscription for a watch, which identical watches share. The watch releases it with [`Feed::untap`].
-    pub(crate) fn tap(&self, asked: &Subscription) -> Arc<Tap> {
+    /// Returns the subscription for a watch, which identical watches share. The watch releases it with [`Feed::unsubscribe`].
+    pub(crate) fn subscribe(&self, asked: &Subscription) -> Arc<SharedSubscription> {
         let mut state = self.state.write();
-        let closed = state.now.closed;
-        state.taps.add(asked, closed)
+        let closed = state.progress.closed;
+        state.subscriptions.add(asked, closed)
     }
 
-    pub(crate) fn untap(&self, tap: &Arc<Tap>) {
+    pub(crate) fn unsubscribe(&self, subscription: &Arc<SharedSubscription>) {
         let mut state = self.state.write();
-        state.taps.remove(tap);
+        state.subscriptions.remove(subscription);
         state.idle_since = Instant::now();
     }
 
     /// Returns how long the feed has had no subscription.
     pub(crate) fn idle_for(&self) -> Duration {
         let state = self.state.read();
-        if state.taps.is_empty() { state.idle_since.elapsed() } else { Duration::ZERO }
+        if state.subscriptions.is_empty() { state.idle_since.elapsed() } else { Duration::ZERO }
     }
 
     /// Returns the feed's progress, and the versions at which the subscription's range was written up to that point.
-    pub(crate) fn look(&self, tap: &Tap) -> (Now, Hits) {
+    pub(crate) fn progress_of(&self, subscription: &SharedSubscription) -> (Progress, Hits) {
         let state = self.state.read();
-        (state.now.clone(), tap.hits())
+        (state.progress.clone(), subscription.hits())
     }
 
     pub(crate) fn has_ended(&self) -> bool {
-        self.state.read().now.ended.is_some()
+        self.state.read().progress.ended.is_some()
     }
 
     /// Advances the feed to version `closed`, and wakes the watchers whose ranges were written up to that version. With `ticks`,
     /// it wakes all watchers.
-    pub(crate) fn advance(&self, closed: Version, vouched: Option<(Instant, Version)>, ticks: bool) {
+    pub(crate) fn advance(&self, closed: Version, freshness: Option<(Instant, Version)>, ticks: bool) {
         let mut state = self.state.write();
-        let State { now, taps, .. } = &mut *state;
-        let (before, mut woken) = (now.closed, Vec::new());
-        if closed > before && !taps.is_empty() {
-            let hit =
-                |key: &[u8], version| woken.extend(taps.of_key(key).filter(|tap| tap.hit(before, version, version)).cloned());
+        let State { progress, subscriptions, .. } = &mut *state;
+        let (before, mut woken) = (progress.closed, Vec::new());
+        if closed > before && !subscriptions.is_empty() {
+            let hit = |key: &[u8], version| {
+                woken.extend(subscriptions.of_key(key).filter(|subscription| subscription.hit(before, version, version)).cloned())
+            };
             if !self.reader.tail_keys(before, closed, hit) {
-                woken.extend(taps.all().filter(|tap| tap.hit(before, Version(before.0 + 1), closed)).cloned());
+                woken.extend(
+                    subscriptions.all().filter(|subscription| subscription.hit(before, Version(before.0 + 1), closed)).cloned(),
+                );
             }
         }
-        (now.closed, now.vouched) = (closed.max(before), vouched.or(now.vouched));
+        (progress.closed, progress.freshness) = (closed.max(before), freshness.or(progress.freshness));
         if ticks {
-            now.ticks += 1;
-            woken = taps.all().cloned().collect();
+            progress.ticks += 1;
+            woken = subscriptions.all().cloned().collect();
         }
         drop(state);
-        woken.iter().for_each(|tap| tap.wake.notify_waiters());
+        woken.iter().for_each(|subscription| subscription.wake.notify_waiters());
     }
 
     /// Ends all of the feed's watches with an error.
     pub(crate) fn end(&self, why: CallError) {
         let mut state = self.state.write();
-        state.now.ended.get_or_insert(Arc::new(why));
-        state.taps.all().for_each(|tap| tap.wake.notify_waiters());
+        state.progress.ended.get_or_insert(Arc::new(why));
+        state.subscriptions.all().for_each(|subscription| subscription.wake.notify_waiters());
     }
 }

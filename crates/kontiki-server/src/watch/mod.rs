@@ -1,12 +1,12 @@
 //! Serves watches from the replicas of this node (`docs/design/watch.md`).
 //!
 //! ```text
-//!   apply ──> event buffer ──> dispatcher (`pump`): one task for each watched replica. Wakes the
+//!   apply ──> event buffer ──> dispatcher: one task for each watched replica. Wakes the
 //!                               │                   subscriptions that have rows, and all twice a second
 //!   history ───────────────> watcher: one watch. When polled, reads the events after its position; queues nothing
 //! ```
 
-mod pump;
+mod dispatcher;
 mod watcher;
 
-pub(crate) use watcher::{Turns, watch};
+pub(crate) use watcher::{HistoryQueue, watch};

@@ -14,8 +14,8 @@ use kontiki_types::{CallError, Reject, Version, limits};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use super::pump;
-use crate::state::feeds::{Feed, Now, Tap};
+use super::dispatcher;
+use crate::state::feeds::{Feed, Progress, SharedSubscription};
 use crate::state::this_node::ThisNode;
 
 /// The maximum number of pieces (key ranges with their own version) in a watch's position. A resume token has a few pieces for
@@ -24,15 +24,15 @@ const PIECES_MAX: usize = 4096;
 /// The memory overhead of one piece of a resume token, in addition to its key.
 const PIECE_BYTES: usize = 64;
 /// A watch takes one more admission slot for every this many bytes of its resume token.
-const PLACE_BYTES: usize = 1024;
+const SLOT_BYTES: usize = 1024;
 
 static NO_EVENTS: LazyLock<Arc<Vec<Event>>> = LazyLock::new(Arc::default);
 
 /// Lets the watches of one caller read history one at a time, so that a caller that stops reading holds only one page.
 #[derive(Clone)]
-pub(crate) struct Turns(Arc<Semaphore>);
+pub(crate) struct HistoryQueue(Arc<Semaphore>);
 
-impl Default for Turns {
+impl Default for HistoryQueue {
     fn default() -> Self {
         Self(Arc::new(Semaphore::new(1)))
     }
@@ -45,16 +45,17 @@ pub(crate) fn watch(
     group: &Group,
     route: Route,
     asked: Subscription,
-    turns: Turns,
+    history_queue: HistoryQueue,
 ) -> Result<Answers<Delivery>, CallError> {
     let at = asked.after.within(&asked.range);
     let (pieces, bytes) =
         at.pieces(&asked.range).fold((0, 0), |(pieces, bytes), (piece, _)| (pieces + 1, bytes + PIECE_BYTES + piece.start.len()));
     limits::at_most("pieces of a mark in one partition", pieces, PIECES_MAX)?;
-    let place = this.feeds().admit(1 + bytes / PLACE_BYTES)?;
-    let (feed, tap) = pump::tap(this, group, route.epoch.bounds, &asked);
+    let permit = this.feeds().admit(1 + bytes / SLOT_BYTES)?;
+    let (feed, subscription) = dispatcher::subscribe(this, group, route.epoch.bounds, &asked);
     this.metrics().watch().watches.inc();
-    let watcher = Watcher { this: this.clone(), feed, tap, at, complete_at: None, ticks: None, turns, _place: place };
+    let watcher =
+        Watcher { this: this.clone(), feed, subscription, at, complete_at: None, ticks: None, history_queue, _permit: permit };
     let deliveries = stream::try_unfold(watcher, |mut watcher| async {
         let next = watcher.next().await.inspect_err(|error| watcher.this.metrics().watch().ended(error));
         next.map(|delivery| Some((delivery, watcher)))
@@ -65,48 +66,48 @@ pub(crate) fn watch(
 struct Watcher {
     this: ThisNode,
     feed: Arc<Feed>,
-    tap: Arc<Tap>,
+    subscription: Arc<SharedSubscription>,
     at: Frontier,
     complete_at: Option<Instant>,
     /// The feed's tick count at the last delivery.
     ticks: Option<u64>,
-    turns: Turns,
-    _place: OwnedSemaphorePermit,
+    history_queue: HistoryQueue,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.feed.untap(&self.tap);
+        self.feed.unsubscribe(&self.subscription);
         self.this.metrics().watch().watches.dec();
     }
 }
 
 impl Watcher {
     async fn next(&mut self) -> Result<Delivery, CallError> {
-        let tap = self.tap.clone();
+        let subscription = self.subscription.clone();
         loop {
-            let woken = tap.wake.notified();
-            let (now, hits) = self.feed.look(&tap);
-            let (upto, before) = (now.closed.min(tap.until), self.at.as_even());
+            let woken = subscription.wake.notified();
+            let (progress, hits) = self.feed.progress_of(&subscription);
+            let (upto, before) = (progress.closed.min(subscription.until), self.at.as_even());
             if let Some(at) = before {
                 self.at = Frontier::even(hits.quiet_upto(at).min(upto).max(at));
             }
-            match (&now.ended, self.missing(upto)) {
+            match (&progress.ended, self.missing(upto)) {
                 // Deliver the final position before the error, because it is the best one to resume from.
-                (Some(_), _) if self.at.as_even() != before => return Ok(self.deliver(NO_EVENTS.clone(), &now)),
+                (Some(_), _) if self.at.as_even() != before => return Ok(self.deliver(NO_EVENTS.clone(), &progress)),
                 (Some(why), _) => return Err(CallError::clone(why)),
                 (None, Some(missing)) => {
                     let events = self.read(missing).await?;
                     if !events.is_empty()
-                        || self.ticks != Some(now.ticks)
+                        || self.ticks != Some(progress.ticks)
                         || self.at.as_even().is_none()
-                        || self.at.as_even() == Some(tap.until)
+                        || self.at.as_even() == Some(subscription.until)
                     {
-                        return Ok(self.deliver(events, &now));
+                        return Ok(self.deliver(events, &progress));
                     }
                     tokio::task::consume_budget().await;
                 }
-                (None, None) if self.ticks != Some(now.ticks) => return Ok(self.deliver(NO_EVENTS.clone(), &now)),
+                (None, None) if self.ticks != Some(progress.ticks) => return Ok(self.deliver(NO_EVENTS.clone(), &progress)),
                 (None, None) => woken.await,
             }
         }
@@ -118,8 +119,9 @@ impl Watcher {
         if self.at.as_even().is_none() {
             upto = upto.min(self.at.highest());
         }
-        let (range, after) = (self.at.lowest() < upto).then(|| self.at.pieces(&self.tap.range).find(|(_, at)| *at < upto))??;
-        Some(Between { range, after, upto, filters: self.tap.filters })
+        let (range, after) =
+            (self.at.lowest() < upto).then(|| self.at.pieces(&self.subscription.range).find(|(_, at)| *at < upto))??;
+        Some(Between { range, after, upto, filters: self.subscription.filters })
     }
 
     /// Reads one page, and advances the watch's position past it. The first delivery never waits for the disk.
@@ -131,7 +133,7 @@ impl Watcher {
             Some(page) => page,
             None if self.ticks.is_none() => return Ok(NO_EVENTS.clone()),
             None => {
-                let turn = self.turns.0.clone().acquire_owned().await;
+                let turn = self.history_queue.0.clone().acquire_owned().await;
                 if let Some(events) = self.take_shared() {
                     return Ok(events);
                 }
@@ -140,17 +142,17 @@ impl Watcher {
                 page?
             }
         };
-        let reached = self.at.with(&self.tap.range, &missing.range, &page.reached);
+        let reached = self.at.with(&self.subscription.range, &missing.range, &page.reached);
         let from = std::mem::replace(&mut self.at, reached);
         let Some(last) = page.events.last() else { return Ok(NO_EVENTS.clone()) };
         self.this.metrics().watch().lag(Duration::from_millis(self.this.wall_ms().saturating_sub(last.version.ms())));
         let events = Arc::new(page.events);
-        self.tap.share(from, &events, self.at.clone());
+        self.subscription.share(from, &events, self.at.clone());
         Ok(events)
     }
 
     fn take_shared(&mut self) -> Option<Arc<Vec<Event>>> {
-        let (events, reached) = self.tap.shared(&self.at)?;
+        let (events, reached) = self.subscription.shared(&self.at)?;
         self.at = reached;
         Some(events)
     }
@@ -160,7 +162,7 @@ impl Watcher {
     async fn read_engine(&self, missing: Between) -> Result<Events, CallError> {
         let (this, reader) = (self.this.clone(), self.feed.reader.clone());
         let reading = self.this.feeds().runtime.spawn(async move {
-            let _place = this.feeds().pages.acquire().await;
+            let _permit = this.feeds().pages.acquire().await;
             this.metrics().watch().pages.inc();
             this.read_blocking(move || reader.events(&missing)).await
         });
@@ -175,11 +177,11 @@ impl Watcher {
         }
     }
 
-    fn deliver(&mut self, events: Arc<Vec<Event>>, now: &Now) -> Delivery {
-        if let Some((at, _)) = now.vouched.filter(|(_, version)| *version <= self.at.lowest()) {
+    fn deliver(&mut self, events: Arc<Vec<Event>>, progress: &Progress) -> Delivery {
+        if let Some((at, _)) = progress.freshness.filter(|(_, version)| *version <= self.at.lowest()) {
             self.complete_at = Some(at);
         }
-        self.ticks = Some(now.ticks);
+        self.ticks = Some(progress.ticks);
         self.this.metrics().watch().events.inc_by(events.len() as u64);
         Delivery { events, reached: self.at.clone(), complete_at: self.complete_at, made_at: Instant::now() }
     }

@@ -17,17 +17,17 @@ use tonic::Status;
 
 use crate::local::Local;
 use crate::services::{forwarding, space_of};
-use crate::watch::Turns;
+use crate::watch::HistoryQueue;
 
 /// The timeout for starting a watch at a replica.
 const BEGINS_WITHIN: Duration = Duration::from_secs(2);
 /// An ordered watch takes this many of the admission slots for watches without a route, because it may buffer 16 MiB.
-const ORDERED_PLACES: usize = 256;
+const ORDERED_SLOTS: usize = 256;
 /// A watch without a route takes one more admission slot for every this many bytes of its resume token.
-const PLACE_BYTES: usize = 16 * 1024;
+const SLOT_BYTES: usize = 16 * 1024;
 
 /// One update of one watch.
-pub(super) struct Told {
+pub(super) struct WatchUpdate {
     pub(super) events: Arc<Vec<Event>>,
     pub(super) mark: Mark,
     pub(super) complete_at: Option<Instant>,
@@ -37,18 +37,18 @@ pub(super) struct Told {
 }
 
 /// The updates of one watch.
-pub(super) type Source = BoxStream<'static, Result<Told, Status>>;
+pub(super) type Source = BoxStream<'static, Result<WatchUpdate, Status>>;
 
 /// Creates the sources for the watches of one stream.
 pub(super) struct Sources {
     pub(super) local: Local,
     client: Client,
-    turns: Turns,
+    history_queue: HistoryQueue,
 }
 
 impl Sources {
     pub(super) fn new(local: Local, client: Client) -> Self {
-        Self { local, client, turns: Turns::default() }
+        Self { local, client, history_queue: HistoryQueue::default() }
     }
 
     /// Opens a watch's source. If the watch cannot be created, the source yields only the error.
@@ -67,30 +67,30 @@ impl Sources {
         let cluster = local.this().identity().cluster;
         let asked = convert::watch::subscription(create, cluster)?;
         let deliveries =
-            stream::once(Box::pin(local.watch_in_turns(route, asked, self.turns.clone(), BEGINS_WITHIN))).try_flatten();
-        let told = move |Delivery { events, reached, complete_at, .. }| Told {
+            stream::once(Box::pin(local.watch_queued(route, asked, self.history_queue.clone(), BEGINS_WITHIN))).try_flatten();
+        let to_update = move |Delivery { events, reached, complete_at, .. }| WatchUpdate {
             events,
             mark: Mark::new(cluster, reached, None),
             complete_at,
             restarts: false,
             is_routed: true,
         };
-        Ok(deliveries.map_ok(told).map_err(|error| error::to_status(&error)).boxed())
+        Ok(deliveries.map_ok(to_update).map_err(|error| error::to_status(&error)).boxed())
     }
 
     fn unrouted(&self, local: &Local, space: Space, create: &v1::CreateWatch) -> Result<Source, CallError> {
         let options = WatchOptions::from_request(create)?;
         let mark_bytes = if let Some(v1::create_watch::From::Mark(mark)) = &create.from { mark.len() } else { 0 };
-        let place =
-            local.this().feeds().admit_unrouted(mark_bytes / PLACE_BYTES + if create.in_order { ORDERED_PLACES } else { 1 })?;
-        let told = move |Update { events, mark, age, restarts, .. }| {
-            let (_held, complete_at) = (&place, age.and_then(|age| Instant::now().checked_sub(age)));
-            Told { events: Arc::new(events), mark, complete_at, restarts, is_routed: false }
+        let permit =
+            local.this().feeds().admit_unrouted(mark_bytes / SLOT_BYTES + if create.in_order { ORDERED_SLOTS } else { 1 })?;
+        let to_update = move |Update { events, mark, age, restarts, .. }| {
+            let (_held, complete_at) = (&permit, age.and_then(|age| Instant::now().checked_sub(age)));
+            WatchUpdate { events: Arc::new(events), mark, complete_at, restarts, is_routed: false }
         };
         Ok(forwarding(&self.client, local)
             .in_namespace(space.id())
             .watch(options)
-            .map_ok(told)
+            .map_ok(to_update)
             .map_err(|error| error::error_to_status(&error))
             .boxed())
     }

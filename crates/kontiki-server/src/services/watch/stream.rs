@@ -16,17 +16,17 @@ use kontiki_types::{Bytes, CallError, Reject, Version};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-use super::source::{Source, Sources, Told};
+use super::source::{Source, Sources, WatchUpdate};
 
 /// How long a stream batches updates after it has sent events. One message costs as much as dozens of events.
-const GATHERS_FOR: Duration = Duration::from_millis(5);
+const BATCH_FOR: Duration = Duration::from_millis(5);
 /// The flow control credit that a message costs in addition to its events and resume token, so that a paused reader is not sent
 /// resume tokens forever.
 const MESSAGE_COST: u64 = 256;
 /// One round of collecting updates ends after this many bytes of distinct events.
 const ROUND_BYTES_MAX: usize = 2 * UPDATE_BYTES_MAX;
 
-type Pulled = (u64, Source, Result<Told, Status>);
+type Pulled = (u64, Source, Result<WatchUpdate, Status>);
 
 /// One running watch.
 struct Slot {
@@ -45,7 +45,7 @@ struct Watches {
     slots: BTreeMap<u64, Slot>,
     pulling: FuturesUnordered<Abortable<BoxFuture<'static, Pulled>>>,
     ready: VecDeque<v1::WatchResponse>,
-    gathers_until: Option<Instant>,
+    batch_until: Option<Instant>,
     /// The latest `stamp_ms` (a reading of the caller's clock) that the caller has sent, and when it arrived.
     stamp: (u64, Instant),
 }
@@ -57,14 +57,14 @@ pub(super) fn responses(
 ) -> BoxStream<'static, Result<v1::WatchResponse, Status>> {
     let (slots, pulling, ready) = Default::default();
     let watches =
-        Watches { sources, requests: Some(requests), slots, pulling, ready, gathers_until: None, stamp: (0, Instant::now()) };
+        Watches { sources, requests: Some(requests), slots, pulling, ready, batch_until: None, stamp: (0, Instant::now()) };
     stream::try_unfold(watches, |mut watches| async { Ok(watches.next().await?.map(|response| (response, watches))) }).boxed()
 }
 
 impl Watches {
     async fn next(&mut self) -> Result<Option<v1::WatchResponse>, Status> {
         while self.ready.is_empty() && (self.requests.is_some() || !self.pulling.is_empty()) {
-            if let Some(until) = self.gathers_until.take() {
+            if let Some(until) = self.batch_until.take() {
                 sleep_until(until).await;
             }
             let (this, requests) = (self.sources.local.this(), self.requests.as_mut());
@@ -122,8 +122,8 @@ impl Watches {
             return;
         }
         let pulling = async move {
-            let told = source.next().await.unwrap_or_else(|| Err(Status::unavailable("the watch has ended")));
-            (id, source, told)
+            let update = source.next().await.unwrap_or_else(|| Err(Status::unavailable("the watch has ended")));
+            (id, source, update)
         };
         let (abort, registration) = AbortHandle::new_pair();
         slot.abort = Some(abort);
@@ -137,34 +137,34 @@ impl Watches {
 
     /// Takes all updates that are ready, and combines identical ones into one message.
     fn round(&mut self, first: Option<Pulled>) {
-        let (mut messages, mut places) = (Vec::<(Told, usize, Vec<(u64, Source)>)>::new(), BTreeMap::new());
+        let (mut messages, mut index_of) = (Vec::<(WatchUpdate, usize, Vec<(u64, Source)>)>::new(), BTreeMap::new());
         let (mut next, mut bytes) = (Some(first), 0);
         while let Some(pulled) = next {
             match pulled {
                 None => {}
                 Some((id, _, Err(why))) => self.fail(id, &why),
-                Some((id, source, Ok(told))) => {
-                    let place = places
-                        .get(&likeness(&told))
+                Some((id, source, Ok(update))) => {
+                    let index = index_of
+                        .get(&grouping_key(&update))
                         .copied()
-                        .filter(|at: &usize| told.is_routed && messages[*at].0.mark == told.mark);
-                    if let Some(at) = place {
+                        .filter(|at: &usize| update.is_routed && messages[*at].0.mark == update.mark);
+                    if let Some(at) = index {
                         messages[at].2.push((id, source));
                     } else {
-                        let size = told.events.iter().map(Event::size_bytes).sum();
+                        let size = update.events.iter().map(Event::size_bytes).sum();
                         bytes += size;
-                        places.insert(likeness(&told), messages.len());
-                        messages.push((told, size, vec![(id, source)]));
+                        index_of.insert(grouping_key(&update), messages.len());
+                        messages.push((update, size, vec![(id, source)]));
                     }
                 }
             }
             next = if bytes < ROUND_BYTES_MAX { self.pulling.next().now_or_never().flatten().map(Result::ok) } else { None };
         }
-        self.gathers_until = (1..UPDATE_BYTES_MAX / 2).contains(&bytes).then(|| Instant::now() + GATHERS_FOR);
-        for (told, size, watches) in messages {
-            let mark = told.mark.to_bytes();
+        self.batch_until = (1..UPDATE_BYTES_MAX / 2).contains(&bytes).then(|| Instant::now() + BATCH_FOR);
+        for (update, size, watches) in messages {
+            let mark = update.mark.to_bytes();
             let cost = (size + mark.len()) as u64 + MESSAGE_COST;
-            self.send(told, mark, cost, watches.iter().map(|(id, _)| *id).collect());
+            self.send(update, mark, cost, watches.iter().map(|(id, _)| *id).collect());
             for (id, source) in watches {
                 self.slots
                     .entry(id)
@@ -174,11 +174,11 @@ impl Watches {
         }
     }
 
-    fn send(&mut self, told: Told, mark: Bytes, cost: u64, ids: Vec<u64>) {
-        let (mut events, mut restarts) = (Vec::with_capacity(told.events.len()), told.restarts);
+    fn send(&mut self, update: WatchUpdate, mark: Bytes, cost: u64, ids: Vec<u64>) {
+        let (mut events, mut restarts) = (Vec::with_capacity(update.events.len()), update.restarts);
         let mut bytes = 0;
-        for event in Arc::unwrap_or_clone(told.events) {
-            if bytes >= UPDATE_BYTES_MAX && !told.is_routed {
+        for event in Arc::unwrap_or_clone(update.events) {
+            if bytes >= UPDATE_BYTES_MAX && !update.is_routed {
                 let (events, restarts) = (std::mem::take(&mut events), std::mem::take(&mut restarts));
                 self.ready.push_back(v1::WatchResponse {
                     ids: ids.clone(),
@@ -193,15 +193,15 @@ impl Watches {
             events.push(event.into());
         }
         let now = Instant::now();
-        let age_ms = told.complete_at.map(|at| now.saturating_duration_since(at).as_micros().div_ceil(1000) as u64);
+        let age_ms = update.complete_at.map(|at| now.saturating_duration_since(at).as_micros().div_ceil(1000) as u64);
         let stamp_ms = self.stamp.0.saturating_add((now - self.stamp.1).as_millis() as u64);
         self.ready.push_back(v1::WatchResponse { ids, events, mark, age_ms, restarts, cost, stamp_ms, ..Default::default() });
     }
 }
 
 /// Returns the key by which updates are grouped. Updates with the same key and resume token can share a message.
-fn likeness(told: &Told) -> (usize, Option<Instant>, Version, bool) {
-    (Arc::as_ptr(&told.events).addr(), told.complete_at, told.mark.version(), told.is_routed)
+fn grouping_key(update: &WatchUpdate) -> (usize, Option<Instant>, Version, bool) {
+    (Arc::as_ptr(&update.events).addr(), update.complete_at, update.mark.version(), update.is_routed)
 }
 
 fn signed(amount: u64) -> i64 {

@@ -9,39 +9,44 @@ use kontiki_types::watch::Subscription;
 use kontiki_types::{Bytes, CallError, ClockKind, KeyRange, Reject, Version, key};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::state::feeds::{Feed, Tap};
+use crate::state::feeds::{Feed, SharedSubscription};
 use crate::state::this_node::ThisNode;
 
 /// How often every watcher is sent its resume token and its staleness.
 const TICK: Duration = Duration::from_millis(500);
 /// How long a feed outlives its last watch. Lock waiters come and go, and a client may be reconnecting.
-const LINGERS: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The clock of an idle watched partition is advanced once it is older than the retention period divided by this.
 const MOVES_PER_RETENTION: u32 = 8;
 
 /// Subscribes to a replica's feed, and starts the feed if there is none for this range epoch.
-pub(super) fn tap(this: &ThisNode, group: &Group, bounds: u64, asked: &Subscription) -> (Arc<Feed>, Arc<Tap>) {
+pub(super) fn subscribe(
+    this: &ThisNode,
+    group: &Group,
+    bounds: u64,
+    asked: &Subscription,
+) -> (Arc<Feed>, Arc<SharedSubscription>) {
     let mut all = this.feeds().all.lock();
     if let Some(feed) = all.get(&group.partition()).filter(|feed| feed.bounds == bounds && !feed.has_ended()) {
-        return (feed.clone(), feed.tap(asked));
+        return (feed.clone(), feed.subscribe(asked));
     }
     let reader = group.reader();
     reader.keep_tail(this.feeds().tail_bytes / (all.len() + 1));
     // Start at version zero, because the dispatcher must first check that the replica has this range epoch.
     let feed = Arc::new(Feed::new(reader.clone(), bounds, Version::ZERO));
     all.insert(group.partition(), feed.clone());
-    let mut pump = Pump { this: this.clone(), group: group.clone(), feed: feed.clone(), sample: None, moved: None };
-    if let Err(why) = pump.turn(true) {
+    let mut dispatcher = Dispatcher { this: this.clone(), group: group.clone(), feed: feed.clone(), sample: None, moved: None };
+    if let Err(why) = dispatcher.advance_feed(true) {
         feed.end(why);
     }
-    let tap = feed.tap(asked);
+    let subscription = feed.subscribe(asked);
     drop(all);
-    this.feeds().runtime.spawn(pump.run());
-    (feed, tap)
+    this.feeds().runtime.spawn(dispatcher.run());
+    (feed, subscription)
 }
 
-/// An instant at which the replica was up to date, and its clock at that time. The feed publishes the pair as `vouched` once that
-/// version is closed, meaning that no further write can appear at or below it.
+/// An instant at which the replica was up to date, and its clock at that time. The feed publishes the pair as `freshness` once
+/// that version is closed, meaning that no further write can appear at or below it.
 #[derive(Clone, Copy)]
 struct Sample {
     at: Instant,
@@ -51,7 +56,7 @@ struct Sample {
     has_locks: bool,
 }
 
-struct Pump {
+struct Dispatcher {
     this: ThisNode,
     group: Group,
     feed: Arc<Feed>,
@@ -60,7 +65,7 @@ struct Pump {
     moved: Option<(Version, Instant)>,
 }
 
-impl Pump {
+impl Dispatcher {
     async fn run(mut self) {
         let (mut applied, mut ticks) = (self.group.applied(), interval_at(Instant::now() + TICK, TICK));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -75,16 +80,16 @@ impl Pump {
                 _ = ticks.tick() => true,
                 changed = applied.changed() => if changed.is_ok() { false } else { return },
             };
-            if let Err(why) = self.turn(ticks) {
+            if let Err(why) = self.advance_feed(ticks) {
                 return self.feed.end(why);
             }
-            if ticks && !self.keep_up() {
+            if ticks && !self.on_tick() {
                 return;
             }
         }
     }
 
-    fn turn(&mut self, ticks: bool) -> Result<(), CallError> {
+    fn advance_feed(&mut self, ticks: bool) -> Result<(), CallError> {
         let reader = &self.feed.reader;
         if ticks && self.sample.is_none() {
             let at = Instant::now();
@@ -102,15 +107,15 @@ impl Pump {
         if reader.serving_bounds() != Some(self.feed.bounds) {
             return Err(Reject::StaleEpoch { partition: self.group.partition(), descriptors: Vec::new() }.into());
         }
-        let vouched = self.sample.take_if(|sample| !sample.has_locks && sample.clock <= closed);
-        self.feed.advance(closed, vouched.map(|sample| (sample.at, sample.clock)), ticks);
+        let freshness = self.sample.take_if(|sample| !sample.has_locks && sample.clock <= closed);
+        self.feed.advance(closed, freshness.map(|sample| (sample.at, sample.clock)), ticks);
         Ok(())
     }
 
     /// Does the periodic work of a tick. Returns whether the feed continues.
-    fn keep_up(&mut self) -> bool {
+    fn on_tick(&mut self) -> bool {
         let all = self.this.feeds().all.lock();
-        if self.feed.idle_for() >= LINGERS {
+        if self.feed.idle_for() >= IDLE_TIMEOUT {
             // End the feed under the lock, so that no new watch subscribes to it.
             self.feed.end(CallError::unavailable("nothing has watched the replica for a while"));
             return false;
@@ -156,7 +161,7 @@ impl Pump {
 }
 
 /// Ends the watches and frees the event buffer, even if the dispatcher is dropped with its runtime.
-impl Drop for Pump {
+impl Drop for Dispatcher {
     fn drop(&mut self) {
         let (partition, mut all) = (self.group.partition(), self.this.feeds().all.lock());
         self.feed.end(CallError::unavailable(format!("the replica of {partition} on {} has stopped", self.this.node())));

@@ -40,7 +40,7 @@ struct Shared {
 }
 
 /// A subscription: the state that identical watches share.
-pub(crate) struct Tap {
+pub(crate) struct SharedSubscription {
     pub(crate) range: KeyRange,
     pub(crate) filters: Filters,
     pub(crate) until: Version,
@@ -49,7 +49,7 @@ pub(crate) struct Tap {
     shared: Mutex<Option<Shared>>,
 }
 
-impl Tap {
+impl SharedSubscription {
     pub(super) fn hits(&self) -> Hits {
         *self.hits.lock()
     }
@@ -78,9 +78,9 @@ impl Tap {
 
 /// The subscriptions of one feed, indexed by stem (the common prefix of a range's bounds).
 #[derive(Default)]
-pub(super) struct Taps {
+pub(super) struct SubscriptionIndex {
     /// The subscriptions, each with its number of watches.
-    by_stem: BTreeMap<Bytes, Vec<(Arc<Tap>, usize)>>,
+    by_stem: BTreeMap<Bytes, Vec<(Arc<SharedSubscription>, usize)>>,
     /// How many stems there are of each length.
     lengths: BTreeMap<usize, usize>,
 }
@@ -89,34 +89,36 @@ fn stem(range: &KeyRange) -> Bytes {
     range.start.slice(..range.start.iter().zip(&range.end).take_while(|(one, other)| one == other).count())
 }
 
-impl Taps {
+impl SubscriptionIndex {
     pub(super) fn is_empty(&self) -> bool {
         self.by_stem.is_empty()
     }
 
     /// Adds a watch to an identical subscription, or creates a subscription. A new one has no record of the writes up to version
     /// `closed`.
-    pub(super) fn add(&mut self, asked: &Subscription, closed: Version) -> Arc<Tap> {
+    pub(super) fn add(&mut self, asked: &Subscription, closed: Version) -> Arc<SharedSubscription> {
         let (Subscription { range, filters, until, .. }, stem) = (asked.clone(), stem(&asked.range));
         let filed = self.by_stem.entry(stem.clone()).or_default();
-        if let Some((tap, watches)) =
-            filed.iter_mut().find(|(tap, _)| (&tap.range, tap.filters, tap.until) == (&range, filters, until))
+        if let Some((subscription, watches)) = filed
+            .iter_mut()
+            .find(|(subscription, _)| (&subscription.range, subscription.filters, subscription.until) == (&range, filters, until))
         {
             *watches += 1;
-            return tap.clone();
+            return subscription.clone();
         }
         *self.lengths.entry(stem.len()).or_default() += usize::from(filed.is_empty());
         let hits = Mutex::new(Hits { before: closed, first: closed, last: closed });
-        let tap = Arc::new(Tap { range, filters, until, wake: Notify::new(), hits, shared: Mutex::default() });
-        filed.push((tap.clone(), 1));
-        tap
+        let subscription =
+            Arc::new(SharedSubscription { range, filters, until, wake: Notify::new(), hits, shared: Mutex::default() });
+        filed.push((subscription.clone(), 1));
+        subscription
     }
 
-    pub(super) fn remove(&mut self, tap: &Arc<Tap>) {
-        let stem = stem(&tap.range);
+    pub(super) fn remove(&mut self, subscription: &Arc<SharedSubscription>) {
+        let stem = stem(&subscription.range);
         let Some(filed) = self.by_stem.get_mut(&stem) else { return };
         filed.retain_mut(|(known, watches)| {
-            *watches -= usize::from(Arc::ptr_eq(known, tap));
+            *watches -= usize::from(Arc::ptr_eq(known, subscription));
             *watches > 0
         });
         if filed.is_empty() {
@@ -128,14 +130,14 @@ impl Taps {
         }
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = &Arc<Tap>> {
-        self.by_stem.values().flatten().map(|(tap, _)| tap)
+    pub(super) fn all(&self) -> impl Iterator<Item = &Arc<SharedSubscription>> {
+        self.by_stem.values().flatten().map(|(subscription, _)| subscription)
     }
 
     /// Returns the subscriptions whose ranges contain a key.
-    pub(super) fn of_key<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a Arc<Tap>> {
+    pub(super) fn of_key<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a Arc<SharedSubscription>> {
         let filed = self.lengths.range(..=key.len()).filter_map(|(length, _)| self.by_stem.get(&key[..*length]));
-        filed.flatten().map(|(tap, _)| tap).filter(|tap| tap.range.contains(key))
+        filed.flatten().map(|(subscription, _)| subscription).filter(|subscription| subscription.range.contains(key))
     }
 }
 
@@ -148,18 +150,18 @@ mod tests {
         let keys = ["", "a", "a\0", "a/", "a/1", "a0", "ab", "b", "b\u{7f}"];
         let ranges =
             keys.iter().flat_map(|start| keys.iter().map(|end| KeyRange::new(*start, *end))).filter(|range| !range.is_empty());
-        let (mut taps, mut added) = (Taps::default(), Vec::new());
+        let (mut subscriptions, mut added) = (SubscriptionIndex::default(), Vec::new());
         for range in ranges {
             let asked = Subscription { range, after: Frontier::default(), until: Version::MAX, filters: Filters::default() };
-            added.extend([taps.add(&asked, Version::ZERO), taps.add(&asked, Version::ZERO)]);
+            added.extend([subscriptions.add(&asked, Version::ZERO), subscriptions.add(&asked, Version::ZERO)]);
         }
-        while let Some(tap) = added.pop() {
-            taps.remove(&tap);
+        while let Some(subscription) = added.pop() {
+            subscriptions.remove(&subscription);
             for key in keys.map(str::as_bytes) {
-                let holding = added.iter().filter(|tap| tap.range.contains(key)).count();
-                assert_eq!(taps.of_key(key).count(), holding.div_ceil(2), "{key:?}");
+                let holding = added.iter().filter(|subscription| subscription.range.contains(key)).count();
+                assert_eq!(subscriptions.of_key(key).count(), holding.div_ceil(2), "{key:?}");
             }
         }
-        assert!(taps.is_empty() && taps.lengths.is_empty());
+        assert!(subscriptions.is_empty() && subscriptions.lengths.is_empty());
     }
 }
