@@ -1,18 +1,18 @@
 //! The expiry table of one partition: its lease clock, its leases with their keys, and its keys with a TTL.
 //!
 //! ```text
-//!   in memory and in the engine   the lease clock (`Led`); local and remote leases; leased keys
-//!   in the engine only            the deadline of each key with a TTL: see `timed`
+//!   in memory and in the engine   the lease clock (`ClockState`); local and remote leases; leased keys
+//!   in the engine only            the deadline of each key with a TTL: see `ttl`
 //! ```
 //!
-//! A lease is *local* to the partition that contains its home key. A *remote lease* (a `guest` in the code) has keys in
+//! A lease is *local* to the partition that contains its home key. A *remote lease* (listed by `Table::guests`) has keys in
 //! this partition, but its home key is in another partition, or it has already expired or been revoked. It has no deadline
 //! here, and is removed with its last key. Per-key records are indexed by key, like data, so a split moves none of them.
 
-mod deeds;
 mod grants;
 mod reshape;
-mod timed;
+mod side_effects;
+mod ttl;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,8 +25,8 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use self::deeds::{Appended, Deeds};
-use self::timed::{Shift, Soon};
+pub use self::side_effects::{Appended, Deeds};
+use self::ttl::{Shift, Soon};
 use crate::engine::{Batch, Engine};
 use crate::schema::{self, Key};
 
@@ -38,7 +38,7 @@ pub struct Ends(Arc<Mutex<Table>>);
 /// The state of the lease clock. It is stored as is, followed by the byte 1 if the partition records the versions of lease
 /// grants.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-struct Led {
+struct ClockState {
     /// The highest lease clock timestamp applied so far.
     ms: u64,
     /// An upper bound on the deadlines of keys with a TTL, or 0 if there has never been such a key.
@@ -65,12 +65,12 @@ pub struct Table {
     partition: PartitionId,
     range: KeyRange,
     /// The lease clock. `None` until the partition gets its first lease or key with a TTL.
-    led: Option<Led>,
+    lease_clock: Option<ClockState>,
     /// The index of the last log entry that carried a lease clock timestamp. Not persisted.
     read_at_index: u64,
     leases: BTreeMap<LeaseId, Lease>,
     by_deadline: BTreeSet<(u64, LeaseId)>,
-    guests: BTreeSet<LeaseId>,
+    remote_leases: BTreeSet<LeaseId>,
     /// The lease and version of each leased key. The engine stores the same pair as the key's `Leased` record.
     leased: BTreeMap<Bytes, (LeaseId, Version)>,
     /// The total bytes of the leased keys and of the leases' home keys.
@@ -127,8 +127,8 @@ impl Ends {
         let mut take = |key: Key<Bytes>, on_disk: &[u8], record: &[u8]| {
             match key {
                 Key::Led { .. } => {
-                    let (led, tracks_grants) = decode_extended(on_disk, record)?;
-                    (table.led, table.tracks_grants) = (Some(led), tracks_grants);
+                    let (state, tracks_grants) = decode_extended(on_disk, record)?;
+                    (table.lease_clock, table.tracks_grants) = (Some(state), tracks_grants);
                 }
                 Key::Shifts { .. } => table.shifts = decode(on_disk, record)?,
                 Key::Lease { lease, .. } => {
@@ -161,12 +161,12 @@ impl Ends {
 impl Table {
     /// Returns whether the partition has ever had a lease or a key with a TTL.
     pub fn is_used(&self) -> bool {
-        self.led.is_some()
+        self.lease_clock.is_some()
     }
 
     /// Returns the highest lease clock timestamp applied so far, in milliseconds.
     pub fn led_ms(&self) -> u64 {
-        self.led.unwrap_or_default().ms
+        self.lease_clock.unwrap_or_default().ms
     }
 
     /// Returns a number that changes whenever a lease clock timestamp is applied.
@@ -176,7 +176,7 @@ impl Table {
 
     /// Returns whether any deadline is still pending, so that the lease clock must keep running.
     pub fn has_deadlines(&self) -> bool {
-        !self.by_deadline.is_empty() || self.led.is_some_and(|led| led.ms < led.latest)
+        !self.by_deadline.is_empty() || self.lease_clock.is_some_and(|state| state.ms < state.latest)
     }
 
     /// Returns the number of local leases: those that have their home key in this partition and have not ended.
@@ -214,7 +214,7 @@ impl Table {
     /// Returns the remote leases. They have keys here, but their home key is in another partition, or they have expired or been
     /// revoked.
     pub fn guests(&self) -> impl Iterator<Item = LeaseRef> {
-        self.guests.iter().filter_map(|id| Some(LeaseRef { id: *id, at: self.place_of(*id)?.clone() }))
+        self.remote_leases.iter().filter_map(|id| Some(LeaseRef { id: *id, at: self.place_of(*id)?.clone() }))
     }
 
     /// Returns the status of each local and remote lease whose id is at least `from`, as of the lease clock time `led_ms`. Home
@@ -237,13 +237,14 @@ impl Table {
     }
 
     /// Returns whether a lease is local (not remote) and its deadline has passed.
-    pub(crate) fn is_over(&self, lease: LeaseId) -> bool {
+    pub(crate) fn is_expired(&self, lease: LeaseId) -> bool {
         self.leases.get(&lease).is_some_and(|known| known.ttl_ms > 0 && known.deadline <= self.led_ms())
     }
 
     /// Returns whether a lease is remote and none of its keys here is newer than `version`.
-    pub(crate) fn is_guest_since(&self, lease: LeaseId, version: Version) -> bool {
-        self.guests.contains(&lease) && self.keys_of(lease).filter_map(|key| self.lease_of(key)).all(|(_, own)| own <= version)
+    pub(crate) fn is_remote_since(&self, lease: LeaseId, version: Version) -> bool {
+        self.remote_leases.contains(&lease)
+            && self.keys_of(lease).filter_map(|key| self.lease_of(key)).all(|(_, own)| own <= version)
     }
 }
 
@@ -255,23 +256,23 @@ impl Table {
     }
 
     /// Advances the lease clock to the timestamp carried by log entry `index`.
-    pub(crate) fn read(&mut self, led_ms: u64, index: u64, batch: &mut Batch) {
+    pub(crate) fn advance_lease_clock(&mut self, led_ms: u64, index: u64, batch: &mut Batch) {
         self.read_at_index = index;
-        self.change_led(batch, |led| led.ms = led.ms.max(led_ms));
+        self.update_lease_clock(batch, |state| state.ms = state.ms.max(led_ms));
         self.drop_old_shifts(batch);
     }
 
-    fn change_led(&mut self, batch: &mut Batch, change: impl FnOnce(&mut Led)) {
-        let led = self.led.get_or_insert_default();
-        change(led);
-        let record = if self.tracks_grants { encoding::encode(&(*led, true)) } else { encoding::encode(led) };
+    fn update_lease_clock(&mut self, batch: &mut Batch, change: impl FnOnce(&mut ClockState)) {
+        let state = self.lease_clock.get_or_insert_default();
+        change(state);
+        let record = if self.tracks_grants { encoding::encode(&(*state, true)) } else { encoding::encode(state) };
         batch.put(&Key::<&[u8]>::Led { partition: self.partition }.encode(), &record);
     }
 
     /// Grants a lease at `version`. If the lease exists, sets its TTL and extends its deadline to at least one TTL from
     /// now.
     pub(crate) fn grant(&mut self, id: LeaseId, at: &Bytes, ttl_ms: u64, version: Version, batch: &mut Batch) {
-        let mut known = self.remove(id).unwrap_or_else(|| guest(at));
+        let mut known = self.remove(id).unwrap_or_else(|| remote_lease(at));
         if known.ttl_ms == 0 && self.tracks_grants {
             known.granted_at = version;
             self.may_have_older_keys |= !known.keys.is_empty();
@@ -293,7 +294,7 @@ impl Table {
 
     /// Grants a lease, or sets its TTL, without a deadline. It cannot expire before [`Table::start_all`] is called.
     pub(crate) fn grant_stopped(&mut self, id: LeaseId, at: &Bytes, ttl_ms: u64, batch: &mut Batch) {
-        let known = self.remove(id).unwrap_or_else(|| guest(at));
+        let known = self.remove(id).unwrap_or_else(|| remote_lease(at));
         self.store(id, Lease { ttl_ms, deadline: u64::MAX, ..known }, batch);
     }
 
@@ -324,7 +325,7 @@ impl Table {
         batch.put(&Key::Leased { key: &key }.encode(), &encoding::encode(&(id, version)));
         let is_new = !self.leases.contains_key(&id);
         if is_new {
-            self.insert(id, guest(at));
+            self.insert(id, remote_lease(at));
         }
         self.link(key, id, version);
         self.may_have_older_keys |= self.leases.get(&id).is_some_and(|lease| version < lease.granted_at);
@@ -361,14 +362,14 @@ impl Table {
         batch.put(&key, &record);
         self.insert(id, lease);
         if !self.is_used() {
-            self.change_led(batch, |_| {});
+            self.update_lease_clock(batch, |_| {});
         }
     }
 
     fn insert(&mut self, id: LeaseId, lease: Lease) {
         self.bytes += lease.at.len();
         if lease.ttl_ms == 0 {
-            self.guests.insert(id);
+            self.remote_leases.insert(id);
         } else {
             self.by_deadline.insert((lease.deadline, id));
         }
@@ -378,7 +379,7 @@ impl Table {
     fn remove(&mut self, id: LeaseId) -> Option<Lease> {
         let lease = self.leases.remove(&id)?;
         self.bytes -= lease.at.len();
-        self.guests.remove(&id);
+        self.remote_leases.remove(&id);
         self.by_deadline.remove(&(lease.deadline, id));
         Some(lease)
     }
@@ -394,6 +395,6 @@ impl Table {
 }
 
 /// Creates a remote lease. The home key is copied, because a slice would keep its whole log entry alive.
-fn guest(at: &[u8]) -> Lease {
+fn remote_lease(at: &[u8]) -> Lease {
     Lease { at: Bytes::copy_from_slice(at), ttl_ms: 0, deadline: 0, granted_at: Version::ZERO, keys: BTreeSet::new() }
 }

@@ -200,7 +200,7 @@ impl Locks {
     }
 
     /// Returns a prepared transaction that would revoke the lease.
-    pub(crate) fn ending(&self, lease: LeaseId) -> Option<TxnId> {
+    pub(crate) fn revoking(&self, lease: LeaseId) -> Option<TxnId> {
         self.iter().find(|(_, held)| held.deeds.iter().any(|deeds| deeds.ends.contains_key(&lease))).map(|(txn, _)| txn)
     }
 

@@ -2,7 +2,7 @@
 //! and linearizable reads in the read index. Other reads go to the state machine without involving Raft.
 
 mod check;
-mod ends;
+mod expiry;
 mod pinned;
 mod read;
 mod reshape;
@@ -41,7 +41,7 @@ use crate::replica::claims::Claims;
 use crate::replica::election::Lease;
 use crate::replica::freshness::Freshness;
 use crate::replica::leadership::Leadership;
-use crate::replica::led_time::LedTime;
+use crate::replica::lease_clock::LeaseClock;
 use crate::replica::proposer::{Held, Proposer, WallMs};
 use crate::replica::quiescence::Quiescence;
 use crate::replica::range_memory::RangeMemory;
@@ -97,7 +97,7 @@ struct Inner {
     lock_waits: AtomicU64,
     claims: Claims,
     expiry_claims: Claims,
-    led_time: LedTime,
+    lease_clock: LeaseClock,
     /// The node's memory limit for range operations. Not set on a node without a memory budget.
     range_memory: Arc<OnceLock<RangeMemory>>,
     opened_at: Instant,
@@ -150,7 +150,7 @@ impl Group {
         });
         let leadership = Leadership::follow(&raft, replica);
         let inner = Inner {
-            led_time: LedTime::new(quiescence.lease()),
+            lease_clock: LeaseClock::new(quiescence.lease()),
             range_memory: parts.range_memory,
             opened_at: Instant::now(),
             node,

@@ -68,7 +68,7 @@ impl Group {
             return Err(CallError::unavailable(format!("the leadership of {} is being handed over already", self.partition())));
         };
         let fit = |node| fit(node) && !self.disk().is_stalled(node);
-        self.pass_on_led_time().await;
+        self.record_lease_clock().await;
         self.quiescence().ensure_active().await;
         // Send a heartbeat to idle followers, so that a voter that is down is not chosen.
         let asked = Instant::now();

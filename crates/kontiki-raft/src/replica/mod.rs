@@ -9,7 +9,7 @@ pub(crate) mod freshness;
 pub(crate) mod group;
 pub(crate) mod hand_over;
 pub(crate) mod leadership;
-pub(crate) mod led_time;
+pub(crate) mod lease_clock;
 pub(crate) mod membership;
 pub(crate) mod proposer;
 pub(crate) mod quiescence;

@@ -32,7 +32,7 @@ use crate::adapter::raft::Raft;
 use crate::base::type_config::{LeaderId, Payload, TypeConfig};
 use crate::base::worker;
 use crate::replica::bypass::Bypass;
-use crate::replica::led_time::Reading;
+use crate::replica::lease_clock::LeaseTimestamp;
 use crate::replica::quiescence::Quiescence;
 use crate::replica::timeline::Timeline;
 use crate::replica::unclaimed::Unclaimed;
@@ -61,7 +61,7 @@ struct Queued {
     /// The operation must commit at a version above this one.
     after: Version,
     /// The lease clock's timestamp at the time of submission, if the operation needs one.
-    led: Option<Reading>,
+    timestamp: Option<LeaseTimestamp>,
     bytes: usize,
     /// When the operation was queued, and how long it may stay queued. `None` means no limit.
     since: Instant,
@@ -126,7 +126,7 @@ struct Waiting {
 
 /// The operations packed into one entry, the reply channel of each, the version that their commit versions must exceed, their
 /// latest lease clock timestamp, and when the last of them was queued.
-type Packed = (Vec<Step<Bytes>>, Vec<StepAnswer>, Version, Option<Reading>, Instant);
+type Packed = (Vec<Step<Bytes>>, Vec<StepAnswer>, Version, Option<LeaseTimestamp>, Instant);
 
 impl Proposer {
     /// Starts a group's proposer.
@@ -187,7 +187,7 @@ impl Proposer {
         &self,
         step: Step<Bytes>,
         after: Version,
-        led: Option<Reading>,
+        timestamp: Option<LeaseTimestamp>,
         patience: Option<Duration>,
     ) -> Result<Stepped, CallError> {
         self.level.check(step.level())?;
@@ -211,7 +211,9 @@ impl Proposer {
         }
         let (answer, reply) = oneshot::channel();
         let since = Instant::now();
-        if let Err(error) = self.sender.try_send(Proposal::Step(Queued { step, after, led, bytes, since, patience, answer })) {
+        if let Err(error) =
+            self.sender.try_send(Proposal::Step(Queued { step, after, timestamp, bytes, since, patience, answer }))
+        {
             self.load.bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(self.not_queued(&error));
         }
@@ -299,15 +301,15 @@ impl Packer {
 
     /// Proposes one entry that contains `first` and the operations queued behind it. Returns the entry's size in bytes.
     async fn propose_steps(&mut self, first: Queued, permit: Arc<OwnedSemaphorePermit>) -> usize {
-        let (steps, answers, after, led, since) = self.waiting.gather(first);
+        let (steps, answers, after, timestamp, since) = self.waiting.gather(first);
         if steps.is_empty() {
             return 0;
         }
-        let command = match led {
-            Some(led) => Command::Led { led_ms: led.ms, stamp_ms: (self.wall_ms)(), after, steps },
+        let command = match timestamp {
+            Some(timestamp) => Command::Led { led_ms: timestamp.ms, stamp_ms: (self.wall_ms)(), after, steps },
             None => command_of(steps, after, (self.wall_ms)()),
         };
-        let (encoded, only_as) = (encoding::encode(&command), led.map(|led| led.leader));
+        let (encoded, only_as) = (encoding::encode(&command), timestamp.map(|timestamp| timestamp.leader));
         let (bytes, load) = (encoded.len(), self.waiting.load.clone());
         self.propose(encoded, only_as, since, permit, move |result| distribute(command, answers, result, &load.unclaimed)).await;
         bytes
@@ -428,13 +430,13 @@ impl Waiting {
     /// callers already treat the outcome as unknown, and an overloaded group must not spend work on them.
     fn gather(&mut self, first: Queued) -> Packed {
         let (mut steps, mut answers, mut packed_bytes, mut highest) = (Vec::new(), Vec::new(), 0, Version::ZERO);
-        let (mut last_since, mut next, mut last_led) = (first.since, Some(first), None);
-        while let Some(Queued { step, after, led, bytes, since, answer, .. }) = next.take() {
+        let (mut last_since, mut next, mut last_timestamp) = (first.since, Some(first), None);
+        while let Some(Queued { step, after, timestamp, bytes, since, answer, .. }) = next.take() {
             last_since = last_since.max(since);
             self.load.bytes.fetch_sub(bytes, Ordering::Relaxed);
             if !answer.is_closed() {
                 packed_bytes += bytes;
-                (highest, last_led) = (highest.max(after), last_led.max(led));
+                (highest, last_timestamp) = (highest.max(after), last_timestamp.max(timestamp));
                 steps.push(step);
                 answers.push(answer);
             }
@@ -449,7 +451,7 @@ impl Waiting {
                 None => {}
             }
         }
-        (steps, answers, highest, last_led, last_since)
+        (steps, answers, highest, last_timestamp, last_since)
     }
 }
 

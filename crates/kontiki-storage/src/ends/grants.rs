@@ -20,7 +20,7 @@ impl Table {
     /// Makes new leases record the version of their grant from now on.
     pub(crate) fn track_grants(&mut self, batch: &mut Batch) {
         self.tracks_grants = true;
-        self.change_led(batch, |_| {});
+        self.update_lease_clock(batch, |_| {});
     }
 
     /// Returns the version at which a local lease was granted. Returns zero if the lease no longer exists, or if the

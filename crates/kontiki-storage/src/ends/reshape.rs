@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kontiki_types::limits::{LEASE_KEYS_MAX, LEASED_BYTES_MAX, LEASED_KEYS_MAX, LEASES_MAX, at_most};
 use kontiki_types::{Descriptor, Reject, Version};
 
-use super::timed::Shift;
+use super::ttl::Shift;
 use super::{Ends, Lease, Table};
 use crate::engine::Batch;
 
@@ -75,14 +75,14 @@ impl Table {
     pub(crate) fn split(&mut self, parent: &Descriptor, child: &Descriptor, batch: &mut Batch) -> Ends {
         let ends = Ends::new(child);
         (self.range, self.soon) = (parent.range.clone(), None);
-        let Some(led) = self.led else { return ends };
-        let mut born = ends.lock();
-        (born.tracks_grants, born.may_have_older_keys) = (self.tracks_grants, true);
-        born.change_led(batch, |own| *own = led);
-        born.shifts.clone_from(&self.shifts);
+        let Some(state) = self.lease_clock else { return ends };
+        let mut child_table = ends.lock();
+        (child_table.tracks_grants, child_table.may_have_older_keys) = (self.tracks_grants, true);
+        child_table.update_lease_clock(batch, |own| *own = state);
+        child_table.shifts.clone_from(&self.shifts);
         let (leases, leased) = (std::mem::take(&mut self.leases), std::mem::take(&mut self.leased));
-        (self.by_deadline, self.guests, self.bytes) = Default::default();
-        for half in [&mut *self, &mut *born] {
+        (self.by_deadline, self.remote_leases, self.bytes) = Default::default();
+        for half in [&mut *self, &mut *child_table] {
             let range = half.range.clone();
             half.shifts.retain(|shift| shift.range.overlaps(&range));
             half.store_shifts(batch);
@@ -95,7 +95,7 @@ impl Table {
             half.leased = leased.iter().filter(|(key, _)| range.contains(key)).map(|(key, own)| (key.clone(), *own)).collect();
             half.bytes += half.leased.keys().map(|key| key.len()).sum::<usize>();
         }
-        drop(born);
+        drop(child_table);
         ends
     }
 
@@ -103,11 +103,11 @@ impl Table {
     /// partition's lease clock timestamp after the absorbed partition's. Otherwise the shifted deadlines would be too early.
     pub(crate) fn unite(&mut self, other: Self, clock: Version, batch: &mut Batch) {
         (self.soon, self.may_have_older_keys) = (None, true);
-        let Some(theirs) = other.led else { return };
+        let Some(theirs) = other.lease_clock else { return };
         let by_ms = (i128::from(self.led_ms()) - i128::from(theirs.ms)).clamp(i64::MIN.into(), i64::MAX.into()) as i64;
         // A past deadline must not become 0, which would mean that there has never been a key with a TTL.
         let latest = if theirs.latest == 0 { 0 } else { theirs.latest.saturating_add_signed(by_ms).max(1) };
-        self.change_led(batch, |led| led.latest = led.latest.max(latest));
+        self.update_lease_clock(batch, |state| state.latest = state.latest.max(latest));
         if latest > 0 {
             self.shifts.iter_mut().for_each(|shift| shift.range = shift.range.intersect(&self.range));
             let inherited = other.shifts.iter().map(|shift| Shift {

@@ -389,7 +389,7 @@ impl<'e> ApplyContext<'_, 'e> {
             }
             Command::Steps { stamp_ms, after, steps } => self.steps(*stamp_ms, *after, steps),
             Command::Led { led_ms, stamp_ms, after, steps } => {
-                self.state.ends.lock().read(*led_ms, index, &mut self.batch);
+                self.state.ends.lock().advance_lease_clock(*led_ms, index, &mut self.batch);
                 self.state.has_ends = true;
                 self.steps(*stamp_ms, *after, steps)
             }
@@ -410,7 +410,7 @@ impl<'e> ApplyContext<'_, 'e> {
         let replies = steps.iter().map(|step| match step {
             Step::Write(write) => self.write(stamp_ms, write),
             Step::Txn(epoch, step) => self.txn_step(stamp_ms, *epoch, step),
-            Step::Ends(epoch, step) => self.end_step(stamp_ms, *epoch, step),
+            Step::Ends(epoch, step) => self.expiry_step(stamp_ms, *epoch, step),
             Step::Pinned(step) => self.pinned_step(step),
         });
         replies.map(|reply| reply.or_else(Stop::into_reply)).collect::<Result<_, _>>().map(Reply::Steps)

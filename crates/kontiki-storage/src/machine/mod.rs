@@ -10,7 +10,7 @@
 //!   reads ◄── MachineReader, on any thread, concurrently with apply
 //! ```
 //!
-//! - `apply` decodes and runs entries (with `write`, `txn`, `plan`, `ends`, `conditions`, `reshape`, `pinned`). It sees its
+//! - `apply` decodes and runs entries (with `write`, `txn`, `plan`, `expiry`, `conditions`, `reshape`, `pinned`). It sees its
 //!   own earlier writes through `overlay`. Running one slice of entries is called *an apply*.
 //! - `export` and `import` transfer a whole replica to another node, and `destroy` removes one.
 //! - `check` applies the entries of a replica check, and `digest` reads what the replicas then compare.
@@ -29,7 +29,7 @@ mod check;
 mod conditions;
 mod destroy;
 mod digest;
-mod ends;
+mod expiry;
 mod export;
 mod header;
 mod import;

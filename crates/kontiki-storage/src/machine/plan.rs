@@ -85,7 +85,7 @@ impl ApplyContext<'_, '_> {
                     plan.rows.insert(key.clone(), Some(value.clone()));
                 }
                 Op::Grant { .. } => {}
-                Op::End { lease, at } => result = self.plan_end(LeaseRef { id: *lease, at: at.clone() }, &mut plan)?,
+                Op::End { lease, at } => result = self.plan_revoke(LeaseRef { id: *lease, at: at.clone() }, &mut plan)?,
             }
             plan.results.push((*index, result));
         }
@@ -118,7 +118,7 @@ impl ApplyContext<'_, '_> {
         Ok(OpResult::DeletedRange { count: keys.len() as u64, resume })
     }
 
-    fn plan_end(&self, lease: LeaseRef, plan: &mut Plan) -> Result<OpResult, Stop> {
+    fn plan_revoke(&self, lease: LeaseRef, plan: &mut Plan) -> Result<OpResult, Stop> {
         let table = self.state.ends.lock();
         let is_granted = plan.deeds.grants.get(&lease.id).is_some_and(|(at, _)| *at == lease.at);
         let existed = is_granted || table.ttl_of(&lease).is_some_and(|ttl_ms| ttl_ms > 0);
@@ -155,7 +155,7 @@ impl ApplyContext<'_, '_> {
                 self.check_keys_free([at].into_iter())?;
                 return Err(Reject::lease_ended(at.clone()).into());
             }
-            if let Some(txn) = self.state.locks.ending(*id) {
+            if let Some(txn) = self.state.locks.revoking(*id) {
                 return Err(Stop::Locked(txn));
             }
         }
@@ -187,7 +187,7 @@ impl ApplyContext<'_, '_> {
     }
 
     /// Writes the planned rows and applies their side effects, at `version`.
-    pub(super) fn carry_out(&mut self, rows: &Rows, deeds: &Deeds, version: Version) -> Result<(), Fault> {
+    pub(super) fn apply_plan(&mut self, rows: &Rows, deeds: &Deeds, version: Version) -> Result<(), Fault> {
         for (id, (at, ttl_ms)) in &deeds.grants {
             self.state.ends.lock().grant(*id, at, *ttl_ms, version, &mut self.batch);
         }
@@ -196,7 +196,7 @@ impl ApplyContext<'_, '_> {
             let is_of_ended = || self.state.ends.lock().lease_of(key).is_some_and(|(id, _)| deeds.ends.contains_key(&id));
             match value {
                 Some(value) if deeds.lives.get(key) == Some(&KEPT) => self.put_keeping(key, version, value)?,
-                Some(value) => self.put_ending(key, version, value, deeds.lives.get(key)),
+                Some(value) => self.put_with_expiry(key, version, value, deeds.lives.get(key)),
                 None if !deeds.ends.is_empty() && is_of_ended() => {
                     self.record(Cow::Owned(key.to_vec()), version, None, Flags::Expired)
                 }
@@ -204,19 +204,19 @@ impl ApplyContext<'_, '_> {
             }
         }
         for Appended { slot, index, value, life } in &deeds.appends {
-            self.put_ending(&appended_key(append_prefix(slot), version, *index), version, value, life.as_ref());
+            self.put_with_expiry(&appended_key(append_prefix(slot), version, *index), version, value, life.as_ref());
         }
         deeds.ends.keys().for_each(|id| self.state.ends.lock().end(*id, &mut self.batch));
         Ok(())
     }
 
-    fn put_ending(&mut self, key: &Bytes, version: Version, value: &Bytes, life: Option<&Life<Bytes>>) {
+    fn put_with_expiry(&mut self, key: &Bytes, version: Version, value: &Bytes, life: Option<&Life<Bytes>>) {
         let flags = life.map_or(Flags::None, |life| Flags::Ends(life.lifetime()));
         self.record(Cow::Owned(key.to_vec()), version, Some(Cow::Owned(value.to_vec())), flags);
         match life {
             None => return,
             Some(Life::Ms(ttl_ms)) => {
-                let record = self.state.ends.lock().time(key, version, *ttl_ms, &mut self.batch);
+                let record = self.state.ends.lock().set_ttl(key, version, *ttl_ms, &mut self.batch);
                 self.timed.insert(key.clone(), Some(record));
             }
             Some(Life::Lease { lease, at }) => self.state.ends.lock().attach(key, version, (*lease, at), &mut self.batch),

@@ -94,7 +94,7 @@ impl ApplyContext<'_, '_> {
             return if is_repeatable { Ok(StepReply::Voted(known.vote.clone())) } else { Err(Stop::Locked(txn)) };
         }
         for (lease, _) in leases.into_iter().flatten().flatten() {
-            self.expire_if_over(stamp_ms, *lease)?;
+            self.expire_if_due(stamp_ms, *lease)?;
         }
         self.check_free(part.conditions(), part.ops())?;
         self.expire_before_update(stamp_ms, part)?;
@@ -176,7 +176,7 @@ impl ApplyContext<'_, '_> {
         }
         let Plan { rows, deeds, mut results } = self.plan(&part.ops[branch as usize], version, large)?;
         self.state.clock = version;
-        self.carry_out(&rows, &deeds, version)?;
+        self.apply_plan(&rows, &deeds, version)?;
         if !others.is_empty() {
             let decided = Decided { anchor: anchor.clone(), decision: Decision { version, branch }, others: others.clone() };
             self.state.decisions.insert(self.state.descriptor.id, *txn, decided, &mut self.batch);
@@ -200,7 +200,7 @@ impl ApplyContext<'_, '_> {
         // Locks at or above the commit version come from a delayed `Prepare`. Their keys were already resolved, and may
         // have been written since.
         if let Some(prepared) = prepared.filter(|prepared| prepared.vote.version < version) {
-            self.carry_out(&prepared.rows[branch as usize], &prepared.deeds[branch as usize], version)?;
+            self.apply_plan(&prepared.rows[branch as usize], &prepared.deeds[branch as usize], version)?;
         }
         self.state.clock = self.state.clock.max(version);
         Ok(())

@@ -51,7 +51,7 @@ impl ApplyContext<'_, '_> {
     pub(super) fn put_keeping(&mut self, key: &Bytes, version: Version, value: &Bytes) -> Result<(), Fault> {
         let (_, flags) = self.newest_with_flags(key)?;
         if let Flags::Ends(Lifetime::Timed { .. }) = flags
-            && let Some(old) = self.timed.get(key).copied().map_or_else(|| Ends::timed(self.engine, key), Ok)?
+            && let Some(old) = self.timed.get(key).copied().map_or_else(|| Ends::deadline_record(self.engine, key), Ok)?
         {
             let record = self.state.ends.lock().keep_deadline(key, old, version, &mut self.batch);
             self.timed.insert(key.clone(), Some(record));

@@ -131,7 +131,7 @@ impl<'e> ApplyContext<'_, 'e> {
         let owned = (0..).zip(ops.iter().map(|op| op.map(|bytes| Bytes::copy_from_slice(bytes)))).collect();
         let Plan { rows, deeds, results } = self.plan(&owned, version, LargeRange::Refuse)?;
         self.state.clock = version;
-        self.carry_out(&rows, &deeds, version)?;
+        self.apply_plan(&rows, &deeds, version)?;
         Ok(WriteReply { version, results: results.into_iter().map(|(_, result)| result).collect() })
     }
 

@@ -110,8 +110,8 @@ impl Group {
             if let Step::Txn(_, step) = &step {
                 self.yield_to_expiry(step).await;
             }
-            let led = if step.needs_time() { Some(Box::pin(self.reading()).await?) } else { None };
-            let holder = match self.inner.proposer.step(step, after, led, patience).await {
+            let timestamp = if step.needs_time() { Some(Box::pin(self.lease_timestamp()).await?) } else { None };
+            let holder = match self.inner.proposer.step(step, after, timestamp, patience).await {
                 Ok((StepReply::Locked(holder), Some(returned))) => {
                     step = *returned;
                     holder

@@ -14,7 +14,7 @@ fn proposal(key: &'static str, queued: &AtomicUsize) -> (Proposal, oneshot::Rece
         Proposal::Step(Queued {
             step: Step::Write(write),
             after: Version::ZERO,
-            led: None,
+            timestamp: None,
             bytes,
             since: Instant::now(),
             patience: None,

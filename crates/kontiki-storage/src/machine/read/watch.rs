@@ -120,7 +120,7 @@ impl MachineReader {
                 (None, _) => None,
                 (_, Flags::Ends(Lifetime::Leased(lease))) => Some(Ttl::Leased(lease)),
                 (_, Flags::Ends(Lifetime::Timed { .. })) => {
-                    let (record, ends) = (Ends::timed(engine, key)?, self.ends());
+                    let (record, ends) = (Ends::deadline_record(engine, key)?, self.ends());
                     let table = ends.lock();
                     // The deadline record is missing if the key has expired since the read.
                     let deadline = record.map_or(0, |record| table.deadline_of(key, record));

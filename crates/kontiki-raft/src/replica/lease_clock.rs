@@ -1,4 +1,4 @@
-//! The lease clock of a partition (`LedTime`): the number of milliseconds for which the partition has had a leader that
+//! The lease clock of a partition (`LeaseClock`): the number of milliseconds for which the partition has had a leader that
 //! could accept renewals. It does not use the wall clock.
 //!
 //! Every replica advances its own lease clock by its monotonic clock. A follower resets its clock to each timestamp that it
@@ -19,20 +19,20 @@ use crate::base::type_config::LeaderId;
 
 /// The most that one tick adds to the lease clock. A longer gap means that the process was paused, and could not receive renewals
 /// in the meantime.
-const TURN_MAX: Duration = Duration::from_millis(200);
+const TICK_MAX: Duration = Duration::from_millis(200);
 /// Two lease clocks agree if they differ by at most this much.
 pub(crate) const TOLERANCE: Duration = Duration::from_secs(1);
 
 /// A timestamp of a leader's lease clock. Only the same leader may write it to the log, and only in the same term, because a
 /// later leader's clock may be further ahead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Reading {
+pub(crate) struct LeaseTimestamp {
     pub(crate) leader: LeaderId,
     pub(crate) ms: u64,
 }
 
 /// The replica's state that a clock tick takes as input.
-pub(crate) struct Seen {
+pub(crate) struct TickInput {
     /// On a leader that has applied an entry of its own term: its leader id, and how long ago a majority confirmed it.
     pub(crate) leads: Option<(LeaderId, Duration)>,
     /// The highest timestamp applied from the log. It must be read after `leads`.
@@ -59,26 +59,26 @@ pub(crate) enum Comparison {
 }
 
 /// The lease clock of one replica.
-pub(crate) struct LedTime {
+pub(crate) struct LeaseClock {
     /// The clock pauses once this much time has passed since a follower last heard from its leader, or since a majority last
     /// confirmed a leader. It also pauses once an entry has waited this long to be applied.
-    patience: Duration,
+    pause_after: Duration,
     /// Whether a message from the leader has arrived since the last tick.
     was_heard: AtomicBool,
-    count: Mutex<Count>,
+    state: Mutex<ClockState>,
 }
 
 #[derive(Default)]
-struct Count {
-    led: Duration,
-    turned_at: Option<Instant>,
+struct ClockState {
+    value: Duration,
+    ticked_at: Option<Instant>,
     heard_at: Option<Instant>,
     applied_at: Option<u64>,
     /// The index of the log entry that is waiting to be applied, and when it began to wait.
     awaited: Option<(u64, Instant)>,
     leads: Option<LeaderId>,
-    /// How long the clock has been paused on a leader since `take_stood` was last called.
-    stood: Duration,
+    /// How long the clock has been paused on a leader since `take_paused` was last called.
+    paused: Duration,
     /// The term in which this clock last agreed with the leader's. `missed` is how long the clock has been paused since
     /// then.
     agreed_in: Option<u64>,
@@ -87,9 +87,9 @@ struct Count {
     proposed_as: Option<LeaderId>,
 }
 
-impl LedTime {
-    pub(crate) fn new(patience: Duration) -> Self {
-        Self { patience, was_heard: AtomicBool::new(false), count: Mutex::default() }
+impl LeaseClock {
+    pub(crate) fn new(pause_after: Duration) -> Self {
+        Self { pause_after, was_heard: AtomicBool::new(false), state: Mutex::default() }
     }
 
     /// Records that a message from the leader has arrived.
@@ -98,81 +98,81 @@ impl LedTime {
     }
 
     /// Advances the clock by the time since the last tick. On a leader, returns the timestamp.
-    pub(crate) fn turn(&self, look: impl FnOnce() -> Seen) -> Option<Reading> {
-        let mut count = self.count.lock();
-        self.advance(&mut count, &look())
+    pub(crate) fn tick(&self, read_input: impl FnOnce() -> TickInput) -> Option<LeaseTimestamp> {
+        let mut state = self.state.lock();
+        self.advance(&mut state, &read_input())
     }
 
-    /// Like [`LedTime::turn`], for a timestamp that may be written to the log.
-    pub(crate) fn turn_for_log(&self, look: impl FnOnce() -> Seen) -> Option<Reading> {
-        let mut count = self.count.lock();
-        let reading = self.advance(&mut count, &look())?;
-        count.proposed_as = Some(reading.leader);
-        Some(reading)
+    /// Like [`LeaseClock::tick`], for a timestamp that may be written to the log.
+    pub(crate) fn tick_for_log(&self, read_input: impl FnOnce() -> TickInput) -> Option<LeaseTimestamp> {
+        let mut state = self.state.lock();
+        let timestamp = self.advance(&mut state, &read_input())?;
+        state.proposed_as = Some(timestamp.leader);
+        Some(timestamp)
     }
 
     /// On a follower that is in contact with its leader: returns the clock value as of the last tick, unless it is known to
     /// agree with the leader's.
     pub(crate) fn to_compare(&self, term: u64) -> Option<u64> {
-        let count = self.count.lock();
-        let follows = count.leads.is_none() && count.heard_at.is_some_and(|at| at.elapsed() <= self.patience);
-        (follows && (count.agreed_in != Some(term) || count.missed > TOLERANCE)).then(|| count.led.as_millis() as u64)
+        let state = self.state.lock();
+        let follows = state.leads.is_none() && state.heard_at.is_some_and(|at| at.elapsed() <= self.pause_after);
+        (follows && (state.agreed_in != Some(term) || state.missed > TOLERANCE)).then(|| state.value.as_millis() as u64)
     }
 
     /// Records that this clock agreed with the clock of the leader of `term`.
     pub(crate) fn note_agreed(&self, term: u64) {
-        let mut count = self.count.lock();
-        (count.agreed_in, count.missed) = (Some(term), Duration::ZERO);
+        let mut state = self.state.lock();
+        (state.agreed_in, state.missed) = (Some(term), Duration::ZERO);
     }
 
     /// On a leader: compares its own clock with the value that a follower read after it had applied `applied_index`.
     ///
     /// A higher value is adopted only if the follower had applied the last timestamp in the log, and this leader has not yet
     /// taken a timestamp to write to the log. The module's invariant then holds as if that follower had become the leader.
-    pub(crate) fn compare(&self, look: impl FnOnce() -> Seen, applied_index: u64, led_ms: u64) -> Comparison {
-        let mut count = self.count.lock();
-        let (seen, theirs) = (look(), Duration::from_millis(led_ms));
-        let Some(own) = self.advance(&mut count, &seen) else { return Comparison::Later };
-        if theirs.abs_diff(count.led) <= TOLERANCE {
+    pub(crate) fn compare(&self, read_input: impl FnOnce() -> TickInput, applied_index: u64, led_ms: u64) -> Comparison {
+        let mut state = self.state.lock();
+        let (input, theirs) = (read_input(), Duration::from_millis(led_ms));
+        let Some(own) = self.advance(&mut state, &input) else { return Comparison::Later };
+        if theirs.abs_diff(state.value) <= TOLERANCE {
             return Comparison::Agreed;
         }
-        if theirs > count.led && count.proposed_as != Some(own.leader) {
-            if applied_index < seen.applied_at {
+        if theirs > state.value && state.proposed_as != Some(own.leader) {
+            if applied_index < input.applied_at {
                 return Comparison::Later;
             }
-            count.led = theirs;
+            state.value = theirs;
         }
         Comparison::Record
     }
 
-    fn advance(&self, count: &mut Count, seen: &Seen) -> Option<Reading> {
+    fn advance(&self, state: &mut ClockState, input: &TickInput) -> Option<LeaseTimestamp> {
         let now = Instant::now();
         if self.was_heard.swap(false, Ordering::Relaxed) {
-            count.heard_at = Some(now);
+            state.heard_at = Some(now);
         }
-        let passed = count.turned_at.replace(now).map_or(Duration::ZERO, |before| now - before);
-        let silence = seen.leads.map(|(_, ago)| ago).or(count.heard_at.map(|at| now - at)).filter(|_| !seen.is_sealed);
+        let passed = state.ticked_at.replace(now).map_or(Duration::ZERO, |before| now - before);
+        let silence = input.leads.map(|(_, ago)| ago).or(state.heard_at.map(|at| now - at)).filter(|_| !input.is_sealed);
         // Heartbeats need no disk, but lease renewals do. Contact between replicas therefore does not prove that lease holders
         // can renew, so also check that entries are being applied.
-        let since = |index| count.awaited.filter(|(known, _)| *known == index).map_or(now, |(_, since)| since);
-        let awaited = seen.awaited.map(|index| (index, since(index)));
-        let is_stalled = seen.disk_hangs || awaited.is_some_and(|(_, since)| now - since > self.patience);
-        count.awaited = awaited;
-        let runs = !is_stalled && silence.is_some_and(|silence| silence <= self.patience);
-        let counted = if runs { passed.min(TURN_MAX) } else { Duration::ZERO };
-        let leads = seen.leads.map(|(leader, _)| leader);
-        let has_led = leads.is_some() && leads == count.leads;
-        let is_news = count.applied_at.replace(seen.applied_at) != Some(seen.applied_at);
-        count.led = if is_news && !has_led { Duration::from_millis(seen.applied_ms) } else { count.led + counted };
-        count.stood += if has_led { passed - counted } else { Duration::ZERO };
-        count.missed += passed - counted;
-        count.leads = leads;
-        leads.map(|leader| Reading { leader, ms: count.led.as_millis() as u64 })
+        let since = |index| state.awaited.filter(|(known, _)| *known == index).map_or(now, |(_, since)| since);
+        let awaited = input.awaited.map(|index| (index, since(index)));
+        let is_stalled = input.disk_hangs || awaited.is_some_and(|(_, since)| now - since > self.pause_after);
+        state.awaited = awaited;
+        let runs = !is_stalled && silence.is_some_and(|silence| silence <= self.pause_after);
+        let counted = if runs { passed.min(TICK_MAX) } else { Duration::ZERO };
+        let leads = input.leads.map(|(leader, _)| leader);
+        let has_led = leads.is_some() && leads == state.leads;
+        let is_news = state.applied_at.replace(input.applied_at) != Some(input.applied_at);
+        state.value = if is_news && !has_led { Duration::from_millis(input.applied_ms) } else { state.value + counted };
+        state.paused += if has_led { passed - counted } else { Duration::ZERO };
+        state.missed += passed - counted;
+        state.leads = leads;
+        leads.map(|leader| LeaseTimestamp { leader, ms: state.value.as_millis() as u64 })
     }
 
     /// Returns how long the clock has been paused while this replica was the leader, since the last call.
-    pub(crate) fn take_stood(&self) -> Duration {
-        std::mem::take(&mut self.count.lock().stood)
+    pub(crate) fn take_paused(&self) -> Duration {
+        std::mem::take(&mut self.state.lock().paused)
     }
 }
 
@@ -182,38 +182,39 @@ mod tests {
 
     use super::*;
 
-    const TURN: Duration = Duration::from_millis(100);
+    const TICK: Duration = Duration::from_millis(100);
 
-    const IDLE: Seen = Seen { leads: None, applied_ms: 5000, applied_at: 1, is_sealed: false, awaited: None, disk_hangs: false };
+    const IDLE: TickInput =
+        TickInput { leads: None, applied_ms: 5000, applied_at: 1, is_sealed: false, awaited: None, disk_hangs: false };
 
-    fn turn(time: &LedTime, leads: Option<(u64, Duration)>, (applied_ms, applied_at): (u64, u64)) -> Option<u64> {
+    fn tick(time: &LeaseClock, leads: Option<(u64, Duration)>, (applied_ms, applied_at): (u64, u64)) -> Option<u64> {
         let leads = leads.map(|(term, ago)| (LeaderId { term, node_id: 1 }, ago));
-        time.turn(|| Seen { leads, applied_ms, applied_at, ..IDLE }).map(|reading| reading.ms)
+        time.tick(|| TickInput { leads, applied_ms, applied_at, ..IDLE }).map(|timestamp| timestamp.ms)
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_leader_counts_no_time_in_which_it_takes_no_renewal() {
-        let time = LedTime::new(6 * TURN);
-        assert_eq!(turn(&time, Some((1, Duration::ZERO)), (5000, 1)), Some(5000));
-        for (passes, confirmed, expected) in [(TURN, TURN, 5100), (50 * TURN, TURN, 5300), (TURN, 7 * TURN, 5300)] {
+        let time = LeaseClock::new(6 * TICK);
+        assert_eq!(tick(&time, Some((1, Duration::ZERO)), (5000, 1)), Some(5000));
+        for (passes, confirmed, expected) in [(TICK, TICK, 5100), (50 * TICK, TICK, 5300), (TICK, 7 * TICK, 5300)] {
             advance(passes).await;
-            assert_eq!(turn(&time, Some((1, confirmed)), (5000, expected)), Some(expected));
+            assert_eq!(tick(&time, Some((1, confirmed)), (5000, expected)), Some(expected));
         }
-        advance(TURN).await;
-        let leads = Some((LeaderId { term: 1, node_id: 1 }, TURN));
-        let sealed = time.turn(|| Seen { leads, applied_at: 5300, is_sealed: true, ..IDLE });
-        assert_eq!((sealed.map(|reading| reading.ms), time.take_stood()), (Some(5300), 50 * TURN));
+        advance(TICK).await;
+        let leads = Some((LeaderId { term: 1, node_id: 1 }, TICK));
+        let sealed = time.tick(|| TickInput { leads, applied_at: 5300, is_sealed: true, ..IDLE });
+        assert_eq!((sealed.map(|timestamp| timestamp.ms), time.take_paused()), (Some(5300), 50 * TICK));
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_clock_pauses_while_nothing_is_applied_or_the_disk_hangs() {
-        let time = LedTime::new(6 * TURN);
+        let time = LeaseClock::new(6 * TICK);
         let leads = Some((LeaderId { term: 1, node_id: 1 }, Duration::ZERO));
         let after_ten_ticks = async |awaited: fn(u64) -> Option<u64>, disk_hangs| {
             let mut ms = None;
             for tick in 0..10 {
-                advance(TURN).await;
-                ms = time.turn(|| Seen { leads, awaited: awaited(tick), disk_hangs, ..IDLE }).map(|reading| reading.ms);
+                advance(TICK).await;
+                ms = time.tick(|| TickInput { leads, awaited: awaited(tick), disk_hangs, ..IDLE }).map(|timestamp| timestamp.ms);
             }
             ms
         };
@@ -226,36 +227,36 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_new_leader_goes_on_from_the_last_reading_by_what_it_has_heard_since() {
         for (last, expected) in [((5000, 1), 6700), ((5000, 2), 5000)] {
-            let time = LedTime::new(6 * TURN);
-            assert_eq!(turn(&time, None, (5000, 1)), None);
+            let time = LeaseClock::new(6 * TICK);
+            assert_eq!(tick(&time, None, (5000, 1)), None);
             for number in 0..40 {
-                advance(TURN).await;
+                advance(TICK).await;
                 if number < 10 {
                     time.note_heard();
                 }
-                turn(&time, None, (5000, 1));
+                tick(&time, None, (5000, 1));
             }
-            advance(TURN).await;
-            assert_eq!(turn(&time, Some((2, Duration::ZERO)), last), Some(expected));
+            advance(TICK).await;
+            assert_eq!(tick(&time, Some((2, Duration::ZERO)), last), Some(expected));
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_leader_adopts_a_higher_count_only_if_no_reading_can_have_come_between() {
         let leads = Some((LeaderId { term: 2, node_id: 1 }, Duration::ZERO));
-        let look = || Seen { leads, applied_at: 7, ..IDLE };
-        let time = LedTime::new(6 * TURN);
+        let read_input = || TickInput { leads, applied_at: 7, ..IDLE };
+        let time = LeaseClock::new(6 * TICK);
         for (applied_index, theirs, verdict, own) in [
             (7, 5900, Comparison::Agreed, 5000),
             (7, 1000, Comparison::Record, 5000),
             (6, 30_000, Comparison::Later, 5000),
             (7, 30_000, Comparison::Record, 30_000),
         ] {
-            assert_eq!(time.compare(look, applied_index, theirs), verdict);
-            assert_eq!(time.turn(look).map(|reading| reading.ms), Some(own));
+            assert_eq!(time.compare(read_input, applied_index, theirs), verdict);
+            assert_eq!(time.tick(read_input).map(|timestamp| timestamp.ms), Some(own));
         }
-        time.turn_for_log(look);
-        assert_eq!(time.compare(look, 7, 50_000), Comparison::Record);
-        assert_eq!(time.turn(look).map(|reading| reading.ms), Some(30_000));
+        time.tick_for_log(read_input);
+        assert_eq!(time.compare(read_input, 7, 50_000), Comparison::Record);
+        assert_eq!(time.tick(read_input).map(|timestamp| timestamp.ms), Some(30_000));
     }
 }

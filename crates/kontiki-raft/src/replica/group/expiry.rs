@@ -1,5 +1,5 @@
-//! Reads the lease clock (`led_time`), which runs only while the partition has a leader and a quorum. Proposes the commands that
-//! depend on that clock: lease renewals, and the expiry of leases and of keys with a TTL.
+//! Reads the lease clock (`lease_clock`), which runs only while the partition has a leader and a quorum. Proposes the commands
+//! that depend on that clock: lease renewals, and the expiry of leases and of keys with a TTL.
 
 use kontiki_storage::locks::Locks;
 use kontiki_types::lease::{EndStep, LeaseId};
@@ -11,30 +11,30 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use super::{Group, unexpected};
 use crate::replica::claims::Claim;
 use crate::replica::leadership::SETTLED_WITHIN;
-use crate::replica::led_time::{Comparison, Reading, Seen, TOLERANCE};
+use crate::replica::lease_clock::{Comparison, LeaseTimestamp, TOLERANCE, TickInput};
 
 /// Renewals wait for the next multiple of this interval, so that they share log entries.
 const RENEWALS_EVERY: Duration = Duration::from_millis(50);
 /// How long the leader waits for transactions to release their locks on keys that are due to expire.
-const WAY_WITHIN: Duration = Duration::from_millis(100);
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a leadership transfer waits for the lease clock to be written to the log.
-const RECORD_WITHIN: Duration = Duration::from_millis(200);
+const RECORD_TIMEOUT: Duration = Duration::from_millis(200);
 /// How often a new leader polls whether it has applied its first entry. No single event signals that.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_EVERY: Duration = Duration::from_millis(5);
 
 impl Group {
     /// Advances the lease clock, and returns its value in ms if this replica is the leader. The node calls this ten times a
     /// second on every replica that has leases or keys with a TTL.
     pub fn turn_led_time(&self) -> Option<u64> {
-        self.inner.led_time.turn(|| self.seen_for_led_time()).map(|reading| reading.ms)
+        self.inner.lease_clock.tick(|| self.lease_clock_input()).map(|timestamp| timestamp.ms)
     }
 
     /// Returns how long the lease clock has been paused while this replica was the leader, since the last call.
     pub fn take_time_stood(&self) -> Duration {
-        self.inner.led_time.take_stood()
+        self.inner.lease_clock.take_paused()
     }
 
-    fn seen_for_led_time(&self) -> Seen {
+    fn lease_clock_input(&self) -> TickInput {
         let leader = || self.inner.raft.metrics().borrow_watched().vote.leader_id;
         let (before, confirmed_ago) = (leader(), self.confirmed_ago());
         let leads = confirmed_ago.filter(|_| leader() == before).map(|ago| (before, ago));
@@ -43,16 +43,16 @@ impl Group {
         let awaited = self.log().last_index().is_some_and(|last| last >= next).then_some(next);
         let disk_hangs = self.disk().hang().is_some();
         let table = ends.lock();
-        Seen { leads, applied_ms: table.led_ms(), applied_at: table.read_at_index(), is_sealed, awaited, disk_hangs }
+        TickInput { leads, applied_ms: table.led_ms(), applied_at: table.read_at_index(), is_sealed, awaited, disk_hangs }
     }
 
-    fn term_for_led_time(&self) -> u64 {
+    fn term_for_lease_clock(&self) -> u64 {
         self.inner.raft.metrics().borrow_watched().current_term
     }
 
     /// Returns whether this replica is a follower whose lease clock may differ from its leader's.
     pub fn doubts_led_time(&self) -> bool {
-        self.inner.led_time.to_compare(self.term_for_led_time()).is_some()
+        self.inner.lease_clock.to_compare(self.term_for_lease_clock()).is_some()
     }
 
     /// On a follower whose lease clock may differ from its leader's: has the leader compare the two clocks, and returns
@@ -62,12 +62,12 @@ impl Group {
         ask: impl FnOnce(u64, u64) -> F,
     ) -> Result<bool, CallError> {
         // Read the index first, so that the clock value reflects every timestamp in the log up to that index.
-        let (term, applied_index) = (self.term_for_led_time(), self.inner.reader.applied_index());
+        let (term, applied_index) = (self.term_for_lease_clock(), self.inner.reader.applied_index());
         self.turn_led_time();
-        let Some(led_ms) = self.inner.led_time.to_compare(term) else { return Ok(true) };
+        let Some(led_ms) = self.inner.lease_clock.to_compare(term) else { return Ok(true) };
         let is_agreed = ask(applied_index, led_ms).await?;
         if is_agreed {
-            self.inner.led_time.note_agreed(term);
+            self.inner.lease_clock.note_agreed(term);
         }
         Ok(is_agreed)
     }
@@ -76,7 +76,7 @@ impl Group {
     /// written to the log.
     pub async fn compare_led_time(&self, applied_index: u64, led_ms: u64) -> Result<bool, CallError> {
         self.leads().await?;
-        let comparison = self.inner.led_time.compare(|| self.seen_for_led_time(), applied_index, led_ms);
+        let comparison = self.inner.lease_clock.compare(|| self.lease_clock_input(), applied_index, led_ms);
         if comparison == Comparison::Record {
             self.end_step(self.descriptor().epoch, EndStep::Time).await?;
         }
@@ -85,7 +85,7 @@ impl Group {
 
     /// Writes the lease clock's value to the log before a leadership transfer. The next leader may have just restarted, in which
     /// case its own lease clock is behind.
-    pub(crate) async fn pass_on_led_time(&self) {
+    pub(crate) async fn record_lease_clock(&self) {
         // On a stalled disk the entry might never be written, and would delay the transfer.
         if !self.inner.reader.has_ends() || self.disk().stalled_us() > 0 {
             return;
@@ -98,23 +98,23 @@ impl Group {
         };
         if is_due {
             // A failure only makes leases last longer, and must not stop the transfer.
-            let _ = timeout(RECORD_WITHIN, Box::pin(self.end_step(self.descriptor().epoch, EndStep::Time))).await;
+            let _ = timeout(RECORD_TIMEOUT, Box::pin(self.end_step(self.descriptor().epoch, EndStep::Time))).await;
         }
     }
 
     /// Returns the current timestamp of the lease clock. A new leader has none until it has applied the timestamps that
     /// previous leaders logged.
-    pub(super) async fn reading(&self) -> Result<Reading, CallError> {
-        let reading = async {
+    pub(super) async fn lease_timestamp(&self) -> Result<LeaseTimestamp, CallError> {
+        let timestamp = async {
             loop {
-                if let Some(reading) = self.inner.led_time.turn_for_log(|| self.seen_for_led_time()) {
-                    return Ok(reading);
+                if let Some(timestamp) = self.inner.lease_clock.tick_for_log(|| self.lease_clock_input()) {
+                    return Ok(timestamp);
                 }
                 self.leads().await?;
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_EVERY).await;
             }
         };
-        timeout(2 * SETTLED_WITHIN, reading)
+        timeout(2 * SETTLED_WITHIN, timestamp)
             .await
             .map_err(|_| self.late("the leader has not applied its log", 2 * SETTLED_WITHIN))?
     }
@@ -132,9 +132,9 @@ impl Group {
         if !self.inner.proposer.allows(Level::CATCH_UP) || own.is_pinned() || self.inner.reader.ends().lock().tracks_grants() {
             return;
         }
-        let Ok(reading) = self.reading().await else { return };
+        let Ok(timestamp) = self.lease_timestamp().await else { return };
         let step = Step::Ends(own.epoch, Box::new(EndStep::TrackGrants));
-        let _ = self.inner.proposer.step(step, Version::ZERO, Some(reading), None).await;
+        let _ = self.inner.proposer.step(step, Version::ZERO, Some(timestamp), None).await;
     }
 
     /// Delays new transactions on expiring keys, and waits briefly for existing locks on those keys. Otherwise, overlapping
@@ -146,7 +146,7 @@ impl Group {
         let keys = keys();
         let claim = self.inner.expiry_claims.add(keys.clone());
         // A timeout is ignored. Keys that are still locked expire in a later attempt.
-        let _ = self.await_locks(Instant::now() + WAY_WITHIN, |locks| !locks_any(locks, &keys)).await;
+        let _ = self.await_locks(Instant::now() + LOCK_RELEASE_TIMEOUT, |locks| !locks_any(locks, &keys)).await;
         Some(claim)
     }
 

@@ -17,7 +17,7 @@ use crate::schema::Key;
 
 impl ApplyContext<'_, '_> {
     /// Runs one expiry or renewal step.
-    pub(super) fn end_step(&mut self, stamp_ms: u64, epoch: Epoch, step: &EndStep) -> Result<StepReply, Stop> {
+    pub(super) fn expiry_step(&mut self, stamp_ms: u64, epoch: Epoch, step: &EndStep) -> Result<StepReply, Stop> {
         self.check_epoch(epoch)?;
         match step {
             EndStep::Time => Ok(StepReply::Done),
@@ -26,8 +26,8 @@ impl ApplyContext<'_, '_> {
                 let version = self.next_version(stamp_ms)?;
                 let mut ended = (0, 0);
                 for lease in leases {
-                    let is_over = self.state.ends.lock().is_over(*lease);
-                    ended.0 += u64::from(is_over && self.end_lease(*lease, version)?);
+                    let is_expired = self.state.ends.lock().is_expired(*lease);
+                    ended.0 += u64::from(is_expired && self.remove_lease(*lease, version)?);
                 }
                 for key in keys {
                     ended.1 += u64::from(self.expire_key(key, version)?);
@@ -38,8 +38,8 @@ impl ApplyContext<'_, '_> {
                 let version = self.next_version(stamp_ms)?;
                 let mut ended = 0;
                 for lease in leases {
-                    let is_meant = self.state.ends.lock().is_guest_since(*lease, *asked_at);
-                    ended += u64::from(is_meant && self.end_lease(*lease, version)?);
+                    let is_meant = self.state.ends.lock().is_remote_since(*lease, *asked_at);
+                    ended += u64::from(is_meant && self.remove_lease(*lease, version)?);
                 }
                 Ok(StepReply::Ended { leases: ended, keys: 0 })
             }
@@ -85,15 +85,15 @@ impl ApplyContext<'_, '_> {
 
     /// Expires a lease whose deadline has passed, before a transaction locks it. Otherwise a series of overlapping
     /// transactions would keep it alive without a renewal.
-    pub(super) fn expire_if_over(&mut self, stamp_ms: u64, lease: LeaseId) -> Result<(), Stop> {
+    pub(super) fn expire_if_due(&mut self, stamp_ms: u64, lease: LeaseId) -> Result<(), Stop> {
         let table = self.state.ends.lock();
-        if !table.is_over(lease) {
+        if !table.is_expired(lease) {
             return Ok(());
         }
         self.check_lease_free(lease, table.keys_of(lease))?;
         drop(table);
         let version = self.next_version(stamp_ms)?;
-        self.end_lease(lease, version)?;
+        self.remove_lease(lease, version)?;
         Ok(())
     }
 
@@ -104,7 +104,7 @@ impl ApplyContext<'_, '_> {
             let (Op::Add { key, .. } | Op::PutKeepingTtl { key, .. }) = op else { continue };
             let lease = self.state.ends.lock().lease_of(key);
             if let Some((lease, _)) = lease {
-                self.expire_if_over(stamp_ms, lease)?;
+                self.expire_if_due(stamp_ms, lease)?;
             } else if self.state.has_ends {
                 self.expire_key(key, self.next_version(stamp_ms)?)?;
             }
@@ -123,7 +123,7 @@ impl ApplyContext<'_, '_> {
 
     /// Removes a lease and deletes its keys, unless a transaction has locked the lease or one of the keys. Returns whether
     /// it did.
-    fn end_lease(&mut self, lease: LeaseId, version: Version) -> Result<bool, Fault> {
+    fn remove_lease(&mut self, lease: LeaseId, version: Version) -> Result<bool, Fault> {
         if self.state.pinned.is_some() {
             return self.revoke(lease).map(|()| true);
         }
@@ -141,7 +141,7 @@ impl ApplyContext<'_, '_> {
         let record = match self.timed.get(key) {
             _ if !self.state.descriptor.range.contains(key) => None,
             Some(pending) => *pending,
-            None => Ends::timed(self.engine, key)?,
+            None => Ends::deadline_record(self.engine, key)?,
         };
         let mut table = self.state.ends.lock();
         let deadline = record.map(|record| table.deadline_of(key, record));

@@ -71,7 +71,7 @@ impl Table {
     /// Returns whether the leader must scan the deadline records: some keys that expire by `upto_ms` may not be in memory,
     /// and there is room for more.
     pub fn needs_walk(&self, upto_ms: u64) -> bool {
-        self.led.is_some_and(|led| led.latest > 0)
+        self.lease_clock.is_some_and(|state| state.latest > 0)
             && self.soon.as_ref().is_none_or(|soon| soon.until < upto_ms && soon.bytes <= SOON_BYTES_MAX / 2)
     }
 
@@ -93,10 +93,10 @@ impl Table {
     }
 
     /// Gives a key a deadline, and returns its deadline record.
-    pub(crate) fn time(&mut self, key: &[u8], version: Version, ttl_ms: u64, batch: &mut Batch) -> (Version, u64) {
+    pub(crate) fn set_ttl(&mut self, key: &[u8], version: Version, ttl_ms: u64, batch: &mut Batch) -> (Version, u64) {
         let deadline = self.led_ms().saturating_add(ttl_ms);
-        if self.led.is_none_or(|led| led.latest < deadline) {
-            self.change_led(batch, |led| led.latest = deadline);
+        if self.lease_clock.is_none_or(|state| state.latest < deadline) {
+            self.update_lease_clock(batch, |state| state.latest = deadline);
         }
         batch.put(&Key::Timed { key }.encode(), &encoding::encode(&(version, deadline)));
         self.note_soon(key, Some(deadline));
@@ -142,7 +142,7 @@ impl Table {
 
 impl Ends {
     /// Reads the deadline record of a key.
-    pub(crate) fn timed(engine: &dyn Engine, key: &[u8]) -> Result<Option<(Version, u64)>, Fault> {
+    pub(crate) fn deadline_record(engine: &dyn Engine, key: &[u8]) -> Result<Option<(Version, u64)>, Fault> {
         let key = Key::Timed { key }.encode();
         engine.get(&key)?.map(|record| decode(&key, &record)).transpose()
     }
