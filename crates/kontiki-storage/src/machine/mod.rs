@@ -17,7 +17,7 @@
 //! - `read` reads at a version. New records are in the engine briefly before they are published, but no reader sees them,
 //!   because readers read at the published clock. So reads need neither an engine snapshot nor apply's lock.
 //! - `survey` pre-scans the ranges that an apply will read, so that the apply can skip their deleted keys.
-//! - `tail` is the event buffer, which keeps the newest rows for watchers.
+//! - `event_buffer` keeps the newest rows for watchers.
 //!
 //! **Invariant:** nothing here reads the time, a random number or a setting. The limits that affect a reply are part of the
 //! replicated format, because all replicas must use the same ones.
@@ -29,6 +29,7 @@ mod check;
 mod conditions;
 mod destroy;
 mod digest;
+mod event_buffer;
 mod expiry;
 mod export;
 mod header;
@@ -42,7 +43,6 @@ mod reshape;
 mod row_cache;
 mod sessions;
 mod survey;
-mod tail;
 mod txn;
 mod update;
 mod write;

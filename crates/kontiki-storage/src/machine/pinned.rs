@@ -14,7 +14,7 @@ use kontiki_types::txn::StepReply;
 use kontiki_types::{Fault, NamespaceId, Reject, RequestId, Version, encoding, key};
 
 use super::apply::{ApplyContext, Stop};
-use crate::pinned::{self, Head, Pairs, RECENT_BYTES_MAX, Ran, Stage, revision_of, version_of};
+use crate::pinned::{self, Head, Pairs, RECENT_BYTES_MAX, Stage, TxnOutcome, revision_of, version_of};
 use crate::record;
 use crate::schema::Key;
 use crate::sessions::{Admission, Outcome};
@@ -25,7 +25,7 @@ const TRIM_REVISIONS: Revision = 4096;
 /// The maximum number of etcd member records, which are all stored in one engine record. Part of the replicated format.
 const MEMBERS_MAX: usize = NODES_EVER_MAX / 16;
 
-type Made = Result<Result<Body, Refusal>, Fault>;
+type ChangeOutcome = Result<Result<Body, Refusal>, Fault>;
 
 /// Returns a 32-bit hash of a change, so that a different change with the same request id is not mistaken for a retry. Part of
 /// the replicated format.
@@ -111,11 +111,16 @@ impl ApplyContext<'_, '_> {
         if self.state.ends.lock().is_full() { Err(Refusal::TableFull) } else { Ok(()) }
     }
 
-    fn run_at(&self, revision: Revision, txn: &Txn, check_lease: &dyn Fn(i64) -> Result<(), Refusal>) -> Result<Ran, Fault> {
+    fn run_at(
+        &self,
+        revision: Revision,
+        txn: &Txn,
+        check_lease: &dyn Fn(i64) -> Result<(), Refusal>,
+    ) -> Result<TxnOutcome, Fault> {
         pinned::run(&Stage { pairs: self.pairs(), revision, compacted: self.compacted(), check_lease }, txn)
     }
 
-    fn change(&mut self, change: &Change) -> Made {
+    fn change(&mut self, change: &Change) -> ChangeOutcome {
         let refusal = match change {
             Change::Import(step) => return Ok(self.import(step)?.map(|()| Body::Done)),
             Change::Trim => return self.trim().map(|is_done| Ok(Body::Trimmed(is_done))),
@@ -140,7 +145,7 @@ impl ApplyContext<'_, '_> {
         Ok(refusal.map_or(Ok(Body::Done), Err))
     }
 
-    fn transact(&mut self, txn: &Txn) -> Made {
+    fn transact(&mut self, txn: &Txn) -> ChangeOutcome {
         let check_lease = |lease| if self.has_lease(lease) { self.check_room() } else { Err(Refusal::LeaseNotFound) };
         Ok(self.run_at(self.revision(), txn, &check_lease)?.map(|(reply, events)| {
             self.note_range_deletes(&reply, &mut events.as_slice());

@@ -16,8 +16,8 @@ use kontiki_types::{CallError, Descriptor, Fault, KeyRange, Read, ReadReply, Rej
 use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard};
 
 use super::State;
+use super::event_buffer::EventBuffer;
 use super::row_cache::{Looked, RowCache};
-use super::tail::Tail;
 use crate::ends::Ends;
 use crate::engine::{Batch, Engine};
 use crate::locks::{Decisions, Locks};
@@ -31,7 +31,7 @@ pub(super) struct Published {
     pub(super) gate: RwLock<Gate>,
     pub(super) cache: Arc<RowCache>,
     /// The buffer of recent writes for watches. It is updated after `view`, so it may be one batch behind. Lock it before `view`.
-    tail: RwLock<Option<Tail>>,
+    event_buffer: RwLock<Option<EventBuffer>>,
     ends: RwLock<Ends>,
     /// The ids of the known sessions. They are updated after `view`, so they may be one batch behind.
     sessions: RwLock<Arc<BTreeSet<SessionId>>>,
@@ -103,12 +103,12 @@ impl View {
 impl Published {
     pub(super) fn new(state: &State, engine: Arc<dyn Engine>) -> Self {
         let cache = RowCache::new(state.clock, Arc::clone(engine.cache_budget()));
-        let (tail, ends) = (RwLock::default(), RwLock::new(state.ends.clone()));
+        let (event_buffer, ends) = (RwLock::default(), RwLock::new(state.ends.clone()));
         Self {
             view: RwLock::new(View::of(state)),
             gate: RwLock::new(Gate::Open(engine)),
             cache,
-            tail,
+            event_buffer,
             ends,
             sessions: RwLock::new(Arc::clone(state.sessions.ids())),
             recent: RwLock::default(),
@@ -124,8 +124,8 @@ impl Published {
             return self.replace(state);
         }
         self.cache.follow(state.clock, batch, || *self.view.write() = View::of(state));
-        if let Some(tail) = &mut *self.tail.write() {
-            tail.follow(batch, state.locks.closed(state.clock));
+        if let Some(event_buffer) = &mut *self.event_buffer.write() {
+            event_buffer.follow(batch, state.locks.closed(state.clock));
         }
         if !Arc::ptr_eq(&self.sessions.read(), state.sessions.ids()) {
             *self.sessions.write() = Arc::clone(state.sessions.ids());
@@ -137,8 +137,8 @@ impl Published {
         *self.ends.write() = state.ends.clone();
         *self.check.write() = Arc::clone(&state.check);
         self.cache.reset(state.clock, || *self.view.write() = View::of(state));
-        if let Some(tail) = &mut *self.tail.write() {
-            *tail = Tail::new(state.clock, state.locks.closed(state.clock), tail.bytes_max);
+        if let Some(event_buffer) = &mut *self.event_buffer.write() {
+            *event_buffer = EventBuffer::new(state.clock, state.locks.closed(state.clock), event_buffer.bytes_max);
         }
         *self.sessions.write() = Arc::clone(state.sessions.ids());
     }

@@ -9,7 +9,7 @@ use kontiki_types::pinned::{Block, Field, Op, OpReply, Order, Page, Range, Revis
 use kontiki_types::{Fault, KeyRange, key};
 use parking_lot::Mutex;
 
-use super::txn::{Ran, Stage, run};
+use super::txn::{Stage, TxnOutcome, run};
 
 /// The maximum number of cached counts. Each concurrent paginated list and each polled range needs an entry.
 const COUNTS_MAX: usize = 128;
@@ -35,7 +35,7 @@ pub(crate) struct Counts(Mutex<VecDeque<Count>>);
 
 impl Counts {
     /// Runs a read. If it reads a single range whose count is cached, the scan stops at the end of the requested page.
-    pub(crate) fn read(&self, stage: &Stage<'_>, txn: &Txn, growth: Growth<'_>) -> Result<Ran, Fault> {
+    pub(crate) fn read(&self, stage: &Stage<'_>, txn: &Txn, growth: Growth<'_>) -> Result<TxnOutcome, Fault> {
         let asked = match &txn.blocks[..] {
             [Block { compares, success, .. }] if compares.is_empty() => match &success[..] {
                 [Op::Range(asked)] if (asked.limit > 0 || asked.count_only) && !asked.skips_count => asked,

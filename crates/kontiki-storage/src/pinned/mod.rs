@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::counts::Counts;
 pub(crate) use self::history::{RECENT_BYTES_MAX, Recent, read_history, trim_history, write_history};
 pub(crate) use self::pairs::{Pairs, Pending};
-pub(crate) use self::txn::{Ran, Stage, run};
+pub(crate) use self::txn::{Stage, TxnOutcome, run};
 
 /// The metadata that a pinned (etcd-compatible) partition keeps in addition to its keys and leases. Stored as is.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -27,7 +27,7 @@ pub(crate) struct Stage<'a> {
 }
 
 /// A transaction's reply and the events of the revision that it creates, if any.
-pub(crate) type Ran = Result<(TxnReply, Vec<Event>), Refusal>;
+pub(crate) type TxnOutcome = Result<(TxnReply, Vec<Event>), Refusal>;
 
 enum Stop {
     Refused(Refusal),
@@ -59,7 +59,7 @@ struct Run<'a> {
 }
 
 /// Runs a transaction.
-pub(crate) fn run(stage: &Stage<'_>, txn: &Txn) -> Result<Ran, Fault> {
+pub(crate) fn run(stage: &Stage<'_>, txn: &Txn) -> Result<TxnOutcome, Fault> {
     if let Err(refusal) = txn.check() {
         return Ok(Err(refusal));
     }

@@ -1,4 +1,4 @@
-//! The reads that watches and the expiry loop make on a replica. The event buffer (`Tail`) and the engine's history answer the
+//! The reads that watches and the expiry loop make on a replica. The `EventBuffer` and the engine's history answer the
 //! same question: which rows were written after a given version and up to a *closed* version, at or below which no new row can
 //! appear?
 
@@ -14,34 +14,34 @@ use kontiki_types::{CallError, Fault, KeyRange, Read, Reject, Version};
 use super::{MachineReader, View, check_horizon};
 use crate::ends::Ends;
 use crate::engine::Engine;
-use crate::machine::tail::Tail;
+use crate::machine::event_buffer::EventBuffer;
 use crate::mvcc::{self, Between, Events, Flags};
 use crate::schema::Key;
 
 impl MachineReader {
     /// Sets the capacity of the event buffer, which keeps the newest rows in memory from now on. 0 disables the buffer.
     pub fn keep_tail(&self, bytes_max: usize) {
-        let mut kept = self.published.tail.write();
+        let mut kept = self.published.event_buffer.write();
         if bytes_max == 0 {
             *kept = None;
             return;
         }
         let View { clock, locks, .. } = self.published.view();
-        let tail = kept.get_or_insert_with(|| Tail::new(clock, locks.closed(clock), bytes_max));
-        tail.bytes_max = bytes_max;
-        tail.trim();
+        let buffer = kept.get_or_insert_with(|| EventBuffer::new(clock, locks.closed(clock), bytes_max));
+        buffer.bytes_max = bytes_max;
+        buffer.trim();
     }
 
     /// Returns the size of the event buffer, in bytes.
     pub fn tail_bytes(&self) -> usize {
-        self.published.tail.read().as_ref().map_or(0, |tail| tail.bytes)
+        self.published.event_buffer.read().as_ref().map_or(0, |buffer| buffer.bytes)
     }
 
     /// Returns the closed version: no new row can appear at or below it. It can lag behind the clock while a transaction is
     /// prepared.
     pub fn closed(&self) -> Version {
-        let of_tail = self.published.tail.read().as_ref().map(|tail| tail.closed);
-        of_tail.unwrap_or_else(|| {
+        let of_buffer = self.published.event_buffer.read().as_ref().map(|buffer| buffer.closed);
+        of_buffer.unwrap_or_else(|| {
             let view = self.published.view.read();
             view.locks.closed(view.clock)
         })
@@ -51,8 +51,8 @@ impl MachineReader {
     /// closed: no new row can appear at or below it. Returns `false`, without calling `each`, if the event buffer does not reach
     /// back to `after`.
     pub fn tail_keys(&self, after: Version, upto: Version, mut each: impl FnMut(&[u8], Version)) -> bool {
-        let tail = self.published.tail.read();
-        let Some(versions) = tail.as_ref().and_then(|tail| tail.between(after, upto)) else { return false };
+        let buffer = self.published.event_buffer.read();
+        let Some(versions) = buffer.as_ref().and_then(|buffer| buffer.between(after, upto)) else { return false };
         versions.flat_map(|(_, rows)| rows).for_each(|row| each(&row.key, row.version));
         true
     }
@@ -60,7 +60,7 @@ impl MachineReader {
     /// Returns one page of events, or `None` if that would need the engine.
     pub fn events_in_memory(&self, asked: &Between) -> Result<Option<Events>, CallError> {
         self.published.view.read().check_holds(&read_of(&asked.range))?;
-        let rows = if asked.filters.with_previous { None } else { self.tail_rows(asked) };
+        let rows = if asked.filters.with_previous { None } else { self.buffered_rows(asked) };
         Ok(rows.map(|(rows, upto)| mvcc::page_of_rows(None, asked, rows, upto)).transpose()?)
     }
 
@@ -74,7 +74,7 @@ impl MachineReader {
         if asked.after >= asked.upto {
             return Ok(Events { events: Vec::new(), reached: kontiki_types::watch::Frontier::even(asked.after) });
         }
-        self.read_kept(&asked.range, asked.after, |engine| match self.tail_rows(asked) {
+        self.read_kept(&asked.range, asked.after, |engine| match self.buffered_rows(asked) {
             Some((rows, upto)) => mvcc::page_of_rows(Some(engine), asked, rows, upto),
             None => mvcc::history(engine, asked),
         })
@@ -82,11 +82,11 @@ impl MachineReader {
 
     /// Returns about one page of events from the event buffer, and the version up to which they are complete. The events of one
     /// version are never split.
-    fn tail_rows(&self, asked: &Between) -> Option<(Vec<Event>, Version)> {
-        let tail = self.published.tail.read();
-        let tail = tail.as_ref().filter(|tail| asked.upto <= tail.closed)?;
+    fn buffered_rows(&self, asked: &Between) -> Option<(Vec<Event>, Version)> {
+        let buffer = self.published.event_buffer.read();
+        let buffer = buffer.as_ref().filter(|buffer| asked.upto <= buffer.closed)?;
         let (mut found, mut bytes, mut looked_at) = (Vec::new(), 0, 0);
-        for (version, rows) in tail.between(asked.after, asked.upto)? {
+        for (version, rows) in buffer.between(asked.after, asked.upto)? {
             let inside = rows[rows.partition_point(|row| row.key < asked.range.start)..].iter();
             for row in inside.take_while(|row| asked.range.contains(&row.key)) {
                 (bytes, looked_at) = (bytes + row.size_bytes(), looked_at + 1);

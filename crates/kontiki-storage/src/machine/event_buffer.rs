@@ -16,7 +16,7 @@ const ROW_BYTES: usize = 192;
 
 /// The event buffer of one replica.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(super) struct EventBuffer {
     /// The rows, grouped by version and sorted by key within each version. Keys include their namespace prefix.
     rows: BTreeMap<Version, Vec<Event>>,
     /// The buffer holds every row above this version.
@@ -27,7 +27,7 @@ pub(super) struct Tail {
     pub(super) bytes_max: usize,
 }
 
-impl Tail {
+impl EventBuffer {
     /// Creates an empty buffer for a replica with this clock.
     pub(super) fn new(clock: Version, closed: Version, bytes_max: usize) -> Self {
         Self { rows: BTreeMap::new(), since: clock, closed, bytes: 0, bytes_max }
