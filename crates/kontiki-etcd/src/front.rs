@@ -22,7 +22,7 @@ const AGAIN_AFTER: Duration = Duration::from_millis(100);
 const REFUSED_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// The time within which a new cluster normally has created the namespace for etcd. After that, a warning is logged, and repeated
 /// at ten times this interval.
-const TELL_AFTER: Duration = Duration::from_secs(10);
+const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// The etcd front end of one node. Cheap to clone.
 #[derive(Clone)]
@@ -48,7 +48,7 @@ impl Front {
                 // namespace are still renewing.
                 let own = Settings { seed: settings.seed.wrapping_add(served), ..settings.clone() };
                 let store = Arc::new(Store::new(host.clone(), own, client, stopping.child_token()));
-                let denied = store.keep_up(|| drop(opened.send_replace(Opened::Yes(store.clone())))).await;
+                let denied = store.run_background_tasks(|| drop(opened.send_replace(Opened::Yes(store.clone())))).await;
                 tracing::warn!("the namespace of etcd is not served any more: {denied}");
                 opened.send_replace(Opened::Refused(denied.to_string()));
                 store.ended.cancel();
@@ -63,7 +63,7 @@ impl Front {
 
     async fn find(&self, has_served: bool) -> Client {
         let Current { host, settings: Settings { namespace, .. }, opened, .. } = &*self.current;
-        let mut tell_at = Instant::now() + TELL_AFTER;
+        let mut warn_at = Instant::now() + WARN_AFTER;
         loop {
             if let Some(id) = host.pinned(namespace) {
                 return self.client.in_namespace(id);
@@ -75,9 +75,9 @@ impl Front {
             let (is_refused, why) =
                 (matches!(error.kind(), ErrorKind::Invalid | ErrorKind::NoNamespace), error.message().to_owned());
             let was_refused = matches!(*opened.borrow(), Opened::Refused(_));
-            if Instant::now() >= tell_at || (is_refused && !was_refused) {
+            if Instant::now() >= warn_at || (is_refused && !was_refused) {
                 tracing::warn!(namespace, "etcd clients are not served yet: {why}");
-                tell_at = Instant::now() + 10 * TELL_AFTER;
+                warn_at = Instant::now() + 10 * WARN_AFTER;
             }
             opened.send_replace(if is_refused { Opened::Refused(why) } else { Opened::NotYet(why) });
             sleep(if is_refused { REFUSED_AGAIN_AFTER } else { AGAIN_AFTER }).await;

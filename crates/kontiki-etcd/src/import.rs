@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
-use self::source::passes;
+use self::source::is_transient;
 pub use self::source::{Source, SourceOptions};
 use self::target::STEP_BYTES;
 pub use self::target::Target;
@@ -100,7 +100,7 @@ impl From<Error> for Break {
 struct Run<'a> {
     source: &'a mut Source,
     target: Target,
-    tell: &'a mut (dyn FnMut(Progress) + Send),
+    report: &'a mut (dyn FnMut(Progress) + Send),
     /// The namespace contains all changes up to this revision.
     revision: Revision,
     /// The leases whose TTLs have been imported.
@@ -109,13 +109,13 @@ struct Run<'a> {
     guessed: BTreeSet<i64>,
 }
 
-/// Imports an etcd into the namespace of `client`, and reports progress through `tell`. It copies all keys, replays etcd's
+/// Imports an etcd into the namespace of `client`, and reports progress through `report`. It copies all keys, replays etcd's
 /// changes until `finish` is cancelled, and then catches up one last time. Cancelling does not interrupt a copy in progress.
 pub async fn import(
     source: &mut Source,
     client: &Client,
     finish: &CancellationToken,
-    tell: &mut (dyn FnMut(Progress) + Send),
+    report: &mut (dyn FnMut(Progress) + Send),
 ) -> Result<Imported, Error> {
     let mut leases = BTreeSet::new();
     loop {
@@ -123,7 +123,7 @@ pub async fn import(
         let RangeResponse { header, count, .. } = source.call(RANGE, all).await.map_err(|status| source.failed(&status))?;
         let pb::ResponseHeader { cluster_id, revision, .. } = header.unwrap_or_default();
         let target = Target::begin(client.clone(), cluster_id, revision).await?;
-        let mut run = Run { source: &mut *source, target, tell: &mut *tell, revision, leases, guessed: BTreeSet::new() };
+        let mut run = Run { source: &mut *source, target, report: &mut *report, revision, leases, guessed: BTreeSet::new() };
         let followed = async {
             run.take_leases().await?.map_err(|status| run.source.failed(&status))?;
             run.copy(count.cast_unsigned()).await?;
@@ -140,7 +140,7 @@ pub async fn import(
                     source_revision,
                 });
             }
-            Err(Break::Again(why)) => (run.tell)(Progress::Delayed(format!("{why}; the keys are copied again"))),
+            Err(Break::Again(why)) => (run.report)(Progress::Delayed(format!("{why}; the keys are copied again"))),
             Err(Break::Failed(error)) => return Err(error),
         }
         leases = run.leases;
@@ -156,7 +156,7 @@ impl Run<'_> {
     async fn copy(&mut self, total: u64) -> Result<(), Break> {
         let (mut key, mut limit, mut keys) = (ALL, *PAGE_PAIRS.start(), 0);
         loop {
-            (self.tell)(Progress::Copying { keys, total });
+            (self.report)(Progress::Copying { keys, total });
             let asked =
                 RangeRequest { key, range_end: ALL, revision: self.revision, limit: limit as i64, ..RangeRequest::default() };
             let RangeResponse { kvs, more, .. } = self.source.call(RANGE, asked).await.map_err(|status| match status.code() {
@@ -172,7 +172,7 @@ impl Run<'_> {
             let Some(next) = next else { break };
             key = next;
         }
-        (self.tell)(Progress::Copying { keys, total });
+        (self.report)(Progress::Copying { keys, total });
         Ok(self.target.flush().await?)
     }
 
@@ -184,16 +184,16 @@ impl Run<'_> {
             match self.look(&mut watch, is_last).await? {
                 Ok(_) if is_last => return Ok(()),
                 Ok(newest) => {
-                    (self.tell)(Progress::Following { revision: self.revision, keeps_up: self.revision >= goal.min(newest) });
+                    (self.report)(Progress::Following { revision: self.revision, keeps_up: self.revision >= goal.min(newest) });
                     (goal, is_silent) = (newest, false);
                 }
                 // etcd appears to be shut down, so its last known revision is final, as far as can be determined.
                 Err(_) if is_last && is_silent && self.revision >= goal => return Ok(()),
-                Err(status) if !passes(&status) || (is_last && self.revision < goal) => {
+                Err(status) if !is_transient(&status) || (is_last && self.revision < goal) => {
                     return Err(self.source.failed(&status).into());
                 }
                 Err(status) => {
-                    (self.tell)(Progress::Delayed(self.source.failed(&status).message().to_owned()));
+                    (self.report)(Progress::Delayed(self.source.failed(&status).message().to_owned()));
                     (watch, is_silent) = (None, true);
                 }
             }
@@ -314,8 +314,8 @@ impl Run<'_> {
         let source = &*self.source;
         let ttl_of = |id| async move {
             let asked = pb::LeaseTimeToLiveRequest { id, keys: false };
-            let told: pb::LeaseTimeToLiveResponse = source.attempt("/etcdserverpb.Lease/LeaseTimeToLive", asked).await?;
-            Ok::<_, Status>((id, told.granted_ttl.max(0).cast_unsigned().saturating_mul(1000)))
+            let ttl_response: pb::LeaseTimeToLiveResponse = source.attempt("/etcdserverpb.Lease/LeaseTimeToLive", asked).await?;
+            Ok::<_, Status>((id, ttl_response.granted_ttl.max(0).cast_unsigned().saturating_mul(1000)))
         };
         stream::iter(leases).map(ttl_of).buffer_unordered(LEASES_AT_ONCE).try_collect().await
     }

@@ -4,8 +4,8 @@ mod call;
 mod cluster;
 mod kv;
 mod lease;
-mod line;
 mod maintenance;
+mod wait_queue;
 mod watch;
 
 use bytes::Bytes;
@@ -88,13 +88,13 @@ pub(crate) const METHODS: &[Method] = &[
     stream!("etcdserverpb.Lease/LeaseKeepAlive", ["lease/keepalive"], lease::keep_alive),
     unary!("etcdserverpb.Lease/LeaseTimeToLive", ["lease/timetolive", "kv/lease/timetolive"], lease::time_to_live),
     unary!("etcdserverpb.Lease/LeaseLeases", ["lease/leases", "kv/lease/leases"], lease::leases),
-    unary!("v3lockpb.Lock/Lock", ["lock/lock"], line::lock),
-    unary!("v3lockpb.Lock/Unlock", ["lock/unlock"], line::unlock),
-    unary!("v3electionpb.Election/Campaign", ["election/campaign"], line::campaign),
-    unary!("v3electionpb.Election/Proclaim", ["election/proclaim"], line::proclaim),
-    unary!("v3electionpb.Election/Leader", ["election/leader"], line::leader),
-    stream!("v3electionpb.Election/Observe", ["election/observe"], line::observe),
-    unary!("v3electionpb.Election/Resign", ["election/resign"], line::resign),
+    unary!("v3lockpb.Lock/Lock", ["lock/lock"], wait_queue::lock),
+    unary!("v3lockpb.Lock/Unlock", ["lock/unlock"], wait_queue::unlock),
+    unary!("v3electionpb.Election/Campaign", ["election/campaign"], wait_queue::campaign),
+    unary!("v3electionpb.Election/Proclaim", ["election/proclaim"], wait_queue::proclaim),
+    unary!("v3electionpb.Election/Leader", ["election/leader"], wait_queue::leader),
+    stream!("v3electionpb.Election/Observe", ["election/observe"], wait_queue::observe),
+    unary!("v3electionpb.Election/Resign", ["election/resign"], wait_queue::resign),
     unary!("etcdserverpb.Cluster/MemberList", ["cluster/member/list"], cluster::list),
     unary!("etcdserverpb.Cluster/MemberAdd", ["cluster/member/add"], cluster::add),
     unary!("etcdserverpb.Cluster/MemberRemove", ["cluster/member/remove"], cluster::remove),

@@ -48,7 +48,7 @@ pub(crate) struct Store {
     revision: AtomicI64,
     compacted: AtomicI64,
     term: AtomicU64,
-    drawn: AtomicU64,
+    id_counter: AtomicU64,
 }
 
 /// Hashes a number with SplitMix64 to a positive number with 16 hexadecimal digits.
@@ -64,7 +64,7 @@ impl Store {
         let of_cluster = cluster.0.iter().fold(0, |sum, byte| mixed(sum + u64::from(*byte)));
         let cluster_id = mixed(of_cluster + u64::from(client.namespace_id().0));
         Self {
-            drawn: AtomicU64::new(mixed(settings.seed ^ mixed(node.0))),
+            id_counter: AtomicU64::new(mixed(settings.seed ^ mixed(node.0))),
             host,
             settings,
             client,
@@ -80,8 +80,8 @@ impl Store {
     }
 
     /// Generates an id for a lease or a member.
-    pub(crate) fn draw(&self) -> u64 {
-        mixed(self.drawn.fetch_add(1, Relaxed))
+    pub(crate) fn generate_id(&self) -> u64 {
+        mixed(self.id_counter.fetch_add(1, Relaxed))
     }
 
     /// Returns the highest revision that this node has seen in a reply from the partition.
@@ -101,7 +101,7 @@ impl Store {
 
     /// Makes a call with the permissions of `client`. The timeout is `within`, or the default for that kind of call.
     pub(crate) async fn ask(&self, client: &Client, call: pinned::Call, within: Option<Duration>) -> Result<Answer, CallError> {
-        let within = within.unwrap_or_else(|| usual_time(&call));
+        let within = within.unwrap_or_else(|| default_timeout(&call));
         let answer = client.with_timeout(within).pinned(call).await?;
         self.revision.fetch_max(answer.revision, Relaxed);
         self.compacted.fetch_max(answer.compacted, Relaxed);
@@ -123,7 +123,7 @@ impl Store {
         call: pinned::Call,
         stated: Option<Duration>,
     ) -> Result<(Revision, Body), Status> {
-        let usual = usual_time(&call);
+        let usual = default_timeout(&call);
         let longer = stated.filter(|stated| *stated > usual);
         let leaderless = async {
             sleep(usual).await;
@@ -158,7 +158,7 @@ impl Store {
     }
 }
 
-fn usual_time(call: &pinned::Call) -> Duration {
+fn default_timeout(call: &pinned::Call) -> Duration {
     if call.is_small() { CALL_WITHIN } else { WALK_WITHIN }
 }
 

@@ -103,10 +103,10 @@ async fn other(name: &str, requests: &mut Streaming<Bytes>) -> Result<Answers, S
     };
     let asked = HealthCheckRequest::decode(only(requests).await?).map_err(|error| Status::internal(error.to_string()))?;
     let status = if asked.service.is_empty() { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
-    let told = Bytes::from(HealthCheckResponse { status: status.into() }.encode_to_vec());
+    let health_response = Bytes::from(HealthCheckResponse { status: status.into() }.encode_to_vec());
     match method {
-        "Watch" => Ok(Answers::many(stream::iter([Ok(told)]).chain(stream::pending()).boxed())),
-        _ if status == ServingStatus::Serving => Ok(Answers::one(&told)),
+        "Watch" => Ok(Answers::many(stream::iter([Ok(health_response)]).chain(stream::pending()).boxed())),
+        _ if status == ServingStatus::Serving => Ok(Answers::one(&health_response)),
         _ => Err(Status::not_found("unknown service")),
     }
 }

@@ -90,7 +90,7 @@ fn channel(
 }
 
 /// Returns whether an error is transient, so that another attempt may succeed.
-pub(super) fn passes(status: &Status) -> bool {
+pub(super) fn is_transient(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal)
 }
 
@@ -114,7 +114,7 @@ impl Source {
         let why = causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string);
         let why = if why.is_empty() { status.code().to_string() } else { why };
         let (kind, advice) = match status.code() {
-            _ if passes(status) => (ErrorKind::Unavailable, "check that it is running, and whether it requires TLS"),
+            _ if is_transient(status) => (ErrorKind::Unavailable, "check that it is running, and whether it requires TLS"),
             Code::Unimplemented => (ErrorKind::Config, "give the client URL of an etcd of version 3.4 or later"),
             _ => (ErrorKind::Denied, "give a user that may read all keys (--from-user), or its certificate (--from-cert)"),
         };
@@ -164,7 +164,7 @@ impl Source {
             match answer {
                 Err(status) if Instant::now() >= until && left == 0 => return Err(status),
                 Err(status) if status.code() == Code::Unauthenticated && self.token.take().is_some() => {}
-                Err(status) if passes(&status) => self.channels.rotate_left(1),
+                Err(status) if is_transient(&status) => self.channels.rotate_left(1),
                 answer => return answer,
             }
             sleep(AGAIN_AFTER).await;

@@ -38,8 +38,12 @@ pub(super) async fn list(call: &Call, request: pb::MemberListRequest) -> Result<
 }
 
 pub(super) async fn add(call: &Call, request: pb::MemberAddRequest) -> Result<pb::MemberAddResponse, Status> {
-    let record =
-        Member { id: call.store.draw(), peer_urls: request.peer_ur_ls, is_learner: request.is_learner, ..Member::default() };
+    let record = Member {
+        id: call.store.generate_id(),
+        peer_urls: request.peer_ur_ls,
+        is_learner: request.is_learner,
+        ..Member::default()
+    };
     check_urls(call, record.id, &record.peer_urls).await?;
     call.change(Change::SetMember(record.clone())).await?;
     let member = Some(call.store.member(Listed { record, node: None }));

@@ -25,7 +25,7 @@ pub(super) async fn grant(call: &Call, request: pb::LeaseGrantRequest) -> Result
     }
     let ttl = request.ttl.max(TTL_MIN);
     loop {
-        let id = if request.id == 0 { call.store.draw().cast_signed() } else { request.id };
+        let id = if request.id == 0 { call.store.generate_id().cast_signed() } else { request.id };
         match call.change(Change::Grant { lease: id, ttl_ms: ttl.cast_unsigned() * 1000 }).await {
             Err(taken) if request.id == 0 && taken.code() == Code::FailedPrecondition => {}
             answer => return Ok(pb::LeaseGrantResponse { header: call.header(answer?.0), id, ttl, error: String::new() }),

@@ -74,8 +74,8 @@ pub(super) async fn hash_kv(call: &Call, request: pb::HashKvRequest) -> Result<p
     let (revision, Body::Hash(hash)) = call.query(Query::Hash(request.revision), true).await? else { return Err(mixed_up()) };
     let compact_revision = Some(call.store.compacted()).filter(|compacted| *compacted > 0).unwrap_or(-1);
     // The field `hash_revision` was introduced in etcd 3.6.
-    let is_told = !["3.4.", "3.5."].iter().any(|older| call.store.settings.version.starts_with(older));
-    let hash_revision = if !is_told {
+    let reports_revision = !["3.4.", "3.5."].iter().any(|older| call.store.settings.version.starts_with(older));
+    let hash_revision = if !reports_revision {
         0
     } else if request.revision > 0 {
         request.revision

@@ -123,11 +123,11 @@ impl Stream {
             if let Some(Some(request)) = self.requests.next().now_or_never() {
                 Box::pin(self.answer(request?)).await?;
             }
-            self.take_marks();
+            self.take_pending();
             let turn = self.due.range(self.served.saturating_add(1)..).next().or_else(|| self.due.first_key_value());
             if let Some((&id, &from)) = turn {
                 self.serve(id, from).await?;
-            } else if self.progress_from.is_some_and(|from| self.may_tell_progress(from)) {
+            } else if self.progress_from.is_some_and(|from| self.may_report_progress(from)) {
                 self.progress_from = None;
                 self.send(self.upto, WatchResponse { watch_id: NO_WATCHER, ..WatchResponse::default() });
             } else if self.ready.is_empty() {
@@ -149,22 +149,22 @@ impl Stream {
         Ok(())
     }
 
-    fn take_marks(&mut self) {
-        let marks;
-        (marks, self.upto) = self.call.store.hub.take(self.number);
-        for (id, from) in marks {
+    fn take_pending(&mut self) {
+        let pending;
+        (pending, self.upto) = self.call.store.hub.take(self.number);
+        for (id, from) in pending {
             if let Some(watcher) = self.watchers.get(&id).filter(|watcher| watcher.start <= self.upto) {
                 self.due.entry(id).or_insert(from.max(watcher.start));
             }
         }
     }
 
-    fn may_tell_progress(&self, from: Revision) -> bool {
+    fn may_report_progress(&self, from: Revision) -> bool {
         self.upto >= from.max(1) && self.watchers.values().all(|watcher| watcher.has_begun_at(self.upto))
     }
 
     fn notify_progress(&mut self) {
-        self.take_marks();
+        self.take_pending();
         for (id, watcher) in &mut self.watchers {
             let is_quiet = !std::mem::take(&mut watcher.had_events) && !self.due.contains_key(id);
             if watcher.asked.progress_notify && is_quiet && watcher.has_begun_at(self.upto) {
@@ -236,15 +236,15 @@ impl Stream {
         if !refusal.is_empty() {
             return Ok(Err(refusal));
         }
-        let Some(marked_above) = self.call.store.hub.add((self.number, id), &range) else {
+        let Some(flagged_above) = self.call.store.hub.add((self.number, id), &range) else {
             return Ok(Err(format!("kontiki: the node has {WATCHES_MAX} watchers, which is the limit; watch on another node")));
         };
         self.next_id += i64::from(asked.watch_id == 0);
-        let current = current.max(marked_above);
+        let current = current.max(flagged_above);
         let start = if asked.start_revision == 0 { current + 1 } else { asked.start_revision };
-        self.due.extend((start <= marked_above).then_some((id, start)));
+        self.due.extend((start <= flagged_above).then_some((id, start)));
         let asked = WatchCreateRequest { key: Bytes::new(), range_end: Bytes::new(), ..asked };
-        self.watchers.insert(id, Watcher { range, read, asked, start, has_caught_up: start > marked_above, had_events: false });
+        self.watchers.insert(id, Watcher { range, read, asked, start, has_caught_up: start > flagged_above, had_events: false });
         self.send(current, WatchResponse { watch_id: id, created: true, ..WatchResponse::default() });
         Ok(Ok(()))
     }
@@ -272,9 +272,9 @@ impl Stream {
         self.due.remove(&id);
         let Some(watcher) = self.watchers.get(&id) else { return Ok(()) };
         let (store, upto) = (&self.call.store, self.upto);
-        let kept = if watcher.has_caught_up { store.hub.kept(from, upto, RESPONSE_REVISIONS_MAX) } else { None };
-        let found = match kept {
-            Some(kept) => Ok((kept.last().map_or(upto, |last| revision_of(last)), kept)),
+        let buffered = if watcher.has_caught_up { store.hub.buffered(from, upto, RESPONSE_REVISIONS_MAX) } else { None };
+        let found = match buffered {
+            Some(buffered) => Ok((buffered.last().map_or(upto, |last| revision_of(last)), buffered)),
             None if from < store.compacted() => Err(store.compacted()),
             None => {
                 let (range, with_previous) = (watcher.range.clone(), watcher.asked.prev_kv);
@@ -332,12 +332,13 @@ async fn history(call: &Call, asked: History) -> Result<Result<(Revision, Vec<It
     }
 }
 
-/// Queues the encoded events as one response based on `head`. With `may_cut`, a response that is too large is split into
+/// Queues the encoded events as one response based on `head`. With `may_fragment`, a response that is too large is split into
 /// fragments.
-fn responses(mut head: WatchResponse, mut fields: &[&Bytes], may_cut: bool, ready: &mut VecDeque<Bytes>) {
+fn responses(mut head: WatchResponse, mut fields: &[&Bytes], may_fragment: bool, ready: &mut VecDeque<Bytes>) {
     while !fields.is_empty() {
         let (mut count, mut bytes) = (0, 0);
-        while let Some(next) = fields.get(count).filter(|next| !may_cut || count == 0 || bytes + next.len() <= FRAGMENT_BYTES_MAX)
+        while let Some(next) =
+            fields.get(count).filter(|next| !may_fragment || count == 0 || bytes + next.len() <= FRAGMENT_BYTES_MAX)
         {
             (count, bytes) = (count + 1, bytes + next.len());
         }

@@ -16,7 +16,7 @@ impl Store {
     /// Runs the feed. It never returns.
     pub(super) async fn feed(&self) {
         loop {
-            while self.hub.rests() {
+            while self.hub.pause_if_idle() {
                 self.hub.wanted.notified().await;
             }
             if let Err(error) = self.feed_once().await {
@@ -36,7 +36,7 @@ impl Store {
             // Skip ahead if the feed is starting, or if the events are compacted or too large for one reply. Each watcher then
             // reads only its own range from the stored history.
             Ok(Body::Members(_)) | Err(Refusal::Compacted | Refusal::AnswerTooLarge) if revision > upto => {
-                self.hub.jump(revision)
+                self.hub.skip_to(revision)
             }
             _ => {}
         }

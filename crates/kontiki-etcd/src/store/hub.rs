@@ -1,4 +1,4 @@
-//! Connects a node's watchers to its event feed. The hub buffers the newest revisions, and sets a pending flag (a mark) on
+//! Connects a node's watchers to its event feed. The hub buffers the newest revisions, and sets a pending flag on
 //! each watcher that they affect. An idle watcher therefore costs nothing, and an event is encoded only once, however many
 //! watchers receive it.
 //!
@@ -20,7 +20,7 @@ use crate::pb::mvccpb::{self, event::EventType};
 
 /// The size limit of the buffered events, not counting their encoded forms. A watcher that needs older events reads them from the
 /// stored history.
-const KEPT_BYTES_MAX: usize = 8 * 1024 * 1024;
+const BUFFERED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// An event, with two cached encodings as a field of a `WatchResponse`: one without `prev_kv` and one with it.
 pub(crate) struct Item {
@@ -59,24 +59,24 @@ fn size_bytes(items: &[Item]) -> usize {
 }
 
 /// A stream id, and the id of a watcher in that stream.
-type Name = (u64, i64);
+type WatcherKey = (u64, i64);
 
 /// The watchers of one stream that have pending events, each with the revision of its first pending event.
-pub(crate) type Marks = BTreeMap<i64, Revision>;
+pub(crate) type Pending = BTreeMap<i64, Revision>;
 
 struct Mailbox {
-    marks: Marks,
+    pending: Pending,
     wake: Arc<Notify>,
 }
 
 #[derive(Default)]
 struct State {
     /// The buffered revisions, contiguous up to `upto`.
-    kept: VecDeque<Items>,
-    kept_bytes: usize,
+    buffered: VecDeque<Items>,
+    buffered_bytes: usize,
     upto: Revision,
     /// The watchers, indexed by the start and end of their ranges.
-    watchers: BTreeMap<(Bytes, Bytes), BTreeSet<Name>>,
+    watchers: BTreeMap<(Bytes, Bytes), BTreeSet<WatcherKey>>,
     /// The ranges in `watchers` that cover more than one key.
     wide: BTreeSet<(Bytes, Bytes)>,
     count: usize,
@@ -93,13 +93,13 @@ pub(crate) struct Hub {
     pub(super) wanted: Notify,
 }
 
-fn mark(streams: &mut BTreeMap<u64, Mailbox>, names: &BTreeSet<Name>, revision: Revision) {
+fn flag_pending(streams: &mut BTreeMap<u64, Mailbox>, names: &BTreeSet<WatcherKey>, revision: Revision) {
     for (stream, watcher) in names {
-        if let Some(Mailbox { marks, wake }) = streams.get_mut(stream) {
-            if marks.is_empty() {
+        if let Some(Mailbox { pending, wake }) = streams.get_mut(stream) {
+            if pending.is_empty() {
                 wake.notify_one();
             }
-            marks.entry(*watcher).and_modify(|first| *first = revision.min(*first)).or_insert(revision);
+            pending.entry(*watcher).and_modify(|first| *first = revision.min(*first)).or_insert(revision);
         }
     }
 }
@@ -112,7 +112,7 @@ impl Hub {
         let mut state = self.state.lock();
         state.last_stream += 1;
         let number = state.last_stream;
-        state.streams.insert(number, Mailbox { marks: Marks::new(), wake });
+        state.streams.insert(number, Mailbox { pending: Pending::new(), wake });
         self.wanted.notify_one();
         number
     }
@@ -124,7 +124,7 @@ impl Hub {
 
     /// Registers a watcher, and returns the revision that the event feed has reached. Later events in `range` flag the watcher as
     /// pending. Returns `None` if the node has too many watchers.
-    pub(crate) fn add(&self, name: Name, range: &KeyRange) -> Option<Revision> {
+    pub(crate) fn add(&self, name: WatcherKey, range: &KeyRange) -> Option<Revision> {
         let (mut state, bounds) = (self.state.lock(), (range.start.clone(), range.end.clone()));
         state.count = Some(state.count + 1).filter(|count| *count <= WATCHES_MAX)?;
         if !range.is_one_key() {
@@ -134,9 +134,9 @@ impl Hub {
         Some(state.upto)
     }
 
-    pub(crate) fn remove(&self, name: Name, range: &KeyRange) {
+    pub(crate) fn remove(&self, name: WatcherKey, range: &KeyRange) {
         let (state, bounds) = (&mut *self.state.lock(), (range.start.clone(), range.end.clone()));
-        state.streams.get_mut(&name.0).map(|mailbox| mailbox.marks.remove(&name.1));
+        state.streams.get_mut(&name.0).map(|mailbox| mailbox.pending.remove(&name.1));
         let Some(names) = state.watchers.get_mut(&bounds) else { return };
         state.count -= usize::from(names.remove(&name));
         if names.is_empty() {
@@ -147,17 +147,18 @@ impl Hub {
 
     /// Returns and clears the set of a stream's watchers that have pending events. Also returns the revision up to which that set
     /// is complete.
-    pub(crate) fn take(&self, stream: u64) -> (Marks, Revision) {
+    pub(crate) fn take(&self, stream: u64) -> (Pending, Revision) {
         let mut state = self.state.lock();
-        (state.streams.get_mut(&stream).map(|mailbox| std::mem::take(&mut mailbox.marks)).unwrap_or_default(), state.upto)
+        (state.streams.get_mut(&stream).map(|mailbox| std::mem::take(&mut mailbox.pending)).unwrap_or_default(), state.upto)
     }
 
     /// Returns up to `most` buffered revisions in `from..=upto`, or `None` if `from` is not in the buffer.
-    pub(crate) fn kept(&self, from: Revision, upto: Revision, most: usize) -> Option<Vec<Items>> {
+    pub(crate) fn buffered(&self, from: Revision, upto: Revision, most: usize) -> Option<Vec<Items>> {
         let state = self.state.lock();
-        let skipped =
-            usize::try_from(from - revision_of(state.kept.front()?)).ok().filter(|skipped| *skipped < state.kept.len())?;
-        Some(state.kept.range(skipped..).take(most).take_while(|items| revision_of(items) <= upto).cloned().collect())
+        let skipped = usize::try_from(from - revision_of(state.buffered.front()?))
+            .ok()
+            .filter(|skipped| *skipped < state.buffered.len())?;
+        Some(state.buffered.range(skipped..).take(most).take_while(|items| revision_of(items) <= upto).cloned().collect())
     }
 }
 
@@ -172,36 +173,36 @@ impl Hub {
         let (state, first) = (&mut *self.state.lock(), revisions.first().map_or(upto, |items| revision_of(items)));
         for pair in keys.iter().take_while(|_| state.watchers.len() > state.wide.len()) {
             let KeyRange { start, end } = KeyRange::of_key(&pair.key);
-            state.watchers.get(&(start, end)).inspect(|names| mark(&mut state.streams, names, pair.modified));
+            state.watchers.get(&(start, end)).inspect(|names| flag_pending(&mut state.streams, names, pair.modified));
         }
         for bounds @ (start, end) in &state.wide {
             if keys.get(keys.partition_point(|pair| pair.key < start)).is_some_and(|pair| end.is_empty() || pair.key < end) {
-                state.watchers.get(bounds).inspect(|names| mark(&mut state.streams, names, first));
+                state.watchers.get(bounds).inspect(|names| flag_pending(&mut state.streams, names, first));
             }
         }
-        while state.kept_bytes > KEPT_BYTES_MAX {
-            state.kept_bytes -= state.kept.pop_front().map_or(state.kept_bytes, |oldest| size_bytes(&oldest));
+        while state.buffered_bytes > BUFFERED_BYTES_MAX {
+            state.buffered_bytes -= state.buffered.pop_front().map_or(state.buffered_bytes, |oldest| size_bytes(&oldest));
         }
-        state.kept_bytes += revisions.iter().map(|items| size_bytes(items)).sum::<usize>();
-        state.kept.extend(revisions);
+        state.buffered_bytes += revisions.iter().map(|items| size_bytes(items)).sum::<usize>();
+        state.buffered.extend(revisions);
         state.upto = upto;
         self.upto.send_replace(upto);
     }
 
     /// Skips ahead to revision `upto` without buffering the events in between. Each watcher reads its own events from the stored
     /// history.
-    pub(super) fn jump(&self, upto: Revision) {
+    pub(super) fn skip_to(&self, upto: Revision) {
         let state = &mut *self.state.lock();
-        state.watchers.values().for_each(|names| mark(&mut state.streams, names, state.upto + 1));
-        (state.kept, state.kept_bytes, state.upto) = (VecDeque::new(), 0, upto);
+        state.watchers.values().for_each(|names| flag_pending(&mut state.streams, names, state.upto + 1));
+        (state.buffered, state.buffered_bytes, state.upto) = (VecDeque::new(), 0, upto);
         self.upto.send_replace(upto);
     }
 
     /// Pauses the feed if no stream is left, and returns whether it is paused.
-    pub(super) fn rests(&self) -> bool {
+    pub(super) fn pause_if_idle(&self) -> bool {
         let mut state = self.state.lock();
         if state.streams.is_empty() {
-            (state.kept, state.kept_bytes, state.upto) = (VecDeque::new(), 0, 0);
+            (state.buffered, state.buffered_bytes, state.upto) = (VecDeque::new(), 0, 0);
             self.upto.send_replace(0);
         }
         state.streams.is_empty()

@@ -24,7 +24,7 @@ const COMPACTIONS_PER_AGE: u32 = 10;
 impl Store {
     /// Runs the background tasks, and calls `serve` when the store is ready for callers. Returns the reason why the
     /// namespace can no longer be served.
-    pub(crate) async fn keep_up(&self, serve: impl FnOnce()) -> Denied {
+    pub(crate) async fn run_background_tasks(&self, serve: impl FnOnce()) -> Denied {
         let start = async {
             let mut announced = Box::pin(async {
                 while let Err(status) = self.announce().await {

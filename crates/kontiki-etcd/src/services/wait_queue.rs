@@ -29,7 +29,7 @@ fn passed_on(status: Status) -> Status {
     if status.code() == Code::Unavailable { status } else { Status::unknown(status.message()) }
 }
 
-fn line_of(name: &[u8]) -> KeyRange {
+fn queue_of(name: &[u8]) -> KeyRange {
     let prefix = Bytes::from([name, b"/"].concat());
     KeyRange::new(prefix.clone(), key::prefix_end(&prefix))
 }
@@ -47,9 +47,9 @@ fn delete(key: &[u8]) -> Op {
 }
 
 /// Builds a read of the first or last key of a wait queue, among the keys created up to the revision `created_upto`.
-fn end_of(line: &KeyRange, order: Order, created_upto: Revision) -> Op {
+fn end_of(queue: &KeyRange, order: Order, created_upto: Revision) -> Op {
     Op::Range(Range {
-        range: line.clone(),
+        range: queue.clone(),
         limit: 1,
         sort: (Field::Created, order),
         created: (0, created_upto),
@@ -83,19 +83,19 @@ fn changes(call: &Call, ranges: Vec<KeyRange>, start_revision: Revision) -> BoxS
 
 /// Builds a transaction that deletes a waiter's key unless it is first in the wait queue. The first key is kept, because its
 /// caller may have retried on another node and now hold the lock.
-fn leaving(line: &KeyRange, key: &[u8], created: Revision) -> Txn {
-    let is_first = Compare { range: line.clone(), relation: Relation::Greater, target: Target::Created(created - 1) };
+fn leaving(queue: &KeyRange, key: &[u8], created: Revision) -> Txn {
+    let is_first = Compare { range: queue.clone(), relation: Relation::Greater, target: Target::Created(created - 1) };
     let is_own = Block { compares: was_created(key, created), success: vec![Op::Block(1)], failure: Vec::new() };
     Txn { blocks: vec![is_own, Block { compares: vec![is_first], success: Vec::new(), failure: vec![delete(key)] }] }
 }
 
 /// A guard that removes a caller from the queue if the call is cancelled while it waits.
-struct Place<'c> {
+struct WaiterGuard<'c> {
     call: &'c Call,
     leaving: Option<Txn>,
 }
 
-impl Drop for Place<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         if let (Some(leaving), Ok(runtime)) = (self.leaving.take(), tokio::runtime::Handle::try_current()) {
             let call = self.call.clone();
@@ -106,26 +106,26 @@ impl Drop for Place<'_> {
 
 /// Joins the wait queue of a lock or election, and waits until the caller is first. For an election, `value` is the candidate's
 /// value, and replaces any value that the candidate set earlier.
-async fn stand(call: &Call, name: Bytes, mut lease: i64, value: Option<Bytes>) -> Result<(Revision, LeaderKey), Status> {
+async fn acquire(call: &Call, name: Bytes, mut lease: i64, value: Option<Bytes>) -> Result<(Revision, LeaderKey), Status> {
     if lease == NO_LEASE {
         lease = lease::grant(call, LeaseGrantRequest { ttl: OWN_TTL, id: 0 }).await?.id;
     }
-    let (line, sign) = (line_of(&name), if lease < 0 { "-" } else { "" });
-    let key = Bytes::from([&line.start, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat());
+    let (queue, sign) = (queue_of(&name), if lease < 0 { "-" } else { "" });
+    let key = Bytes::from([&queue.start, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat());
     let own = || Op::Range(Range { range: KeyRange::of_key(&key), ..Range::default() });
-    let (first, entry) = (|| end_of(&line, Order::Ascending, 0), put(&key, value.clone().unwrap_or_default(), lease));
+    let (first, entry) = (|| end_of(&queue, Order::Ascending, 0), put(&key, value.clone().unwrap_or_default(), lease));
     let (mut revision, mut reply) = run(call, was_created(&key, 0), vec![entry, own(), first()], vec![own(), first()]).await?;
     let (mut before, own_pair) = (found(reply.replies.pop()), found(reply.replies.pop()).ok_or_else(mixed_up)?);
     let rev = own_pair.created;
-    let mut place = Place { call, leaving: Some(leaving(&line, &key, rev)) };
+    let mut guard = WaiterGuard { call, leaving: Some(leaving(&queue, &key, rev)) };
     if let Some(value) = value.filter(|value| *value != own_pair.value) {
         revision = run(call, was_created(&key, rev), vec![put(&key, value, lease)], Vec::new()).await?.0;
     }
     while before.is_some_and(|before| before.created < rev) {
-        let looked = run(call, was_created(&key, rev), vec![end_of(&line, Order::Descending, rev - 1)], Vec::new()).await?;
+        let looked = run(call, was_created(&key, rev), vec![end_of(&queue, Order::Descending, rev - 1)], Vec::new()).await?;
         (revision, reply) = looked;
         if !reply.succeeded {
-            place.leaving = None;
+            guard.leaving = None;
             return Err(Status::unknown("mutex: session is expired"));
         }
         before = found(reply.replies.pop());
@@ -134,13 +134,13 @@ async fn stand(call: &Call, name: Bytes, mut lease: i64, value: Option<Bytes>) -
             both.try_filter(|pair| std::future::ready(pair.version == 0)).try_next().await?;
         }
     }
-    place.leaving = None;
+    guard.leaving = None;
     Ok((revision, LeaderKey { name, key, rev, lease }))
 }
 
 pub(super) async fn lock(call: &Call, request: lock::LockRequest) -> Result<lock::LockResponse, Status> {
     kv::check_size(&request)?;
-    let (revision, held) = stand(call, request.name, request.lease, None).await.map_err(passed_on)?;
+    let (revision, held) = acquire(call, request.name, request.lease, None).await.map_err(passed_on)?;
     Ok(lock::LockResponse { header: call.header(revision), key: held.key })
 }
 
@@ -154,7 +154,7 @@ pub(super) async fn unlock(call: &Call, request: lock::UnlockRequest) -> Result<
 
 pub(super) async fn campaign(call: &Call, request: election::CampaignRequest) -> Result<election::CampaignResponse, Status> {
     kv::check_size(&request)?;
-    let (revision, held) = stand(call, request.name, request.lease, Some(request.value)).await.map_err(passed_on)?;
+    let (revision, held) = acquire(call, request.name, request.lease, Some(request.value)).await.map_err(passed_on)?;
     Ok(election::CampaignResponse { header: call.header(revision), leader: Some(held) })
 }
 
@@ -186,14 +186,14 @@ pub(super) async fn resign(call: &Call, request: election::ResignRequest) -> Res
     Ok(election::ResignResponse { header: call.header(revision) })
 }
 
-async fn first_of(call: &Call, line: &KeyRange) -> Result<(Revision, Option<Pair>), Status> {
+async fn first_of(call: &Call, queue: &KeyRange) -> Result<(Revision, Option<Pair>), Status> {
     let (revision, mut reply) =
-        run(call, Vec::new(), vec![end_of(line, Order::Ascending, 0)], Vec::new()).await.map_err(passed_on)?;
+        run(call, Vec::new(), vec![end_of(queue, Order::Ascending, 0)], Vec::new()).await.map_err(passed_on)?;
     Ok((revision, found(reply.replies.pop())))
 }
 
 pub(super) async fn leader(call: &Call, request: election::LeaderRequest) -> Result<election::LeaderResponse, Status> {
-    match first_of(call, &line_of(&request.name)).await? {
+    match first_of(call, &queue_of(&request.name)).await? {
         (revision, Some(first)) => Ok(election::LeaderResponse { header: call.header(revision), kv: Some(first.into()) }),
         (_, None) => Err(Status::unknown("election: no leader")),
     }
@@ -202,23 +202,24 @@ pub(super) async fn leader(call: &Call, request: election::LeaderRequest) -> Res
 /// Streams the current leader of an election, and then each change of its value and each new leader.
 pub(super) fn observe(call: Call, requests: BoxStream<'static, Result<election::LeaderRequest, Status>>) -> Messages {
     let terms = move |request: election::LeaderRequest| {
-        let terms = stream::repeat((call.clone(), line_of(&request.name)));
-        terms.then(|(call, line)| term(call, line)).try_flatten()
+        let terms = stream::repeat((call.clone(), queue_of(&request.name)));
+        terms.then(|(call, queue)| term(call, queue)).try_flatten()
     };
     requests.take(1).map_ok(terms).try_flatten().boxed()
 }
 
 /// Streams the values of one election leader until its key is deleted. That is the current leader or, if there is none, the next
 /// one.
-async fn term(call: Call, line: KeyRange) -> Result<Messages, Status> {
-    let (revision, first) = first_of(&call, &line).await?;
+async fn term(call: Call, queue: KeyRange) -> Result<Messages, Status> {
+    let (revision, first) = first_of(&call, &queue).await?;
     let first = match first {
         Some(first) => Some((revision, first.into())),
-        None => changes(&call, vec![line], revision + 1).try_next().await?.map(|first| (first.mod_revision, first)),
+        None => changes(&call, vec![queue], revision + 1).try_next().await?.map(|first| (first.mod_revision, first)),
     };
     let Some((revision, first)) = first else { return Ok(stream::empty().boxed()) };
     let later = changes(&call, vec![KeyRange::of_key(&first.key)], revision + 1);
     let later = later.try_take_while(|pair| std::future::ready(Ok(pair.version > 0))).map_ok(|pair| (pair.mod_revision, pair));
-    let told = move |(revision, pair)| encoded(&election::LeaderResponse { header: call.header(revision), kv: Some(pair) });
-    Ok(stream::iter([Ok((revision, first))]).chain(later).map_ok(told).boxed())
+    let to_response =
+        move |(revision, pair)| encoded(&election::LeaderResponse { header: call.header(revision), kv: Some(pair) });
+    Ok(stream::iter([Ok((revision, first))]).chain(later).map_ok(to_response).boxed())
 }
