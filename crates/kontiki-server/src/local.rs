@@ -84,11 +84,11 @@ impl Local {
         &self.origin
     }
 
-    fn judge(&self, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
+    fn authorize(&self, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
         if self.on_follower && !self.this.is_exempt(&self.origin) && !self.this.may(&self.origin, need) {
             return Err(CallError::unavailable("only the leader refuses a read; ask it"));
         }
-        self.this.judge(&self.origin, method, need)
+        self.this.authorize(&self.origin, method, need)
     }
 
     /// The node that serves the calls.
@@ -99,8 +99,8 @@ impl Local {
     async fn read_now(&self, route: Route, level: &ReadLevel, read: &Read, wait: Duration) -> Result<ReadReply, CallError> {
         limits::check_read(read)?;
         let follower_rules = self.follower_rules(route, *level == ReadLevel::Linearizable)?;
-        let judged_by = (!self.this.is_exempt(&self.origin)).then(|| self.this.access().version());
-        self.judge_read("read", route, read)?;
+        let authorized_by = (!self.this.is_exempt(&self.origin)).then(|| self.this.access().version());
+        self.authorize_read("read", route, read)?;
         if let ReadLevel::AtLeast(token) = level {
             self.this.check_cluster(token.cluster)?;
         }
@@ -127,11 +127,11 @@ impl Local {
             None => group.read(level, read, wait).await,
         };
         let reply =
-            if *read == Read::Clock { self.of_whole(&group, route, reply) } else { self.with_heirs(&group, route, reply) }?;
+            if *read == Read::Clock { self.of_whole(&group, route, reply) } else { self.with_successors(&group, route, reply) }?;
         // Authorize again if the rules changed. A read may wait for minutes, and must not return data written after a
         // revocation.
-        if !self.this.is_exempt(&self.origin) && judged_by != Some(self.this.access().version()) {
-            self.judge("read", Need::Read(route.partition, read))?;
+        if !self.this.is_exempt(&self.origin) && authorized_by != Some(self.this.access().version()) {
+            self.authorize("read", Need::Read(route.partition, read))?;
         }
         self.this.meters().read(route.partition, read, &reply.data);
         if let Some(ticket) = &mut ticket {
@@ -282,13 +282,13 @@ impl Endpoint for Local {
     }
 
     fn transactions(&self, _: Duration) -> Answer<Vec<TxnStatus>> {
-        std::future::ready(self.judge("Kv/Transactions", Need::Admin).map(|()| resolver::list(&self.this))).boxed()
+        std::future::ready(self.authorize("Kv/Transactions", Need::Admin).map(|()| resolver::list(&self.this))).boxed()
     }
 
     fn open_session(&self, route: Route, timeout: Duration) -> Answer<SessionId> {
         let local = self.clone();
         let work = async move |local: &Self| {
-            local.judge("open_session", Need::Partition(route.partition))?;
+            local.authorize("open_session", Need::Partition(route.partition))?;
             let group = local.group_in_reach("open_session", route).await?;
             // A session that is opened after a split is unknown to the new partition, so check that the range has not changed.
             local.of_whole(&group, route, group.open_session().await)
@@ -317,7 +317,7 @@ impl Endpoint for Local {
     fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version> {
         let local = self.clone();
         let work = async move |local: &Self| {
-            local.judge_advance(route.partition, to).await?;
+            local.authorize_advance(route.partition, to).await?;
             let group = local.group_in_reach("advance_clock", route).await?;
             local.of_whole(&group, route, group.advance_clock(to).await)
         };
@@ -380,7 +380,7 @@ impl Endpoint for Local {
     fn usages(&self, query: UsageQuery, timeout: Duration) -> Answer<Usages> {
         let local = self.clone();
         let work = async move |local: &Self| {
-            local.judge("Namespaces/Usage", Need::Node)?;
+            local.authorize("Namespaces/Usage", Need::Node)?;
             Ok(usage::own(&local.this, &query).await)
         };
         async move { local.bounded("usages", timeout, work(&local), CallError::unavailable).await }.boxed()
@@ -437,7 +437,7 @@ impl Endpoint for Local {
     }
 
     fn status(&self, _: Duration) -> Answer<NodeStatus> {
-        std::future::ready(self.judge("Cluster/Status", Need::Observe).map(|()| self.this.now())).boxed()
+        std::future::ready(self.authorize("Cluster/Status", Need::Observe).map(|()| self.this.now())).boxed()
     }
 
     fn on_behalf(&self, callers: &Arc<OnBehalf>) -> Option<Arc<dyn Endpoint>> {
@@ -470,11 +470,11 @@ impl Endpoint for Local {
     }
 
     fn check_write(&self, range: KeyRange, _: Duration) -> Answer<()> {
-        std::future::ready(self.judge("write", Need::WriteRange(&range))).boxed()
+        std::future::ready(self.authorize("write", Need::WriteRange(&range))).boxed()
     }
 
     fn refusals(&self, _: Duration) -> Answer<Refusals> {
-        let allowed = self.judge("Access/Refusals", Need::Admin);
+        let allowed = self.authorize("Access/Refusals", Need::Admin);
         std::future::ready(allowed.map(|()| self.this.access().refusals.lock().report())).boxed()
     }
 
@@ -488,7 +488,7 @@ impl Endpoint for Local {
     }
 
     fn recent_slow_calls(&self, _: Duration) -> Answer<(NodeId, Vec<CallReport>)> {
-        let allowed = self.judge("Diagnostics/SlowCalls", Need::Observe);
+        let allowed = self.authorize("Diagnostics/SlowCalls", Need::Observe);
         std::future::ready(allowed.map(|()| (self.this.node(), self.this.slow_calls().recent()))).boxed()
     }
 
@@ -517,7 +517,7 @@ impl Endpoint for Local {
     fn transfer_leader(&self, partition: PartitionId, to: NodeId, timeout: Duration) -> Answer<()> {
         let local = self.clone();
         let work = async move |local: &Self| {
-            local.judge("Cluster/TransferLeader", Need::Admin)?;
+            local.authorize("Cluster/TransferLeader", Need::Admin)?;
             let Some(group) = local.this.replica(partition) else {
                 return Err(Retry::UnknownPartition { partition }.into());
             };
@@ -532,7 +532,7 @@ impl Endpoint for Local {
     fn reshape(&self, bound: Bound, at: Bytes, timeout: Duration) -> Answer<Reshaped> {
         let local = self.clone();
         let work = async move |local: &Self| {
-            local.judge(if bound == Bound::Add { "Partitioning/Split" } else { "Partitioning/Merge" }, Need::Admin)?;
+            local.authorize(if bound == Bound::Add { "Partitioning/Split" } else { "Partitioning/Merge" }, Need::Admin)?;
             crate::cluster::reshape::reshape(&local.this, local.this.caller_name(&local.origin), bound, at).await
         };
         async move { local.bounded("reshape", timeout, work(&local), CallError::unavailable).await }.boxed()
@@ -558,7 +558,7 @@ impl Endpoint for Local {
     fn change_cluster(&self, change: ClusterChange, timeout: Duration) -> Answer<Option<Joined>> {
         let local = self.clone();
         let work = async move |local: &Self| {
-            local.judge("change_cluster", if matches!(change, ClusterChange::Join(_)) { Need::Node } else { Need::Admin })?;
+            local.authorize("change_cluster", if matches!(change, ClusterChange::Join(_)) { Need::Node } else { Need::Admin })?;
             let joined = changes::change_cluster(&local.this, &local.this.caller_name(&local.origin), change.clone()).await?;
             if let ClusterChange::Replicas { partition, add, remove, .. } = change {
                 let steps = add.iter().map(|node| format!(" +{node}")).chain(remove.iter().map(|replica| format!(" -{replica}")));

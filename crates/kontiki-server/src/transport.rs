@@ -48,7 +48,7 @@ pub(crate) mod handshake;
 pub(crate) mod incoming;
 mod line;
 
-use line::Line;
+use line::MultiplexedStream;
 
 /// The maximum number of calls or responses batched into one message between nodes. Each is a few hundred bytes long. Larger
 /// batches are refused.
@@ -82,7 +82,7 @@ pub(crate) struct Peers {
     /// The connection on which each node most recently sent a snapshot chunk to this node.
     snapshots_from: Mutex<HashMap<NodeId, Weak<Activity>>>,
     /// The multiplexed stream to each node, with the address that it goes to.
-    lines: Mutex<HashMap<NodeId, (String, Arc<Line>)>>,
+    lines: Mutex<HashMap<NodeId, (String, Arc<MultiplexedStream>)>>,
     /// The node's own runtime. A caller may be on another runtime, and connections must outlive the caller's runtime.
     runtime: Handle,
     unreachable: Unreachable,
@@ -144,7 +144,7 @@ impl Peers {
     }
 
     /// Returns the multiplexed stream to a node. A stream that has ended, or goes to an outdated address, is replaced.
-    fn line(&self, to: NodeId) -> Result<Arc<Line>, TransportError> {
+    fn line(&self, to: NodeId) -> Result<Arc<MultiplexedStream>, TransportError> {
         let addr = self.addr(to)?;
         let mut lines = self.lines.lock();
         if let Some((_, line)) = lines.get(&to).filter(|(known, line)| *known == addr && !line.has_ended()) {
@@ -152,7 +152,7 @@ impl Peers {
         }
         let client = self.client(to, Lane::Messages)?;
         let _entered = self.runtime.enter();
-        let line = Arc::new(Line::open(to, client));
+        let line = Arc::new(MultiplexedStream::open(to, client));
         lines.insert(to, (addr, line.clone()));
         Ok(line)
     }

@@ -48,7 +48,7 @@ pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChan
     let _one_at_a_time = this.access().changing.lock().await;
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
-    this.judge(origin, "Access/Change", Need::Change(change))?;
+    this.authorize(origin, "Access/Change", Need::Change(change))?;
     let (table, hash) = (policy.namespaces(), hash_of(change));
     if let Some(version) = made(&policy.rules().head, hash, after)? {
         return Ok(version);
@@ -99,7 +99,7 @@ async fn change_namespace_if(
     let _one_at_a_time = this.access().changing.lock().await;
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
-    this.judge(origin, "Namespaces/Change", Need::Admin)?;
+    this.authorize(origin, "Namespaces/Change", Need::Admin)?;
     // The tag keeps the encoding distinct from that of an `AccessChange`.
     let (mut table, hash) = (policy.namespaces().clone(), hash_of(&("namespace", change)));
     if let Some(version) = made(&policy.rules().head, hash, after)? {

@@ -28,18 +28,19 @@ const AGAIN_AFTER_MAX: Duration = Duration::from_secs(30);
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 /// The addresses of other nodes that this one was started with.
-pub(crate) fn told(options: &NodeOptions) -> Vec<String> {
+pub(crate) fn configured_addrs(options: &NodeOptions) -> Vec<String> {
     let members = options.members.iter().filter(|(id, _)| *id != options.node_id).map(|(_, addr)| addr);
     members.chain(&options.join).cloned().collect()
 }
 
 /// Runs until the node stops.
-pub(crate) async fn run(this: ThisNode, told: Vec<String>) {
+pub(crate) async fn run(this: ThisNode, configured_addrs: Vec<String>) {
     let mut map = this.map_copy().subscribe();
     let mut pause = AGAIN_AFTER_MIN;
     loop {
         let known = map.borrow_and_update().clone();
-        let strange: Vec<&String> = told.iter().filter(|addr| known.nodes.iter().all(|node| node.addr != **addr)).collect();
+        let strange: Vec<&String> =
+            configured_addrs.iter().filter(|addr| known.nodes.iter().all(|node| node.addr != **addr)).collect();
         for addr in &strange {
             tokio::select! {
                 () = look(&this, &known, addr) => {}

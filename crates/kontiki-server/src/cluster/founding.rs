@@ -50,7 +50,7 @@ const AGAIN_AFTER: Duration = Duration::from_millis(50);
 const STORE_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// The member that was asked, its status, and its map.
-type Answer = (NodeId, NodeStatus, PartitionMap);
+type MemberReport = (NodeId, NodeStatus, PartitionMap);
 
 /// Waits until it is known whether the cluster has yet to be created, and what its id is. `voters` are the `members` that
 /// hold the system partition. If the cluster is to be created and this node is a voter, returns the voters that have
@@ -63,8 +63,8 @@ pub(crate) async fn is_to_begin(
 ) -> Option<BTreeMap<NodeId, NodeInfo>> {
     let others: Vec<_> = members.iter().filter(|(id, _)| *id != this.node()).collect();
     let needs_all = !others.is_empty() && restored::was_seen(this, dir.clone()).await;
-    let (tell, mut told) = mpsc::channel(others.len().max(1));
-    let mut asking: FuturesUnordered<_> = others.iter().map(|other| ask(this, other, &tell)).collect();
+    let (report_sender, mut report_receiver) = mpsc::channel(others.len().max(1));
+    let mut asking: FuturesUnordered<_> = others.iter().map(|other| ask(this, other, &report_sender)).collect();
     let first_voter = voters.iter().min().copied();
     let mut founding = Founding { this, dir, first_voter, know_of_none: BTreeMap::new(), keeps_derived_id: false };
     let (mut map, until) = (this.map_copy().subscribe(), Instant::now() + SILENT_FOR);
@@ -88,7 +88,7 @@ pub(crate) async fn is_to_begin(
             return Some(voting.map(|(id, status)| (id, status.node)).collect());
         }
         tokio::select! {
-            Some(answer) = told.recv() => founding.hear(answer).await,
+            Some(answer) = report_receiver.recv() => founding.hear(answer).await,
             Some(never) = asking.next() => match never {},
             Ok(()) = map.changed() => {}
             () = sleep_until(until), if !is_late => {
@@ -121,7 +121,7 @@ impl Founding<'_> {
         self.first_voter == Some(self.this.node())
     }
 
-    async fn hear(&mut self, (asked, status, map): Answer) {
+    async fn hear(&mut self, (asked, status, map): MemberReport) {
         let this = self.this;
         if !is_derived(status.cluster) && this.is_id_provisional() {
             self.adopt(status.cluster).await;
@@ -205,8 +205,9 @@ fn has_had_map(status: &NodeStatus) -> bool {
     status.cluster_level > Level::FIRST || status.partitions.iter().any(|partition| partition.id != PartitionId::SYSTEM)
 }
 
-/// Polls one member and sends its responses to `tell`, unless the member belongs to a cluster with different founding members.
-async fn ask(this: &ThisNode, (id, addr): &(NodeId, String), tell: &mpsc::Sender<Answer>) -> Infallible {
+/// Polls one member and sends its responses to `report_sender`, unless the member belongs to a cluster with different founding
+/// members.
+async fn ask(this: &ThisNode, (id, addr): &(NodeId, String), report_sender: &mpsc::Sender<MemberReport>) -> Infallible {
     // The member may start at any moment, so no request may be delayed by the circuit breaker.
     let options = ClientOptions { breaker_failures: u32::MAX, ..ClientOptions::default() };
     let member = remote(this.dial(), addr, None, &options).ok();
@@ -217,7 +218,7 @@ async fn ask(this: &ThisNode, (id, addr): &(NodeId, String), tell: &mpsc::Sender
             && let Ok(map) = member.clone().in_cluster(status.cluster).map(ANSWER_WITHIN).await
         {
             // The receiver outlives this future.
-            let _ = tell.send((*id, status, map)).await;
+            let _ = report_sender.send((*id, status, map)).await;
         }
         sleep(AGAIN_AFTER).await;
     }

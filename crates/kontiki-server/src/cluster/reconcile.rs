@@ -123,7 +123,7 @@ async fn reset_engine(this: &ThisNode, map: &PartitionMap) {
 
 /// Returns whether another partition has taken over a partition's keys in a merge.
 fn is_superseded(own: &Descriptor, map: &PartitionMap) -> bool {
-    map.lookup(&own.range.start).is_some_and(|heir| heir.id != own.id && heir.epoch.bounds > own.epoch.bounds)
+    map.lookup(&own.range.start).is_some_and(|successor| successor.id != own.id && successor.epoch.bounds > own.epoch.bounds)
 }
 
 async fn remove(this: &ThisNode, group: &Group) {

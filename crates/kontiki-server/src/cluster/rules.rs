@@ -56,7 +56,7 @@ pub(crate) fn hear(this: &ThisNode, from: NodeId, answer: &v1::PingResponse, sin
 /// Runs until the node stops. `exposed` is the node's address, if other machines can reach it.
 pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, dir: Arc<dyn DataDir>, exposed: Option<String>) {
     let all =
-        async { tokio::join!(follow(&this), fetch(&this, &peers), keep(&this, &dir), tell_mode(&this, exposed), warn(&this)) };
+        async { tokio::join!(follow(&this), fetch(&this, &peers), keep(&this, &dir), log_mode(&this, exposed), warn(&this)) };
     this.stopping().run_until_cancelled(all).await;
 }
 
@@ -129,13 +129,13 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
     }
 }
 
-async fn tell_mode(this: &ThisNode, exposed: Option<String>) {
-    let (mut adopted, mut told) = (this.access().adopted.subscribe(), None);
+async fn log_mode(this: &ThisNode, exposed: Option<String>) {
+    let (mut adopted, mut logged) = (this.access().adopted.subscribe(), None);
     loop {
         let is_closed = this.access().is_closed();
         let remedy = if this.access().guard.is_some() { "" } else { "give all nodes a secret or certificates, then " };
         match &exposed {
-            _ if told == Some(is_closed) => {}
+            _ if logged == Some(is_closed) => {}
             _ if is_closed => tracing::info!("the node is closed: callers need a key"),
             Some(addr) => tracing::warn!(
                 addr,
@@ -146,7 +146,7 @@ async fn tell_mode(this: &ThisNode, exposed: Option<String>) {
             }
             None => tracing::info!("the node is open: it has no secret or certificates, and every caller may do everything"),
         }
-        told = Some(is_closed);
+        logged = Some(is_closed);
         if adopted.changed().await.is_err() {
             return;
         }
@@ -156,13 +156,13 @@ async fn tell_mode(this: &ThisNode, exposed: Option<String>) {
 /// Logs each new warning from the TLS layer. The text of a certificate expiry warning changes daily, and hourly shortly before
 /// the expiry.
 async fn warn(this: &ThisNode) {
-    let mut told = None;
+    let mut logged = None;
     while this.access().guard.is_some() {
         let warning = this.access().own().warning;
-        if let Some(warning) = warning.as_ref().filter(|_| warning != told) {
+        if let Some(warning) = warning.as_ref().filter(|_| warning != logged) {
             tracing::warn!(node = %this.node(), "{warning}");
         }
-        told = warning;
+        logged = warning;
         sleep(LOOK_EVERY).await;
     }
 }

@@ -33,9 +33,9 @@ impl Local {
 
     /// Authorizes advancing a partition's clock. A user may advance it at most a minute into the future, or up to another
     /// partition's clock, which a scan across partitions needs.
-    pub(super) async fn judge_advance(&self, partition: PartitionId, to: Version) -> Result<(), CallError> {
+    pub(super) async fn authorize_advance(&self, partition: PartitionId, to: Version) -> Result<(), CallError> {
         let Self { this, origin, .. } = self;
-        self.judge("advance_clock", Need::Partition(partition))?;
+        self.authorize("advance_clock", Need::Partition(partition))?;
         let newest = Version::from_ms(this.now_ms().saturating_add(USER_CLOCK_AHEAD_MS_MAX));
         if to <= newest || this.may(origin, Need::Admin) || this.replicas().iter().any(|group| group.reader().clock() >= to) {
             return Ok(());
@@ -55,7 +55,7 @@ impl Local {
     pub(super) async fn users_now(&self, with_users: bool) -> Result<Users, CallError> {
         let Self { this, origin, .. } = self;
         access_change::newest(this).await?;
-        self.judge("Access/Users", Need::Known)?;
+        self.authorize("Access/Users", Need::Known)?;
         let (policy, sees_all, own) = (this.access().policy(), this.may(origin, Need::Admin), this.caller_name(origin));
         let rules = policy.rules();
         let shown = rules.users.iter().filter(|(name, _)| with_users && (sees_all || **name == own));
@@ -70,7 +70,7 @@ impl Local {
 
     pub(super) async fn revoked_now(&self) -> Result<BTreeMap<Fingerprint, NodeId>, CallError> {
         access_change::newest(&self.this).await?;
-        self.judge("Access/RevokedKeys", Need::Admin)?;
+        self.authorize("Access/RevokedKeys", Need::Admin)?;
         Ok(self.this.access().policy().rules().head.revoked.clone())
     }
 
@@ -84,7 +84,7 @@ impl Local {
 
     pub(super) async fn audit_rows(&self, after: u64, follow: bool) -> Result<Answers<AuditRow>, CallError> {
         access_change::newest(&self.this).await?;
-        self.judge("Access/Audit", Need::Admin)?;
+        self.authorize("Access/Audit", Need::Admin)?;
         let pages = stream::try_unfold((self.clone(), after), move |(local, after)| async move {
             let page = local.this.stopping().run_until_cancelled(local.audit_page(after, follow)).await;
             let page = page.ok_or_else(|| CallError::unavailable("the node is stopping"))??;
@@ -100,7 +100,7 @@ impl Local {
         loop {
             changes.mark_unchanged();
             let reader = access_change::newest(&self.this).await?.reader().clone();
-            self.judge("Access/Audit", Need::Admin)?;
+            self.authorize("Access/Audit", Need::Admin)?;
             let rows = self.this.read_blocking(move || read_audit(&reader, after)).await??;
             if !follow || !rows.is_empty() {
                 return Ok(rows);

@@ -14,7 +14,7 @@ impl Local {
     pub(super) async fn check_now(&self, call: CheckCall, timeout: Duration) -> Result<CheckReply, CallError> {
         match call {
             CheckCall::Span(route, from) => {
-                self.judge("Diagnostics/CheckSpan", Need::Admin)?;
+                self.authorize("Diagnostics/CheckSpan", Need::Admin)?;
                 // Concurrent checks of one partition would interrupt each other.
                 let _one_at_a_time = self.this.requested_check().lock().await;
                 let group = self.group(route).await?;
@@ -22,7 +22,7 @@ impl Local {
                 self.of_whole(&group, route, span).map(CheckReply::Span)
             }
             CheckCall::Page(request) => {
-                self.judge("Diagnostics/CheckPage", Need::Node)?;
+                self.authorize("Diagnostics/CheckPage", Need::Node)?;
                 page::read(&self.this, request).await.map(CheckReply::Page)
             }
         }

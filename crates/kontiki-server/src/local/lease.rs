@@ -21,7 +21,7 @@ impl Local {
         wait: Duration,
     ) -> Result<Vec<u64>, CallError> {
         limits::at_most("leases of one renewal", leases.len(), limits::LEASE_CALL_MAX)?;
-        self.judge("renew", Need::Partition(route.partition))?;
+        self.authorize("renew", Need::Partition(route.partition))?;
         for lease in leases {
             limits::check_key(&lease.at)?;
             // The keys of a deleted namespace expire with their leases, so other partitions must still be able to look up those
@@ -29,7 +29,7 @@ impl Local {
             if !only_look {
                 self.this.check_namespace(key::namespace_of(&lease.at))?;
             }
-            self.judge("renew", Need::WriteRange(&KeyRange::of_key(&lease.at)))?;
+            self.authorize("renew", Need::WriteRange(&KeyRange::of_key(&lease.at)))?;
         }
         self.this.level().check(Level::LEASES)?;
         // Renewals bypass admission control, so that leases do not expire because writes have used up its capacity.
@@ -47,7 +47,7 @@ impl Local {
             return Ok(known);
         }
         let ids = leases.iter().zip(&own).filter(|(_, is_own)| **is_own).map(|(lease, _)| lease.id).collect();
-        let mut ttls = self.with_heirs(&group, route, group.renew(route.epoch, ids).await)?.into_iter();
+        let mut ttls = self.with_successors(&group, route, group.renew(route.epoch, ids).await)?.into_iter();
         self.this.metrics().leases().renewals.inc_by(ttls.len() as u64);
         Ok(own.into_iter().map(|is_own| if is_own { ttls.next().unwrap_or(0) } else { 0 }).collect())
     }
@@ -68,7 +68,7 @@ impl Local {
         wait: Duration,
     ) -> Result<Vec<LeaseStatus>, CallError> {
         self.this.check_namespace(namespace)?;
-        self.judge("Leases/List", Need::Partition(route.partition))?;
+        self.authorize("Leases/List", Need::Partition(route.partition))?;
         let group = self.newest(route, wait).await?;
         let (local, leader, now_ms) = (self.clone(), group.reader().clone(), group.turn_led_time());
         let page = self.this.blocking(move || local.listed(&leader, namespace, listing, now_ms)).await?;
@@ -111,7 +111,7 @@ impl Local {
         let at = self.read_now(route, &ReadLevel::Linearizable, &Read::Get { keys: vec![key.clone()] }, wait).await?.clock;
         let group = self.group(route).await?;
         let (reader, led_ms) = (group.reader().clone(), group.turn_led_time().unwrap_or_default());
-        self.with_heirs(&group, route, self.this.read_blocking(move || reader.ttl(&key, at, led_ms)).await?)
+        self.with_successors(&group, route, self.this.read_blocking(move || reader.ttl(&key, at, led_ms)).await?)
     }
 
     pub(super) async fn lifetimes_now(
@@ -123,13 +123,13 @@ impl Local {
     ) -> Result<Lifetimes, CallError> {
         limits::check_range(&range)?;
         let read = ReadRange { range: range.clone(), since: at }.first_change();
-        self.judge_read("Leases/Lifetimes", route, &read)?;
+        self.authorize_read("Leases/Lifetimes", route, &read)?;
         let _admitted = self.this.admission().read(&read)?;
         let group = self.group(route).await?;
         // The read's result is discarded. Like a scan, it waits until the replica has reached the version and the transactions
         // below that version are resolved.
-        self.with_heirs(&group, route, group.read(&ReadLevel::Snapshot(at), &read, wait).await)?;
+        self.with_successors(&group, route, group.read(&ReadLevel::Snapshot(at), &read, wait).await)?;
         let reader = group.reader().clone();
-        self.with_heirs(&group, route, self.this.read_blocking(move || reader.lifetimes(&range, at)).await?)
+        self.with_successors(&group, route, self.this.read_blocking(move || reader.lifetimes(&range, at)).await?)
     }
 }

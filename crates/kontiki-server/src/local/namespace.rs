@@ -28,9 +28,9 @@ pub(super) fn namespace_of(read: &Read) -> Option<NamespaceId> {
 impl Local {
     /// Checks that a read's namespace exists and is not deleted, and that the caller is authorized for the read.
     #[inline]
-    pub(super) fn judge_read(&self, method: &'static str, route: Route, read: &Read) -> Result<(), CallError> {
+    pub(super) fn authorize_read(&self, method: &'static str, route: Route, read: &Read) -> Result<(), CallError> {
         namespace_of(read).map_or(Ok(()), |id| self.this.check_namespace(id))?;
-        self.judge(method, Need::Read(route.partition, read))
+        self.authorize(method, Need::Read(route.partition, read))
     }
 
     /// Like [`Local::group`], for a call without keys. The caller needs a permission in some namespace of that partition.
@@ -39,7 +39,7 @@ impl Local {
         let own = group.descriptor();
         // After a split, the caller should get the new ranges rather than a permission error.
         if self.this.tenants().is_used() && own.epoch.bounds == route.epoch.bounds {
-            self.judge(method, Need::Within(&own.range))?;
+            self.authorize(method, Need::Within(&own.range))?;
         }
         Ok(group)
     }
@@ -58,7 +58,7 @@ impl Local {
     pub(super) async fn namespaces_now(&self, selection: Selection) -> Result<NamespaceList, CallError> {
         let Self { this, origin, .. } = self;
         access_change::newest(this).await?;
-        self.judge("Namespaces/List", Need::Known)?;
+        self.authorize("Namespaces/List", Need::Known)?;
         let only = if let Selection::Named(name) = &selection { Some(this.namespace_called(origin, name)?) } else { None };
         let is_shown = |id: NamespaceId| only.map_or_else(|| this.sees(origin, id), |only| only == id);
         let mut list = NamespaceList::default();

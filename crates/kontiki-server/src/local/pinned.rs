@@ -31,7 +31,7 @@ impl Local {
     pub(super) async fn pinned_now(&self, route: Route, call: Call, wait: Duration) -> Result<Answer, CallError> {
         self.this.level().check(Level::PINNED)?;
         let follower_rules = self.follower_rules(route, matches!(call, Call::Query(Query::Read(_), Freshness::Linearizable)))?;
-        self.judge("Pinned/Call", Need::Partition(route.partition))?;
+        self.authorize("Pinned/Call", Need::Partition(route.partition))?;
         let group = self.group(route).await?;
         let own = group.descriptor();
         if !own.is_pinned() {
@@ -39,8 +39,8 @@ impl Local {
         }
         let (namespace, is_small) = (key::namespace_of(&own.range.start), call.is_small());
         self.this.check_namespace(namespace)?;
-        let judged_by = self.this.access().version();
-        self.judge_pinned(&group, namespace, &call)?;
+        let authorized_by = self.this.access().version();
+        self.authorize_pinned(&group, namespace, &call)?;
         match call {
             Call::Change(step) => self.change_pinned(&group, namespace, step, wait).await,
             Call::Renew(lease) => {
@@ -55,8 +55,8 @@ impl Local {
                 let again = (!self.this.is_exempt(&self.origin)).then(|| Call::Query(query.clone(), freshness));
                 let answer = self.query_pinned(&group, namespace, query, (freshness, is_small), follower_rules, wait).await?;
                 // A query may wait, and must not return data written after the caller's permission was revoked.
-                if let Some(call) = again.filter(|_| judged_by != self.this.access().version()) {
-                    self.judge_pinned(&group, namespace, &call)?;
+                if let Some(call) = again.filter(|_| authorized_by != self.this.access().version()) {
+                    self.authorize_pinned(&group, namespace, &call)?;
                 }
                 Ok(answer)
             }
@@ -141,20 +141,20 @@ impl Local {
 
     /// Checks the caller's permissions for both branches of a transaction, as etcd does. Granting a lease requires write
     /// permission somewhere in the namespace. Using, renewing or revoking one requires write permission on all its keys.
-    fn judge_pinned(&self, group: &Group, namespace: NamespaceId, call: &Call) -> Result<(), CallError> {
+    fn authorize_pinned(&self, group: &Group, namespace: NamespaceId, call: &Call) -> Result<(), CallError> {
         if self.this.is_exempt(&self.origin) {
             return Ok(());
         }
-        let (judge, whole) = (|need: Need<'_>| self.judge("Pinned/Call", need), KeyRange::namespace(namespace));
+        let (authorize, whole) = (|need: Need<'_>| self.authorize("Pinned/Call", need), KeyRange::namespace(namespace));
         let internal = |user: &KeyRange| KeyRange::in_namespace(namespace, &user.start, &user.end);
         let read = |user: &KeyRange| {
-            judge(Need::Read(group.partition(), &ReadRange { range: internal(user), since: Version::ZERO }.first_change()))
+            authorize(Need::Read(group.partition(), &ReadRange { range: internal(user), since: Version::ZERO }.first_change()))
         };
         let write = |user: &KeyRange, with_previous: bool| {
-            judge(Need::WriteRange(&internal(user))).and_then(|()| if with_previous { read(user) } else { Ok(()) })
+            authorize(Need::WriteRange(&internal(user))).and_then(|()| if with_previous { read(user) } else { Ok(()) })
         };
         let of_lease = |lease: i64| {
-            judge(Need::WriteWithin(&whole))?;
+            authorize(Need::WriteWithin(&whole))?;
             let (ends, lease) = (group.reader().ends(), LeaseId(lease.cast_unsigned()));
             let span = {
                 let table = ends.lock();
@@ -166,7 +166,7 @@ impl Local {
                 return Ok(());
             }
             let keys: Vec<_> = ends.lock().keys_of(lease).cloned().collect();
-            keys.iter().try_for_each(|key| judge(Need::WriteRange(&KeyRange::of_key(key))))
+            keys.iter().try_for_each(|key| authorize(Need::WriteRange(&KeyRange::of_key(key))))
         };
         let of_txn = |txn: &Txn| {
             txn.compares().try_for_each(|compare| read(&compare.range))?;
@@ -178,14 +178,14 @@ impl Local {
                 Op::Block(_) => Ok(()),
             })
         };
-        judge(Need::Within(&whole))?;
+        authorize(Need::Within(&whole))?;
         match call {
             Call::Change(PinnedStep { change, .. }) => match change {
                 Change::Txn(txn) => of_txn(txn),
-                Change::Grant { .. } => judge(Need::WriteWithin(&whole)),
+                Change::Grant { .. } => authorize(Need::WriteWithin(&whole)),
                 Change::Revoke(lease) => of_lease(*lease),
-                Change::Compact(_) | Change::Trim | Change::Import(_) => judge(Need::WriteRange(&whole)),
-                Change::SetMember(_) | Change::RemoveMember(_) => judge(Need::Admin),
+                Change::Compact(_) | Change::Trim | Change::Import(_) => authorize(Need::WriteRange(&whole)),
+                Change::SetMember(_) | Change::RemoveMember(_) => authorize(Need::Admin),
             },
             Call::Query(Query::Read(txn), _) => of_txn(txn),
             Call::Query(Query::History(asked), _) => read(&asked.range),

@@ -18,15 +18,15 @@ const ID_MAX: u64 = 1 << 62;
 
 impl Local {
     pub(super) async fn settings_now(&self, change: SettingsChange) -> Result<PartitionSettings, CallError> {
-        self.judge("Partitioning/Settings", if change == SettingsChange::default() { Need::Observe } else { Need::Admin })?;
+        self.authorize("Partitioning/Settings", if change == SettingsChange::default() { Need::Observe } else { Need::Admin })?;
         reshape::change_settings(&self.this, &self.this.caller_name(&self.origin), change).await
     }
 
     pub(super) async fn reports_now(&self, settings: Option<PartitionSettings>) -> Result<Vec<ReplicaReport>, CallError> {
-        self.judge("Partitioning/Report", if settings.is_some() { Need::Node } else { Need::Observe })?;
+        self.authorize("Partitioning/Report", if settings.is_some() { Need::Node } else { Need::Observe })?;
         let mut own = reports::own(&self.this);
         match settings {
-            Some(settings) => *self.this.reshaping().told.lock() = settings,
+            Some(settings) => *self.this.reshaping().received_settings.lock() = settings,
             // Only other callers need the reasons for the split keys. The placement driver, which sends the settings every round,
             // has them already.
             None => reports::add_boundaries(&self.this, &mut own).await,
@@ -35,7 +35,7 @@ impl Local {
     }
 
     pub(super) async fn reshape_step_now(&self, partition: PartitionId, step: ReshapeStep) -> Result<Reply, CallError> {
-        self.judge("Partitioning/Step", Need::Node)?;
+        self.authorize("Partitioning/Step", Need::Node)?;
         let (groups, group) =
             self.this.groups().zip(self.this.replica(partition)).ok_or(Retry::UnknownPartition { partition })?;
         match step {

@@ -18,7 +18,7 @@ use crate::cluster::namespaces::succession;
 const WAITS: Duration = Duration::from_millis(400);
 /// The maximum number of neighbouring partitions per side that a `StaleEpoch` rejection lists, which keeps it small. A caller
 /// that needs more fetches the map.
-const HEIRS_MAX: usize = 4;
+const SUCCESSORS_MAX: usize = 4;
 
 impl Local {
     /// Returns this node's replica of the partition that `route` names, if it exists and has the same range epoch.
@@ -53,37 +53,41 @@ impl Local {
     }
 
     /// Passes a replica's result through. To a `StaleEpoch` rejection it adds the partitions that may have taken over the keys.
-    pub(super) fn with_heirs<T>(&self, group: &Group, route: Route, answer: Result<T, CallError>) -> Result<T, CallError> {
+    pub(super) fn with_successors<T>(&self, group: &Group, route: Route, answer: Result<T, CallError>) -> Result<T, CallError> {
         match answer {
             Err(CallError::Reject(Reject::StaleEpoch { .. })) => Err(self.stale(group, route)),
             answer => answer,
         }
     }
 
-    /// Like [`Local::with_heirs`], for a result about the whole partition. Even a successful result is rejected if the range
+    /// Like [`Local::with_successors`], for a result about the whole partition. Even a successful result is rejected if the range
     /// epoch has changed: the request has no keys by which the replica could notice a split while it waited, and the result does
     /// not cover the split-off partition.
     pub(super) fn of_whole<T>(&self, group: &Group, route: Route, answer: Result<T, CallError>) -> Result<T, CallError> {
         if answer.is_ok() && !serves(group, route) {
             return Err(self.stale(group, route));
         }
-        self.with_heirs(group, route, answer)
+        self.with_successors(group, route, answer)
     }
 
     /// Builds the rejection of a request that was routed with a different range epoch. It contains the replica's
     /// descriptor, and those of the partitions that may have taken over its keys since.
     pub(super) fn stale(&self, group: &Group, route: Route) -> CallError {
         let (own, map) = (group.descriptor(), self.this.map_copy().current());
-        let is_heir = |other: &&Descriptor| other.epoch.bounds > route.epoch.bounds.max(1);
+        let is_successor = |other: &&Descriptor| other.epoch.bounds > route.epoch.bounds.max(1);
         let (before, after) = map.partitions.split_at(map.index_of(&own.range.start).unwrap_or_default());
-        let near =
-            before.iter().rev().take_while(is_heir).take(HEIRS_MAX).chain(after.iter().take_while(is_heir).take(HEIRS_MAX + 1));
+        let near = before
+            .iter()
+            .rev()
+            .take_while(is_successor)
+            .take(SUCCESSORS_MAX)
+            .chain(after.iter().take_while(is_successor).take(SUCCESSORS_MAX + 1));
         let child = group.reader().last_child();
-        let heirs = child.as_deref().into_iter().filter(is_heir).chain(near).filter(|other| other.id != own.id);
+        let successors = child.as_deref().into_iter().filter(is_successor).chain(near).filter(|other| other.id != own.id);
         let mut descriptors = vec![Descriptor::clone(&own)];
-        for heir in heirs {
-            if !descriptors.contains(heir) {
-                descriptors.push(heir.clone());
+        for successor in successors {
+            if !descriptors.contains(successor) {
+                descriptors.push(successor.clone());
             }
         }
         descriptors.retain(|descriptor| self.this.shows(&self.origin, descriptor));

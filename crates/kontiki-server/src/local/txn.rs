@@ -25,16 +25,16 @@ impl Local {
     ) -> Result<(Branch, WriteReply), CallError> {
         limits::check_txn(&txn)?;
         self.this.check_namespace(txn.namespace())?;
-        self.judge("write", Need::Write(&txn.write))?;
+        self.authorize("write", Need::Write(&txn.write))?;
         if let Some(ops) = &txn.otherwise {
-            self.judge("write", Need::Write(&Write { conditions: vec![], ops: ops.clone(), ..txn.write }))?;
+            self.authorize("write", Need::Write(&Write { conditions: vec![], ops: ops.clone(), ..txn.write }))?;
         }
         let group = self.group(route).await?;
         if !self.this.is_exempt(&self.origin) && txn.after > group.reader().clock() {
             // Return `VersionInFuture` even if an unreachable node might have reached the version, because that error lets the
             // client continue without the version.
             let unreached = |_| Reject::VersionInFuture { version: txn.after, newest: group.reader().clock() };
-            Box::pin(self.judge_advance(route.partition, txn.after)).await.map_err(unreached)?;
+            Box::pin(self.authorize_advance(route.partition, txn.after)).await.map_err(unreached)?;
         }
         txn.write.epoch = route.epoch;
         let (is_local, has_remote_lease) = {
@@ -61,7 +61,7 @@ impl Local {
             let _in_flight = self.this.meters().write(route.partition, &txn.write, bytes);
             // Wait for locks for only half the timeout, so that a write that gives up is known not to be applied.
             let written = group.write_after(txn.write, txn.after, within / 2).await;
-            self.with_heirs(&group, route, written).map(|reply| (Branch::Then, reply))
+            self.with_successors(&group, route, written).map(|reply| (Branch::Then, reply))
         } else {
             Box::pin(self.coordinate(&group, route, txn, others, within)).await
         };
@@ -88,9 +88,9 @@ impl Local {
         // Adopting a session advances the partition's clock, which a user may advance only to a version that the cluster has
         // reached.
         if !self.this.is_exempt(&self.origin) {
-            match self.judge_advance(route.partition, session.opened).await {
+            match self.authorize_advance(route.partition, session.opened).await {
                 Err(CallError::Reject(Reject::VersionInFuture { .. })) => return Err(expired),
-                judged => judged?,
+                authorized => authorized?,
             }
         }
         let is_known = self.of_whole(group, route, group.adopt_session(session, within).await)?;
@@ -137,8 +137,8 @@ impl Local {
         wait: Duration,
     ) -> Result<Option<Version>, CallError> {
         limits::check_read_ranges(reads)?;
-        self.judge("read", Need::Partition(route.partition))?;
-        reads.iter().try_for_each(|read| self.judge_read("read", route, &read.first_change()))?;
+        self.authorize("read", Need::Partition(route.partition))?;
+        reads.iter().try_for_each(|read| self.authorize_read("read", route, &read.first_change()))?;
         let _admitted = self.this.admission().read(&Read::Clock)?;
         let group = self.group(route).await?;
         let own = group.descriptor();
@@ -159,7 +159,7 @@ impl Local {
         waits: bool,
         within: Duration,
     ) -> Result<StepReply, CallError> {
-        self.judge("Kv/Step", Need::Node)?;
+        self.authorize("Kv/Step", Need::Node)?;
         if matches!(&step, TxnStep::Abort { txn } if self.this.transactions().preparing.lock().contains(txn)) {
             return Err(CallError::unavailable("the transaction is not abandoned: its coordinator is still sending its parts"));
         }
@@ -173,6 +173,6 @@ impl Local {
         }
         let wait = if waits { PREPARE_WAITS.min(within / 2) } else { Duration::ZERO };
         let group = self.group(route).await?;
-        self.with_heirs(&group, route, group.step(route.epoch, step, wait).await)
+        self.with_successors(&group, route, group.step(route.epoch, step, wait).await)
     }
 }

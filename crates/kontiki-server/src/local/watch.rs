@@ -34,7 +34,7 @@ impl Local {
     ) -> Result<Answers<Delivery>, CallError> {
         limits::check_watched(&asked.range)?;
         let read = ReadRange { range: asked.range.clone(), since: Version::ZERO }.first_change();
-        self.judge_read("watch", route, &read)?;
+        self.authorize_read("watch", route, &read)?;
         self.this.level().check(Level::LEASES)?;
         let group = self.group(route).await?;
         if !group.descriptor().range.contains_range(&asked.range) {
@@ -47,18 +47,18 @@ impl Local {
         // In rehearsal mode (a dry run of access control), a would-be refusal of the watch is counted only once. The stream holds
         // no reference to the replica, so that an unread stream cannot keep the node from closing.
         let local = self.called_from(Origin { is_counted: true, ..self.origin.clone() });
-        let judged = deliveries.map(move |next| match next {
+        let authorized = deliveries.map(move |next| match next {
             Err(error) => match local.this.replica(route.partition) {
-                Some(group) => local.with_heirs(&group, route, Err(error)),
+                Some(group) => local.with_successors(&group, route, Err(error)),
                 None => Err(error),
             },
             Ok(delivery) => {
                 // Authorize after reading, so that nothing written after the caller's permission was revoked is delivered.
-                let judged = local.judge_read("watch", route, &read);
-                judged.inspect_err(|error| local.this.metrics().watch().ended(error)).map(|()| delivery)
+                let authorized = local.authorize_read("watch", route, &read);
+                authorized.inspect_err(|error| local.this.metrics().watch().ended(error)).map(|()| delivery)
             }
         });
-        Ok(judged.boxed())
+        Ok(authorized.boxed())
     }
 
     /// Streams the node's current map and each later one, until the node stops.
@@ -69,7 +69,7 @@ impl Local {
             if !matches!(local.this.stopping().run_until_cancelled(maps.changed()).await, Some(Ok(()))) {
                 return Err(CallError::unavailable(format!("{} is stopping; ask another node", local.this.node())));
             }
-            local.judge("Watch/Partitions", Need::Map)?;
+            local.authorize("Watch/Partitions", Need::Map)?;
             let map = PartitionMap::clone(&maps.borrow_and_update());
             Ok(Some((map, (local, maps))))
         };

@@ -84,7 +84,7 @@ impl Caller for EtcdCaller {
     }
 
     fn judge(&self, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
-        self.this.judge(&self.origin, method, need)?;
+        self.this.authorize(&self.origin, method, need)?;
         if let Some(link) = &self.origin.link {
             link.admitted.get_or_init(|| ());
         }

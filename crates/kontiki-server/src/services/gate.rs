@@ -96,9 +96,9 @@ pub(crate) struct Gate {
     routes: Routes,
 }
 
-type Answer = Either<<Routes as Service<Request<Body>>>::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
+type GateFuture = Either<<Routes as Service<Request<Body>>>::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
 
-fn refuse(status: Status) -> Answer {
+fn refuse(status: Status) -> GateFuture {
     Either::Right(ready(Ok(status.into_http())).boxed())
 }
 
@@ -107,7 +107,7 @@ impl Gate {
         Self { this, routes: routes.prepare() }
     }
 
-    fn pass_public(&mut self, request: Request<Body>) -> Answer {
+    fn pass_public(&mut self, request: Request<Body>) -> GateFuture {
         let link = super::origin(request.extensions()).link;
         let Some(stranger) = link.filter(|link| self.this.access().is_closed() && link.admitted.get().is_none()) else {
             return Either::Left(self.routes.call(request));
@@ -118,12 +118,12 @@ impl Gate {
         }
     }
 
-    fn pass(&mut self, mut request: Request<Body>, mut origin: Origin, (method, need): (&'static str, Need<'_>)) -> Answer {
+    fn pass(&mut self, mut request: Request<Body>, mut origin: Origin, (method, need): (&'static str, Need<'_>)) -> GateFuture {
         let (this, link) = (&self.this, origin.link.as_deref());
         if let Some(link) = link.filter(|link| link.proof.caller == Caller::Anonymous && this.access().guard.is_some()) {
             link.keyless.get_or_init(|| this.access().refusals.lock().note_keyless(&link.host, this.now_ms()));
         }
-        origin.is_counted = match this.judge_counting(&origin, method, need) {
+        origin.is_counted = match this.authorize_counting(&origin, method, need) {
             Ok(is_counted) => is_counted,
             Err(error) => return refuse(error::to_status(&error)),
         };
@@ -170,13 +170,13 @@ fn named_origin(request: &Request<Body>) -> Result<Origin, CallError> {
 impl Service<Request<Body>> for Gate {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = GateFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> Answer {
+    fn call(&mut self, request: Request<Body>) -> GateFuture {
         let path = request.uri().path();
         let Some(&row) = path.strip_prefix(PACKAGE).and_then(|name| METHODS.iter().find(|(method, _)| *method == name)) else {
             let is_public = PUBLIC.iter().any(|service| path.starts_with(service));

@@ -87,7 +87,7 @@ impl Probes {
     /// Returns `None` if the caller has the `observe` permission, and otherwise the response that denies access to `what`.
     fn refusal(&self, this: &ThisNode, origin: &Origin, path: &'static str, what: &str) -> Option<Response> {
         if !self.is_open
-            && let Err(error) = this.judge(origin, path, Need::Observe)
+            && let Err(error) = this.authorize(origin, path, Need::Observe)
         {
             let code = match &error {
                 CallError::Denied(denied) if denied.reason == Denial::Unauthenticated => StatusCode::UNAUTHORIZED,

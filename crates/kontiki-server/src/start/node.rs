@@ -479,7 +479,7 @@ impl Starting<'_> {
             tokio::spawn(rivals::watch(this.clone(), options.members.clone(), options.node_id)),
             tokio::spawn(resolver::run(this.clone())),
             tokio::spawn(crate::leases::expiry_loop::run(this.clone())),
-            tokio::spawn(address_discovery::run(this.clone(), address_discovery::told(options))),
+            tokio::spawn(address_discovery::run(this.clone(), address_discovery::configured_addrs(options))),
             tokio::spawn(placement::run(this.clone(), own, client.clone(), options.balance, options.dead_after)),
         ]);
         let places = sockets.descriptors_max / GRPC_SHARE / (1 + u64::from(sockets.etcd.is_some()));

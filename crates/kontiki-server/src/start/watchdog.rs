@@ -44,7 +44,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
             // counter is reset, it would look like a newer incarnation.
             () = this.refused(), if !is_refused => {
                 is_refused = true;
-                if let Some(why) = begin_anew(&this, &dir).await {
+                if let Some(why) = begin_again(&this, &dir).await {
                     return this.note_lost(why);
                 }
             }
@@ -88,7 +88,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
 
 /// Resets a new directory that was started under a node id that the cluster has registered for another directory. This happens if
 /// no other member was reachable at startup. Returns the advice for the operator.
-async fn begin_anew(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Option<String> {
+async fn begin_again(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Option<String> {
     let (of, node) = (this.clone(), dir.clone());
     let done = this.blocking(move || of.is_new_after_all().then(|| of.identity().forget(node.as_ref()))).await.ok()??;
     match done {

@@ -24,15 +24,15 @@ pub(crate) struct Reshaping {
     /// Held while this node creates a pinned (etcd-compatible) namespace.
     pub(crate) pinning: tokio::sync::Mutex<()>,
     /// The settings most recently received from the leader of the system partition.
-    pub(crate) told: Mutex<PartitionSettings>,
+    pub(crate) received_settings: Mutex<PartitionSettings>,
     /// The partitions that a user has last asked to merge, and when.
     wanted: Mutex<Option<(Vec<PartitionId>, Instant)>>,
 }
 
 impl Default for Reshaping {
     fn default() -> Self {
-        let (one_at_a_time, pinning, told, wanted) = Default::default();
-        Self { asked: Arc::new(Semaphore::new(ASKED_MAX)), one_at_a_time, pinning, told, wanted }
+        let (one_at_a_time, pinning, received_settings, wanted) = Default::default();
+        Self { asked: Arc::new(Semaphore::new(ASKED_MAX)), one_at_a_time, pinning, received_settings, wanted }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The state of this node: its identity, its replicas, its faults, and its copy of the map. Background loops update it, and
 //! calls read it.
 
-mod judge;
+mod authorize;
 mod namespaces;
 mod status;
 
@@ -239,7 +239,7 @@ impl ThisNode {
 
     /// The split and merge settings, as last received from the placement driver.
     pub(crate) fn partition_settings(&self) -> PartitionSettings {
-        *self.inner.reshaping.told.lock()
+        *self.inner.reshaping.received_settings.lock()
     }
 
     /// The load meters of the partitions that this node leads.

@@ -30,7 +30,7 @@ use crate::state::origin::{Link, Origin};
 /// The pause after a failed accept, which usually means too many open files. An immediate retry would only burn a core.
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// The minimum interval between warnings about refused or delayed connections, which recur for as long as the cause lasts.
-const TELL_EVERY: Duration = Duration::from_secs(60);
+const WARN_EVERY: Duration = Duration::from_secs(60);
 /// A connection is evicted unless it makes an authorized call before this many newer connections arrive. That bounds the memory
 /// used by handshakes.
 const NEWCOMERS_MAX: usize = 4096;
@@ -67,7 +67,7 @@ impl Incoming {
     ) -> Self {
         let places_max = usize::try_from(connections_max).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS);
         let places = Arc::new(Semaphore::new(places_max));
-        let port = Port { listener, cut: cut.clone(), places, places_max, told: None, newcomers: VecDeque::new() };
+        let port = Port { listener, cut: cut.clone(), places, places_max, warned_at: None, newcomers: VecDeque::new() };
         let connections = match acceptor.map(Arc::new) {
             None => stream::unfold(port, |mut port| async { Some((port.next_plain().await, port)) }).boxed(),
             Some(acceptor) => {
@@ -113,7 +113,7 @@ struct Port {
     /// One permit for each connection that may be open.
     places: Arc<Semaphore>,
     places_max: usize,
-    told: Option<Instant>,
+    warned_at: Option<Instant>,
     newcomers: VecDeque<Newcomer>,
 }
 
@@ -152,7 +152,7 @@ impl Port {
             match self.listener.accept().await {
                 Ok(accepted) => return (accepted, place),
                 Err(error) => {
-                    if self.tells() {
+                    if self.should_warn() {
                         tracing::warn!(%error, "a connection could not be accepted; retrying every {} ms", ACCEPT_AGAIN_AFTER.as_millis());
                     }
                     sleep(ACCEPT_AGAIN_AFTER).await;
@@ -166,7 +166,7 @@ impl Port {
         if let Ok(place) = self.places.clone().try_acquire_owned() {
             return Some(place);
         }
-        if self.tells() {
+        if self.should_warn() {
             tracing::warn!(
                 open = self.places_max,
                 "new connections wait until others close: this process has reached its limit of open files; raise it (ulimit \
@@ -186,12 +186,12 @@ impl Port {
     }
 
     /// Returns whether a warning about an unaccepted connection should be logged now.
-    fn tells(&mut self) -> bool {
-        let tells = self.told.is_none_or(|told| told.elapsed() >= TELL_EVERY);
-        if tells {
-            self.told = Some(Instant::now());
+    fn should_warn(&mut self) -> bool {
+        let should_warn = self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARN_EVERY);
+        if should_warn {
+            self.warned_at = Some(Instant::now());
         }
-        tells
+        should_warn
     }
 }
 

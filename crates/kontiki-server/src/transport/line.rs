@@ -32,10 +32,10 @@ use super::{PACKED_MAX, from_wire, refusal, to_wire};
 /// The maximum number of calls queued for sending. The queue fills up only if the peer reads nothing.
 const CALLS_WAITING_MAX: usize = 16 * 1024;
 
-type Answer = Result<Envelope, TransportError>;
+type PeerResult = Result<Envelope, TransportError>;
 
 /// A multiplexed stream to one peer. It cannot be reused after it has ended.
-pub(super) struct Line {
+pub(super) struct MultiplexedStream {
     waiting: mpsc::Sender<v1::PeerCall>,
     state: Arc<Mutex<State>>,
 }
@@ -43,7 +43,7 @@ pub(super) struct Line {
 #[derive(Default)]
 struct State {
     last_number: u64,
-    under_way: BTreeMap<u64, oneshot::Sender<Answer>>,
+    under_way: BTreeMap<u64, oneshot::Sender<PeerResult>>,
     /// The error that ended the stream, if any.
     ended: Option<TransportError>,
 }
@@ -60,7 +60,7 @@ impl Drop for UnderWay {
     }
 }
 
-impl Line {
+impl MultiplexedStream {
     /// Opens the stream. Calls made meanwhile wait for it.
     pub(super) fn open(to: NodeId, client: PeerClient<Channel>) -> Self {
         let (waiting, calls) = mpsc::channel(CALLS_WAITING_MAX);
@@ -77,7 +77,7 @@ impl Line {
 
     /// Sends a message and returns a future for its response. The message is queued before the future is polled. `within`
     /// is how long the caller will wait, which tells the peer when to give up.
-    pub(super) fn ask(&self, message: Envelope, within: Duration) -> impl Future<Output = Answer> + Send + use<> {
+    pub(super) fn ask(&self, message: Envelope, within: Duration) -> impl Future<Output = PeerResult> + Send + use<> {
         let (answer, answered) = oneshot::channel();
         let state = self.state.clone();
         let number = {

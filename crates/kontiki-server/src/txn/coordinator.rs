@@ -29,7 +29,7 @@ const LARGE_BYTES_MIN: usize = 16 * 1024;
 /// The maximum running time of a coordinator. A coordinator outlives its caller, whose timeout may be unbounded.
 const WITHIN_MAX: Duration = Duration::from_secs(3600);
 
-type Answer = Result<(Branch, WriteReply), CallError>;
+type CommitResult = Result<(Branch, WriteReply), CallError>;
 
 /// Commits a transaction. It runs in its own task, so that a cancelled caller leaves no locks behind. `expected` lists the
 /// participants according to the caller's map, if the caller has supplied them.
@@ -39,7 +39,7 @@ pub(crate) async fn commit(
     (txn, request): (Txn, RequestId),
     expected: Vec<PartitionId>,
     within: Duration,
-) -> Answer {
+) -> CommitResult {
     this.client(within)?.learn(std::slice::from_ref(home));
     let within = within.min(WITHIN_MAX);
     let id = TxnId { session: request.session, sequence: request.sequence, fingerprint: fingerprint_txn(&txn), attempt: 0 };
@@ -186,7 +186,7 @@ impl Drop for Preparing<'_> {
 }
 
 impl Coordinator {
-    async fn run(mut self, caller: oneshot::Sender<Answer>) {
+    async fn run(mut self, caller: oneshot::Sender<CommitResult>) {
         let this = self.this.clone();
         let _admitted = match this.admission().write(self.txn.size_bytes().max(ADMITTED_BYTES_MIN)) {
             Ok(admitted) => admitted,

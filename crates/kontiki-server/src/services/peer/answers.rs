@@ -28,7 +28,7 @@ const CALLS_UNDER_WAY_MAX: usize = 16 * 1024;
 
 /// The stream of responses to one stream's calls, produced as the connection takes them.
 pub(super) struct Answers<Calls = Streaming<v1::PeerCalls>> {
-    answer: Answer,
+    answer: CallHandler,
     calls: Calls,
     /// Whether there may be more to read.
     reading: bool,
@@ -38,7 +38,7 @@ pub(super) struct Answers<Calls = Streaming<v1::PeerCalls>> {
 }
 
 /// Serves one call.
-type Answer = Box<dyn Fn(v1::PeerCall) -> BoxFuture<'static, v1::PeerAnswer> + Send>;
+type CallHandler = Box<dyn Fn(v1::PeerCall) -> BoxFuture<'static, v1::PeerAnswer> + Send>;
 
 impl Answers {
     /// Creates the stream that serves `calls`.
@@ -49,7 +49,7 @@ impl Answers {
 }
 
 impl<Calls> Answers<Calls> {
-    fn with(answer: Answer, calls: Calls) -> Self {
+    fn with(answer: CallHandler, calls: Calls) -> Self {
         Self { answer, calls, reading: true, under_way: FuturesUnordered::new() }
     }
 }

@@ -58,14 +58,14 @@ impl Peer for Played {
 }
 
 /// Opens a stream to a mock peer in this process.
-async fn line_to(played: fn(Streaming<v1::PeerCalls>) -> Answers) -> Line {
+async fn line_to(played: fn(Streaming<v1::PeerCalls>) -> Answers) -> MultiplexedStream {
     let (near, far) = tokio::io::duplex(64 * 1024);
     let connections = stream::iter([Ok::<_, std::io::Error>(far)]).chain(stream::pending());
     tokio::spawn(Server::builder().add_service(PeerServer::new(Played(played))).serve_with_incoming(connections));
     let mut near = Some(TokioIo::new(near));
     let connector = tower::service_fn(move |_: http::Uri| ready(near.take().ok_or_else(|| std::io::Error::other("once only"))));
     let channel = Endpoint::from_static("http://peer").connect_with_connector(connector).await.expect("connects");
-    Line::open(NodeId(2), PeerClient::new(channel))
+    MultiplexedStream::open(NodeId(2), PeerClient::new(channel))
 }
 
 fn message(payload: &'static str) -> Envelope {

@@ -54,15 +54,15 @@ enum Heed {
 
 impl ThisNode {
     /// Authorizes a call. `method` identifies it in counters and logs.
-    pub(crate) fn judge(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
-        self.judge_counting(origin, method, need).map(drop)
+    pub(crate) fn authorize(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
+        self.authorize_counting(origin, method, need).map(drop)
     }
 
-    /// Like [`ThisNode::judge`]. Returns whether rehearsal mode (a dry run of access control) has counted the call as a would-be
-    /// refusal.
+    /// Like [`ThisNode::authorize`]. Returns whether rehearsal mode (a dry run of access control) has counted the call as a
+    /// would-be refusal.
     #[inline]
-    pub(crate) fn judge_counting(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<bool, CallError> {
-        if self.is_exempt(origin) { Ok(false) } else { self.judge_by_rules(origin, method, need) }
+    pub(crate) fn authorize_counting(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<bool, CallError> {
+        if self.is_exempt(origin) { Ok(false) } else { self.authorize_by_rules(origin, method, need) }
     }
 
     /// Returns whether the caller is allowed everything, so that no check is needed.
@@ -71,7 +71,7 @@ impl ThisNode {
         origin.on_behalf.is_none() && (origin.link.is_none() || self.access().is_open())
     }
 
-    fn judge_by_rules(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<bool, CallError> {
+    fn authorize_by_rules(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<bool, CallError> {
         let policy = self.access().policy();
         match self.decide(&policy, origin, enforced(&policy), need) {
             Ok(subject) if subject.is_trusted() => {}
