@@ -17,9 +17,9 @@ use crate::services::{Current, Opened};
 use crate::store::Store;
 
 /// The delay between two attempts to find the namespace.
-const AGAIN_AFTER: Duration = Duration::from_millis(100);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The longer delay after an error that only an operator can resolve.
-const REFUSED_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const REFUSED_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The time within which a new cluster normally has created the namespace for etcd. After that, a warning is logged, and repeated
 /// at ten times this interval.
 const WARN_AFTER: Duration = Duration::from_secs(10);
@@ -54,7 +54,7 @@ impl Front {
                 store.ended.cancel();
                 // If another namespace has replaced this one, serve it without delay.
                 if host.pinned(&settings.namespace).is_none_or(|id| id == store.client.namespace_id()) {
-                    sleep(REFUSED_AGAIN_AFTER).await;
+                    sleep(REFUSED_RETRY_AFTER).await;
                 }
             }
         };
@@ -80,7 +80,7 @@ impl Front {
                 warn_at = Instant::now() + 10 * WARN_AFTER;
             }
             opened.send_replace(if is_refused { Opened::Refused(why) } else { Opened::NotYet(why) });
-            sleep(if is_refused { REFUSED_AGAIN_AFTER } else { AGAIN_AFTER }).await;
+            sleep(if is_refused { REFUSED_RETRY_AFTER } else { RETRY_AFTER }).await;
         }
     }
 

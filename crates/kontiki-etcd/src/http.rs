@@ -37,7 +37,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// The keep-alive ping interval and timeout. If a client disappears without closing its connection, it keeps its watchers and its
 /// place in lock queues for the sum of the two.
 const PING_EVERY: Duration = Duration::from_secs(60);
-const PING_WITHIN: Duration = Duration::from_secs(60);
+const PING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One connection.
 #[derive(Clone)]
@@ -84,7 +84,7 @@ pub(crate) async fn serve(io: impl Io, current: Arc<Current>, caller: Arc<dyn Ca
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     let (stopping, connection) = (current.stopping.clone(), Connection { current, caller });
     let service = service_fn(move |request| connection.clone().answer(request));
-    let io = Monitored::server_without_reports(Box::new(io), KeepAlive::new(PING_EVERY, PING_WITHIN));
+    let io = Monitored::server_without_reports(Box::new(io), KeepAlive::new(PING_EVERY, PING_TIMEOUT));
     let mut serving = pin!(builder.serve_connection(TokioIo::new(AnyAuthority::new(io)), service));
     let ended = match stopping.run_until_cancelled(serving.as_mut()).await {
         Some(ended) => ended,

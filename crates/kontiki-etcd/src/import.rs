@@ -39,7 +39,7 @@ const PAGE_BYTES: usize = 8 * 1024 * 1024;
 /// for any page.
 const PAGE_PAIRS: std::ops::RangeInclusive<usize> = 16..=16 * 1024;
 /// The interval at which etcd's revision and leases are polled.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_EVERY: Duration = Duration::from_secs(1);
 /// The number of leases whose TTLs are queried concurrently.
 const LEASES_AT_ONCE: usize = 64;
 /// The TTL assumed for a lease if etcd has sent a key attached to it, but stops responding before it reports the lease's TTL.
@@ -208,7 +208,7 @@ impl Run<'_> {
         is_last: bool,
     ) -> Result<Result<Revision, Status>, Break> {
         let (newest, until) = match self.source_revision().await {
-            Ok(newest) => (newest, Instant::now() + LOOK_EVERY),
+            Ok(newest) => (newest, Instant::now() + POLL_EVERY),
             Err(status) => return Ok(Err(status)),
         };
         while if is_last { self.revision < newest } else { Instant::now() < until } {

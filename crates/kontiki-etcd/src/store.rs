@@ -26,11 +26,11 @@ use crate::host::{Host, Settings};
 use crate::pb::etcdserverpb::ResponseHeader;
 
 /// The timeout of a call, as in etcd with its default timers.
-pub(crate) const CALL_WITHIN: Duration = Duration::from_secs(7);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(7);
 /// The timeout of a call that scans a range.
-pub(crate) const WALK_WITHIN: Duration = Duration::from_secs(30);
+pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a replica to reach the highest revision that this node has seen.
-pub(crate) const REACHED_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The namespace that this node is serving, with the highest revision and Raft term that the node has seen.
 pub(crate) struct Store {
@@ -152,14 +152,14 @@ impl Store {
         let has_all = pinned::Call::Query(Query::Members, Freshness::AtLeast(self.revision()));
         if self.leader.borrow().is_some() {
             // Wait for the replica to reach the highest revision that this node has seen. On a timeout, query it anyway.
-            let _ = self.ask(&self.client, has_all, Some(REACHED_WITHIN)).await;
+            let _ = self.ask(&self.client, has_all, Some(CATCH_UP_TIMEOUT)).await;
         }
         self.call(client, pinned::Call::Query(query, Freshness::AtLeast(0))).await
     }
 }
 
 fn default_timeout(call: &pinned::Call) -> Duration {
-    if call.is_small() { CALL_WITHIN } else { WALK_WITHIN }
+    if call.is_small() { CALL_TIMEOUT } else { SCAN_TIMEOUT }
 }
 
 fn body_of(answer: Result<Answer, CallError>) -> Result<(Revision, Body), Status> {

@@ -69,7 +69,7 @@ const PAUSED_RELAYS_MAX: usize = (CONNECTION_WINDOW_BYTES / CALL_WINDOW_BYTES / 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The hard time limit for fetching the access rules. Any traffic on the connection extends the ordinary timeout, even traffic of
 /// other calls.
-const RULES_WITHIN_MAX: Duration = Duration::from_secs(60);
+const RULES_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// A channel, with its target address and the tracker of its traffic.
 type OpenChannel = (String, Channel, Arc<Activity>);
@@ -247,7 +247,7 @@ impl Peers {
     ) -> Result<Bytes, TransportError> {
         let message = v1::RulesRequest { cluster_id: Bytes::copy_from_slice(&own.cluster.0), known_version };
         let (mut client, activity) = (self.client(to, Lane::Calls)?, self.activity(to, Lane::Calls));
-        let deadline = Some(Instant::now() + RULES_WITHIN_MAX);
+        let deadline = Some(Instant::now() + RULES_TIMEOUT_MAX);
         let answer = unless_stalled(within, deadline, || activity.last_transfer(), client.rules(message)).await;
         Ok(answer.ok_or_else(|| late(to, within))?.map_err(|status| refusal(to, &status))?.into_inner().rules)
     }

@@ -21,12 +21,12 @@ use crate::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 /// How long one attempt of a call may go without sending or receiving data.
 const ATTEMPT_WITHIN: Duration = Duration::from_secs(30);
 /// How long a call is retried. This is enough for etcd to elect a leader.
-const CALL_WITHIN: Duration = Duration::from_secs(5);
-const AGAIN_AFTER: Duration = Duration::from_millis(250);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// The interval between pings. etcd closes the connection of a client that pings more often than every 5 s.
 const PING_EVERY: Duration = Duration::from_secs(10);
 /// How long a silent etcd has to acknowledge a ping. This is gRPC's default.
-const PING_WITHIN: Duration = Duration::from_secs(20);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The settings for connecting to the etcd that is to be imported.
 #[derive(Clone, Default)]
@@ -74,7 +74,7 @@ fn channel(
     let (dial, addr) = (dial.clone(), addr.to_owned());
     let connector = tower::service_fn(move |_: Uri| {
         let (dialling, guard, addr) = (dial.dial(addr.clone()), guard.clone(), addr.clone());
-        let (activity, keep_alive) = (activity.clone(), KeepAlive::new(PING_EVERY, PING_WITHIN));
+        let (activity, keep_alive) = (activity.clone(), KeepAlive::new(PING_EVERY, PING_TIMEOUT));
         async move {
             let io = dialling.await?;
             let io = if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io };
@@ -82,7 +82,7 @@ fn channel(
         }
     });
     let endpoint = Channel::builder(uri)
-        .connect_timeout(CALL_WITHIN)
+        .connect_timeout(CALL_TIMEOUT)
         .http2_keep_alive_interval(PING_EVERY)
         .keep_alive_timeout(KeepAlive::LIBRARY_TIMEOUT)
         .http2_adaptive_window(true);
@@ -154,7 +154,7 @@ impl Source {
         Q: Message + Clone + 'static,
         A: Message + Default + 'static,
     {
-        let (until, mut left) = (Instant::now() + CALL_WITHIN, self.channels.len());
+        let (until, mut left) = (Instant::now() + CALL_TIMEOUT, self.channels.len());
         loop {
             let answer = match self.log_in().await {
                 Ok(()) => self.attempt(method, request.clone()).await,
@@ -167,7 +167,7 @@ impl Source {
                 Err(status) if is_transient(&status) => self.channels.rotate_left(1),
                 answer => return answer,
             }
-            sleep(AGAIN_AFTER).await;
+            sleep(RETRY_AFTER).await;
         }
     }
 

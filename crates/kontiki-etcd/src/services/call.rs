@@ -24,7 +24,7 @@ use crate::error::{failed, no_leader, refused, stopped, too_many_requests};
 use crate::host::{Caller, Host, Meter, Settings};
 use crate::pb::FILE_DESCRIPTOR_SET;
 use crate::pb::etcdserverpb::ResponseHeader;
-use crate::store::{CALL_WITHIN, Store, WALK_WITHIN};
+use crate::store::{CALL_TIMEOUT, SCAN_TIMEOUT, Store};
 
 /// A stream that requires a leader ends after this long without one. It equals three of etcd's election timeouts.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
@@ -66,7 +66,7 @@ impl Current {
             let mut opened = self.opened.subscribe();
             let decided = opened.wait_for(|opened| !matches!(opened, Opened::NotYet(_)));
             // Whether or not the wait times out, the state afterwards determines the result.
-            let _ = Box::pin(self.stopping.run_until_cancelled(timeout(CALL_WITHIN, decided))).await.map(drop);
+            let _ = Box::pin(self.stopping.run_until_cancelled(timeout(CALL_TIMEOUT, decided))).await.map(drop);
         }
         match &*self.opened.borrow() {
             _ if self.stopping.is_cancelled() => Err(stopped()),
@@ -138,7 +138,7 @@ impl Call {
         // still be served, so they skip the reservation.
         let is_exempt = is_serializable && self.store.leader.borrow().is_none();
         let Some(meter) = self.meter.as_ref().filter(|_| !is_exempt) else { return Ok(()) };
-        timeout(WALK_WITHIN, meter.reserve_list()).await.map_err(|_| too_many_requests())
+        timeout(SCAN_TIMEOUT, meter.reserve_list()).await.map_err(|_| too_many_requests())
     }
 
     pub(super) async fn change(&self, change: Change) -> Result<(Revision, Body), Status> {

@@ -17,7 +17,7 @@ use crate::store::Listed;
 /// The database size that an empty etcd reports. It must not be zero, because tools divide by it.
 const BYTES_MIN: u64 = 20 * 1024;
 /// The timeout of a health check.
-const HEALTHY_WITHIN: Duration = Duration::from_secs(3);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 
 async fn own_status(call: &Call) -> Result<(Revision, pinned::Status), Status> {
     if let (revision, Body::Status(status)) = call.query(Query::Status, true).await? {
@@ -132,5 +132,5 @@ pub(super) async fn role_list(call: &Call, _: pb::AuthRoleListRequest) -> Result
 pub(crate) async fn check_health(current: &Current, is_serializable: bool) -> Result<(), Status> {
     let (store, freshness) =
         (current.store().await?, if is_serializable { Freshness::AtLeast(0) } else { Freshness::Linearizable });
-    store.ask(&store.client, pinned::Call::Query(Query::Members, freshness), Some(HEALTHY_WITHIN)).await.map(drop).map_err(failed)
+    store.ask(&store.client, pinned::Call::Query(Query::Members, freshness), Some(HEALTH_TIMEOUT)).await.map(drop).map_err(failed)
 }

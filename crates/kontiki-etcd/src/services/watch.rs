@@ -25,7 +25,7 @@ use crate::pb::etcdserverpb::watch_create_request::FilterType;
 use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::store::hub::{Item, Items, by_revision, revision_of};
-use crate::store::{CALL_WITHIN, REACHED_WITHIN};
+use crate::store::{CALL_TIMEOUT, CATCH_UP_TIMEOUT};
 
 /// The watch id that refers to no watcher. It is used when a create request is rejected, and in a progress notification for the
 /// whole stream.
@@ -208,11 +208,11 @@ impl Stream {
     /// briefly for the node's event feed to reach it.
     async fn current(&mut self) -> Result<Revision, Status> {
         let (seen, mut upto) = (self.call.store.revision(), self.call.store.hub.upto.subscribe());
-        if !timeout(CALL_WITHIN, upto.wait_for(|upto| *upto > 0)).await.is_ok_and(|fed| fed.is_ok()) {
+        if !timeout(CALL_TIMEOUT, upto.wait_for(|upto| *upto > 0)).await.is_ok_and(|fed| fed.is_ok()) {
             return Err(timed_out());
         }
         // A timeout is harmless: if the event feed lags because its replica is cut off, the events are only delayed.
-        let _ = timeout(REACHED_WITHIN, upto.wait_for(|upto| *upto >= seen)).await.map(drop);
+        let _ = timeout(CATCH_UP_TIMEOUT, upto.wait_for(|upto| *upto >= seen)).await.map(drop);
         Ok(seen.max(*upto.borrow()))
     }
 

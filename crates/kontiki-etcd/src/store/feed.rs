@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::Store;
 
 /// The delay after a failed call.
-const AGAIN_AFTER: Duration = Duration::from_millis(100);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 impl Store {
     /// Runs the feed. It never returns.
@@ -21,7 +21,7 @@ impl Store {
             }
             if let Err(error) = self.feed_once().await {
                 tracing::debug!(%error, "etcd watchers receive no events at present");
-                sleep(AGAIN_AFTER).await;
+                sleep(RETRY_AFTER).await;
             }
         }
     }

@@ -8,7 +8,7 @@ use kontiki_types::{NodeId, NodeInfo};
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::{REACHED_WITHIN, Store, mixed};
+use super::{CATCH_UP_TIMEOUT, Store, mixed};
 use crate::error::mixed_up;
 use crate::pb::etcdserverpb as pb;
 
@@ -36,7 +36,7 @@ impl Store {
 
     /// Reads the member records from the leader, or from the nearest replica if the leader does not respond quickly.
     async fn records(&self, client: &Client) -> Result<Vec<Member>, Status> {
-        let answer = match timeout(REACHED_WITHIN, self.query(client, Query::Members)).await {
+        let answer = match timeout(CATCH_UP_TIMEOUT, self.query(client, Query::Members)).await {
             Ok(answer) => answer,
             Err(_) => self.query_near(client, Query::Members).await,
         };

@@ -8,15 +8,15 @@ use kontiki_types::pinned::{Answer, Body, Call, Change, Freshness, Query};
 use kontiki_types::{CallError, Denial, Denied};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{REACHED_WITHIN, Store};
+use super::{CATCH_UP_TIMEOUT, Store};
 
 /// The interval at which the leader is polled.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_EVERY: Duration = Duration::from_millis(250);
 /// The polling interval while there is no leader.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
+const LEADERLESS_POLL_EVERY: Duration = Duration::from_millis(50);
 /// How long startup waits for this node to be recorded in the member list and for a leader, so that the first callers find the
 /// node in that list.
-const ANNOUNCED_WITHIN: Duration = Duration::from_secs(2);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of automatic compactions per `compact_after` period. History may outlive `compact_after` by the interval between
 /// two compactions.
 const COMPACTIONS_PER_AGE: u32 = 10;
@@ -29,12 +29,12 @@ impl Store {
             let mut announced = Box::pin(async {
                 while let Err(status) = self.announce().await {
                     tracing::debug!(%status, "the front end of etcd is not announced yet");
-                    sleep(LOOK_EVERY).await;
+                    sleep(POLL_EVERY).await;
                 }
                 // The sender lives as long as the store.
                 let _ = self.leader.subscribe().wait_for(Option::is_some).await.map(drop);
             });
-            let is_late = timeout(ANNOUNCED_WITHIN, &mut announced).await.is_err();
+            let is_late = timeout(ANNOUNCE_TIMEOUT, &mut announced).await.is_err();
             serve();
             if is_late {
                 announced.await;
@@ -61,13 +61,13 @@ impl Store {
                 return Denied { reason: Denial::NoNamespace, message: format!("the namespace {name} is renamed or deleted") };
             }
             let leader =
-                match self.ask(&self.client, Call::Query(Query::Status, Freshness::AtLeast(0)), Some(REACHED_WITHIN)).await {
+                match self.ask(&self.client, Call::Query(Query::Status, Freshness::AtLeast(0)), Some(CATCH_UP_TIMEOUT)).await {
                     Ok(Answer { body: Ok(Body::Status(status)), .. }) => status.leader,
                     Err(CallError::Denied(denied)) if denied.reason == Denial::NoNamespace => return denied,
                     _ => None,
                 };
             self.leader.send_if_modified(|known| std::mem::replace(known, leader) != leader);
-            sleep(if leader.is_some() { LOOK_EVERY } else { LOOK_AGAIN_AFTER }).await;
+            sleep(if leader.is_some() { POLL_EVERY } else { LEADERLESS_POLL_EVERY }).await;
         }
     }
 

@@ -30,12 +30,12 @@ use crate::state::this_node::ThisNode;
 /// The number of recent changes that are remembered to detect retries. Fewer changes than this are made while one caller waits.
 const RECENT_MAX: usize = 256;
 /// How long the leader waits for a quorum to confirm its leadership.
-const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the system partition's group, after confirming that this node leads it and has the latest rules.
 pub(crate) async fn newest(this: &ThisNode) -> Result<Group, CallError> {
     let system = leading(this, PartitionId::SYSTEM)?;
-    system.read(&ReadLevel::Linearizable, &Read::Clock, CONFIRM_WITHIN).await?;
+    system.read(&ReadLevel::Linearizable, &Read::Clock, CONFIRM_TIMEOUT).await?;
     this.held(&system).await?;
     Ok(system)
 }

@@ -22,10 +22,10 @@ use crate::state::this_node::ThisNode;
 
 /// The bounds of the backoff between rounds. It starts short, because other nodes are starting too, and grows because some
 /// addresses, such as a load balancer's, never belong to a node.
-const AGAIN_AFTER_MIN: Duration = Duration::from_millis(100);
-const AGAIN_AFTER_MAX: Duration = Duration::from_secs(30);
+const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
 /// The timeout of one request.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The addresses of other nodes that this one was started with.
 pub(crate) fn configured_addrs(options: &NodeOptions) -> Vec<String> {
@@ -36,7 +36,7 @@ pub(crate) fn configured_addrs(options: &NodeOptions) -> Vec<String> {
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode, configured_addrs: Vec<String>) {
     let mut map = this.map_copy().subscribe();
-    let mut pause = AGAIN_AFTER_MIN;
+    let mut pause = RETRY_AFTER_MIN;
     loop {
         let known = map.borrow_and_update().clone();
         let strange: Vec<&String> =
@@ -49,7 +49,7 @@ pub(crate) async fn run(this: ThisNode, configured_addrs: Vec<String>) {
         }
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
-            () = sleep(pause), if !strange.is_empty() => pause = AGAIN_AFTER_MAX.min(pause * 2),
+            () = sleep(pause), if !strange.is_empty() => pause = RETRY_AFTER_MAX.min(pause * 2),
             () = this.stopping().cancelled() => return,
         }
     }
@@ -59,12 +59,12 @@ pub(crate) async fn run(this: ThisNode, configured_addrs: Vec<String>) {
 async fn look(this: &ThisNode, known: &PartitionMap, addr: &str) {
     let Ok(node) = this.member_at(addr) else { return };
     if known.partitions.is_empty() {
-        if let Ok(map) = node.map(ANSWER_WITHIN).await {
+        if let Ok(map) = node.map(REQUEST_TIMEOUT).await {
             this.map_copy().hear(&map);
         }
         return;
     }
-    match node.status(ANSWER_WITHIN).await {
+    match node.status(REQUEST_TIMEOUT).await {
         Ok(status) if is_member(known, &status) && status.node.id != this.node() => {
             let addr = &status.node.addr;
             if this.map_copy().note_found(status.node.id, addr) {

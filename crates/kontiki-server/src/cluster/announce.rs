@@ -15,9 +15,9 @@ use tokio::time::sleep;
 use crate::state::this_node::ThisNode;
 
 /// The interval at which the announcement is repeated until the map has the new address.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_EVERY: Duration = Duration::from_secs(1);
 /// How long one member may take to forward the announcement.
-const ASK_WITHIN: Duration = Duration::from_secs(3);
+const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode) {
@@ -34,7 +34,7 @@ pub(crate) async fn run(this: ThisNode) {
         }
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
-            () = sleep(LOOK_EVERY), if is_elsewhere(&this, &known) => {}
+            () = sleep(POLL_EVERY), if is_elsewhere(&this, &known) => {}
             () = this.stopping().cancelled() => return,
         }
     }
@@ -57,7 +57,7 @@ async fn announce(this: &ThisNode, known: &PartitionMap) -> Result<(), String> {
     let mut last = "there is no other member".to_owned();
     for other in known.nodes.iter().filter(|other| other.id != id && other.state.is_member()) {
         let Ok(member) = this.member_at(&other.addr) else { continue };
-        match member.change_cluster_anywhere(ClusterChange::Join(join.clone()), ASK_WITHIN).await {
+        match member.change_cluster_anywhere(ClusterChange::Join(join.clone()), ASK_TIMEOUT).await {
             Ok(_) => {
                 tracing::info!(node = %id, %addr, "the cluster has registered the new address of this node");
                 return Ok(());

@@ -18,9 +18,9 @@ use crate::transport::Peers;
 /// The maximum number of audit rows that wait to be written to the system partition.
 pub(crate) const WAITING_MAX: usize = 1024;
 /// The timeout of one attempt to write a row.
-const RECORD_WITHIN: Duration = Duration::from_secs(5);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between rounds of attempts.
-const AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// Writes an administrative change made by `user`, together with its audit row if the cluster level supports audit rows.
 pub(crate) async fn write(
@@ -54,7 +54,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut rows: mpsc::Recei
     let all = async {
         while let Some(row) = rows.recv().await {
             while !deliver(&this, &peers, &row).await {
-                sleep(AGAIN_AFTER).await;
+                sleep(RETRY_AFTER).await;
             }
         }
     };
@@ -62,12 +62,12 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut rows: mpsc::Recei
 }
 
 async fn deliver(this: &ThisNode, peers: &Peers, row: &(String, String)) -> bool {
-    if matches!(timeout(RECORD_WITHIN, record(this, &row.0, &row.1)).await, Ok(Ok(()))) {
+    if matches!(timeout(RECORD_TIMEOUT, record(this, &row.0, &row.1)).await, Ok(Ok(()))) {
         return true;
     }
     let holders = this.map_copy().current().get(PartitionId::SYSTEM).map(|system| system.replicas.clone());
     for holder in holders.unwrap_or_default() {
-        if holder.node != this.node() && peers.record(this.identity(), holder.node, row.clone(), RECORD_WITHIN).await.is_ok() {
+        if holder.node != this.node() && peers.record(this.identity(), holder.node, row.clone(), RECORD_TIMEOUT).await.is_ok() {
             return true;
         }
     }

@@ -32,9 +32,9 @@ use crate::state::this_node::ThisNode;
 /// The pause between attempts to write the first map.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
 /// The pause between attempts to open the first replica.
-const OPEN_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const OPEN_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long one attempt may wait for a quorum.
-const READ_WITHIN: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the partitions of a new cluster. If there are more members than replicas per partition, each partition is placed
 /// on a subset of the members, and the system partition on the first members.
@@ -92,7 +92,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
         while replica::open(&this, system.clone()).await.is_err() {
             tokio::select! {
                 // The failure has been recorded, and may be transient.
-                () = sleep(OPEN_AGAIN_AFTER) => {}
+                () = sleep(OPEN_RETRY_AFTER) => {}
                 () = this.stopping().cancelled() => return,
             }
         }
@@ -130,7 +130,7 @@ async fn found_cluster(this: &ThisNode, plan: &Plan, nodes: &[NodeInfo]) {
 async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[NodeInfo]) -> Result<(), CallError> {
     let key = system::cluster_key();
     let exists = Read::Get { keys: vec![key.clone()] };
-    let found = system.read(&ReadLevel::Linearizable, &exists, READ_WITHIN).await?;
+    let found = system.read(&ReadLevel::Linearizable, &exists, READ_TIMEOUT).await?;
     if matches!(&found.data, ReadData::Values(rows) if rows.iter().any(Option::is_some)) {
         return Ok(());
     }

@@ -20,7 +20,7 @@ use crate::cluster::{audit, level, restored};
 use crate::state::this_node::ThisNode;
 
 /// The timeout of a liveness probe. It is shorter than a caller's timeout for one attempt.
-const ALIVE_WITHIN: Duration = Duration::from_millis(700);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Executes one change for `user`. This node must lead the partition that the change concerns.
 pub(crate) async fn change_cluster(this: &ThisNode, user: &str, asked: ClusterChange) -> Result<Option<Joined>, CallError> {
@@ -190,7 +190,7 @@ pub(crate) async fn answer(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatu
     if node.id == this.node() {
         return Some(this.now());
     }
-    let status = this.member_at(&node.addr).ok()?.status(ALIVE_WITHIN).await.ok()?;
+    let status = this.member_at(&node.addr).ok()?.status(PROBE_TIMEOUT).await.ok()?;
     stranger(node, &status).is_none().then_some(status)
 }
 

@@ -9,7 +9,7 @@ use crate::cluster::replica::wake;
 use crate::state::this_node::ThisNode;
 
 /// The polling interval. [`kontiki_raft::Groups::reopen_stopped`] decides how often the disk is actually tried.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs until the node stops or is excluded from the cluster.
 pub(crate) async fn run(this: ThisNode) {
@@ -21,7 +21,7 @@ pub(crate) async fn run(this: ThisNode) {
         drop(groups);
         reopened.iter().for_each(|group| wake(&this, group));
         tokio::select! {
-            () = sleep(LOOK_EVERY) => {}
+            () = sleep(POLL_EVERY) => {}
             () = this.stopping().cancelled() => return,
         }
     }

@@ -27,10 +27,10 @@ use crate::state::this_node::ThisNode;
 /// fit are either repeated later or unnecessary.
 pub(crate) const ENDS_WAITING_MAX: usize = 1024;
 /// How long to wait for "connection refused". A reachable machine refuses a connection immediately.
-const REFUSED_WITHIN: Duration = Duration::from_millis(100);
+const REFUSED_TIMEOUT: Duration = Duration::from_millis(100);
 /// The number of connection attempts. The kernel closes a dead process's sockets one by one, so its port may still be open
 /// when its first connections close. The pauses between attempts grow exponentially and add up to about half a second.
-const LOOKS: u32 = 6;
+const PROBES: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Probes a node whenever `ended` reports that a connection to it has closed. Runs until this node stops.
@@ -73,9 +73,9 @@ pub(crate) async fn run(this: ThisNode, dial: Arc<dyn Dial>, mut ended: Receiver
 
 /// Returns whether the machine at `addr` is reachable but no process listens on the port.
 async fn has_died(dial: &dyn Dial, addr: &str) -> bool {
-    for look in 0..LOOKS {
+    for look in 0..PROBES {
         sleep(PAUSE * (2_u32.pow(look) - 1)).await;
-        let dialled = timeout(REFUSED_WITHIN, dial.dial(addr.to_owned())).await;
+        let dialled = timeout(REFUSED_TIMEOUT, dial.dial(addr.to_owned())).await;
         if matches!(dialled, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused) {
             return true;
         }

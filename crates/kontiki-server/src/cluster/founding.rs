@@ -43,11 +43,11 @@ use crate::state::this_node::ThisNode;
 /// starts slightly late must get a chance to respond before members that have lost it create a new cluster.
 const SILENT_FOR: Duration = Duration::from_secs(10);
 /// The timeout of one request.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between requests to one member. It is short because it delays cluster creation.
-const AGAIN_AFTER: Duration = Duration::from_millis(50);
+const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// The pause before retrying to store the cluster's id.
-const STORE_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const STORE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The member that was asked, its status, and its map.
 type MemberReport = (NodeId, NodeStatus, PartitionMap);
@@ -179,7 +179,7 @@ impl Founding<'_> {
                 Err(fault) => fault.to_string(),
             };
             tracing::warn!(%cluster, why, "the id of the cluster could not be stored; retrying");
-            sleep(STORE_AGAIN_AFTER).await;
+            sleep(STORE_RETRY_AFTER).await;
         }
         tracing::info!(node = %identity.node, %cluster, "the cluster has its final id");
         self.this.note_founded(identity);
@@ -213,14 +213,14 @@ async fn ask(this: &ThisNode, (id, addr): &(NodeId, String), report_sender: &mps
     let member = remote(this.dial(), addr, None, &options).ok();
     loop {
         if let Some(member) = &member
-            && let Ok(status) = member.status(ANSWER_WITHIN).await
+            && let Ok(status) = member.status(REQUEST_TIMEOUT).await
             && may_be_same(status.cluster, this.identity().cluster)
-            && let Ok(map) = member.clone().in_cluster(status.cluster).map(ANSWER_WITHIN).await
+            && let Ok(map) = member.clone().in_cluster(status.cluster).map(REQUEST_TIMEOUT).await
         {
             // The receiver outlives this future.
             let _ = report_sender.send((*id, status, map)).await;
         }
-        sleep(AGAIN_AFTER).await;
+        sleep(RETRY_AFTER).await;
     }
 }
 

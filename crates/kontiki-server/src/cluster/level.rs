@@ -27,7 +27,7 @@ use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
 
 /// The pause before retrying to record a level in the data directory.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Returns the cluster level at which a data directory was last used. Fails if that is above `known`, the highest level that this
 /// node supports. Blocking.
@@ -51,7 +51,7 @@ pub(crate) async fn follow(this: ThisNode, env: Env, dir: Arc<dyn DataDir>) {
         let is_used = reached <= this.level().now() || begin(&this, &env, &dir, reached).await;
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
-            () = sleep(AGAIN_AFTER), if !is_used => {}
+            () = sleep(RETRY_AFTER), if !is_used => {}
             () = this.stopping().cancelled() => return,
         }
     }

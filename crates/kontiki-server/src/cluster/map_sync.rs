@@ -31,9 +31,9 @@ const ASK_EVERY: Duration = Duration::from_secs(1);
 /// The polling interval of a node that has a replica of the system partition.
 const ASK_SELDOM: Duration = Duration::from_secs(5);
 /// The minimum pause between rounds. Messages that suggest a stale map can arrive by the thousand.
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(250);
+const ASK_RETRY_AFTER: Duration = Duration::from_millis(250);
 /// The timeout of a request to one member.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode) {
@@ -52,7 +52,7 @@ pub(crate) async fn run(this: ThisNode) {
         let has_own = this.replica(PartitionId::SYSTEM).is_some();
         next = Instant::now() + if has_own { ASK_SELDOM } else { ASK_EVERY };
         tokio::select! {
-            () = sleep(ASK_AGAIN_AFTER) => {}
+            () = sleep(ASK_RETRY_AFTER) => {}
             () = this.stopping().cancelled() => return,
         }
     }
@@ -128,7 +128,7 @@ fn in_turn(mut addrs: Vec<String>, turn: usize) -> Vec<String> {
 /// for nodes, partitions and replicas. Another cluster's map would make this node delete its replicas, or conclude that it
 /// has been replaced.
 async fn map_at(addr: &str, dial: &Arc<dyn Dial>, cluster: ClusterId) -> Result<PartitionMap, CallError> {
-    remote(dial, addr, Some(cluster), &ClientOptions::default())?.map(ANSWER_WITHIN).await
+    remote(dial, addr, Some(cluster), &ClientOptions::default())?.map(REQUEST_TIMEOUT).await
 }
 
 #[cfg(test)]
@@ -183,7 +183,7 @@ mod tests {
         node.ready(Duration::from_secs(30)).await.expect("ready");
         let (since, dial): (_, Arc<dyn Dial>) = (Instant::now(), Arc::new(SlowAnswers));
         let map = map_at(node.addr(), &dial, node.status().cluster).await.expect("it arrives");
-        assert!(map.partitions.len() > 11 && since.elapsed() > ANSWER_WITHIN);
+        assert!(map.partitions.len() > 11 && since.elapsed() > REQUEST_TIMEOUT);
         node.stop().await;
     }
 

@@ -25,11 +25,11 @@ use crate::transport::Peers;
 
 /// The polling interval for events that do not change a descriptor, such as a replica catching up or a leader being
 /// elected.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_EVERY: Duration = Duration::from_millis(250);
 /// How many entries a replica may lag and still count as caught up. Under load, some entries are always in flight.
 const LAG_ENTRIES_MAX: u64 = 256;
 /// The timeout for opening a replica on another node. A failed attempt is retried later.
-const OPEN_WITHIN: Duration = Duration::from_secs(5);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until the node stops. `changes` is notified when the descriptor of one of this node's replicas has changed.
 pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut changes: watch::Receiver<u64>) {
@@ -52,7 +52,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut changes: watch::R
         }
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { break },
-            () = sleep(LOOK_EVERY) => {}
+            () = sleep(POLL_EVERY) => {}
             () = this.stopping().cancelled() => break,
         }
     }
@@ -131,7 +131,7 @@ async fn check_have_borne(this: &ThisNode, group: &Group, leaving: Vec<NodeId>) 
         return Ok(());
     }
     for node in leaving {
-        let reports = this.client(OPEN_WITHIN)?.reports_of(node, None).await?;
+        let reports = this.client(OPEN_TIMEOUT)?.reports_of(node, None).await?;
         let mut held = reports.iter().filter(|report| report.descriptor.id == own.id && report.has_state);
         if held.any(|report| report.descriptor.epoch.bounds < own.epoch.bounds) {
             return Err(CallError::unavailable(format!("{node} has not applied the last split of {} yet", own.id)));
@@ -144,6 +144,6 @@ async fn check_have_borne(this: &ThisNode, group: &Group, leaving: Vec<NodeId>) 
 async fn open_replica(this: &ThisNode, peers: &Peers, group: &Group, node: NodeId) -> Result<(), CallError> {
     let known = this.map_copy().current();
     let store = known.node(node).and_then(|info| info.store);
-    let opened = peers.open_replica(this.identity(), node, store, &group.descriptor(), OPEN_WITHIN).await;
+    let opened = peers.open_replica(this.identity(), node, store, &group.descriptor(), OPEN_TIMEOUT).await;
     opened.map_err(|error| CallError::unavailable(format!("{node} could not open its replica of {}: {error}", group.partition())))
 }

@@ -14,7 +14,7 @@ use kontiki_types::NodeId;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::cluster::rules;
-use crate::state::round_trips::ANSWER_WITHIN;
+use crate::state::round_trips::REQUEST_TIMEOUT;
 use crate::state::this_node::ThisNode;
 use crate::transport::Peers;
 
@@ -39,7 +39,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
         let asked = join_all(others.iter().map(|node| async {
             let since = Instant::now();
             // A node that missed the cluster's switch to required authentication can learn of the switch only over TLS.
-            let answered = peers.ping(this.identity(), *node, ANSWER_WITHIN, || this.access().end_plaintext()).await;
+            let answered = peers.ping(this.identity(), *node, REQUEST_TIMEOUT, || this.access().end_plaintext()).await;
             if let Ok(answer) = &answered {
                 rules::hear(&this, *node, answer, since);
             }

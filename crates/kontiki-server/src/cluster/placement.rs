@@ -31,10 +31,10 @@ use crate::state::this_node::ThisNode;
 
 /// The interval between rounds. A step is executed only if the nodes' health is the same as in the previous round, so that
 /// a node that has just come back can settle first.
-const LOOK_EVERY: Duration = Duration::from_millis(1000);
+const POLL_EVERY: Duration = Duration::from_millis(1000);
 /// The interval between rounds while there is work to do, or while some node's entry in the map is out of date. Until a node's
 /// store id is registered, a replacement disk could be mistaken for the original.
-const LOOK_SOON: Duration = Duration::from_millis(150);
+const POLL_SOON: Duration = Duration::from_millis(150);
 /// How many log entries a replica may lag and still be chosen as the target of a leadership transfer. Under load, some entries
 /// are always in flight. At the transfer itself, the leader refuses a target whose log is incomplete.
 const LAG_ENTRIES_MAX: u64 = 256;
@@ -43,7 +43,7 @@ const LAG_ENTRIES_MAX: u64 = 256;
 /// nothing until it had applied them all.
 const UNAPPLIED_ENTRIES_MAX: u64 = 16;
 /// The timeout of one status request or one step of the placement plan.
-const CALL_WITHIN: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The placement driver's state while this node leads the system partition.
 struct Driver {
@@ -72,7 +72,7 @@ type Nodes = [BTreeSet<NodeId>; 3];
 /// Runs until the node stops, but acts only while this node leads the system partition. Planned steps are executed only if
 /// `moves` is true.
 pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, moves: bool, dead_after: Duration) {
-    let client = client.with_timeout(CALL_WITHIN);
+    let client = client.with_timeout(CALL_TIMEOUT);
     let mut driver = Driver {
         this,
         own,
@@ -86,7 +86,7 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
         wanted: None,
         failed_merges: FailedMerges::default(),
     };
-    let mut pause = LOOK_SOON;
+    let mut pause = POLL_SOON;
     loop {
         tokio::select! {
             () = sleep(pause) => {}
@@ -105,7 +105,7 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
                 driver.this.note_view(None);
                 driver.classifier = Classifier::default();
                 (driver.heard, driver.nodes, driver.wanted) = (BTreeMap::new(), None, None);
-                LOOK_SOON
+                POLL_SOON
             }
         };
     }
@@ -116,11 +116,11 @@ impl Driver {
     async fn look(&mut self, system: &Group, moves: bool) -> Duration {
         let (nodes_before, wanted_before) = (self.nodes.take(), self.wanted.take());
         if self.this.map_copy().current().partitions.is_empty() {
-            return LOOK_SOON;
+            return POLL_SOON;
         }
-        let Ok(poller) = self.this.poller(CALL_WITHIN) else { return LOOK_EVERY };
-        let Ok(statuses) = poller.status().await else { return LOOK_EVERY };
-        let Ok(Held { map, partitioning, .. }) = self.this.held(system).await else { return LOOK_EVERY };
+        let Ok(poller) = self.this.poller(CALL_TIMEOUT) else { return POLL_EVERY };
+        let Ok(statuses) = poller.status().await else { return POLL_EVERY };
+        let Ok(Held { map, partitioning, .. }) = self.this.held(system).await else { return POLL_EVERY };
         let statuses = of_the_right_nodes(&map, statuses);
         let all_known = record(&self.this, system, &map, &statuses).await;
         access_change::register_keys(&self.this, system, &statuses).await;
@@ -131,21 +131,21 @@ impl Driver {
         if all_known {
             self.level.look(&self.this, system, &statuses).await;
         }
-        let Ok(held) = self.this.held(system).await else { return LOOK_EVERY };
+        let Ok(held) = self.this.held(system).await else { return POLL_EVERY };
         let mut view = self.view(&held, &statuses);
         self.add_bounds(&mut view, &held, &reports);
         self.this.note_view(Some(view.clone()));
         self.lift_seals(system, &view, &reports).await;
         if !moves || !all_known || !map_is_true {
-            return LOOK_SOON;
+            return POLL_SOON;
         }
         self.nodes = Some([view.alive.clone(), view.dead.clone(), view.slow.clone()]);
-        let Some(step) = plan(&view) else { return LOOK_EVERY };
+        let Some(step) = plan(&view) else { return POLL_EVERY };
         let asks_twice = match step {
             Step::ChangeReplicas { partition, .. }
                 if self.this.reshaping().is_merge_wanted(partition) && view.dead.is_empty() =>
             {
-                return LOOK_EVERY;
+                return POLL_EVERY;
             }
             Step::ChangeReplicas { .. } => false,
             // A leadership transfer or a split costs an election, and removing a node is permanent.
@@ -153,12 +153,12 @@ impl Driver {
         };
         if asks_twice && !wanted_before.is_some_and(|before| before.is_same_decision(&step)) {
             self.wanted = Some(step);
-            return LOOK_EVERY;
+            return POLL_EVERY;
         }
         if self.nodes == nodes_before {
             self.carry_out(system, &view, step).await;
         }
-        LOOK_SOON
+        POLL_SOON
     }
 
     /// Copies the partitions' current descriptors into the map. Returns whether the map is now up to date.
@@ -258,14 +258,14 @@ impl Driver {
         };
         let done = match step.clone() {
             Step::TransferLeader { partition, from, to } if from == self.this.node() => {
-                self.own.transfer_leader(partition, to, CALL_WITHIN).await.map_err(Error::from)
+                self.own.transfer_leader(partition, to, CALL_TIMEOUT).await.map_err(Error::from)
             }
             Step::TransferLeader { partition, from: _, to } => self.client.transfer_leader(partition, to).await,
             Step::ChangeReplicas { partition, conf, add, remove } => {
                 let leads_here = self.this.replica(partition).is_some_and(|group| group.is_leader());
                 if leads_here {
                     let change = ClusterChange::Replicas { partition, conf, add, remove };
-                    self.own.change_cluster(change, CALL_WITHIN).await.map(drop).map_err(Error::from)
+                    self.own.change_cluster(change, CALL_TIMEOUT).await.map(drop).map_err(Error::from)
                 } else {
                     self.client.change_replicas(partition, conf, add, remove).await
                 }

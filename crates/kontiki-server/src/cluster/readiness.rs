@@ -25,7 +25,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// A replica has caught up when it has applied every write that is older than this.
 const AGE_MS_MAX: u64 = 5000;
 /// How long one check waits for a replica to catch up, and for the status of the other nodes.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a new node waits to be assigned a replica. Only the leader of the system partition knows which moves improve
 /// the balance and which nodes are dead. If it has a replica for a new node, the map shows that within this time.
 const ASSIGNED_WITHIN: Duration = Duration::from_secs(3);
@@ -83,7 +83,7 @@ impl Readiness {
 
     /// Checks that the placement driver is not about to assign a replica to this node.
     async fn check_nothing_is_to_come(&mut self, map: &PartitionMap) -> Result<(), String> {
-        let client = self.this.poller(ANSWER_WITHIN).map_err(|error| error.to_string())?;
+        let client = self.this.poller(REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
         let statuses = of_the_right_nodes(map, client.status().await.map_err(|error| error.to_string())?);
         let answers = || statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).filter(|status| status.fault.is_none());
         let (node, factor) = (self.this.node(), answers().map(|status| status.replicas as usize).max().unwrap_or(0));
@@ -111,7 +111,7 @@ async fn catch_up(this: &ThisNode, descriptor: &Descriptor) -> Result<PartitionI
         return Err(format!("{partition} has no known leader"));
     }
     // The read makes the replica contact its leader. Its result is ignored: only the replica's staleness afterwards matters.
-    let _ = group.read(&ReadLevel::BoundedStale { age_ms_max: AGE_MS_MAX }, &Read::Clock, ANSWER_WITHIN).await;
+    let _ = group.read(&ReadLevel::BoundedStale { age_ms_max: AGE_MS_MAX }, &Read::Clock, REQUEST_TIMEOUT).await;
     let is_current = group.age().is_some_and(|age| age <= Duration::from_millis(AGE_MS_MAX));
     if is_current { Ok(partition) } else { Err(format!("the replica of {partition} is catching up with its leader")) }
 }

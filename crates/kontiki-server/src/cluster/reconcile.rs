@@ -15,7 +15,7 @@ use crate::state::map::merge;
 use crate::state::this_node::ThisNode;
 
 /// The interval for retrying after a failure, and for noticing changes that trigger no notification.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Runs until the node stops. `changes` is notified when the map has changed in this node's replica of the system partition.
 pub(crate) async fn run(this: ThisNode, mut changes: watch::Receiver<u64>) {
     let mut others = this.map_copy().heard();
@@ -26,7 +26,7 @@ pub(crate) async fn run(this: ThisNode, mut changes: watch::Receiver<u64>) {
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
             changed = others.changed() => if changed.is_err() { return },
-            () = sleep(AGAIN_AFTER) => {}
+            () = sleep(RETRY_AFTER) => {}
             () = this.stopping().cancelled() => return,
         }
     }

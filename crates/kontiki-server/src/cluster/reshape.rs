@@ -33,7 +33,7 @@ use crate::state::this_node::ThisNode;
 
 /// The timeout of one step of a split or merge. The right partition of a merge is paused for at most twice this long before the
 /// merge is aborted.
-const STEP_WITHIN: Duration = Duration::from_secs(2);
+const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a merge checks for stalled disks while the right partition is paused.
 const CHECK_DISKS_EVERY: Duration = Duration::from_millis(100);
 
@@ -47,7 +47,7 @@ pub(crate) struct Reshaper<'a> {
 impl<'a> Reshaper<'a> {
     /// `system` is this node's replica of the system partition.
     pub(crate) fn new(this: &'a ThisNode, system: &'a Group) -> Result<Self, CallError> {
-        Ok(Self { this, system, client: this.client(STEP_WITHIN)? })
+        Ok(Self { this, system, client: this.client(STEP_TIMEOUT)? })
     }
 
     /// Waits for any split or merge in progress, and checks that the map still contains the descriptors in `seen`.

@@ -35,9 +35,9 @@ use crate::state::this_node::ThisNode;
 /// The message of a member that stops instead of creating a cluster. On its next start, it joins the restored cluster.
 pub(crate) const START_AGAIN: &str = "another member has a restored cluster: start this node again, and it joins that one";
 /// The timeout of a request to a member.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between attempts.
-const AGAIN_AFTER: Duration = Duration::from_millis(200);
+const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// Whether a cluster began as one node, as every restored one does. Only such a cluster has a random UUID as its id.
 pub(crate) fn began_alone(cluster: ClusterId) -> bool {
@@ -77,11 +77,11 @@ pub(crate) async fn was_seen(this: &ThisNode, dir: Arc<dyn DataDir>) -> bool {
 pub(crate) async fn find(dial: &Arc<dyn Dial>, name: &str, own: &str, addrs: &[String]) -> Option<(String, PartitionMap)> {
     let asked = addrs.iter().map(|addr| async move {
         let member = remote(dial, addr, None, &ClientOptions::default()).ok()?;
-        let status = member.status(ANSWER_WITHIN).await.ok()?;
+        let status = member.status(REQUEST_TIMEOUT).await.ok()?;
         if !began_alone(status.cluster) {
             return None;
         }
-        let map = member.map(ANSWER_WITHIN).await.ok()?;
+        let map = member.map(REQUEST_TIMEOUT).await.ok()?;
         (status.cluster_name == name || expects(&map, own)).then(|| (addr.clone(), map))
     });
     join_all(asked).await.into_iter().flatten().max_by_key(|(_, map)| map.nodes.len())
@@ -91,7 +91,7 @@ pub(crate) async fn find(dial: &Arc<dyn Dial>, name: &str, own: &str, addrs: &[S
 pub(crate) async fn appears(this: &ThisNode, members: &[(NodeId, String)]) {
     let (own, others) = (addr_of(members, this.node()), others(members, this.node()));
     while find(this.dial(), &this.identity().cluster_name, own, &others).await.is_none() {
-        sleep(AGAIN_AFTER).await;
+        sleep(RETRY_AFTER).await;
     }
 }
 
@@ -114,7 +114,7 @@ pub(crate) async fn invite(this: ThisNode, members: Vec<(NodeId, String)>, own: 
     let invited = async {
         while let Err(error) = try_to_invite(&this, &members, own).await {
             tracing::debug!(%error, "the numbers of the other members are not reserved yet");
-            sleep(AGAIN_AFTER).await;
+            sleep(RETRY_AFTER).await;
         }
     };
     this.stopping().run_until_cancelled(invited).await;

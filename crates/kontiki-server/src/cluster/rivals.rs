@@ -23,7 +23,7 @@ use crate::cluster::restored::{addr_of, began_alone, expects, find};
 use crate::state::this_node::ThisNode;
 
 /// The timeout of a request to a member.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The polling interval while some member has never registered with this cluster.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
@@ -39,8 +39,8 @@ pub(crate) enum Rival {
 /// Asks the member at `addr` whether it is in a cluster that was created without the member at `own`.
 pub(crate) async fn rival_at(dial: &Arc<dyn Dial>, addr: &str, own: &str) -> Option<Rival> {
     let member = remote(dial, addr, None, &ClientOptions::default()).ok()?;
-    let status = member.status(ANSWER_WITHIN).await.ok().filter(|status| !began_alone(status.cluster))?;
-    let map = member.map(ANSWER_WITHIN).await.ok()?;
+    let status = member.status(REQUEST_TIMEOUT).await.ok().filter(|status| !began_alone(status.cluster))?;
+    let map = member.map(REQUEST_TIMEOUT).await.ok()?;
     if is_written(&status) {
         return expects(&map, own).then_some(Rival::Written);
     }

@@ -24,13 +24,13 @@ use crate::state::this_node::ThisNode;
 use crate::transport::Peers;
 
 /// The timeout for fetching the rules from one member.
-const FETCH_WITHIN: Duration = Duration::from_secs(2);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum pause between fetches.
 const FETCH_PAUSE: Duration = Duration::from_millis(20);
 /// The pause before retrying a failed write of the file ACCESS.
-const KEEP_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const WRITE_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The interval between checks of the node's certificate.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_EVERY: Duration = Duration::from_secs(5);
 
 /// Processes the response to a ping that was sent at `since`.
 pub(crate) fn hear(this: &ThisNode, from: NodeId, answer: &v1::PingResponse, since: Instant) {
@@ -96,7 +96,7 @@ async fn fetch(this: &ThisNode, peers: &Peers) {
 }
 
 async fn fetch_from(this: &ThisNode, peers: &Peers, node: NodeId) -> NodeId {
-    match peers.rules(this.identity(), node, this.access().version(), FETCH_WITHIN).await {
+    match peers.rules(this.identity(), node, this.access().version(), FETCH_TIMEOUT).await {
         Ok(bytes) if bytes.is_empty() => {}
         // Decode inline, not on the blocking pool, because a revocation must not wait for a disk.
         Ok(bytes) => match Policy::decode(&bytes) {
@@ -124,7 +124,7 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
         }
         has_failed = kept.is_err();
         if has_failed {
-            sleep(KEEP_AGAIN_AFTER).await;
+            sleep(WRITE_RETRY_AFTER).await;
         }
     }
 }
@@ -163,6 +163,6 @@ async fn warn(this: &ThisNode) {
             tracing::warn!(node = %this.node(), "{warning}");
         }
         logged = warning;
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_EVERY).await;
     }
 }

@@ -16,7 +16,7 @@ use super::Local;
 /// limits the log entries that scans cause.
 const MOVES_PER_RETENTION: u32 = 8;
 /// How long a read waits for the clock to advance.
-const MOVE_WITHIN: Duration = Duration::from_millis(400);
+const MOVE_TIMEOUT: Duration = Duration::from_millis(400);
 
 impl Local {
     /// Returns the version to which the clock should advance, if any, before this read picks the version for its later
@@ -37,5 +37,5 @@ impl Local {
 /// Advances a clock. A failure is ignored, because a partition that accepts no writes, such as one with full disks, may
 /// still be readable.
 pub(super) async fn move_clock(group: &Group, to: Version, wait: Duration) {
-    let _ = timeout(MOVE_WITHIN.min(wait / 4), group.advance_clock(to)).await;
+    let _ = timeout(MOVE_TIMEOUT.min(wait / 4), group.advance_clock(to)).await;
 }

@@ -31,14 +31,14 @@ use crate::directory::identity::Identity;
 use crate::services::http::Probes;
 
 /// How long a node keeps trying to join. The cluster may be starting too, or holding an election.
-const JOIN_WITHIN: Duration = Duration::from_secs(30);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of one attempt.
-const ATTEMPT_WITHIN: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between rounds over all addresses.
-const AGAIN_AFTER: Duration = Duration::from_millis(200);
+const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// How long to wait for other members to report whether they know this node. They may be busy or briefly paused. A member
 /// that is down or about to start refuses the connection immediately, and one whose machine is off costs this delay once.
-const MEMBERS_WITHIN: Duration = Duration::from_secs(10);
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The shorter timeout that applies when a node with an existing data directory only verifies its cluster.
 const MOMENT: Duration = Duration::from_secs(1);
 
@@ -138,7 +138,7 @@ async fn join_restored(
     let dir = dir.clone();
     env.blocking(move || restored::note_seen(dir.as_ref())).await??;
     let is_own = |addr: &String| *addr == join.addr || options.members.contains(&(options.node_id, addr.clone()));
-    let until = Instant::now() + JOIN_WITHIN;
+    let until = Instant::now() + JOIN_TIMEOUT;
     while !map.nodes.iter().any(|node| is_own(&node.addr)) {
         probes.note(format!("it waits for the cluster at {at} to expect this node"));
         if Instant::now() > until {
@@ -149,7 +149,7 @@ async fn join_restored(
             );
             return Err(Error::new(ErrorKind::Config, message));
         }
-        sleep(AGAIN_AFTER).await;
+        sleep(RETRY_AFTER).await;
         (at, map) = restored::find(&env.dial, &join.cluster_name, own, others).await.unwrap_or((at, map));
     }
     // The address identifies the member that this node replaces. The id in this node's options may belong to a different node in
@@ -164,13 +164,13 @@ async fn join_restored(
 async fn knows_another_disk(env: &Env, options: &NodeOptions, others: &[String]) -> bool {
     let cluster = cluster_id(options.new_cluster_name(), &options.members);
     let patient =
-        ClientOptions { connect_timeout: MEMBERS_WITHIN, keep_alive_timeout: MEMBERS_WITHIN, ..ClientOptions::default() };
+        ClientOptions { connect_timeout: MEMBERS_TIMEOUT, keep_alive_timeout: MEMBERS_TIMEOUT, ..ClientOptions::default() };
     let asked: FuturesUnordered<_> = others
         .iter()
         .map(async |addr| {
             let Ok(member) = remote(&env.dial, addr, None, &patient) else { return false };
-            let Ok(status) = member.status(MEMBERS_WITHIN).await else { return false };
-            let Ok(map) = member.map(MEMBERS_WITHIN).await else { return false };
+            let Ok(status) = member.status(MEMBERS_TIMEOUT).await else { return false };
+            let Ok(map) = member.map(MEMBERS_TIMEOUT).await else { return false };
             let entry = map.node(options.node_id);
             let taken = entry.is_none_or(|entry| entry.store.is_some() || entry.state != NodeState::Active);
             may_be_same(status.cluster, cluster) && !map.partitions.is_empty() && taken
@@ -182,7 +182,7 @@ async fn knows_another_disk(env: &Env, options: &NodeOptions, others: &[String])
 /// Requests to join until some node responds. If `join` has no cluster name, the name of the first node that responds is
 /// used.
 async fn ask(env: &Env, addrs: &[String], mut join: Join, probes: &Probes) -> Result<Joined, Error> {
-    let until = Instant::now() + JOIN_WITHIN;
+    let until = Instant::now() + JOIN_TIMEOUT;
     let mut last = String::new();
     loop {
         probes.note(format!("it waits to join the cluster at {}; {last}", addrs.join(", ")));
@@ -191,11 +191,11 @@ async fn ask(env: &Env, addrs: &[String], mut join: Join, probes: &Probes) -> Re
             let node = remote(&env.dial, addr, None, &ClientOptions::default()).map_err(Error::from)?;
             let asked = async {
                 if join.cluster_name.is_empty() {
-                    let told = node.status(ATTEMPT_WITHIN).await?.cluster_name;
+                    let told = node.status(ATTEMPT_TIMEOUT).await?.cluster_name;
                     // A node that runs the first version of Kontiki does not report the cluster's name.
                     join.cluster_name = if told.is_empty() { DEFAULT_CLUSTER_NAME.to_owned() } else { told };
                 }
-                node.change_cluster_anywhere(ClusterChange::Join(join.clone()), ATTEMPT_WITHIN).await
+                node.change_cluster_anywhere(ClusterChange::Join(join.clone()), ATTEMPT_TIMEOUT).await
             };
             match asked.await {
                 Ok(Some(joined)) => return Ok(joined),
@@ -220,12 +220,12 @@ async fn ask(env: &Env, addrs: &[String], mut join: Join, probes: &Probes) -> Re
             }
         }
         if Instant::now() > until {
-            let (asked, within) = (addrs.join(", "), JOIN_WITHIN.as_secs());
+            let (asked, within) = (addrs.join(", "), JOIN_TIMEOUT.as_secs());
             return Err(Error::new(
                 ErrorKind::Unavailable,
                 format!("this node could not join within {within} s; it asked {asked}: {last}; is the cluster running there?"),
             ));
         }
-        sleep(AGAIN_AFTER).await;
+        sleep(RETRY_AFTER).await;
     }
 }

@@ -33,18 +33,18 @@ use crate::transport::Peers;
 
 /// The time limit for transferring leaderships. A transfer saves the other nodes an election timeout, but a stop must be
 /// quick.
-const HAND_OVER_WITHIN: Duration = Duration::from_millis(700);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long calls in flight may continue when the node stops.
-const FINISH_WITHIN: Duration = Duration::from_millis(200);
+const FINISH_TIMEOUT: Duration = Duration::from_millis(200);
 /// The time limit for the final flush. It only saves the next start a replay, because acknowledged writes are in the log.
-const FLUSH_WITHIN: Duration = Duration::from_millis(500);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a task may take to finish after it is cancelled.
-const END_WITHIN: Duration = Duration::from_millis(500);
+const END_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a stop waits for disk work in progress, such as a flush. The directory cannot be reopened until that work has
 /// finished.
-const SETTLE_WITHIN: Duration = Duration::from_secs(5);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The polling interval while waiting for something to finish.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_EVERY: Duration = Duration::from_millis(5);
 
 /// Everything that must be shut down when the node stops.
 pub(crate) struct Running {
@@ -135,15 +135,15 @@ impl Ground {
     async fn close(self) {
         let Self { groups, exec, engine, log, dir } = self;
         // Waiting does not help if the disk hangs.
-        let patience = if groups.disk_hang().is_some() { END_WITHIN } else { SETTLE_WITHIN };
-        if timeout(END_WITHIN, groups.shutdown()).await.is_err() {
+        let patience = if groups.disk_hang().is_some() { END_TIMEOUT } else { SETTLE_TIMEOUT };
+        if timeout(END_TIMEOUT, groups.shutdown()).await.is_err() {
             tracing::warn!("the replicas did not stop in time; they are left to the runtime");
         }
         drop(groups);
         let settled = timeout(patience, exec.idle()).await;
-        let closed = timeout(END_WITHIN, async {
+        let closed = timeout(END_TIMEOUT, async {
             while Arc::strong_count(&engine.0) > engine.1 || Arc::strong_count(&log.0) > log.1 {
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_EVERY).await;
             }
         });
         if closed.await.is_err() {
@@ -203,7 +203,7 @@ async fn hand_over(own: NodeId, group: Group, turn: usize) {
         }
         if let Err(error) = group.hand_over(|_| true, turn).await {
             tracing::debug!(partition = %group.partition(), %error, "not handed over yet");
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_EVERY).await;
         }
     }
 }
@@ -243,13 +243,13 @@ impl Running {
         let (runtime, leaving) = (self.runtime.clone(), ending::begin());
         let stopping = runtime.spawn(async move {
             let _until_it_has_ended = leaving;
-            let _ = timeout(HAND_OVER_WITHIN, self.hand_over()).await;
+            let _ = timeout(HAND_OVER_TIMEOUT, self.hand_over()).await;
             self.this.stopping().cancel();
-            let _ = timeout(FINISH_WITHIN, self.idle()).await;
+            let _ = timeout(FINISH_TIMEOUT, self.idle()).await;
             // Do not flush if the data directory was deleted, moved or replaced. Another directory with the same file names may
             // have taken its place.
             if !self.this.is_lost() {
-                let _ = timeout(FLUSH_WITHIN, self.ground.groups.flush()).await;
+                let _ = timeout(FLUSH_TIMEOUT, self.ground.groups.flush()).await;
             }
             self.end().await;
         });
@@ -278,7 +278,7 @@ impl Running {
     /// Waits until all admitted calls have finished, and all loops and services have stopped.
     async fn idle(&self) {
         while !self.this.admission().is_idle() || self.tasks.iter().any(|task| !task.is_finished()) {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_EVERY).await;
         }
     }
 
@@ -286,7 +286,7 @@ impl Running {
     async fn end(self) {
         let Self { this, tasks, cut, ground, runtime: _ } = self;
         cut.cancel();
-        let deadline = Instant::now() + END_WITHIN;
+        let deadline = Instant::now() + END_TIMEOUT;
         for mut task in tasks {
             if timeout_at(deadline, &mut task).await.is_err() {
                 task.abort();
@@ -316,7 +316,7 @@ mod tests {
         node.ready(Duration::from_secs(30)).await.expect("ready");
         let registered = async {
             while node.client().refresh_map().await.is_ok_and(|map| map.nodes.iter().any(|info| info.store.is_none())) {
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_EVERY).await;
             }
         };
         timeout(Duration::from_secs(30), registered).await.expect("it is registered");

@@ -28,7 +28,7 @@ use crate::directory::incarnation;
 use crate::state::this_node::ThisNode;
 
 /// The interval between checks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_EVERY: Duration = Duration::from_secs(1);
 /// The interval at which the counter in STARTS is incremented. A copy of the directory that is more recent than this may be
 /// mistaken for the original.
 const COUNT_EVERY: Duration = Duration::from_secs(30);
@@ -49,7 +49,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
                 }
             }
             () = this.stopping().cancelled() => return,
-            () = sleep(LOOK_EVERY) => {}
+            () = sleep(POLL_EVERY) => {}
         }
         let known = this.map_copy().current().node(this.node()).map_or(Incarnation::UNKNOWN, |known| known.incarnation);
         let due = due(written, known, this.is_older_copy_of(known), written_at.elapsed());

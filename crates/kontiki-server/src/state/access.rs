@@ -19,7 +19,7 @@ use crate::state::refusals::RefusalLog;
 use crate::state::tenants::Tenants;
 
 /// While a caller waits for newer rules, they are fetched again at this interval.
-const FETCH_AGAIN_AFTER: Duration = Duration::from_millis(200);
+const FETCH_RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// The node's TLS layer and its copy of the access rules.
 pub(crate) struct Access {
@@ -122,7 +122,7 @@ impl Access {
         let mut adopted = self.adopted.subscribe();
         while *adopted.borrow_and_update() < version {
             self.behind.notify_one();
-            let _ = timeout(FETCH_AGAIN_AFTER, adopted.changed()).await;
+            let _ = timeout(FETCH_RETRY_AFTER, adopted.changed()).await;
         }
     }
 

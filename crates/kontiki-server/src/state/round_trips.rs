@@ -8,7 +8,7 @@ use kontiki_types::NodeId;
 use parking_lot::Mutex;
 
 /// The timeout of a ping.
-pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The inverse weight of a new sample in the moving average. One late response changes it little, but five in a row change
 /// it a lot.
 const SMOOTHING: u64 = 4;
@@ -49,7 +49,7 @@ impl RoundTrips {
         self.answered.lock().insert(node, answered.is_ok());
         let took = match answered {
             Ok(()) => took,
-            Err(TransportError::Timeout(_)) => ANSWER_WITHIN,
+            Err(TransportError::Timeout(_)) => REQUEST_TIMEOUT,
             // A different node responded at the address, or the node's program is too old to support pings.
             Err(TransportError::Rejected { .. } | TransportError::Unreachable(_)) => {
                 self.known.lock().remove(&node);

@@ -28,13 +28,13 @@ use crate::state::origin::Link;
 
 /// The time allowed from accepting a connection to the end of its TLS handshake, or to its first byte of plaintext. It equals the
 /// limit on a client's silence, because a client may pause at that stage too.
-const HANDSHAKE_WITHIN: Duration = Duration::from_millis(kontiki_types::limits::CLIENT_SILENCE_MS_MAX);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(kontiki_types::limits::CLIENT_SILENCE_MS_MAX);
 /// The minimum interval between warnings of one kind. Unauthenticated callers can trigger them, and clients retry many
 /// times a second.
 const WARN_EVERY: Duration = Duration::from_secs(600);
 
 /// How long a caller without TLS has to read its refusal.
-const REFUSAL_WITHIN: Duration = Duration::from_secs(1);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Tells a caller without TLS why it is refused, in a form that both HTTP clients and Kontiki clients display.
 async fn refuse_plaintext(mut io: Box<dyn Io>) -> io::Result<u64> {
@@ -94,7 +94,7 @@ impl Acceptor {
             let done = if is_tls {
                 self.guard.accept(io, (self.members)()).await
             } else if self.is_tls_only {
-                let _ = timeout(REFUSAL_WITHIN, refuse_plaintext(io)).await;
+                let _ = timeout(REFUSAL_TIMEOUT, refuse_plaintext(io)).await;
                 Err(io::Error::new(io::ErrorKind::PermissionDenied, "the caller speaks plaintext; give it an https:// address"))
             } else {
                 Ok((io as Box<dyn Io>, Proof::PLAIN))
@@ -108,7 +108,7 @@ impl Acceptor {
             }
             done.ok()
         };
-        let (io, proof) = timeout(HANDSHAKE_WITHIN, handshake).await.ok()??;
+        let (io, proof) = timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()??;
         if let (Caller::Node { .. }, Some(flaw)) = (&proof.caller, &proof.flaw)
             && is_due(&self.warned_of_grace)
         {

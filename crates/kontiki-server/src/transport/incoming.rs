@@ -28,7 +28,7 @@ use crate::base::env::{Accepted, Listener};
 use crate::state::origin::{Link, Origin};
 
 /// The pause after a failed accept, which usually means too many open files. An immediate retry would only burn a core.
-const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The minimum interval between warnings about refused or delayed connections, which recur for as long as the cause lasts.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 /// A connection is evicted unless it makes an authorized call before this many newer connections arrive. That bounds the memory
@@ -48,7 +48,7 @@ pub(crate) const HTTP_SHARE: u64 = 16;
 pub(crate) async fn turn_away(listener: &mut dyn Listener) -> Infallible {
     loop {
         if listener.accept().await.is_err() {
-            sleep(ACCEPT_AGAIN_AFTER).await;
+            sleep(ACCEPT_BACKOFF).await;
         }
     }
 }
@@ -153,9 +153,9 @@ impl Port {
                 Ok(accepted) => return (accepted, place),
                 Err(error) => {
                     if self.should_warn() {
-                        tracing::warn!(%error, "a connection could not be accepted; retrying every {} ms", ACCEPT_AGAIN_AFTER.as_millis());
+                        tracing::warn!(%error, "a connection could not be accepted; retrying every {} ms", ACCEPT_BACKOFF.as_millis());
                     }
-                    sleep(ACCEPT_AGAIN_AFTER).await;
+                    sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }

@@ -27,7 +27,7 @@ const ADMITTED_BYTES_MIN: usize = 16 * 1024;
 /// so the whole timeout of the caller's attempt applies instead.
 const LARGE_BYTES_MIN: usize = 16 * 1024;
 /// The maximum running time of a coordinator. A coordinator outlives its caller, whose timeout may be unbounded.
-const WITHIN_MAX: Duration = Duration::from_secs(3600);
+const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
 type CommitResult = Result<(Branch, WriteReply), CallError>;
 
@@ -41,7 +41,7 @@ pub(crate) async fn commit(
     within: Duration,
 ) -> CommitResult {
     this.client(within)?.learn(std::slice::from_ref(home));
-    let within = within.min(WITHIN_MAX);
+    let within = within.min(TIMEOUT_MAX);
     let id = TxnId { session: request.session, sequence: request.sequence, fingerprint: fingerprint_txn(&txn), attempt: 0 };
     let anchor = Bytes::copy_from_slice(txn.anchor());
     let (phase, mut phases) = watch::channel(Phase::Preparing);

@@ -19,7 +19,7 @@ use super::steps::{LOCK_TIMEOUT, Steps};
 use crate::state::this_node::ThisNode;
 
 /// How often the resolver scans the replicas.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 /// The resolver leaves a committed transaction to its coordinator for this long.
 const RESOLVED_WITHIN: Duration = Duration::from_millis(200);
 /// The maximum number of concurrent jobs. A dead node leaves behind as many transactions as it had callers.
@@ -47,7 +47,7 @@ enum Job {
 pub(crate) async fn run(this: ThisNode) {
     let (mut jobs, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
     let mut tried = BTreeMap::<JobKey, Instant>::new();
-    let mut ticks = interval(LOOK_EVERY);
+    let mut ticks = interval(POLL_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {

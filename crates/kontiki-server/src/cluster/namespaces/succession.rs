@@ -29,9 +29,9 @@ const WALL_MARGIN_MS: u64 = 2000;
 const CLOCK_MARGIN_MS: u64 = 10;
 /// The timeout for reading the partition clocks of the namespace that had the name before. Its partitions may have no leader,
 /// which must not prevent the namespace from being replaced.
-const CLOCKS_WITHIN: Duration = Duration::from_secs(1);
+const CLOCKS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a call waits for the clock of its partition to be raised.
-const RAISE_WITHIN: Duration = Duration::from_millis(400);
+const RAISE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Completes a change to namespace `id` that has turned the namespace table `before` into `after`. Sets the namespace's
 /// `named_at` if it has taken over another namespace's name and `has_versions` is true (it is false for a pinned namespace).
@@ -66,7 +66,7 @@ fn names(table: &Namespaces, id: NamespaceId) -> Vec<String> {
 
 /// Returns a version above every version that a namespace has issued, or will issue before all nodes know of the change.
 async fn version_above(this: &ThisNode, former: NamespaceId) -> Version {
-    let newest = match this.client(CLOCKS_WITHIN) {
+    let newest = match this.client(CLOCKS_TIMEOUT) {
         Ok(client) => client.in_namespace(former).snapshot_version().await.unwrap_or_default(),
         Err(_) => Version::ZERO,
     };
@@ -97,7 +97,7 @@ pub(crate) fn lacking(this: &ThisNode, group: &Group) -> Option<Version> {
 
 /// Raises a partition's clock. A failure is ignored, because the partition may still be readable and the next call tries again.
 pub(crate) async fn raise(group: &Group, to: Version) {
-    let _ = timeout(RAISE_WITHIN, group.advance_clock(to)).await;
+    let _ = timeout(RAISE_TIMEOUT, group.advance_clock(to)).await;
 }
 
 /// Periodically raises the clocks of idle partitions to `named_at`, because their followers serve stale reads. Never returns.

@@ -22,13 +22,13 @@ use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 
 /// The number of ticks between rounds.
-const LOOK_TICKS: u32 = 2;
+const POLL_TICKS: u32 = 2;
 
 /// Runs the maintenance loop. Never returns.
 pub(super) async fn run(this: &ThisNode, periods: Periods, cuts: bool) {
     let mut busy_since = BTreeMap::new();
     loop {
-        sleep(periods.tick * LOOK_TICKS).await;
+        sleep(periods.tick * POLL_TICKS).await;
         let Ok(system) = leading(this, PartitionId::SYSTEM) else {
             busy_since.clear();
             continue;

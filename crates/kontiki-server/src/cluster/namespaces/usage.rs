@@ -12,11 +12,11 @@ use crate::state::tenants::Crowd;
 use crate::state::this_node::ThisNode;
 
 /// The timeout of a usage request to one node.
-const ANSWER_WITHIN: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the last usage report of an unresponsive node still counts. After that, other nodes lead its partitions.
 const REPORT_HOLDS: Duration = Duration::from_secs(5);
 /// How long a write to a namespace at its byte quota waits for the namespace's size to be measured again.
-const REMEASURE_WITHIN: Duration = Duration::from_secs(1);
+const REMEASURE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of puts per namespace that wait for a new measurement. Each keeps its values in memory.
 const REMEASURE_PUTS_MAX: usize = 16;
 /// The minimum pause between two size measurements of full namespaces. The pause is also at least three times the duration of the
@@ -41,7 +41,7 @@ pub(crate) async fn total(this: &ThisNode) -> Usages {
 }
 
 async fn of_others(this: &ThisNode, query: &UsageQuery) -> Vec<(NodeId, Usages)> {
-    let (Ok(client), map) = (this.poller(ANSWER_WITHIN), this.map_copy().current()) else { return Vec::new() };
+    let (Ok(client), map) = (this.poller(REQUEST_TIMEOUT), this.map_copy().current()) else { return Vec::new() };
     let others = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node());
     let ask = async |node| Some((node, client.usages_of(node, query).await.ok()?));
     join_all(others.map(|node| ask(node.id))).await.into_iter().flatten().collect()
@@ -94,7 +94,7 @@ pub(crate) async fn check_room(this: &ThisNode, id: NamespaceId) -> Result<(), C
     };
     // If too many puts are waiting, or the measurement times out, the last known size decides.
     if let Some(_place) = this.tenants().join(id, Crowd::Measuring, REMEASURE_PUTS_MAX) {
-        let _ = timeout(REMEASURE_WITHIN, again).await;
+        let _ = timeout(REMEASURE_TIMEOUT, again).await;
     }
     let Some((bytes, quota)) = this.tenants().full(id) else { return Ok(()) };
     let name = this.tenants().refuse_bytes(id);

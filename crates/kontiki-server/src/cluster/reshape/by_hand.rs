@@ -16,9 +16,9 @@ use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
 
 /// How long a call waits for the replicas to apply the previous split or merge.
-const SETTLES_WITHIN: Duration = Duration::from_millis(500);
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The interval at which the replicas are polled meanwhile.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_EVERY: Duration = Duration::from_millis(20);
 /// The load, in µs of CPU time per second, from which a partition that is being appended to keeps the right half when it is
 /// split. Otherwise it keeps the left half.
 const BUSY_US: u64 = 50_000;
@@ -155,7 +155,7 @@ impl Reshaper<'_> {
     /// Returns the partitions around a key. It first waits until the map is up to date for them and, if a split or merge is
     /// needed, until they are ready for it.
     async fn settled(&self, at: &[u8], bound: Bound) -> Result<(Around, Vec<ReplicaReport>), CallError> {
-        let until = Instant::now() + SETTLES_WITHIN;
+        let until = Instant::now() + SETTLE_TIMEOUT;
         loop {
             let mut nodes: Vec<_> = Around::key(&self.this.held(self.system).await?.map, at)?.both().flat_map(nodes_of).collect();
             nodes.sort_unstable();
@@ -181,7 +181,7 @@ impl Reshaper<'_> {
                 let why = format!("a replica of {busy} has not applied its last split or merge yet; ask again in a moment");
                 return Err(CallError::unavailable(why));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_EVERY).await;
         }
     }
 

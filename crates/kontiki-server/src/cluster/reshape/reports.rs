@@ -16,7 +16,7 @@ use crate::cluster::system_write::leading;
 use crate::state::this_node::ThisNode;
 
 /// The timeout of a request for one node's reports.
-const REPORT_WITHIN: Duration = Duration::from_millis(700);
+const REPORT_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Returns a report for each running replica of this node.
 pub(crate) fn own(this: &ThisNode) -> Vec<ReplicaReport> {
@@ -39,7 +39,7 @@ pub(crate) fn own(this: &ThisNode) -> Vec<ReplicaReport> {
 pub(crate) async fn add_boundaries(this: &ThisNode, reports: &mut [ReplicaReport]) {
     let report = reports.iter_mut().find(|report| report.descriptor.id == PartitionId::SYSTEM);
     let (Some(report), Ok(system)) = (report, leading(this, PartitionId::SYSTEM)) else { return };
-    let Ok(Ok(held)) = timeout(REPORT_WITHIN / 2, this.held(&system)).await else { return };
+    let Ok(Ok(held)) = timeout(REPORT_TIMEOUT / 2, this.held(&system)).await else { return };
     report.merges_unknown = held.merges_unknown;
     for pair in held.map.partitions.windows(2).skip(1) {
         let at = &pair[1].range.start;
@@ -76,7 +76,7 @@ pub(crate) async fn gather(
     nodes: impl Iterator<Item = NodeId>,
     settings: Option<PartitionSettings>,
 ) -> Vec<ReplicaReport> {
-    let Ok(client) = this.poller(REPORT_WITHIN) else { return Vec::new() };
+    let Ok(client) = this.poller(REPORT_TIMEOUT) else { return Vec::new() };
     join_all(nodes.map(|node| client.reports_of(node, settings))).await.into_iter().flatten().flatten().collect()
 }
 

@@ -50,7 +50,7 @@ const TURN: Duration = Duration::from_millis(1);
 
 /// How long calls in flight are paused for a caller that has too many unread responses. They then resume, so that they
 /// release their admission slots, and large responses are replaced by errors.
-const UNREAD_WITHIN: Duration = Duration::from_secs(2);
+const UNREAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// A response up to this size is never replaced by an error to save memory.
 const SMALL_BYTES_MAX: usize = 4096;
 
@@ -238,7 +238,7 @@ impl Work {
     }
 
     fn has_stopped_reading(&mut self, cx: &mut Context<'_>) -> bool {
-        self.unread.get_or_insert_with(|| Box::pin(sleep(UNREAD_WITHIN))).poll_unpin(cx).is_ready()
+        self.unread.get_or_insert_with(|| Box::pin(sleep(UNREAD_TIMEOUT))).poll_unpin(cx).is_ready()
     }
 
     /// Queues a response for the next message.

@@ -18,7 +18,7 @@ use crate::state::this_node::ThisNode;
 
 /// The pause between attempts to reacquire an admission slot. Under overload, a scan that has already started is delayed rather
 /// than rejected.
-const AGAIN_AFTER: Duration = Duration::from_millis(50);
+const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// Streams `pages` at the pace at which the connection takes them. `place` is the slot that the call was admitted with.
 pub(super) fn paced<T: Send + 'static>(
@@ -38,7 +38,7 @@ pub(super) fn paced<T: Send + 'static>(
             while place.is_none() {
                 match this.admission().forward_in(this.tenants(), namespace) {
                     Ok(again) => place = Some(again),
-                    Err(_) => sleep(AGAIN_AFTER).await,
+                    Err(_) => sleep(RETRY_AFTER).await,
                 }
             }
             let Some(page) = pages.next().await else { return Ok(()) };

@@ -20,7 +20,7 @@ use crate::services::{forwarding, space_of};
 use crate::watch::HistoryQueue;
 
 /// The timeout for starting a watch at a replica.
-const BEGINS_WITHIN: Duration = Duration::from_secs(2);
+const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// An ordered watch takes this many of the admission slots for watches without a route, because it may buffer 16 MiB.
 const ORDERED_SLOTS: usize = 256;
 /// A watch without a route takes one more admission slot for every this many bytes of its resume token.
@@ -67,7 +67,7 @@ impl Sources {
         let cluster = local.this().identity().cluster;
         let asked = convert::watch::subscription(create, cluster)?;
         let deliveries =
-            stream::once(Box::pin(local.watch_queued(route, asked, self.history_queue.clone(), BEGINS_WITHIN))).try_flatten();
+            stream::once(Box::pin(local.watch_queued(route, asked, self.history_queue.clone(), START_TIMEOUT))).try_flatten();
         let to_update = move |Delivery { events, reached, complete_at, .. }| WatchUpdate {
             events,
             mark: Mark::new(cluster, reached, None),

@@ -18,7 +18,7 @@ use crate::base::security::RULES_CURRENT_WITHIN;
 use crate::state::origin::{Link, Origin};
 
 /// How long a forwarded call waits for this node to fetch access rules as new as the forwarding node's.
-const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Facts for ThisNode {
     fn now_ms(&self) -> u64 {
@@ -204,7 +204,7 @@ impl ThisNode {
     /// Fetches access rules at least as new as those of the node that forwarded the call.
     pub(crate) async fn catch_up(&self, origin: &Origin) -> Result<(), CallError> {
         let version = origin.on_behalf.as_ref().map_or(0, |named| named.rules_version);
-        let reached = timeout(CATCH_UP_WITHIN, self.access().reach(version)).await;
+        let reached = timeout(CATCH_UP_TIMEOUT, self.access().reach(version)).await;
         reached.map_err(|_| {
             CallError::unavailable(format!("{} does not have version {version} of the access rules yet", self.node()))
         })
