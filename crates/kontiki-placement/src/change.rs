@@ -31,7 +31,7 @@ pub fn change(
         return Err(Reject::invalid(format!("{partition} has no replica {unknown}; see the partition's replicas")));
     }
     let mut next =
-        if descriptor.is_changing() { called_off(descriptor, add, remove, votes)? } else { started(descriptor, add, remove)? };
+        if descriptor.is_changing() { cancelled(descriptor, add, remove, votes)? } else { started(descriptor, add, remove)? };
     next.epoch.conf += 1;
     Ok(next)
 }
@@ -56,7 +56,7 @@ fn started(descriptor: &Descriptor, add: &[NodeId], remove: &[ReplicaId]) -> Res
     Ok(next)
 }
 
-fn called_off(
+fn cancelled(
     descriptor: &Descriptor,
     add: &[NodeId],
     remove: &[ReplicaId],

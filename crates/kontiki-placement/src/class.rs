@@ -20,12 +20,12 @@ use crate::limits::{LEASE_PERCENT_MAX, Limits, Scale};
 
 /// The number of consecutive planning rounds for which a load must deviate before its smoothed value changes. One round is not
 /// enough, because a new leader's first measurements cover only a second or two.
-const LOOKS_TO_CHANGE: u32 = 5;
+const ROUNDS_TO_CHANGE: u32 = 5;
 /// The number of planning rounds for which a partition's smoothed values are kept without new measurements, such as during an
 /// election.
-const LOOKS_TO_FORGET: u32 = 30;
+const ROUNDS_TO_FORGET: u32 = 30;
 /// The number of rounds to wait for the first measurements after a split or merge.
-const LOOKS_TO_AWAIT: u32 = 10;
+const ROUNDS_TO_AWAIT: u32 = 10;
 /// The cluster's total load counts as changed when it deviates from the smoothed total by more than that total divided by this.
 const SUM_SLACK_PARTS: u128 = 16;
 /// The smoothed share of load to the left of a split key is updated once the measured share differs by more than this many
@@ -210,7 +210,7 @@ impl Known {
         let Some(judged) = judged else { return fresh };
         let stays = if judged == 0 { measured <= warm_us.saturating_add(warm_us / 4) } else { is_near(judged, measured) };
         self.away = if stays { 0 } else { self.away + 1 };
-        if self.away < LOOKS_TO_CHANGE {
+        if self.away < ROUNDS_TO_CHANGE {
             return judged;
         }
         self.away = 0;
@@ -221,7 +221,7 @@ impl Known {
     /// so that no split is based on stale data.
     fn miss(&mut self) {
         self.silent = self.silent.saturating_add(1);
-        let is_kept = |class: &Class| self.silent <= if class.is_awaited { LOOKS_TO_AWAIT } else { LOOKS_TO_FORGET };
+        let is_kept = |class: &Class| self.silent <= if class.is_awaited { ROUNDS_TO_AWAIT } else { ROUNDS_TO_FORGET };
         self.class = self.class.take().filter(is_kept).map(|class| Class { size_cut: None, load_cut: None, ..class });
     }
 }

@@ -157,7 +157,7 @@ impl SplitReason {
 ///
 /// Repeatedly planning and executing steps therefore terminates, as long as nothing else changes the view.
 pub fn plan(view: &View) -> Option<Step> {
-    replicas::call_off(view)
+    replicas::cancel_change(view)
         .or_else(|| replicas::repair(view))
         .or_else(|| replicas::resize(view))
         .or_else(|| replicas::gone(view))

@@ -5,16 +5,16 @@
 //!   request ── cost model ──> a sum, and sometimes a Sample ── once a second ──> Gauge ──> load, peak, hot spot
 //! ```
 
-mod cut;
 pub mod price;
+mod split_key;
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use kontiki_types::partitioning::{Hot, PartitionSettings};
 
-pub use self::cut::Sample;
-use self::cut::{CutFinder, Finding};
+pub use self::split_key::Sample;
+use self::split_key::{Finding, SplitKeyFinder};
 use crate::limits;
 
 /// The number of ticks over which the load is averaged.
@@ -51,7 +51,7 @@ pub struct Gauge {
     peaks: VecDeque<u64>,
     open_peak: (Duration, u64),
     /// Present while the load is high enough to look for a split key.
-    finder: Option<CutFinder>,
+    finder: Option<SplitKeyFinder>,
 }
 
 impl Gauge {
@@ -61,11 +61,11 @@ impl Gauge {
     }
 
     /// Records the total cost and the samples of the requests since the last tick.
-    pub fn tick(&mut self, elapsed: Duration, price_ns: u64, samples: Vec<Sample>, settings: &PartitionSettings) {
+    pub fn tick(&mut self, elapsed: Duration, cost_ns: u64, samples: Vec<Sample>, settings: &PartitionSettings) {
         if self.ticks.len() == TICKS_AVERAGED {
             self.ticks.pop_front();
         }
-        self.ticks.push_back((elapsed, price_ns));
+        self.ticks.push_back((elapsed, cost_ns));
         let load_us = self.load_us().unwrap_or(0);
         self.note_peak(elapsed, load_us);
         // The threshold is lowered by a quarter, because the planner's smoothed load may be a quarter higher than the measured
@@ -75,7 +75,7 @@ impl Gauge {
         } else if let Some(finder) = &mut self.finder {
             finder.tick(elapsed, samples);
         } else {
-            self.finder = Some(CutFinder::new(self.periods.window));
+            self.finder = Some(SplitKeyFinder::new(self.periods.window));
         }
     }
 
@@ -94,8 +94,8 @@ impl Gauge {
     /// The mean load of the last ten ticks; `None` before the first.
     pub fn load_us(&self) -> Option<u64> {
         let elapsed: Duration = self.ticks.iter().map(|(elapsed, _)| *elapsed).sum();
-        let price_ns: u128 = self.ticks.iter().map(|(_, price_ns)| u128::from(*price_ns)).sum();
-        (price_ns * 1000).checked_div(elapsed.as_micros()).map(|load| u64::try_from(load).unwrap_or(u64::MAX))
+        let cost_ns: u128 = self.ticks.iter().map(|(_, cost_ns)| u128::from(*cost_ns)).sum();
+        (cost_ns * 1000).checked_div(elapsed.as_micros()).map(|load| u64::try_from(load).unwrap_or(u64::MAX))
     }
 
     /// Returns the highest load in the peak period, or `None` until the gauge has run for a full period.

@@ -17,7 +17,7 @@ use crate::{CHANGES_MAX, Step, View, merges};
 /// Cancels a replica change that would never finish. Either a joining replica's node can no longer hold it, or the replicas that
 /// would remain have no responsive majority. This does not wait for the unresponsive nodes to be declared dead. While the change
 /// is pending, none of those nodes can be removed, or replaced by restarting it with an empty disk.
-pub(crate) fn call_off(view: &View) -> Option<Step> {
+pub(crate) fn cancel_change(view: &View) -> Option<Step> {
     let joining = |replica: &&Replica| replica.role == Role::Joining;
     let never_ends = |descriptor: &&Descriptor| {
         let staying = || descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving);

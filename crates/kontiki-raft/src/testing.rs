@@ -186,7 +186,7 @@ impl Wires {
 }
 
 /// An open stream: its two endpoints, and the messages that arrive until the link is cut.
-struct Line {
+struct OpenStream {
     from: NodeId,
     peer: Arc<Groups>,
     sent: BoxStream<'static, Envelope>,
@@ -194,7 +194,11 @@ struct Line {
 
 impl Wires {
     /// Opens a stream. The first message identifies the sender. Returns `None` if there is no message.
-    async fn line(&self, to: NodeId, messages: BoxStream<'static, Envelope>) -> Result<Option<Line>, TransportError> {
+    async fn open_stream(
+        &self,
+        to: NodeId,
+        messages: BoxStream<'static, Envelope>,
+    ) -> Result<Option<OpenStream>, TransportError> {
         let mut messages = messages.peekable();
         let Some(first) = std::pin::Pin::new(&mut messages).peek().await else { return Ok(None) };
         let from = first.from_node;
@@ -209,7 +213,7 @@ impl Wires {
             }
         });
         let sent = sent.take_while(move |_| ready(out.reach(from, to).is_ok())).boxed();
-        Ok(Some(Line { from, peer, sent }))
+        Ok(Some(OpenStream { from, peer, sent }))
     }
 
     /// Forwards replies until the link is cut.
@@ -258,7 +262,9 @@ impl Transport for Wires {
         let wires = self.clone();
         Box::pin(async move {
             wires.dial(to)?;
-            let Some(Line { from, peer, sent }) = wires.line(to, messages).await? else { return Ok(stream::empty().boxed()) };
+            let Some(OpenStream { from, peer, sent }) = wires.open_stream(to, messages).await? else {
+                return Ok(stream::empty().boxed());
+            };
             let up = wires.clone();
             let sent = sent.inspect(move |message| up.deliver(to, message)).boxed();
             Ok(wires.back(from, to, peer.receive_stream(sent)))
@@ -273,7 +279,9 @@ impl Transport for Wires {
     ) -> BoxFuture<'static, Result<Answers, TransportError>> {
         let wires = self.clone();
         Box::pin(async move {
-            let Some(Line { from, peer, sent }) = wires.line(to, messages).await? else { return Ok(stream::empty().boxed()) };
+            let Some(OpenStream { from, peer, sent }) = wires.open_stream(to, messages).await? else {
+                return Ok(stream::empty().boxed());
+            };
             let up = wires.clone();
             let sent = sent.flat_map(move |message| stream::iter(up.tampered(message)));
             // A broken stream ends for both sides.

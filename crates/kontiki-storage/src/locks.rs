@@ -288,7 +288,7 @@ impl Decisions {
     }
 
     /// Takes over the commit decisions of a partition that was absorbed by a merge.
-    pub(crate) fn unite(&self, partition: PartitionId, other: &Self, batch: &mut Batch) {
+    pub(crate) fn merge(&self, partition: PartitionId, other: &Self, batch: &mut Batch) {
         other.all().into_iter().for_each(|(txn, decided)| self.insert(partition, txn, Decided::clone(&decided), batch));
     }
 

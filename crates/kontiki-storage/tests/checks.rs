@@ -11,30 +11,30 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use crate::common::model::{Model, Plan, any_plans, descriptor};
-use crate::common::{BOTH, On, Place};
+use crate::common::{BOTH, EngineFixture, On};
 use crate::machine_model::apply;
 
-fn create(place: &Place, replica: u64) -> Machine {
-    Machine::create(place.engine(), descriptor(), ReplicaId(replica)).expect("creates")
+fn create(fixture: &EngineFixture, replica: u64) -> Machine {
+    Machine::create(fixture.engine(), descriptor(), ReplicaId(replica)).expect("creates")
 }
 
 /// Returns an engine that has applied the plans, and has compacted after those for which `compacts` is true.
-fn applied(on: On, plans: &[Plan], compacts: impl Fn(usize) -> bool) -> (Place, Model) {
-    let (place, mut model) = (Place::new(on), Model::new());
-    let mut machine = create(&place, 1);
+fn applied(on: On, plans: &[Plan], compacts: impl Fn(usize) -> bool) -> (EngineFixture, Model) {
+    let (fixture, mut model) = (EngineFixture::new(on), Model::new());
+    let mut machine = create(&fixture, 1);
     for (at, plan) in plans.iter().enumerate() {
         let command = model.resolve(plan);
         model.apply(command.as_ref());
         apply(&mut machine, at as u64 + 1, &[command]);
         if compacts(at) {
-            place.engine().compact(b"", b"").expect("compacts");
+            fixture.engine().compact(b"", b"").expect("compacts");
         }
     }
-    (place, model)
+    (fixture, model)
 }
 
-fn export(place: &Place) -> Export {
-    Machine::export(place.engine().view(), descriptor().id).expect("reads").expect("is there")
+fn export(fixture: &EngineFixture) -> Export {
+    Machine::export(fixture.engine().view(), descriptor().id).expect("reads").expect("is there")
 }
 
 /// Returns the start and the digest of every page.
@@ -133,8 +133,8 @@ fn advance(to_ms: u64) -> Option<Command<Bytes>> {
     Some(Command::AdvanceClock { to: Version::from_ms(to_ms) })
 }
 
-fn reopened(place: &Place) -> Machine {
-    Machine::open(place.engine(), descriptor().id).expect("opens").expect("is there")
+fn reopened(fixture: &EngineFixture) -> Machine {
+    Machine::open(fixture.engine(), descriptor().id).expect("opens").expect("is there")
 }
 
 fn is_rejected(replies: &[Reply], words: &str) -> bool {
@@ -159,21 +159,21 @@ fn second_differs() -> CheckState {
 #[test]
 fn the_beginning_of_a_check_ends_the_batch() {
     for on in BOTH {
-        let place = Place::new(on);
-        let mut machine = create(&place, 1);
+        let fixture = EngineFixture::new(on);
+        let mut machine = create(&fixture, 1);
         let replies = apply(&mut machine, 1, &[advance(5), begin(), advance(9)]);
         assert_eq!(replies, [Reply::Clock(Version::from_ms(5)), Reply::CheckBegun(2)]);
-        let view = export(&place);
+        let view = export(&fixture);
         assert_eq!((view.header().applied_index, view.header().clock), (2, Version::from_ms(5)));
         assert_eq!(apply(&mut machine, 3, &[advance(9)]), [Reply::Clock(Version::from_ms(9))]);
-        assert_ne!(pages(&view, usize::MAX), pages(&export(&place), usize::MAX), "the digest covers the clock");
+        assert_ne!(pages(&view, usize::MAX), pages(&export(&fixture), usize::MAX), "the digest covers the clock");
     }
 }
 
 #[test]
 fn a_stale_end_is_rejected_and_stops_no_replica() {
-    let (place, epoch) = (Place::new(On::Memory), descriptor().epoch);
-    let mut machine = create(&place, 2);
+    let (fixture, epoch) = (EngineFixture::new(On::Memory), descriptor().epoch);
+    let mut machine = create(&fixture, 2);
     apply(&mut machine, 1, &[begin()]);
     for (index, other) in (2..).zip([Epoch { conf: epoch.conf + 1, ..epoch }, Epoch { bounds: epoch.bounds + 1, ..epoch }]) {
         assert!(is_rejected(&apply(&mut machine, index, &[end(other, &second_differs())]), "have changed"));
@@ -185,16 +185,16 @@ fn a_stale_end_is_rejected_and_stops_no_replica() {
     let mut state = begun_at(4);
     (state.next, state.done_ppm, state.started_ms, state.completed_ms) = ("next".into(), 5, 6, 3);
     assert_eq!(apply(&mut machine, 6, &[end(epoch, &state)]), [Reply::None]);
-    assert_eq!([&*machine.reader().check_state(), &*reopened(&place).reader().check_state()], [&state; 2]);
+    assert_eq!([&*machine.reader().check_state(), &*reopened(&fixture).reader().check_state()], [&state; 2]);
 }
 
 #[test]
 fn the_other_replicas_store_a_finding_and_begin_no_check_before_the_removal() {
-    let place = Place::new(On::Memory);
-    let mut machine = create(&place, 1);
+    let fixture = EngineFixture::new(On::Memory);
+    let mut machine = create(&fixture, 1);
     apply(&mut machine, 1, &[begin()]);
     assert_eq!(apply(&mut machine, 2, &[end(descriptor().epoch, &second_differs())]), [Reply::None]);
-    let mut machine = reopened(&place);
+    let mut machine = reopened(&fixture);
     assert_eq!(machine.reader().check_state().to_remove(&descriptor()), [ReplicaId(2)]);
     assert!(is_rejected(&apply(&mut machine, 3, &[begin()]), "about to be removed"));
     machine.reader().read(&Read::Clock, None).expect("it serves reads");
@@ -203,18 +203,18 @@ fn the_other_replicas_store_a_finding_and_begin_no_check_before_the_removal() {
 #[test]
 fn a_listed_replica_stops_and_serves_no_read_also_after_a_restart() {
     for on in BOTH {
-        let mut place = Place::new(on);
-        apply(&mut create(&place, 2), 1, &[begin()]);
+        let mut fixture = EngineFixture::new(on);
+        apply(&mut create(&fixture, 2), 1, &[begin()]);
         let command = encoding::encode(&end(descriptor().epoch, &second_differs()).expect("a command"));
         for _ in 0..2 {
-            place.engine().flush().expect("flushes");
-            place.crash();
-            let mut machine = reopened(&place);
+            fixture.engine().flush().expect("flushes");
+            fixture.crash();
+            let mut machine = reopened(&fixture);
             assert_eq!(machine.applied_index(), 1, "the entry that stops the replica is never applied");
             let entry = Entry { index: 2, position: b"p", membership: None, command: Some(&command) };
             let fault = machine.apply(&[entry]).expect_err("it stops");
             assert!(matches!(fault, Fault::Corrupt { .. }) && fault.to_string().contains("it differs"), "{fault}");
-            assert!(!place.engine().is_damage(&fault), "the node's other replicas are not affected");
+            assert!(!fixture.engine().is_damage(&fault), "the node's other replicas are not affected");
             let keys = vec![descriptor().range.start];
             machine.reader().read(&Read::Get { keys }, None).expect_err("it serves no read");
         }

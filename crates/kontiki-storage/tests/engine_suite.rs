@@ -11,7 +11,7 @@ use kontiki_storage::schema;
 use kontiki_types::{Fault, NamespaceId, PartitionId, Version, key};
 use proptest::prelude::*;
 
-use crate::common::{self, BOTH, Place};
+use crate::common::{self, BOTH, EngineFixture};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -124,8 +124,8 @@ proptest! {
     #[test]
     fn engines_are_ordered_maps(steps in prop::collection::vec(any_step(), 1..60)) {
         for on in BOTH {
-            let place = Place::new(on);
-            let engine = place.engine();
+            let fixture = EngineFixture::new(on);
+            let engine = fixture.engine();
             let mut map = Map::new();
             for step in &steps {
                 run(&*engine, &mut map, step);
@@ -206,8 +206,8 @@ proptest! {
     #[test]
     fn a_point_read_finds_the_newest_version_wherever_it_lies(events in prop::collection::vec(any_event(), 1..40)) {
         for on in BOTH {
-            let place = Place::new(on);
-            let (engine, mut map, mut clock) = (place.engine(), Map::new(), 0);
+            let fixture = EngineFixture::new(on);
+            let (engine, mut map, mut clock) = (fixture.engine(), Map::new(), 0);
             for event in &events {
                 happen(&*engine, &mut map, &mut clock, event);
                 for (number, at) in (0..KEYS).flat_map(|number| [clock, clock / 2, clock.saturating_sub(2)].map(|at| (number, at))) {
@@ -223,7 +223,7 @@ proptest! {
 #[test]
 fn a_cursor_sees_one_moment() {
     for on in BOTH {
-        let engine = Place::new(on);
+        let engine = EngineFixture::new(on);
         let engine = engine.engine();
         let mut batch = Batch::new();
         batch.put(b"a", b"1");
@@ -249,8 +249,8 @@ fn a_cursor_sees_one_moment() {
 #[test]
 fn stats_tell_what_was_written_and_what_was_flushed() {
     for on in BOTH {
-        let place = Place::new(on);
-        let engine = place.engine();
+        let fixture = EngineFixture::new(on);
+        let engine = fixture.engine();
         let mut batch = Batch::new();
         for number in 0..1000u32 {
             batch.put(&number.to_be_bytes(), &[7; 1000]);

@@ -9,7 +9,7 @@ use kontiki_storage::machine::{Entry, Machine};
 use kontiki_types::{Command, Epoch, NamespaceId, Op, ReplicaId, Version, Write, encoding, key};
 
 use crate::common::model::descriptor;
-use crate::common::{self, BOTH, Place};
+use crate::common::{self, BOTH, EngineFixture};
 
 fn user(number: u64) -> Bytes {
     key::internal(NamespaceId::DEFAULT, format!("c{number:04}").as_bytes())
@@ -55,8 +55,8 @@ fn records(engine: &dyn Engine) -> usize {
 #[test]
 fn few_keys_that_are_overwritten_many_times_take_bounded_room() {
     for on in BOTH {
-        let place = Place::new(on);
-        let engine = place.engine();
+        let fixture = EngineFixture::new(on);
+        let engine = fixture.engine();
         let mut machine = Machine::create(engine.clone(), descriptor(), ReplicaId(1)).expect("creates");
         let (mut most, mut bytes) = (0, 0);
         for round in 1..=40u64 {
@@ -78,8 +78,8 @@ fn few_keys_that_are_overwritten_many_times_take_bounded_room() {
 #[test]
 fn a_view_keeps_what_it_may_be_asked_for() {
     for on in BOTH {
-        let place = Place::new(on);
-        let engine = place.engine();
+        let fixture = EngineFixture::new(on);
+        let engine = fixture.engine();
         let mut machine = Machine::create(engine.clone(), descriptor(), ReplicaId(1)).expect("creates");
         for ms in 1..=10 {
             put(&mut machine, ms, 3, 10);
@@ -110,8 +110,8 @@ fn a_view_keeps_what_it_may_be_asked_for() {
 #[test]
 fn no_older_version_reappears_when_marks_go() {
     for on in BOTH {
-        let place = Place::new(on);
-        let engine = place.engine();
+        let fixture = EngineFixture::new(on);
+        let engine = fixture.engine();
         let mut machine = Machine::create(engine.clone(), descriptor(), ReplicaId(1)).expect("creates");
         for round in 0..12u64 {
             let ms = 10 * round + 1;
@@ -145,13 +145,13 @@ fn no_older_version_reappears_when_marks_go() {
 /// one lacks any readable record.
 #[test]
 fn replicas_hash_alike_wherever_compaction_has_come() {
-    let (memory, rocks) = (Place::new(BOTH[0]), Place::new(BOTH[1]));
-    let hash = |place: &Place, machine: &Machine| {
-        let export = Machine::export(place.engine().view(), machine.partition()).expect("exports").expect("is there");
+    let (memory, rocks) = (EngineFixture::new(BOTH[0]), EngineFixture::new(BOTH[1]));
+    let hash = |fixture: &EngineFixture, machine: &Machine| {
+        let export = Machine::export(fixture.engine().view(), machine.partition()).expect("exports").expect("is there");
         export.content_hash().expect("hashes")
     };
     let mut machines =
-        [&memory, &rocks].map(|place| Machine::create(place.engine(), descriptor(), ReplicaId(1)).expect("creates"));
+        [&memory, &rocks].map(|fixture| Machine::create(fixture.engine(), descriptor(), ReplicaId(1)).expect("creates"));
     let mut hashes = std::collections::BTreeSet::new();
     for ms in 1..=20 {
         for machine in &mut machines {
@@ -183,7 +183,7 @@ fn key_of(number: u64, version: Version) -> Vec<u8> {
 #[test]
 fn a_snapshot_brings_its_own_horizon() {
     for on in BOTH {
-        let (source, target) = (Place::new(on), Place::new(on));
+        let (source, target) = (EngineFixture::new(on), EngineFixture::new(on));
         let fill = |engine: Arc<dyn Engine>, replica| {
             let mut machine = Machine::create(engine, descriptor(), ReplicaId(replica)).expect("creates");
             (1..=9).for_each(|ms| put(&mut machine, ms, 2, 10));

@@ -9,7 +9,7 @@ use kontiki_types::{CallError, Command, KeyRange, NamespaceId, Read, Reject, Rep
 use proptest::prelude::*;
 
 use crate::common::model::{Model, Plan, any_plans, descriptor};
-use crate::common::{BOTH, Place};
+use crate::common::{BOTH, EngineFixture};
 
 /// Applies commands in one call, as the log entries that start at `index`.
 pub(crate) fn apply(machine: &mut Machine, index: u64, commands: &[Option<Command<Bytes>>]) -> Vec<Reply> {
@@ -70,8 +70,8 @@ fn check_reads(reader: &MachineReader, model: &Model, at: Version) {
 
 fn check(plans: &[Plan], cuts: &[usize], flush: bool, compact: &[bool]) {
     for on in BOTH {
-        let place = Place::new(on);
-        let mut machine = Machine::create(place.engine(), descriptor(), kontiki_types::ReplicaId(1)).expect("creates");
+        let fixture = EngineFixture::new(on);
+        let mut machine = Machine::create(fixture.engine(), descriptor(), kontiki_types::ReplicaId(1)).expect("creates");
         let reader = machine.reader();
         let mut model = Model::new();
         let mut clocks = vec![Version::ZERO];
@@ -92,17 +92,17 @@ fn check(plans: &[Plan], cuts: &[usize], flush: bool, compact: &[bool]) {
             assert_eq!((reader.clock(), reader.applied_index()), (model.clock, index - 1));
             clocks.push(model.clock);
             if flush {
-                place.engine().flush().expect("flushes");
+                fixture.engine().flush().expect("flushes");
             }
             if *compact.next().expect("endless") {
-                place.engine().compact(b"", b"").expect("compacts");
+                fixture.engine().compact(b"", b"").expect("compacts");
                 clocks.iter().for_each(|at| check_reads(&reader, &model, *at));
             }
         }
         for at in &clocks {
             check_reads(&reader, &model, *at);
         }
-        let reopened = Machine::open(place.engine(), descriptor().id).expect("opens").expect("is there");
+        let reopened = Machine::open(fixture.engine(), descriptor().id).expect("opens").expect("is there");
         assert_eq!(reopened.sessions(), machine.sessions());
         assert_eq!(reopened.descriptor(), machine.descriptor());
         check_reads(&reopened.reader(), &model, model.clock);

@@ -15,7 +15,7 @@ use kontiki_types::{
 use proptest::prelude::*;
 
 use crate::common::model::{Model, Plan, any_plans, descriptor};
-use crate::common::{self, BOTH, On, Place};
+use crate::common::{self, BOTH, EngineFixture, On};
 
 fn user(key: &str) -> Bytes {
     key::internal(NamespaceId::DEFAULT, key.as_bytes())
@@ -105,7 +105,7 @@ fn neighbour(engine: &Arc<dyn Engine>) -> Machine {
 fn an_installed_replica_is_the_same_under_its_own_id() {
     for on in BOTH {
         for bytes_max in [0, 60, 1 << 20] {
-            let (source, mut target) = (Place::new(on), Place::new(on));
+            let (source, mut target) = (EngineFixture::new(on), EngineFixture::new(on));
             let from = filled(&source.engine());
             let other = neighbour(&target.engine());
             let mut to = stale(&target.engine());
@@ -146,7 +146,7 @@ fn an_installed_replica_is_the_same_under_its_own_id() {
 #[test]
 fn a_crash_before_the_installation_leaves_the_old_state_and_after_it_the_new() {
     for on in BOTH {
-        let (source, mut target) = (Place::new(on), Place::new(on));
+        let (source, mut target) = (EngineFixture::new(on), EngineFixture::new(on));
         let from = filled(&source.engine());
         let to = stale(&target.engine());
         target.engine().flush().expect("flushes");
@@ -167,17 +167,17 @@ fn a_crash_before_the_installation_leaves_the_old_state_and_after_it_the_new() {
     }
 }
 
-fn from_header(machine: &Machine, place: &Place) -> Header {
-    export(machine, &*place.engine()).header().clone()
+fn from_header(machine: &Machine, fixture: &EngineFixture) -> Header {
+    export(machine, &*fixture.engine()).header().clone()
 }
 
 /// An export is a snapshot, and each chunk can be requested again.
 #[test]
 fn an_export_does_not_change() {
     for on in BOTH {
-        let place = Place::new(on);
-        let mut machine = filled(&place.engine());
-        let export = export(&machine, &*place.engine());
+        let fixture = EngineFixture::new(on);
+        let mut machine = filled(&fixture.engine());
+        let export = export(&machine, &*fixture.engine());
         let all = |export: &Export| {
             let (mut chunks, mut from) = (Vec::new(), Bytes::new());
             while let Some(chunk) = export.chunk(&from, 50).expect("reads") {
@@ -188,18 +188,18 @@ fn an_export_does_not_change() {
         };
         let before = all(&export);
         apply(&mut machine, &puts(&[("c", "3"), ("e", "3")]));
-        place.engine().flush().expect("flushes");
-        place.engine().compact(b"", b"").expect("compacts");
+        fixture.engine().flush().expect("flushes");
+        fixture.engine().compact(b"", b"").expect("compacts");
         assert_eq!(all(&export), before);
         assert_eq!(export.header().applied_index, 3);
         assert!(before.len() > 3 && before.windows(2).all(|pair| pair[0].to <= pair[1].from));
-        assert!(Machine::export(place.engine().view(), PartitionId(9)).expect("reads").is_none());
+        assert!(Machine::export(fixture.engine().view(), PartitionId(9)).expect("reads").is_none());
     }
 }
 
 #[test]
 fn chunks_that_do_not_fit_are_refused_and_the_right_one_is_taken() {
-    let (source, target) = (Place::new(On::Memory), Place::new(On::Memory));
+    let (source, target) = (EngineFixture::new(On::Memory), EngineFixture::new(On::Memory));
     let from = filled(&source.engine());
     let export = export(&from, &*source.engine());
     let mut import = Import::begin(&*target.engine(), export.header().clone()).expect("begins");
@@ -241,7 +241,7 @@ fn raw(rows: &[(&[u8], &[u8])]) -> Bytes {
 #[test]
 fn a_state_that_does_not_belong_here_is_refused_and_changes_nothing() {
     for on in BOTH {
-        let (source, target) = (Place::new(on), Place::new(on));
+        let (source, target) = (EngineFixture::new(on), EngineFixture::new(on));
         let from = filled(&source.engine());
         let mut to = stale(&target.engine());
         let mut other = neighbour(&target.engine());
@@ -277,19 +277,22 @@ fn empty(engine: &dyn Engine, header: Header) -> Import {
 #[test]
 fn a_destroyed_replica_is_gone_and_never_comes_back() {
     for on in BOTH {
-        let mut place = Place::new(on);
-        let other = neighbour(&place.engine());
-        place.engine().flush().expect("flushes");
-        let without = dump(&*place.engine());
-        drop(stale(&place.engine()));
-        place.engine().flush().expect("flushes");
-        assert_eq!(Machine::destroy(&*place.engine(), PartitionId(2)).expect("destroys").map(|was| was.id), Some(PartitionId(2)));
+        let mut fixture = EngineFixture::new(on);
+        let other = neighbour(&fixture.engine());
+        fixture.engine().flush().expect("flushes");
+        let without = dump(&*fixture.engine());
+        drop(stale(&fixture.engine()));
+        fixture.engine().flush().expect("flushes");
+        assert_eq!(
+            Machine::destroy(&*fixture.engine(), PartitionId(2)).expect("destroys").map(|was| was.id),
+            Some(PartitionId(2))
+        );
         drop(other);
         for crash in [false, true] {
             if crash {
-                place.crash();
+                fixture.crash();
             }
-            let engine = place.engine();
+            let engine = fixture.engine();
             let left: Vec<_> = dump(&*engine).into_iter().filter(|row| !without.contains(row)).map(|(key, _)| key).collect();
             assert_eq!(left, [Key::<&[u8]>::Tombstone { partition: PartitionId(2) }.encode()], "on {on:?}");
             assert_eq!(Machine::list(&*engine).expect("lists"), [PartitionId(3)]);
@@ -300,7 +303,7 @@ fn a_destroyed_replica_is_gone_and_never_comes_back() {
             }
             assert!(Machine::destroy(&*engine, PartitionId(2)).expect("nothing to do").is_none());
         }
-        let engine = place.engine();
+        let engine = fixture.engine();
         let wide = Descriptor { range: KeyRange::in_namespace(NamespaceId::DEFAULT, b"b", b"zz"), ..descriptor() };
         let error = Machine::create(engine.clone(), wide, ReplicaId(6)).expect_err("refused").to_string();
         assert!(error.contains("overlaps that of p3"), "{error}");
@@ -317,7 +320,7 @@ fn a_destroyed_replica_is_gone_and_never_comes_back() {
 fn a_full_disk_leaves_the_old_state_and_a_machine_that_lives() {
     let memory = kontiki_storage::engine::MemoryEngine::new();
     let engine: Arc<dyn Engine> = memory.clone();
-    let source = Place::new(On::Memory);
+    let source = EngineFixture::new(On::Memory);
     let from = filled(&source.engine());
     let mut to = stale(&engine);
     let before = dump(&*engine);
@@ -354,7 +357,7 @@ fn golden_header() {
 }
 
 fn check(plans: &[Plan], on: On, bytes_max: usize, flush: bool) {
-    let (source, target) = (Place::new(on), Place::new(On::Rocks));
+    let (source, target) = (EngineFixture::new(on), EngineFixture::new(On::Rocks));
     let mut from = Machine::create(source.engine(), descriptor(), ReplicaId(1)).expect("creates");
     let mut model = Model::new();
     let mut clocks = vec![];

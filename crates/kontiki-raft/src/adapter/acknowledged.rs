@@ -28,7 +28,7 @@ pub(crate) const SILENT_AFTER: Duration = Duration::from_secs(10);
 pub(crate) struct Acknowledged {
     followers: Mutex<BTreeMap<u64, Follower>>,
     /// One past the highest commit index sent to any follower.
-    told_next: AtomicU64,
+    sent_commit_next: AtomicU64,
     /// Entries below this index are scheduled for purging.
     purge_before: AtomicU64,
     /// The number of splits that this leader has proposed but not applied.
@@ -76,14 +76,14 @@ impl Acknowledged {
 
     /// Records that `committed` is about to be sent to a follower as the commit index. The follower may apply and serve
     /// those entries before the leader does.
-    pub(crate) fn tells(&self, committed: Option<LogId>) {
-        self.told_next.fetch_max(committed.map_or(0, |id| id.index + 1), Ordering::Relaxed);
+    pub(crate) fn note_commit_sent(&self, committed: Option<LogId>) {
+        self.sent_commit_next.fetch_max(committed.map_or(0, |id| id.index + 1), Ordering::Relaxed);
     }
 
     /// Returns one past the highest commit index that this leader has sent. A follower may have applied all entries below
     /// it.
-    pub(crate) fn told_next(&self) -> u64 {
-        self.told_next.load(Ordering::Relaxed)
+    pub(crate) fn sent_commit_next(&self) -> u64 {
+        self.sent_commit_next.load(Ordering::Relaxed)
     }
 
     /// Returns whether this leader has proposed a split that it has not applied yet.

@@ -32,7 +32,7 @@ use crate::base::worker;
 /// The timeout for opening a link, including the connection.
 pub(super) const SETUP: Duration = Duration::from_secs(1);
 
-pub(super) type Answer = Result<AppendReply, TransportError>;
+pub(super) type AppendResult = Result<AppendReply, TransportError>;
 
 /// The kind of link that carries an append to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,13 +64,13 @@ pub(super) struct Link {
 #[derive(Default)]
 struct State {
     last_number: u64,
-    unanswered: BTreeMap<u64, oneshot::Sender<Answer>>,
+    unanswered: BTreeMap<u64, oneshot::Sender<AppendResult>>,
     ended: Option<TransportError>,
 }
 
 /// The two endpoints of a link, and the framing of its messages.
 #[derive(Clone)]
-struct Ends {
+struct Endpoints {
     identity: Identity,
     to: NodeId,
     lane: Lane,
@@ -99,10 +99,10 @@ impl Links {
         let (queue, queued) = mpsc::channel(limits::LINK_APPENDS_MAX);
         let (state, dropped) = (Arc::<Mutex<State>>::default(), CancellationToken::new());
         let link = Link { taken: Arc::default(), queue, state: state.clone(), _open: dropped.clone().drop_guard() };
-        let (ends, transport) =
-            (Ends { identity: self.identity.clone(), to, lane, address, taken: link.taken.clone() }, self.transport.clone());
+        let (endpoints, transport) =
+            (Endpoints { identity: self.identity.clone(), to, lane, address, taken: link.taken.clone() }, self.transport.clone());
         worker::spawn(async move {
-            let carried = dropped.run_until_cancelled(ends.carry(transport.as_ref(), queued, &state)).await;
+            let carried = dropped.run_until_cancelled(endpoints.carry(transport.as_ref(), queued, &state)).await;
             let why = carried.and_then(Result::err);
             let why = why.unwrap_or_else(|| TransportError::Unreachable(format!("the link to {to} has ended")));
             tracing::debug!(%to, ?lane, %why, "a link has ended");
@@ -127,7 +127,11 @@ impl Link {
     }
 
     /// Queues an append and returns the receiver for its reply.
-    pub(super) fn send(&self, address: Address, request: AppendRequest) -> Result<oneshot::Receiver<Answer>, TransportError> {
+    pub(super) fn send(
+        &self,
+        address: Address,
+        request: AppendRequest,
+    ) -> Result<oneshot::Receiver<AppendResult>, TransportError> {
         let mut state = self.state.lock();
         if let Some(why) = &state.ended {
             return Err(why.clone());
@@ -141,7 +145,7 @@ impl Link {
     }
 }
 
-impl Ends {
+impl Endpoints {
     /// Opens the stream and dispatches its replies until it closes.
     async fn carry(
         &self,
@@ -169,14 +173,14 @@ impl Ends {
 
     /// Returns the outgoing messages of the stream. Each is built only when the connection polls for it.
     fn messages(self, queued: mpsc::Receiver<Append>) -> impl Stream<Item = Envelope> {
-        stream::unfold((self, queued), |(ends, mut queued)| async move {
+        stream::unfold((self, queued), |(endpoints, mut queued)| async move {
             let first = worker::recv_after_turn(&mut queued).await?;
-            ends.taken.wake();
-            let (kind, (payload, bodies)) = match ends.lane {
+            endpoints.taken.wake();
+            let (kind, (payload, bodies)) = match endpoints.lane {
                 Lane::Single => (kind::APPEND, codec::encode_append(&first.request)),
                 Lane::Shared => (kind::APPENDS, batched::encode_appends(&gather(first, &mut queued))),
             };
-            Some((ends.identity.envelope(ends.to, ends.address, kind, payload, bodies), (ends, queued)))
+            Some((endpoints.identity.envelope(endpoints.to, endpoints.address, kind, payload, bodies), (endpoints, queued)))
         })
         .fuse()
     }

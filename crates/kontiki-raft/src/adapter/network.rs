@@ -120,7 +120,7 @@ impl Peer {
 
     /// Sends an append as a unary call.
     async fn append(&self, request: AppendRequest, within: Duration) -> Result<AppendReply, RPCError<TypeConfig>> {
-        self.acknowledged.tells(request.leader_commit);
+        self.acknowledged.note_commit_sent(request.leader_commit);
         let (sent_at, (payload, attachments)) = (Instant::now(), codec::encode_append(&request));
         let answer = self.call(kind::APPEND, payload, attachments, within).await;
         let reply = answer.and_then(|payload| self.believable(&request.vote, sent_at, codec::decode_append_reply(&payload)?));

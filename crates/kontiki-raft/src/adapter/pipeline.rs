@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Duration, Instant, Sleep, sleep};
 
 use crate::adapter::acknowledged::SILENT_AFTER;
-use crate::adapter::link::{Answer, Lane, Link};
+use crate::adapter::link::{AppendResult, Lane, Link};
 use crate::adapter::network::Peer;
 use crate::base::transport::TransportError;
 use crate::base::type_config::{AppendRequest, Vote, append_bytes};
@@ -58,7 +58,7 @@ struct Sent {
     bytes: usize,
     /// The index of the append's first entry.
     first: u64,
-    answer: oneshot::Receiver<Answer>,
+    answer: oneshot::Receiver<AppendResult>,
 }
 
 impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
@@ -153,7 +153,7 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
                 self.next = Some(request);
                 break;
             };
-            peer.acknowledged.tells(request.leader_commit);
+            peer.acknowledged.note_commit_sent(request.leader_commit);
             let first = request.prev_log_id.map_or(0, |previous| previous.index + 1);
             let (at, answer) = (Instant::now(), link.send(peer.address(), request)?);
             self.unanswered.push_back(Sent { vote, at, bytes, first, answer });
@@ -163,7 +163,7 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
     }
 
     /// Polls for the reply to the oldest append. Returns `None` if no append is unanswered.
-    fn poll_answer(&mut self, context: &mut Context<'_>) -> Poll<Option<Answer>> {
+    fn poll_answer(&mut self, context: &mut Context<'_>) -> Poll<Option<AppendResult>> {
         let Some(Sent { vote, at, bytes, answer, .. }) = self.unanswered.front_mut() else { return Poll::Ready(None) };
         let answer = ready!(answer.poll_unpin(context));
         let answer = answer.unwrap_or_else(|_| Err(TransportError::Unreachable("the link was dropped".to_owned())));
@@ -193,7 +193,7 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
     }
 
     /// Sends the appends that are due, and polls for the next reply or error.
-    fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<Option<Answer>> {
+    fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<Option<AppendResult>> {
         // Check for replies first. Polling openraft for requests costs more, and the next poll will do it.
         if let answered @ Poll::Ready(Some(_)) = self.poll_answer(context) {
             return answered;
@@ -208,9 +208,9 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
 }
 
 impl<S: Stream<Item = AppendRequest> + Unpin> Stream for Pipeline<'_, S> {
-    type Item = Answer;
+    type Item = AppendResult;
 
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Answer>> {
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<AppendResult>> {
         // A replica that stops closes its replication streams, which wakes this task. If this stream was already closed, the
         // `next_check` timer wakes the task instead.
         if self.has_failed || self.peer.has_stopped() {

@@ -88,7 +88,7 @@ struct Attempt<'p> {
 }
 
 /// The stream to the receiver, and its replies.
-struct Line {
+struct TransferStream {
     out: mpsc::Sender<Envelope>,
     answers: BoxStream<'static, Result<Envelope, TransportError>>,
     patience: Duration,
@@ -100,17 +100,17 @@ impl Attempt<'_> {
         let _place = self.peer.snapshots.shared.sending.acquire().await.map_err(gone)?;
         // A failure here is not logged. openraft retries a down node every second for each of its replicas, and the
         // transport has already logged the failure once.
-        let line = self.open().await?;
+        let channel = self.open().await?;
         let (partition, to) = (self.peer.from.partition, self.peer.to_node);
-        self.transfer(line).await.inspect_err(|error| {
+        self.transfer(channel).await.inspect_err(|error| {
             tracing::info!(%partition, %to, %error, "a snapshot was interrupted; the next attempt resumes it");
         })
     }
 
     /// Sends the chunks that the receiver lacks, and returns its vote once it has installed the snapshot.
-    async fn transfer(&self, mut line: Line) -> Result<Vote, TransportError> {
+    async fn transfer(&self, mut channel: TransferStream) -> Result<Vote, TransportError> {
         let Peer { snapshots: SnapshotSending { shared, outgoing, .. }, to_replica, .. } = self.peer;
-        let (next, from) = match self.answer(&mut line).await? {
+        let (next, from) = match self.answer(&mut channel).await? {
             Down::Accept { next, from } => {
                 outgoing.begin(&self.pin, *to_replica);
                 (next, from)
@@ -121,13 +121,13 @@ impl Attempt<'_> {
         let Some(start) = self.pin.resume(*to_replica, next, &from) else {
             return Err(TransportError::Unreachable(format!("chunk {next} was asked for, which was not sent; it begins again")));
         };
-        let end = match self.chunks(&mut line, start).await? {
+        let end = match self.chunks(&mut channel, start).await? {
             Ok(end) => end,
             Err(higher) => return Ok(higher),
         };
-        self.send(&mut line, &Up::Finish { totals: end.before }, Vec::new()).await?;
+        self.send(&mut channel, &Up::Finish { totals: end.before }, Vec::new()).await?;
         loop {
-            match self.answer(&mut line).await? {
+            match self.answer(&mut channel).await? {
                 // Keep the snapshot's view from expiring. It protects the log entries after the snapshot, which the receiver
                 // needs as soon as the installation completes.
                 Down::Installing => outgoing.touch(&self.pin),
@@ -143,22 +143,26 @@ impl Attempt<'_> {
     }
 
     /// Opens the stream with the offer as its first message.
-    async fn open(&self) -> Result<Line, TransportError> {
+    async fn open(&self) -> Result<TransferStream, TransportError> {
         let (out, queue) = mpsc::channel(WINDOW_CHUNKS);
         let Pin { id, last, membership, export, .. } = &*self.pin;
-        let (last, membership, anew) = (*last, membership.clone(), self.pin.anew(self.peer.to_replica));
+        let (last, membership, anew) = (*last, membership.clone(), self.pin.must_restart(self.peer.to_replica));
         let offer = Up::Offer { id: *id, vote: self.vote, last, membership, header: export.header().encode().into(), anew };
         // The channel has room, because nothing has been sent yet.
         let _ = out.try_send(self.peer.envelope(kind::SNAPSHOT, offer.encode(), Vec::new()));
         let messages = stream::unfold(queue, |mut queue| async move { queue.recv().await.map(|message| (message, queue)) });
         let opened = self.peer.transport.snapshot(self.peer.to_node, messages.boxed(), SETUP).await;
         let answers = opened.inspect_err(|error| self.peer.from.identity.note_refused(self.peer.to_node, error))?;
-        Ok(Line { out, answers, patience: self.peer.snapshots.shared.options.progress_timeout() })
+        Ok(TransferStream { out, answers, patience: self.peer.snapshots.shared.options.progress_timeout() })
     }
 
     /// Sends all chunks, with a few of them unacknowledged at a time. Returns the position after the last chunk. The inner
     /// `Err` is the vote of a newer leader.
-    async fn chunks(&self, line: &mut Line, mut start: ChunkStart) -> Result<Result<ChunkStart, Vote>, TransportError> {
+    async fn chunks(
+        &self,
+        channel: &mut TransferStream,
+        mut start: ChunkStart,
+    ) -> Result<Result<ChunkStart, Vote>, TransportError> {
         let Peer { snapshots: SnapshotSending { outgoing, .. }, to_replica, .. } = self.peer;
         let mut acknowledged = start.before.chunks;
         let mut complete = false;
@@ -171,14 +175,14 @@ impl Attempt<'_> {
             }
             while !complete && start.before.chunks - acknowledged < WINDOW_CHUNKS as u64 {
                 match self.read(start.from.clone()).await? {
-                    Some(chunk) => start = self.chunk(line, &start, chunk).await?,
+                    Some(chunk) => start = self.chunk(channel, &start, chunk).await?,
                     None => complete = true,
                 }
             }
             if acknowledged == start.before.chunks {
                 return Ok(Ok(start));
             }
-            match self.answer(line).await? {
+            match self.answer(channel).await? {
                 Down::Ack { number } => {
                     acknowledged = acknowledged.max(number.saturating_add(1).min(start.before.chunks));
                     if self.pin.acknowledged(*to_replica, number) {
@@ -192,7 +196,7 @@ impl Attempt<'_> {
     }
 
     /// Sends one chunk and returns where the next one begins.
-    async fn chunk(&self, line: &mut Line, start: &ChunkStart, chunk: Chunk) -> Result<ChunkStart, TransportError> {
+    async fn chunk(&self, channel: &mut TransferStream, start: &ChunkStart, chunk: Chunk) -> Result<ChunkStart, TransportError> {
         let shared = &self.peer.snapshots.shared;
         let (number, bytes) = (start.before.chunks, chunk.rows.bytes().len());
         let crc = chunk_crc(number, &chunk.from, &chunk.to, chunk.rows.bytes());
@@ -200,7 +204,7 @@ impl Attempt<'_> {
         let rows = vec![chunk.rows.bytes().clone()];
         let next = ChunkStart { from: chunk.to.clone(), before: start.before.plus(chunk.rows.len() as u64, bytes as u64, crc) };
         self.pin.sent(self.peer.to_replica, &next);
-        self.send(line, &Up::Chunk { number, from: chunk.from, to: chunk.to, crc }, rows).await?;
+        self.send(channel, &Up::Chunk { number, from: chunk.from, to: chunk.to, crc }, rows).await?;
         count(&shared.counts.sent_chunks, 1);
         count(&shared.counts.sent_bytes, bytes as u64);
         Ok(next)
@@ -215,17 +219,19 @@ impl Attempt<'_> {
         read.ok_or_else(|| TransportError::Unreachable("this node is stopping".to_owned()))?.map_err(failed)
     }
 
-    async fn send(&self, line: &mut Line, message: &Up, attachments: Vec<Bytes>) -> Result<(), TransportError> {
+    async fn send(&self, channel: &mut TransferStream, message: &Up, attachments: Vec<Bytes>) -> Result<(), TransportError> {
         let envelope = self.peer.envelope(kind::SNAPSHOT, message.encode(), attachments);
-        match while_progressing(self.peer.transport.as_ref(), self.peer.to_node, line.patience, line.out.send(envelope)).await {
+        match while_progressing(self.peer.transport.as_ref(), self.peer.to_node, channel.patience, channel.out.send(envelope))
+            .await
+        {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(self.broken("the stream ended")),
             Err(_) => Err(self.broken("the receiver accepted nothing in time")),
         }
     }
 
-    async fn answer(&self, line: &mut Line) -> Result<Down, TransportError> {
-        match while_progressing(self.peer.transport.as_ref(), self.peer.to_node, line.patience, line.answers.next()).await {
+    async fn answer(&self, channel: &mut TransferStream) -> Result<Down, TransportError> {
+        match while_progressing(self.peer.transport.as_ref(), self.peer.to_node, channel.patience, channel.answers.next()).await {
             Ok(Some(answer)) => Down::decode(&self.peer.checked(answer)?.payload),
             Ok(None) => Err(self.broken("the stream ended")),
             Err(_) => Err(self.broken("no answer came in time")),

@@ -204,7 +204,7 @@ impl StateMachine {
             self.progress.set_durable(self.progress.applied());
         }
         self.publish_applied(applied.map_or(0, |id| id.index + 1));
-        self.tell(effects, true);
+        self.report_effects(effects, true);
         Ok(())
     }
 
@@ -215,7 +215,7 @@ impl StateMachine {
         self.applied.send_replace(next);
     }
 
-    fn tell(&self, effects: Vec<Effect>, is_logged: bool) {
+    fn report_effects(&self, effects: Vec<Effect>, is_logged: bool) {
         for effect in effects {
             // The node drops the receiver when it stops.
             let _ = match &effect {
@@ -354,7 +354,7 @@ impl StateMachine {
         self.progress.set_applied(last_id, membership);
         self.publish_applied(last_index + 1);
         let logged = if bears { self.log.push_committed(last_id).await } else { Ok(()) };
-        self.tell(outcome.effects, logged.is_ok());
+        self.report_effects(outcome.effects, logged.is_ok());
         for ((_, responder), reply) in chunk.into_iter().zip(outcome.replies) {
             if let Some(responder) = responder {
                 responder.send(reply);

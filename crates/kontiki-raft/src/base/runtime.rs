@@ -34,14 +34,14 @@ const AT_ONCE_MAX: u32 = 256;
 thread_local! {
     /// The last instant at which a sleep was skipped, and the number of sleeps skipped at that instant. It is thread-local
     /// because each simulation runs on its own thread.
-    static PASSED: Cell<(Option<<TokioRuntime as AsyncRuntime>::Instant>, u32)> = const { Cell::new((None, 0)) };
+    static SKIPPED: Cell<(Option<<TokioRuntime as AsyncRuntime>::Instant>, u32)> = const { Cell::new((None, 0)) };
 }
 
 /// Returns whether a short sleep may return immediately.
-fn passes(now: <TokioRuntime as AsyncRuntime>::Instant) -> bool {
-    let (last, count) = PASSED.get();
+fn may_skip_sleep(now: <TokioRuntime as AsyncRuntime>::Instant) -> bool {
+    let (last, count) = SKIPPED.get();
     let count = if last == Some(now) { count + 1 } else { 1 };
-    PASSED.set((Some(now), count));
+    SKIPPED.set((Some(now), count));
     count <= AT_ONCE_MAX
 }
 
@@ -98,7 +98,7 @@ impl AsyncRuntime for Runtime {
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         let now = Self::Instant::now();
-        if deadline < now + TOO_SHORT && (deadline <= now || passes(now)) {
+        if deadline < now + TOO_SHORT && (deadline <= now || may_skip_sleep(now)) {
             Either::Left(ready(()))
         } else {
             Either::Right(TokioRuntime::sleep_until(deadline))

@@ -19,7 +19,7 @@ use kontiki_types::{NodeId, PartitionId, limits};
 use openraft::EntryPayload;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::base::codec::batched::{self, Answer, Append};
+use crate::base::codec::batched::{self, Append, NumberedReply};
 use crate::base::codec::{self, kind};
 use crate::base::transport::{Address, Envelope, Refusal, TransportError};
 use crate::base::type_config::{AppendReply, AppendRequest, append_bytes, birth_position};
@@ -86,7 +86,7 @@ impl Groups {
         &self,
         head: &Envelope,
         messages: BoxStream<'static, Envelope>,
-        answers: mpsc::Sender<Answer>,
+        answers: mpsc::Sender<NumberedReply>,
         end: oneshot::Sender<TransportError>,
     ) {
         let (mut messages, mut under_way, mut bytes) = (messages.fuse(), FuturesUnordered::new(), 0);

@@ -96,10 +96,10 @@ impl Groups {
         self.identity().check(message)?;
         let heartbeat: Heartbeat = encoding::decode(&message.payload).map_err(|error| malformed(&error))?;
         let answered_at = self.heartbeats().answered_at(message.from_node, heartbeat.after);
-        let rests = |idle: &IdleGroup| {
-            self.get(idle.partition).is_some_and(|group| group.rests_with(message.from_node, idle, answered_at))
+        let quiesces = |idle: &IdleGroup| {
+            self.get(idle.partition).is_some_and(|group| group.try_quiesce(message.from_node, idle, answered_at))
         };
-        let awake = heartbeat.idle.iter().zip(0..).filter(|(idle, _)| !rests(idle)).map(|(_, at)| at).collect();
+        let awake = heartbeat.idle.iter().zip(0..).filter(|(idle, _)| !quiesces(idle)).map(|(_, at)| at).collect();
         let number = self.heartbeats().next_answer(message.from_node, self.identity().incarnation.starts << 32);
         Ok(self.answer(message, HEARTBEAT_REPLY, encoding::encode(&HeartbeatReply { number, awake }).into()))
     }
@@ -112,7 +112,7 @@ pub(crate) fn malformed(error: &dyn std::fmt::Display) -> TransportError {
 impl Group {
     /// On a follower: quiesces if it is up to date with its leader, and returns whether it did. The leader is known to have
     /// built its heartbeat after `answered_at`.
-    fn rests_with(&self, leader_on: NodeId, idle: &IdleGroup, answered_at: Option<Instant>) -> bool {
+    fn try_quiesce(&self, leader_on: NodeId, idle: &IdleGroup, answered_at: Option<Instant>) -> bool {
         let (vote, last) = (Vote::from(idle.vote), LogId::from(idle.last));
         let agrees = {
             let watched = self.raft().metrics();
@@ -128,7 +128,7 @@ impl Group {
         if !agrees || self.has_ended() {
             return false;
         }
-        self.quiescence().rest();
+        self.quiescence().quiesce();
         if let Some(at) = answered_at.and_then(|at| at.checked_sub(Duration::from_micros(idle.confirmed_us))) {
             self.note_complete(at);
         }

@@ -99,7 +99,7 @@ async fn serve(
     if let Some(hang) = groups.disk_hang() {
         return session.answer(Down::Refused { why: hang.to_string() }).await;
     }
-    if let Some(answer) = session.judge(&offer).await? {
+    if let Some(answer) = session.check_offer(&offer).await? {
         return session.answer(answer).await;
     }
     let Ok(_place) = groups.snapshots().receiving.clone().try_acquire_owned() else {
@@ -134,7 +134,7 @@ impl Session {
     }
 
     /// Decides whether to accept the snapshot. Returns the reply to send if it is not accepted.
-    async fn judge(&mut self, offer: &Offer) -> Result<Option<Down>, TransportError> {
+    async fn check_offer(&mut self, offer: &Offer) -> Result<Option<Down>, TransportError> {
         if let Some(vote) = self.newer_vote(&offer.vote) {
             return Ok(Some(Down::HigherVote { vote }));
         }
@@ -305,7 +305,7 @@ impl Session {
             Err(fault) => return self.answer(refused(&fault)).await,
         };
         // The preparation took time, so the offer may no longer be acceptable.
-        if let Some(answer) = self.judge(offer).await? {
+        if let Some(answer) = self.check_offer(offer).await? {
             return self.answer(answer).await;
         }
         tracing::debug!(%partition, "a snapshot is durable; it takes the place of what the replica holds");

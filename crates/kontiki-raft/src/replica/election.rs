@@ -61,7 +61,7 @@ impl Group {
     /// the replica is quiescent, or after it has presumed the leader dead. A quiescent leader also wakes, so that the
     /// candidate gets its heartbeats.
     pub(crate) fn refuses_to_elect(&self, options: &RaftOptions) -> Option<VoteReply> {
-        let lives = if !self.quiescence().is_resting() {
+        let lives = if !self.quiescence().is_quiescent() {
             self.lease().holds(options.lease())
         } else if self.quiescence().leads() {
             self.quiescence().wake();

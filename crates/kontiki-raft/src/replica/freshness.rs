@@ -36,7 +36,7 @@ pub(crate) const PROBE_REPLY: u32 = 21;
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// How long a read waits for the leader's reply and for the reported index to be applied. The wait is short because another
 /// replica may be fresher.
-pub(crate) const YOUNG_WITHIN: Duration = Duration::from_millis(500);
+pub(crate) const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The leader's reply to a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,7 +112,7 @@ impl Freshness {
     /// Brings this replica as up to date as possible, provided that the leader replies quickly. The caller checks the
     /// staleness afterwards.
     pub(crate) async fn renew(&self, leader: (ReplicaId, NodeId), wait: Duration) {
-        let _ = timeout(wait.min(YOUNG_WITHIN), self.learn(leader)).await;
+        let _ = timeout(wait.min(REFRESH_TIMEOUT), self.learn(leader)).await;
     }
 
     /// Probes the leader, and waits until everything that it has acknowledged is applied here.
@@ -149,7 +149,7 @@ impl Freshness {
     async fn ask(&self, (to_replica, to_node): (ReplicaId, NodeId)) -> Probed {
         let at = Instant::now();
         let question = self.from.envelope(to_node, to_replica, PROBE, Bytes::new(), Vec::new());
-        let answer = self.transport.call(to_node, question, YOUNG_WITHIN).await;
+        let answer = self.transport.call(to_node, question, REFRESH_TIMEOUT).await;
         let known = answer.and_then(|answer| self.known(to_replica, &answer)).unwrap_or_else(|error| {
             tracing::debug!(to = %to_node, partition = %self.from.partition, %error, "the leader was not asked for the age of this replica");
             None

@@ -221,7 +221,7 @@ impl Group {
 
     /// Returns whether this replica is quiescent: the group is idle, and all its responsive replicas have quiesced.
     pub fn is_resting(&self) -> bool {
-        self.inner.quiescence.is_resting()
+        self.inner.quiescence.is_quiescent()
     }
 
     /// Returns a watch of the leader's node.

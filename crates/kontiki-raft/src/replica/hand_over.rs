@@ -33,13 +33,13 @@ const HEARTBEAT_MS: u32 = 100;
 /// (`heartbeat_min_interval`).
 pub(crate) const HEARD_BEFORE: Duration = Duration::from_millis(60);
 /// How long to wait for a suitable target while writes continue.
-const CLOSE_WITHIN: Duration = Duration::from_millis(500);
+const TARGET_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long writes stay paused while waiting for the entries in flight to be committed and applied.
-const QUIET_WITHIN: Duration = Duration::from_millis(200);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long writes stay paused while waiting for the target to get the last entry, which a majority already has.
-const COMPLETE_WITHIN: Duration = Duration::from_millis(60);
+const LAST_ENTRY_TIMEOUT: Duration = Duration::from_millis(60);
 /// How long to wait for the new leader. By then the other replicas will have held a normal election.
-const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(3);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Group {
     /// Transfers leadership to another node and waits until that node leads.
@@ -74,13 +74,13 @@ impl Group {
         let asked = Instant::now();
         self.raft().trigger().heartbeat().await.map_err(|fatal| self.stopped(&fatal))?;
         let close = self.close_target((&fit, turn), asked);
-        self.within(CLOSE_WITHIN, "no other voter that has caught up was heard", close).await??;
-        let held = self.within(QUIET_WITHIN, "what is under way was not committed", self.hold_proposals()).await?;
+        self.within(TARGET_TIMEOUT, "no other voter that has caught up was heard", close).await??;
+        let held = self.within(DRAIN_TIMEOUT, "what is under way was not committed", self.hold_proposals()).await?;
         let complete = self.target((&fit, turn), asked, |now| length(now.last_log_index));
-        let (to, term) = self.within(COMPLETE_WITHIN, "no other voter had the last entry", complete).await??;
+        let (to, term) = self.within(LAST_ENTRY_TIMEOUT, "no other voter had the last entry", complete).await??;
         self.begin_hand_over(term);
         self.raft().trigger().transfer_leader(to).await.map_err(|fatal| self.stopped(&fatal))?;
-        let taken = self.within(TAKEN_OVER_WITHIN, "the new leader did not take over", self.taken_over(term)).await;
+        let taken = self.within(TAKEOVER_TIMEOUT, "the new leader did not take over", self.taken_over(term)).await;
         // Wait until the new leader is known, so that redirects can name it.
         self.settled().await;
         drop(held);
@@ -108,13 +108,13 @@ impl Group {
     }
 
     /// Waits for a voter that is nearly caught up. One round of proposals may have many entries, so a voter that lacks many also
-    /// qualifies if it is less than `COMPLETE_WITHIN` behind in time.
+    /// qualifies if it is less than `LAST_ENTRY_TIMEOUT` behind in time.
     async fn close_target(&self, choice: (&impl Fn(NodeId) -> bool, usize), asked: Instant) -> Result<(u64, u64), CallError> {
         let committed = |now: &RaftMetrics<TypeConfig>| length(now.cluster_committed.map(|id| id.index));
         loop {
             let at_start = committed(&self.raft().metrics().borrow_watched());
             let close = self.target(choice, asked, move |now| at_start.min(committed(now).saturating_sub(CLOSE_ENTRIES)));
-            if let Ok(found) = timeout(self.stretched(COMPLETE_WITHIN), close).await {
+            if let Ok(found) = timeout(self.stretched(LAST_ENTRY_TIMEOUT), close).await {
                 return found;
             }
         }

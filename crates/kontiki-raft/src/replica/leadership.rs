@@ -26,7 +26,7 @@ use crate::base::worker;
 
 /// How long a call waits for a leader. This is long enough for a leadership transfer on a busy machine. It is far shorter
 /// than the election after a leader fails, during which the caller may try another node.
-pub(crate) const SETTLED_WITHIN: Duration = Duration::from_millis(400);
+pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The leader of a group.
 pub(crate) struct Leadership {
@@ -39,10 +39,10 @@ pub(crate) struct Leadership {
 impl Leadership {
     /// Tracks the leader until the replica stops. `own` is this replica's id.
     pub(crate) fn follow(raft: &Raft, own: ReplicaId) -> Self {
-        let ((tell, known), (handed_over, hands_over)) = (watch::channel(None), watch::channel(None));
+        let ((sender, known), (handed_over, hands_over)) = (watch::channel(None), watch::channel(None));
         // On a follower, openraft's server metrics change with every append and wake this task. It runs on the Raft worker, where
         // that wake-up is cheapest.
-        worker::spawn(follow(raft.clone(), own, tell, hands_over));
+        worker::spawn(follow(raft.clone(), own, sender, hands_over));
         Self { known, handed_over }
     }
 
@@ -73,7 +73,7 @@ impl Leadership {
 
     async fn until(&self, holds: impl FnMut(&Option<NodeId>) -> bool) -> Option<NodeId> {
         let mut known = self.known.clone();
-        match timeout(SETTLED_WITHIN, known.wait_for(holds)).await {
+        match timeout(SETTLE_TIMEOUT, known.wait_for(holds)).await {
             Ok(Ok(leader)) => *leader,
             // The wait timed out, or the replica has stopped.
             Ok(Err(_)) | Err(_) => self.leader(),
@@ -87,7 +87,7 @@ impl Leadership {
 }
 
 /// Publishes each change of the leader.
-async fn follow(raft: Raft, own: ReplicaId, tell: watch::Sender<Option<NodeId>>, mut hands_over: watch::Receiver<Option<u64>>) {
+async fn follow(raft: Raft, own: ReplicaId, sender: watch::Sender<Option<NodeId>>, mut hands_over: watch::Receiver<Option<u64>>) {
     let (mut server, mut metrics) = (raft.server_metrics(), raft.metrics());
     drop(raft);
     loop {
@@ -102,18 +102,18 @@ async fn follow(raft: Raft, own: ReplicaId, tell: watch::Sender<Option<NodeId>>,
         });
         let handed_over = leads_in.is_some() && leads_in == *hands_over.borrow_and_update();
         let serves = if confirmed && !handed_over { leader } else { None };
-        tell.send_if_modified(|known| std::mem::replace(known, serves) != serves);
+        sender.send_if_modified(|known| std::mem::replace(known, serves) != serves);
         tokio::select! {
             biased;
             // The Raft core has exited, so its last state is no longer valid.
             changed = server.changed() => if changed.is_err() {
-                tell.send_replace(None);
+                sender.send_replace(None);
                 return;
             },
             // These metrics change each time the core runs, so they are watched only while needed.
             _ = metrics.changed(), if !confirmed => {}
             changed = hands_over.changed() => if changed.is_err() { return },
-            () = tell.closed() => return,
+            () = sender.closed() => return,
         }
     }
 }

@@ -28,10 +28,10 @@ use crate::base::type_config::{LogId, ReplicaNode, TypeConfig};
 use crate::replica::group::{Group, unexpected};
 
 /// A membership change that takes longer than this is reported as unconfirmed. It may have to replicate two entries.
-const STEP_WITHIN: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A replica that has not replied within this time, about twenty heartbeats, counts as unresponsive.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
 
 /// Identifies the membership that a caller has seen. The caller's next change succeeds only if that membership is still current.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -88,7 +88,7 @@ impl Group {
         let watched = self.raft().metrics();
         let metrics = watched.borrow_watched();
         let stored = &metrics.membership_config;
-        let heard = self.acknowledged().alive_since(metrics.current_term, Instant::now().checked_sub(ANSWERS_WITHIN));
+        let heard = self.acknowledged().alive_since(metrics.current_term, Instant::now().checked_sub(UNRESPONSIVE_AFTER));
         let told = metrics.replication.iter().flatten();
         let sets = stored.membership().get_joint_config().iter();
         GroupMembership {
@@ -172,7 +172,7 @@ impl Group {
         if *self.descriptor() == descriptor {
             return Ok(());
         }
-        match timeout(STEP_WITHIN, self.propose(Command::SetDescriptor { descriptor })).await {
+        match timeout(STEP_TIMEOUT, self.propose(Command::SetDescriptor { descriptor })).await {
             Ok(Ok(Reply::Descriptor(_))) => Ok(()),
             Ok(Ok(other)) => Err(unexpected(other)),
             Ok(Err(error)) => Err(error),
@@ -198,7 +198,7 @@ impl Group {
         // Run the change in a separate task, so that a cancelled caller does not leave it half done.
         let raft = self.raft().clone();
         let changing = tokio::spawn(async move { raft.change_membership_if(changes, retain, [guard]).await });
-        match timeout(STEP_WITHIN, changing).await {
+        match timeout(STEP_TIMEOUT, changing).await {
             Ok(Ok(Ok(_))) => Ok(()),
             Ok(Ok(Err(RaftError::APIError(error)))) => Err(change_error(partition, error)),
             Ok(Ok(Err(RaftError::Fatal(fatal)))) => Err(self.stopped(&fatal)),
@@ -209,7 +209,7 @@ impl Group {
 }
 
 fn not_known(partition: PartitionId) -> CallError {
-    let within = STEP_WITHIN.as_secs();
+    let within = STEP_TIMEOUT.as_secs();
     CallError::ambiguous(format!(
         "the change of {partition} was not confirmed within {within} s; check whether it is done, and ask again"
     ))

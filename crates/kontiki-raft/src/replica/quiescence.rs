@@ -29,7 +29,7 @@ use crate::base::options::RaftOptions;
 use crate::base::type_config::LogId;
 
 /// How long a waking leader waits for a majority. Without one, its writes are refused with that reason.
-const AWAKE_WITHIN: Duration = Duration::from_secs(1);
+const WAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether openraft's timers are on. The diagram in the module documentation shows the transitions.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub(crate) struct Quiescence {
     /// Locked while openraft's timers are switched on or off.
     state: Mutex<State>,
     /// Whether the state is not `Active`. It lets writes and appends check the state without a lock.
-    is_resting: AtomicBool,
+    is_quiescent: AtomicBool,
     /// Whether any activity has needed openraft's timers since the last call of `idle_for`.
     was_needed: AtomicBool,
     /// Held by the task that wakes a leader. Other tasks wait on this lock, and so share that task's wait for a majority.
@@ -72,7 +72,7 @@ struct Seen {
     /// On a leader: the end of its log, and since when it has been idle.
     idle: Option<(LogId, Instant)>,
     /// On a leader: for each follower, the send time of the last heartbeat whose reply reported that follower as quiescent.
-    resting: HashMap<ReplicaId, Instant>,
+    quiescent: HashMap<ReplicaId, Instant>,
     /// On a quiescent follower: when it last received a heartbeat.
     heard: Option<Instant>,
     /// On a leader: since when no majority has replied.
@@ -87,7 +87,7 @@ impl Quiescence {
             lease: options.lease(),
             elects_after: options.tick(),
             state: Mutex::new(State::Active),
-            is_resting: AtomicBool::new(false),
+            is_quiescent: AtomicBool::new(false),
             was_needed: AtomicBool::new(true),
             waking: tokio::sync::Mutex::default(),
             seen: Mutex::default(),
@@ -95,23 +95,23 @@ impl Quiescence {
     }
 
     /// Returns whether the replica is quiescent or still waking.
-    pub(crate) fn is_resting(&self) -> bool {
-        self.is_resting.load(Ordering::Acquire)
+    pub(crate) fn is_quiescent(&self) -> bool {
+        self.is_quiescent.load(Ordering::Acquire)
     }
 
     /// Wakes the replica if it is quiescent. On a leader, waits for a majority to reply, because openraft accepts no write
     /// before that.
     pub(crate) async fn ensure_active(self: &Arc<Self>) {
         self.was_needed.store(true, Ordering::Relaxed);
-        if !self.is_resting() {
+        if !self.is_quiescent() {
             return;
         }
         let _one_at_a_time = self.waking.lock().await;
-        if self.is_resting() {
+        if self.is_quiescent() {
             self.begin_waking();
             if self.leads() {
                 // If no majority replies, openraft refuses the write, and the caller gets the reason.
-                let _ = timeout(AWAKE_WITHIN, self.renew_lease()).await;
+                let _ = timeout(WAKE_TIMEOUT, self.renew_lease()).await;
             }
             let mut seen = self.seen.lock();
             *seen = Seen { alone: seen.alone, ..Seen::default() };
@@ -128,7 +128,7 @@ impl Quiescence {
 
     /// Records that openraft received a message from another replica, and therefore needs its timers.
     pub(crate) fn note_heard(self: &Arc<Self>) {
-        match self.is_resting() {
+        match self.is_quiescent() {
             true if self.leads() => self.wake(),
             true => self.enter(State::Active),
             false => {}
@@ -145,19 +145,19 @@ impl Quiescence {
     }
 
     /// On a leader: records that a follower is quiescent, according to its reply to a heartbeat sent at `sent_at`.
-    pub(crate) fn note_resting(&self, follower: ReplicaId, sent_at: Instant) {
-        self.seen.lock().resting.insert(follower, sent_at);
+    pub(crate) fn note_quiescent(&self, follower: ReplicaId, sent_at: Instant) {
+        self.seen.lock().quiescent.insert(follower, sent_at);
     }
 
     /// On an idle leader: quiesces if all these followers were reported quiescent within `silent_after`, and wakes
     /// otherwise.
-    pub(crate) fn rest_with(self: &Arc<Self>, mut followers: impl Iterator<Item = ReplicaId>, silent_after: Duration) {
-        let all_rest = {
+    pub(crate) fn quiesce_with(self: &Arc<Self>, mut followers: impl Iterator<Item = ReplicaId>, silent_after: Duration) {
+        let all_quiescent = {
             let seen = self.seen.lock();
-            followers.all(|follower| seen.resting.get(&follower).is_some_and(|at| at.elapsed() < silent_after))
+            followers.all(|follower| seen.quiescent.get(&follower).is_some_and(|at| at.elapsed() < silent_after))
         };
-        if !all_rest {
-            if self.is_resting() {
+        if !all_quiescent {
+            if self.is_quiescent() {
                 self.wake();
             }
         } else if let Ok(_waking) = self.waking.try_lock() {
@@ -167,7 +167,7 @@ impl Quiescence {
     }
 
     /// On a follower: quiesces, because the leader has just reported that the group is idle.
-    pub(crate) fn rest(self: &Arc<Self>) {
+    pub(crate) fn quiesce(self: &Arc<Self>) {
         self.seen.lock().heard = Some(Instant::now());
         self.enter(State::Resting);
     }
@@ -178,8 +178,8 @@ impl Quiescence {
     }
 
     /// Returns whether this replica is a quiescent follower.
-    pub(crate) fn is_resting_follower(&self) -> bool {
-        self.is_resting() && !self.leads()
+    pub(crate) fn is_quiescent_follower(&self) -> bool {
+        self.is_quiescent() && !self.leads()
     }
 
     /// On a quiescent follower: returns how long ago it received its leader's last heartbeat.
@@ -229,7 +229,7 @@ impl Quiescence {
 
     fn enter(self: &Arc<Self>, next: State) {
         let mut state = self.state.lock();
-        self.is_resting.store(next != State::Active, Ordering::Release);
+        self.is_quiescent.store(next != State::Active, Ordering::Release);
         match (state.has_timers(), next.has_timers()) {
             (false, true) => self.start_timers(),
             (true, false) => {

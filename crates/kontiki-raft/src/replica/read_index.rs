@@ -108,7 +108,7 @@ struct Check {
     vote: Vote,
     members: Arc<StoredMembership>,
     /// One past the last index that a follower may have applied when the round began.
-    told_next: u64,
+    sent_commit_next: u64,
     /// The other voters that know of no newer leader.
     confirmed: Vec<u64>,
     has_newer: bool,
@@ -124,8 +124,8 @@ impl Check {
             answer(&mut reads, &leading.map(|_| None));
             return None;
         };
-        let told_next = index.acknowledged.told_next();
-        let mut check = Self { index, vote, members, told_next, confirmed: Vec::new(), has_newer: false, reads };
+        let sent_commit_next = index.acknowledged.sent_commit_next();
+        let mut check = Self { index, vote, members, sent_commit_next, confirmed: Vec::new(), has_newer: false, reads };
         check.pass_if_confirmed();
         check.is_open().then_some(check)
     }
@@ -160,7 +160,7 @@ impl Check {
         if self.is_quorum(&self.confirmed) {
             // This replica counts toward its own quorum, but may have voted for another replica in the meantime.
             let is_deposed = self.index.log.vote() > Some(self.vote);
-            answer(&mut self.reads, &if is_deposed { Err(self.index.deposed(None)) } else { Ok(Some(self.told_next)) });
+            answer(&mut self.reads, &if is_deposed { Err(self.index.deposed(None)) } else { Ok(Some(self.sent_commit_next)) });
         }
     }
 

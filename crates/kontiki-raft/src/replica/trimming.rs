@@ -11,7 +11,7 @@ use crate::replica::group::Group;
 
 /// How long to wait for openraft to confirm a step of log trimming. A replica confirms it only after applying the entries that
 /// were already committed, and a stopped replica never does.
-const TRIMMED_WITHIN: Duration = Duration::from_secs(5);
+const TRIM_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Group {
     /// Makes openraft purge the entries before `next`, as far as their effects are durable in the engine.
@@ -21,7 +21,7 @@ impl Group {
         let raft = self.raft();
         raft.trigger().snapshot().await.map_err(|fatal| self.stopped(&fatal))?;
         // openraft never purges beyond the snapshot that it knows of, so wait until it has registered this one.
-        let waiting = raft.wait(Some(TRIMMED_WITHIN));
+        let waiting = raft.wait(Some(TRIM_TIMEOUT));
         let known = waiting.metrics(|metrics| metrics.snapshot.is_some_and(|at| at.index >= last), "a snapshot").await;
         known.map_err(|error| match error {
             WaitError::Timeout(..) => {
@@ -50,7 +50,7 @@ impl Group {
         let followers = self.membership().next.into_values().filter(|next| *next > 0).min().unwrap_or(1);
         self.forget_before(followers.clamp(1, last.index + 1)).await?;
         let raft = self.raft();
-        match raft.wait(Some(TRIMMED_WITHIN)).metrics(purged, "a trimmed log").await {
+        match raft.wait(Some(TRIM_TIMEOUT)).metrics(purged, "a trimmed log").await {
             Ok(_) => Ok(()),
             Err(_) => Err(CallError::unavailable(format!("the log of {} could not be trimmed yet; ask again", self.partition()))),
         }

@@ -22,8 +22,8 @@ pub(crate) const BESIDE_WRITES: u32 = 4;
 /// Unless an operator has capped it, the snapshot send rate is at least this many times the log's growth rate.
 const TIMES_GROWTH: u64 = 4;
 /// How often the log's load is sampled.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Clients count as writing if the log receives more than this many requests per `LOOK_EVERY`, that is, more than a hundred
+const SAMPLE_EVERY: Duration = Duration::from_millis(250);
+/// Clients count as writing if the log receives more than this many requests per `SAMPLE_EVERY`, that is, more than a hundred
 /// per second. Membership changes alone stay far below that.
 const QUIET_REQUESTS: u64 = 25;
 
@@ -47,15 +47,15 @@ pub(crate) struct Rate {
     /// Whether `bytes_per_second` is a hard cap, no matter how fast the log grows.
     is_capped: bool,
     log: LogLook,
-    line: Mutex<Line>,
+    state: Mutex<RateState>,
 }
 
 #[derive(Default)]
-struct Line {
+struct RateState {
     /// When the next bytes may be sent.
     free_at: Option<Instant>,
     /// The time and the result of the last sample.
-    looked: Option<(Instant, LogLoad)>,
+    sampled: Option<(Instant, LogLoad)>,
     /// The log's growth rate in bytes per second. It is a moving average, because writes come in bursts.
     growth: u64,
     /// Whether the reduced rate applies: clients are writing, and the log is within its size limit.
@@ -64,7 +64,7 @@ struct Line {
 
 impl Rate {
     pub(crate) fn new(bytes_per_second: u64, is_capped: bool, log: LogLook) -> Self {
-        Self { bytes_per_second, is_capped, log, line: Mutex::default() }
+        Self { bytes_per_second, is_capped, log, state: Mutex::default() }
     }
 
     /// Waits until `bytes` may be sent.
@@ -75,30 +75,30 @@ impl Rate {
 
     /// Reserves bandwidth for `bytes` and returns when they may be sent.
     fn book(&self, now: Instant, bytes: usize) -> Instant {
-        let mut line = self.line.lock();
-        line.look(now, &self.log);
+        let mut state = self.state.lock();
+        state.sample(now, &self.log);
         let part = (self.bytes_per_second / u64::from(BESIDE_WRITES)).max(BYTES_PER_SECOND_MIN);
-        let rate = if line.gives_way { part } else { self.bytes_per_second };
-        let rate = if self.is_capped { rate } else { rate.max(line.growth.saturating_mul(TIMES_GROWTH)) };
-        let at = line.free_at.map_or(now, |free| free.max(now));
-        line.free_at = Some(at + Duration::from_secs_f64(bytes as f64 / rate as f64));
+        let rate = if state.gives_way { part } else { self.bytes_per_second };
+        let rate = if self.is_capped { rate } else { rate.max(state.growth.saturating_mul(TIMES_GROWTH)) };
+        let at = state.free_at.map_or(now, |free| free.max(now));
+        state.free_at = Some(at + Duration::from_secs_f64(bytes as f64 / rate as f64));
         at
     }
 }
 
-impl Line {
-    fn look(&mut self, now: Instant, log: &LogLook) {
-        if self.looked.is_some_and(|(at, _)| now.duration_since(at) < LOOK_EVERY) {
+impl RateState {
+    fn sample(&mut self, now: Instant, log: &LogLook) {
+        if self.sampled.is_some_and(|(at, _)| now.duration_since(at) < SAMPLE_EVERY) {
             return;
         }
         let load = log();
-        if let Some((at, before)) = self.looked {
-            let quiet = QUIET_REQUESTS as f64 * now.duration_since(at).as_secs_f64() / LOOK_EVERY.as_secs_f64();
+        if let Some((at, before)) = self.sampled {
+            let quiet = QUIET_REQUESTS as f64 * now.duration_since(at).as_secs_f64() / SAMPLE_EVERY.as_secs_f64();
             self.gives_way = (load.requests - before.requests) as f64 > quiet && !load.is_full;
             let per_second = u128::from(load.bytes - before.bytes) * 1000 / now.duration_since(at).as_millis().max(1);
             self.growth = self.growth.midpoint(u64::try_from(per_second).unwrap_or(u64::MAX));
         }
-        self.looked = Some((now, load));
+        self.sampled = Some((now, load));
     }
 }
 

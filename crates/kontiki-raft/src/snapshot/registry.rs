@@ -39,7 +39,7 @@ struct Target {
     /// The start position of each chunk, from the first unacknowledged one up to and including the next one to send.
     starts: VecDeque<ChunkStart>,
     /// Whether the receiver must restart from the beginning, because it requested a chunk that is unknown here.
-    anew: bool,
+    must_restart: bool,
     /// The highest number of chunks that the target has acknowledged in any attempt.
     furthest: u64,
 }
@@ -57,8 +57,8 @@ impl Pin {
     }
 
     /// Returns whether a target must discard the chunks that it has received, and start over.
-    pub(crate) fn anew(&self, target: ReplicaId) -> bool {
-        self.targets.lock().get(&target.0).is_some_and(|target| target.anew)
+    pub(crate) fn must_restart(&self, target: ReplicaId) -> bool {
+        self.targets.lock().get(&target.0).is_some_and(|target| target.must_restart)
     }
 
     /// Returns where to resume when the receiver requests chunk `next`, which begins at `from`. Returns `None` if that
@@ -72,7 +72,7 @@ impl Pin {
             return Some(ChunkStart::default());
         }
         let start = target.starts.iter().find(|start| start.before.chunks == next && start.from == *from).cloned();
-        target.anew = start.is_none();
+        target.must_restart = start.is_none();
         start
     }
 

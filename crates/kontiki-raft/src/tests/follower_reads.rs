@@ -232,7 +232,7 @@ async fn reads_on_the_leader_wait_for_the_index_that_it_has_sent_to_a_follower()
     leader.log().clone().save_committed(Some(committed)).await.expect("saved");
     let index = leader.index_for(followers[0].replica()).await.expect("it leads");
     assert_eq!((index.committed, index.next), (committed, committed.index + 1));
-    assert_eq!(leader.acknowledged().told_next(), index.next);
+    assert_eq!(leader.acknowledged().sent_commit_next(), index.next);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,7 +8,7 @@ use kontiki_types::{CallError, Descriptor, NodeId, Read, ReadLevel, Retry, Role}
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::replica::leadership::SETTLED_WITHIN;
+use crate::replica::leadership::SETTLE_TIMEOUT;
 use crate::testing::cluster::{Cluster, WAIT, get, put};
 use crate::{Group, RaftOptions};
 
@@ -49,7 +49,7 @@ impl Caller {
                 }
                 // On a very busy machine, the transfer can outlast the wait for a leader. A call that was refused
                 // immediately did not wait, and still fails the test.
-                Err(CallError::Retry(Retry::NotLeader { leader: None, .. })) if asked.elapsed() >= SETTLED_WITHIN => {
+                Err(CallError::Retry(Retry::NotLeader { leader: None, .. })) if asked.elapsed() >= SETTLE_TIMEOUT => {
                     redirects = 0
                 }
                 Err(error) => panic!("n{} did not name its successor: {error:?}", self.groups[self.at].node().0),

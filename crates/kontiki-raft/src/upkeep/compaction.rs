@@ -41,7 +41,7 @@ const KEEP_FRACTION: u64 = 4;
 const LAG_MAX_PRESSED: u64 = 1024;
 /// The entries that follow a snapshot in transit are kept until the node's log exceeds this many times its size limit.
 /// Without them, the snapshot would be useless.
-const TRANSFER_PATIENCE: u64 = 4;
+const TRANSFER_LOG_FACTOR: u64 = 4;
 
 /// How full the node's log is. Segments that only wait to be recycled do not count, because trimming cannot free them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl Pressure {
     /// during each transfer would keep a replica from ever catching up.
     fn has_room_for_transfer(self, retention: &LogRetention) -> bool {
         let (oldest, newest) = self.segments;
-        self.size_bytes <= retention.node_bytes.saturating_mul(TRANSFER_PATIENCE) || newest - oldest < TRANSFER_PATIENCE
+        self.size_bytes <= retention.node_bytes.saturating_mul(TRANSFER_LOG_FACTOR) || newest - oldest < TRANSFER_LOG_FACTOR
     }
 }
 

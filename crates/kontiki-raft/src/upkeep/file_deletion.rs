@@ -16,7 +16,7 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 /// discarding the freed blocks after the call has returned.
 const PIECE_EVERY: Duration = Duration::from_millis(100);
 /// The pause after a failure.
-const AGAIN_AFTER: Duration = Duration::from_secs(60);
+const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// Polls the engine until the node stops.
 pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
@@ -38,7 +38,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
             Ok(false) => ASK_EVERY,
             Err(fault) => {
                 tracing::warn!(%fault, "the space of compacted tables could not be freed; the next attempt is in a minute");
-                AGAIN_AFTER
+                RETRY_AFTER
             }
         };
     }

@@ -66,7 +66,7 @@ impl Groups {
         let gone: BTreeSet<NodeId> = known.iter().filter(|(_, node)| silent(node)).map(|(node, _)| *node).collect();
         let mut idle_on: BTreeMap<NodeId, Vec<(Group, IdleGroup)>> = BTreeMap::new();
         for group in self.all() {
-            if group.quiescence().is_resting_follower() {
+            if group.quiescence().is_quiescent_follower() {
                 group.wake_if_needed(&self.config().options, in_time);
                 continue;
             }
@@ -113,7 +113,7 @@ impl Groups {
                 let awake: BTreeSet<u32> = awake.into_iter().collect();
                 for ((group, idle), _) in groups.iter().zip(&heartbeat.idle).zip(0..).filter(|(_, at)| !awake.contains(at)) {
                     group.acknowledged().heard((idle.follower, to), &Vote::from(idle.vote), sent_at);
-                    group.quiescence().note_resting(idle.follower, sent_at);
+                    group.quiescence().note_quiescent(idle.follower, sent_at);
                 }
             }
             Err(error) => tracing::debug!(%to, %error, "no answer to a heartbeat"),
@@ -162,7 +162,7 @@ impl Group {
             return None;
         }
         let there = followers.iter().filter(|(_, node)| !gone.contains(node));
-        self.quiescence().rest_with(there.map(|(replica, _)| *replica), options.silent_after());
+        self.quiescence().quiesce_with(there.map(|(replica, _)| *replica), options.silent_after());
         let idle = |follower| IdleGroup {
             partition: self.partition(),
             leader: self.replica(),
@@ -176,7 +176,7 @@ impl Group {
 
     /// Wakes a replica that should no longer be quiescent: a leader that is not idle, or a follower whose leader is silent.
     fn wake_if_needed(&self, options: &RaftOptions, in_time: bool) {
-        if !self.quiescence().is_resting() {
+        if !self.quiescence().is_quiescent() {
             return;
         }
         // Wait at least as long as openraft would. Stagger the followers, or they would campaign against each other.

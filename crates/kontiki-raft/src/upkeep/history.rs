@@ -41,7 +41,7 @@ const ROUND_MS_MIN: u64 = 1000;
 /// The maximum interval between rounds, however long the retention is.
 const ROUND_MS_MAX: u64 = 5 * 60 * 1000;
 /// How long a round waits for the horizons to advance. A leader that can reach a majority needs far less.
-const ADVANCE_WITHIN: Duration = Duration::from_secs(5);
+const ADVANCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size in bytes of a part: the key range that is compacted at a time. This is about a second's work, so that a shutdown need
 /// not wait long.
 pub(super) const PART_BYTES: u64 = 64 * 1024 * 1024;
@@ -69,7 +69,7 @@ fn round(options: &HistoryOptions) -> Duration {
 
 /// Collects garbage until the groups shut down.
 pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
-    let mut keeper = Keeper::default();
+    let mut reclaimer = Reclaimer::default();
     // The first rounds start early and at short intervals, because the previous process may have left much garbage, and the
     // first leaders take a while to be elected.
     let Some(node) = groups.upgrade().map(|groups| groups.node()) else { return };
@@ -82,7 +82,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
         let Some(groups) = groups.upgrade() else { return };
         wait = round(&groups.config().history).min(wait * 2);
         tokio::select! {
-            () = keeper.round(&groups) => {}
+            () = reclaimer.round(&groups) => {}
             () = stopping.cancelled() => return,
         }
     }
@@ -90,14 +90,14 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 
 /// The state that is carried from one round to the next.
 #[derive(Default)]
-struct Keeper {
+struct Reclaimer {
     /// Each partition's clock at each round of the last retention period.
     clocks: BTreeMap<PartitionId, VecDeque<(Instant, Version)>>,
     /// The position of the next part to examine, in the list of the 64 MiB parts of all partitions.
     next_part: usize,
 }
 
-impl Keeper {
+impl Reclaimer {
     async fn round(&mut self, groups: &Groups) {
         let mut due = Vec::new();
         for group in groups.all() {
@@ -110,7 +110,7 @@ impl Keeper {
         // Advance all horizons concurrently and with a timeout, because a leader that has lost its majority never finishes
         // and must not delay the other partitions.
         let moved = join_all(due.iter().map(|(target, group)| advance(group, *target)));
-        if timeout(ADVANCE_WITHIN, moved).await.is_err() {
+        if timeout(ADVANCE_TIMEOUT, moved).await.is_err() {
             tracing::debug!("not every horizon was moved in time; it is tried again");
         }
         self.clocks.retain(|partition, _| groups.get(*partition).is_some());
@@ -128,8 +128,8 @@ impl Keeper {
             return None;
         }
         // Sample the clock on followers too, because this node may become the next leader.
-        let stood = self.stood(group.partition(), clock, Instant::now(), Duration::from_millis(retention_ms));
-        let target = retention_limit(groups).min(stood);
+        let aged = self.aged_clock(group.partition(), clock, Instant::now(), Duration::from_millis(retention_ms));
+        let target = retention_limit(groups).min(aged);
         (group.is_leader() && reader.seal().is_none() && target.min(clock) > reader.horizon()).then_some(target)
     }
 
@@ -152,13 +152,13 @@ impl Keeper {
     /// Samples a partition's clock, and returns the newest sample that is at least `age` old or, failing that, the first nonzero
     /// sample. This caps the horizon, because an idle partition serves reads at an old version, which must stay readable for the
     /// retention period after the next write.
-    fn stood(&mut self, partition: PartitionId, clock: Version, now: Instant, age: Duration) -> Version {
+    fn aged_clock(&mut self, partition: PartitionId, clock: Version, now: Instant, age: Duration) -> Version {
         let seen = self.clocks.entry(partition).or_default();
         seen.extend((clock > Version::ZERO).then_some((now, clock)));
         while seen.get(1).is_some_and(|(at, _)| now.saturating_duration_since(*at) >= age) {
             seen.pop_front();
         }
-        seen.front().map_or(clock, |(_, stood)| *stood)
+        seen.front().map_or(clock, |(_, aged)| *aged)
     }
 
     /// Compacts the key ranges that contain much garbage.
@@ -284,15 +284,15 @@ mod tests {
         let cluster = Cluster::start_with(1, crate::LogRetention::default()).await;
         let (busy, lone) = (cluster.leader().await, lone_partition(&cluster).await);
         let newest = busy.write(put("k", "v", None)).await.expect("writes").version;
-        let mut keeper = Keeper::default();
+        let mut reclaimer = Reclaimer::default();
         let groups = cluster.groups(0);
         assert_eq!(busy.advance_horizon(newest).await.expect("moves"), newest);
         assert!(unflushed(groups));
-        keeper.reclaim(groups).await.expect("reclaims");
+        reclaimer.reclaim(groups).await.expect("reclaims");
         assert!(!unflushed(groups));
         lone.advance_horizon(Version(newest.0 / 2)).await.expect("moves");
         assert!(unflushed(groups), "it came later, and is lower");
-        keeper.reclaim(groups).await.expect("reclaims");
+        reclaimer.reclaim(groups).await.expect("reclaims");
         assert!(!unflushed(groups), "no compaction would drop what is below it");
     }
 
@@ -313,7 +313,7 @@ mod tests {
             cluster.wires.cut(node.id, true);
         }
         assert!(cluster.group(0).is_leader());
-        timeout(2 * ADVANCE_WITHIN, Keeper::default().round(cluster.groups(0))).await.expect("a round ends");
+        timeout(2 * ADVANCE_TIMEOUT, Reclaimer::default().round(cluster.groups(0))).await.expect("a round ends");
         assert!(lone.reader().horizon() > Version(1), "it needs no other node");
     }
 
@@ -324,7 +324,7 @@ mod tests {
         for name in ["a", "a", "b"] {
             cluster.write(name, "v").await;
         }
-        Keeper::default().round(groups).await;
+        Reclaimer::default().round(groups).await;
         assert_eq!(leader.reader().horizon(), Version::ZERO);
 
         // The test's wall clock stands still, so the old record is written directly to the engine.
@@ -332,7 +332,7 @@ mod tests {
         let old = schema::Key::Data { key, version: retention_limit(groups) };
         batch.put_with(|out| old.encode_into(out), |out| kontiki_storage::mvcc::put_into(b"old", out));
         groups.engine().write(&batch).expect("writes");
-        Keeper::default().round(groups).await;
+        Reclaimer::default().round(groups).await;
         assert_eq!(leader.reader().horizon(), retention_limit(groups));
     }
 
@@ -360,14 +360,11 @@ mod tests {
 
     #[test]
     fn the_version_of_an_idle_partition_outlasts_the_next_write_by_the_retention() {
-        let (mut keeper, start) = (Keeper::default(), Instant::now());
-        let mut stood = |seconds, clock| {
-            keeper.stood(PartitionId(2), Version(clock), start + Duration::from_secs(seconds), Duration::from_secs(10)).0
+        let (mut reclaimer, start) = (Reclaimer::default(), Instant::now());
+        let mut aged = |seconds, clock| {
+            reclaimer.aged_clock(PartitionId(2), Version(clock), start + Duration::from_secs(seconds), Duration::from_secs(10)).0
         };
-        assert_eq!(
-            [stood(0, 0), stood(1, 5), stood(100, 5), stood(101, 900), stood(110, 950), stood(111, 950)],
-            [0, 5, 5, 5, 5, 900]
-        );
+        assert_eq!([aged(0, 0), aged(1, 5), aged(100, 5), aged(101, 900), aged(110, 950), aged(111, 950)], [0, 5, 5, 5, 5, 900]);
     }
 
     #[test]

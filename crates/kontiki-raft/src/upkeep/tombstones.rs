@@ -23,7 +23,7 @@ const PAUSE_FACTOR: u32 = 4;
 /// The longest pause after compacting a range. It is capped because a hung disk may have prolonged the compaction.
 const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
 /// The pause after a fault.
-const AGAIN_AFTER: Duration = Duration::from_secs(60);
+const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// The action named in the error if the executor has stopped.
 const REMOVING: &str = "removing deleted keys";
 
@@ -44,7 +44,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
             Ok(()) => (began.elapsed() * PAUSE_FACTOR).clamp(ASK_EVERY, PAUSE_MAX),
             Err(fault) => {
                 tracing::warn!(%fault, "deleted keys were not removed from disk; the next attempt is in a minute");
-                AGAIN_AFTER
+                RETRY_AFTER
             }
         };
     }

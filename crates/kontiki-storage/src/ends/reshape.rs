@@ -101,7 +101,7 @@ impl Table {
 
     /// Merges in the table of an absorbed partition whose version clock was at `clock`. The leader must have recorded this
     /// partition's lease clock timestamp after the absorbed partition's. Otherwise the shifted deadlines would be too early.
-    pub(crate) fn unite(&mut self, other: Self, clock: Version, batch: &mut Batch) {
+    pub(crate) fn merge(&mut self, other: Self, clock: Version, batch: &mut Batch) {
         (self.soon, self.may_have_older_keys) = (None, true);
         let Some(theirs) = other.lease_clock else { return };
         let by_ms = (i128::from(self.led_ms()) - i128::from(theirs.ms)).clamp(i64::MIN.into(), i64::MAX.into()) as i64;

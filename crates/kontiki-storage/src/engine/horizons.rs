@@ -1,7 +1,7 @@
 //! Garbage collection horizons, which determine the versions that a compaction may drop.
 //!
 //! ```text
-//!   machine ─ announce ─► announced (`told`) ─ flush ─► durable ─► Sieve ─► compaction drops versions that no read can see
+//!   machine ─ announce ─► announced ─ flush ─► durable ─► Sieve ─► compaction drops versions that no read can see
 //!                                                          │
 //!   view ─ pin ────────────────────────────────────────────┘ while a view lives, no horizon newer than the view is used
 //! ```
@@ -50,7 +50,7 @@ pub struct Horizons {
 #[derive(Debug, Default)]
 struct State {
     /// The horizons that the state machines have announced, whether or not a flush has made them durable.
-    told: Table,
+    announced: Table,
     /// The announced horizons that a flush has made durable.
     durable: Arc<Table>,
     /// For each live view, the horizons that were durable when it was created.
@@ -64,12 +64,12 @@ impl Horizons {
     /// one stops applying at once.
     pub fn announce(&self, from: &[u8], to: &[u8], horizon: Version) {
         let mut state = self.state.lock();
-        if state.told.get(from).is_some_and(|(end, known)| end == to && *known <= horizon) {
-            state.told.insert(from.to_vec(), (to.to_vec(), horizon));
+        if state.announced.get(from).is_some_and(|(end, known)| end == to && *known <= horizon) {
+            state.announced.insert(from.to_vec(), (to.to_vec(), horizon));
             return;
         }
         state.forget(from, to);
-        state.told.insert(from.to_vec(), (to.to_vec(), horizon));
+        state.announced.insert(from.to_vec(), (to.to_vec(), horizon));
     }
 
     /// Stops all garbage collection in `[from, to)`. Call this before putting different data there.
@@ -81,7 +81,7 @@ impl Horizons {
     /// Stops all garbage collection until horizons are announced again.
     pub(super) fn clear(&self) {
         let mut state = self.state.lock();
-        (state.told, state.durable) = Default::default();
+        (state.announced, state.durable) = Default::default();
     }
 
     /// Returns whether an announced horizon is still waiting for a flush to take effect.
@@ -89,22 +89,22 @@ impl Horizons {
         let state = self.state.lock();
         let counts =
             |from: &Vec<u8>, range: &(Vec<u8>, Version)| range.1 == Version::ZERO || state.durable.get(from) == Some(range);
-        !state.told.iter().all(|(from, range)| counts(from, range))
+        !state.announced.iter().all(|(from, range)| counts(from, range))
     }
 
     /// Returns the horizons that a flush starting now will make durable.
     pub(super) fn flushing(&self) -> Flushing {
-        Flushing(self.state.lock().told.clone())
+        Flushing(self.state.lock().announced.clone())
     }
 
     /// Records that the flush has completed.
     pub(super) fn flushed(&self, flushing: Flushing) {
         let mut state = self.state.lock();
-        let State { told, durable, .. } = &mut *state;
+        let State { announced, durable, .. } = &mut *state;
         let now: Table = flushing
             .0
             .into_iter()
-            .filter(|(from, (to, horizon))| told.get(from).is_some_and(|(end, known)| end == to && known >= horizon))
+            .filter(|(from, (to, horizon))| announced.get(from).is_some_and(|(end, known)| end == to && known >= horizon))
             .collect();
         if **durable != now {
             *durable = Arc::new(now);
@@ -194,7 +194,7 @@ impl Horizons {
     /// Returns the start, the end and the announced horizon of the range that contains a key.
     fn range_at(&self, key: &[u8]) -> Option<(Vec<u8>, Vec<u8>, Version)> {
         let state = self.state.lock();
-        let (from, (to, horizon)) = state.told.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
+        let (from, (to, horizon)) = state.announced.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
         (key < to.as_slice()).then(|| (from.clone(), to.clone(), *horizon))
     }
 }
@@ -203,12 +203,12 @@ impl State {
     /// Returns the horizon that compactions may use at a key after the next flush.
     fn after_flush(&self, key: &[u8]) -> Version {
         let pinned = self.pinned.values().map(|table| look_up(table, key).0);
-        pinned.fold(look_up(&self.told, key).0, Version::min)
+        pinned.fold(look_up(&self.announced, key).0, Version::min)
     }
 
     fn forget(&mut self, from: &[u8], to: &[u8]) {
         let overlaps = |start: &Vec<u8>, end: &Vec<u8>| start.as_slice() < to && from < end.as_slice();
-        self.told.retain(|start, (end, _)| !overlaps(start, end));
+        self.announced.retain(|start, (end, _)| !overlaps(start, end));
         if self.durable.iter().any(|(start, (end, _))| overlaps(start, end)) {
             Arc::make_mut(&mut self.durable).retain(|start, (end, _)| !overlaps(start, end));
         }
@@ -256,21 +256,21 @@ pub(super) struct Sieve {
 impl Sieve {
     /// Returns whether a record may be dropped. Accepts any input without panicking.
     pub(super) fn drops(&mut self, key: &[u8], record: &[u8]) -> bool {
-        self.judge(key, record) == Verdict::Drop
+        self.classify(key, record) == Verdict::Drop
     }
 
     /// Returns whether a record is a tombstone that may be removed together with all older records of its key.
     pub(super) fn is_dead_tombstone(&mut self, key: &[u8], record: &[u8]) -> bool {
-        self.judge(key, record) == Verdict::Sweep
+        self.classify(key, record) == Verdict::Sweep
     }
 
     /// Returns whether a record is obsolete: either a compaction would drop it, or the tombstone removal before the compaction
     /// would delete it.
     pub(super) fn is_dead(&mut self, key: &[u8], record: &[u8]) -> bool {
-        self.judge(key, record) != Verdict::Keep
+        self.classify(key, record) != Verdict::Keep
     }
 
-    fn judge(&mut self, key: &[u8], record: &[u8]) -> Verdict {
+    fn classify(&mut self, key: &[u8], record: &[u8]) -> Verdict {
         let Some((part, version)) = schema::split_data(key) else { return Verdict::Keep };
         if part != self.part {
             part.clone_into(&mut self.part);

@@ -150,11 +150,11 @@ impl Engine for MemoryEngine {
     }
 
     fn flush(&self) -> Result<(), Fault> {
-        let told = self.shared.horizons.flushing();
+        let announced = self.shared.horizons.flushing();
         let mut disk = self.shared.disk.lock();
         disk.fail("flushing memory")?;
         while disk.settle_one() {}
-        self.shared.horizons.flushed(told);
+        self.shared.horizons.flushed(announced);
         Ok(())
     }
 
@@ -275,7 +275,7 @@ impl Stage for MemoryStage {
         let Self { shared, ranges, rows } = *self;
         let ranges = ranges.finish()?;
         let _alone = shared.horizons.replacing();
-        let told = shared.horizons.flushing();
+        let announced = shared.horizons.flushing();
         let mut disk = shared.disk.lock();
         disk.fail("installing rows in memory")?;
         while disk.settle_one() {}
@@ -286,7 +286,7 @@ impl Stage for MemoryStage {
         }
         disk.durable.extend(rows);
         *shared.live.write() = Arc::new(disk.durable.clone());
-        shared.horizons.flushed(told);
+        shared.horizons.flushed(announced);
         Ok(())
     }
 }

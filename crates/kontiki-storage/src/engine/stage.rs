@@ -11,7 +11,7 @@ pub(super) type Bounds = (Vec<u8>, Vec<u8>);
 #[derive(Debug, Default)]
 pub(super) struct Ranges {
     /// The ranges begun so far. A range that starts where the previous one ends is merged into it.
-    told: Vec<Bounds>,
+    begun: Vec<Bounds>,
     /// The last key of the last range; empty if it has none yet.
     last_key: Vec<u8>,
 }
@@ -25,18 +25,18 @@ impl Ranges {
                 &format!("a range of a stage ends behind its start, and this one ends at {}", schema::place(to)),
             ));
         }
-        if let Some((_, end)) = self.told.last_mut().filter(|(_, end)| end == from) {
+        if let Some((_, end)) = self.begun.last_mut().filter(|(_, end)| end == from) {
             to.clone_into(end);
             return Ok(true);
         }
-        self.told.push((from.to_vec(), to.to_vec()));
+        self.begun.push((from.to_vec(), to.to_vec()));
         self.last_key.clear();
         Ok(false)
     }
 
     /// Checks and records the next key of the last range.
     pub(super) fn admit(&mut self, key: &[u8]) -> Result<(), Fault> {
-        let Some((from, to)) = self.told.last() else { return Err(refused(key, "no range was begun for it")) };
+        let Some((from, to)) = self.begun.last() else { return Err(refused(key, "no range was begun for it")) };
         if key < from.as_slice() || key >= to.as_slice() {
             return Err(refused(key, "it lies outside of the range that was begun for it"));
         }
@@ -49,11 +49,11 @@ impl Ranges {
 
     /// Returns all ranges in order, or a fault if two of them overlap.
     pub(super) fn finish(self) -> Result<Vec<Bounds>, Fault> {
-        let mut told = self.told;
-        told.sort();
-        match told.windows(2).find(|pair| pair[0].1 > pair[1].0) {
+        let mut begun = self.begun;
+        begun.sort();
+        match begun.windows(2).find(|pair| pair[0].1 > pair[1].0) {
             Some(pair) => Err(refused(&pair[1].0, "two ranges of a stage overlap there")),
-            None => Ok(told),
+            None => Ok(begun),
         }
     }
 }

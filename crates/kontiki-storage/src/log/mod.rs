@@ -310,7 +310,8 @@ impl Log {
         let to = (to + FILL_BYTES).min(self.active.size);
         let zeros = vec![0; usize::try_from(to - from).unwrap_or_default()];
         let filled = self.active.file.write_at(from, &zeros);
-        filled.map_err(|error| before_if_it_passes(Fault::io(format!("filling {} at byte {from}", self.active.place), error)))?;
+        filled
+            .map_err(|error| classify_early_fault(Fault::io(format!("filling {} at byte {from}", self.active.place), error)))?;
         self.filled = to;
         Ok(())
     }
@@ -335,11 +336,11 @@ impl Log {
             groups,
         };
         let tail = header.encode().len() as u64;
-        let draft = self.spares.take(tail + frame_bytes).map_err(before_if_it_passes)?;
+        let draft = self.spares.take(tail + frame_bytes).map_err(classify_early_fault)?;
         header.size = draft.size;
         if let Err(fault) = draft.write(0, &header.encode()) {
             self.spares.discard(&draft);
-            return Err(before_if_it_passes(fault));
+            return Err(classify_early_fault(fault));
         }
         self.filled = draft.filled;
         let active = Arc::new(self.spares.publish(draft, id).map_err(Failure::Midway)?);
@@ -361,7 +362,7 @@ impl Log {
 }
 
 /// Classifies a fault that occurred before anything but zeros was written. A transient fault leaves the log unchanged.
-fn before_if_it_passes(fault: Fault) -> Failure {
+fn classify_early_fault(fault: Fault) -> Failure {
     let no_descriptor = matches!(&fault, Fault::Io { source, .. } if open_files::are_exhausted(source));
     if fault.is_disk_full() || no_descriptor { Failure::Before(fault) } else { Failure::Midway(fault) }
 }

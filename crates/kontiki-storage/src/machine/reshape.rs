@@ -125,9 +125,9 @@ impl ApplyContext<'_, '_> {
         // The new GC horizon may exceed the version of a lock in this partition. That is safe: no reader has advanced past that
         // lock, so the transaction's rows are still new to every reader.
         state.horizon = state.horizon.max(gone.horizon);
-        state.sessions.unite(gone.sessions, state.clock);
-        state.decisions.unite(left.id, &gone.decisions, &mut self.batch);
-        state.ends.lock().unite(std::mem::take(&mut *gone.ends.lock()), gone.clock, &mut self.batch);
+        state.sessions.merge(gone.sessions, state.clock);
+        state.decisions.merge(left.id, &gone.decisions, &mut self.batch);
+        state.ends.lock().merge(std::mem::take(&mut *gone.ends.lock()), gone.clock, &mut self.batch);
         state.has_ends |= gone.has_ends;
         state.child = None;
         self.remove_records(right)?;

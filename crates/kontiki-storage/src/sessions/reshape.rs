@@ -45,7 +45,7 @@ impl Sessions {
     }
 
     /// Merges in the sessions of an absorbed partition. `now` is the merged partition's clock.
-    pub(crate) fn unite(&mut self, mut other: Self, now: Version) {
+    pub(crate) fn merge(&mut self, mut other: Self, now: Version) {
         if self.tracks_evictions() || other.tracks_evictions() {
             self.track_evictions(Version::ZERO, now);
             other.track_evictions(Version::ZERO, now);
@@ -55,12 +55,12 @@ impl Sessions {
         ids.sort_unstable();
         ids.dedup();
         for id in ids {
-            let united = match (self.remove(&id), other.sessions.remove(&id)) {
-                (Some(own), Some(other)) => Some(own.united(other)),
+            let merged = match (self.remove(&id), other.sessions.remove(&id)) {
+                (Some(own), Some(other)) => Some(own.merged(other)),
                 (own, None) => own.filter(|own| !other.may_have_evicted(id, own)),
                 (None, other) => other.filter(|other| !self.may_have_evicted(id, other)),
             };
-            match united {
+            match merged {
                 Some(session) => self.insert(id, session),
                 None => forgotten_upto = forgotten_upto.max(id.opened),
             }
@@ -85,7 +85,7 @@ impl Sessions {
 }
 
 impl Session {
-    fn united(mut self, other: Self) -> Self {
+    fn merged(mut self, other: Self) -> Self {
         // One side may hold an abort from before the split, and the other a later outcome of the same request.
         let progress = |outcome: &Outcome| if let Outcome::Aborted(attempt) = outcome { u64::from(*attempt) } else { u64::MAX };
         for (sequence, reply) in other.replies {

@@ -23,10 +23,10 @@ use kontiki_storage::{mvcc, schema};
 use kontiki_types::read::Scan;
 use kontiki_types::{KeyRange, NamespaceId, Row, key};
 
-use super::{On, Place, bytes, echo, parse, show, text};
+use super::{EngineFixture, On, bytes, echo, parse, show, text};
 
 pub(crate) struct EngineRunner {
-    place: Place,
+    fixture: EngineFixture,
     /// The cursor's moves since it was opened. They are replayed for each command, because a cursor cannot be stored
     /// alongside the engine that it borrows.
     moves: Vec<Command>,
@@ -39,7 +39,7 @@ type Output = Result<String, Box<dyn Error>>;
 
 impl EngineRunner {
     pub(crate) fn new(on: On) -> Self {
-        Self { place: Place::new(on), moves: Vec::new(), stage: None, views: BTreeMap::new(), echo: false }
+        Self { fixture: EngineFixture::new(on), moves: Vec::new(), stage: None, views: BTreeMap::new(), echo: false }
     }
 
     fn positional(command: &Command) -> Vec<String> {
@@ -68,13 +68,13 @@ impl EngineRunner {
                 _ => return Err("not an argument".into()),
             }
         }
-        self.place.engine().write(&batch)?;
+        self.fixture.engine().write(&batch)?;
         Ok(String::new())
     }
 
     fn scan(&self, command: &Command) -> Output {
         let (from, to) = Self::bounds(command);
-        let engine = self.place.engine();
+        let engine = self.fixture.engine();
         let mut cursor = engine.cursor(&from, &to)?;
         let reverse = Self::option(command, "reverse").is_some();
         let mut out = String::new();
@@ -91,7 +91,7 @@ impl EngineRunner {
     }
 
     fn stage(&mut self, command: &Command) -> Output {
-        let mut stage = self.stage.take().map_or_else(|| self.place.engine().stage(), Ok)?;
+        let mut stage = self.stage.take().map_or_else(|| self.fixture.engine().stage(), Ok)?;
         for argument in &command.args {
             match argument {
                 Argument::KeyValue(key, value) => stage.put(&bytes(key), &bytes(value))?,
@@ -136,7 +136,7 @@ impl EngineRunner {
     fn move_cursor(&mut self, command: &Command) -> Output {
         self.moves.push(command.clone());
         let (from, to) = Self::bounds(&self.moves[0]);
-        let engine = self.place.engine();
+        let engine = self.fixture.engine();
         let mut cursor = engine.cursor(&from, &to)?;
         let mut out = String::new();
         for step in &self.moves[1..] {
@@ -160,7 +160,7 @@ impl EngineRunner {
                 None => batch.put_with(|out| key.encode_into(out), mvcc::delete_into),
             }
         }
-        self.place.engine().write(&batch)?;
+        self.fixture.engine().write(&batch)?;
         Ok(String::new())
     }
 
@@ -168,7 +168,7 @@ impl EngineRunner {
         let mut out = String::new();
         for place in Self::positional(command) {
             let (user, version) = place.split_once('@').ok_or("key@version")?;
-            match mvcc::value_at(&*self.place.engine(), &internal(user), parse(version))? {
+            match mvcc::value_at(&*self.fixture.engine(), &internal(user), parse(version))? {
                 Some((version, value)) => writeln!(out, "{}: {} of {}", text(&bytes(&place)), text(&value), show(version))?,
                 None => writeln!(out, "{}: absent", text(&bytes(&place)))?,
             }
@@ -188,7 +188,7 @@ impl EngineRunner {
             bytes_max: number("bytes").unwrap_or(10_000),
         };
         let at = parse(&Self::option(command, "at").ok_or("at=version")?);
-        let page = mvcc::page(&*self.place.engine(), &scan, at)?;
+        let page = mvcc::page(&*self.fixture.engine(), &scan, at)?;
         Ok(show_page(&page.rows, page.resume.as_ref()))
     }
 }
@@ -224,7 +224,7 @@ impl Runner for EngineRunner {
         match command.name.as_str() {
             "write" => self.write(command),
             "get" => {
-                let engine = self.place.engine();
+                let engine = self.fixture.engine();
                 let show = |key: &String| {
                     let value = engine.get(&bytes(key))?;
                     Ok::<_, kontiki_types::Fault>(format!(
@@ -243,7 +243,7 @@ impl Runner for EngineRunner {
             "record" => self.record(command),
             "value" => self.value(command),
             "page" => self.page(command),
-            "flush" => self.place.engine().flush().map(|()| String::new()).map_err(Into::into),
+            "flush" => self.fixture.engine().flush().map(|()| String::new()).map_err(Into::into),
             "stage" => self.stage(command),
             "install" => self.stage.take().ok_or("nothing is staged")?.install().map(|()| String::new()).map_err(Into::into),
             "unstage" => {
@@ -251,7 +251,7 @@ impl Runner for EngineRunner {
                 Ok(String::new())
             }
             "view" => {
-                self.views.insert(Self::positional(command)[0].clone(), self.place.engine().view());
+                self.views.insert(Self::positional(command)[0].clone(), self.fixture.engine().view());
                 Ok(String::new())
             }
             "unview" => {
@@ -261,11 +261,11 @@ impl Runner for EngineRunner {
             "look" => self.look(command),
             "compact" => {
                 let (from, to) = Self::bounds(command);
-                self.place.engine().compact(&from, &to).map(|()| String::new()).map_err(Into::into)
+                self.fixture.engine().compact(&from, &to).map(|()| String::new()).map_err(Into::into)
             }
             "crash" => {
                 (self.stage, self.views) = (None, BTreeMap::new());
-                self.place.crash();
+                self.fixture.crash();
                 Ok(String::new())
             }
             name => Err(format!("no such command: {name}").into()),

@@ -40,12 +40,12 @@ use kontiki_types::{
 };
 
 use super::engine_runner::show_page;
-use super::{On, Place, bytes, echo, parse, show, text};
+use super::{EngineFixture, On, bytes, echo, parse, show, text};
 
 type Output = Result<String, Box<dyn Error>>;
 
 pub(crate) struct MachineRunner {
-    place: Place,
+    fixture: EngineFixture,
     machine: Option<Machine>,
     partition: PartitionId,
     /// The engine's other replicas that the script has used, each with its next log index.
@@ -70,7 +70,7 @@ enum Queued {
 impl MachineRunner {
     pub(crate) fn new(on: On) -> Self {
         Self {
-            place: Place::new(on),
+            fixture: EngineFixture::new(on),
             machine: None,
             partition: PartitionId(2),
             parked: BTreeMap::new(),
@@ -107,7 +107,7 @@ impl MachineRunner {
         }
         args.reject_next()?;
         self.partition = PartitionId(id);
-        self.machine = Some(Machine::create(self.place.engine(), descriptor, ReplicaId(1))?);
+        self.machine = Some(Machine::create(self.fixture.engine(), descriptor, ReplicaId(1))?);
         self.next_index = 1;
         Ok(String::new())
     }
@@ -311,7 +311,7 @@ impl MachineRunner {
     }
 
     fn dump(&self) -> Output {
-        let engine = self.place.engine();
+        let engine = self.fixture.engine();
         let mut cursor = engine.cursor(b"", b"")?;
         cursor.seek(b"\0")?;
         let mut out = String::new();
@@ -357,9 +357,9 @@ impl MachineRunner {
         let before = self.machine.take().map(|machine| machine.sessions().clone());
         self.parked.clear();
         if crash {
-            self.place.crash();
+            self.fixture.crash();
         }
-        self.machine = Machine::open(self.place.engine(), self.partition)?;
+        self.machine = Machine::open(self.fixture.engine(), self.partition)?;
         let Some(machine) = &self.machine else { return Ok("no replica".to_owned()) };
         self.next_index = machine.applied_index() + 1;
         if !crash {
@@ -513,7 +513,7 @@ impl Runner for MachineRunner {
                 let to = parse(&first().ok_or("horizon VERSION")?);
                 self.push(Queued::Command(Command::AdvanceHorizon { to }))
             }
-            "compact" => self.place.engine().compact(b"", b"").map(|()| String::new()).map_err(Into::into),
+            "compact" => self.fixture.engine().compact(b"", b"").map(|()| String::new()).map_err(Into::into),
             "describe" => {
                 let command = self.describe(line)?;
                 self.push(Queued::Command(command))
@@ -539,10 +539,10 @@ impl Runner for MachineRunner {
             }
             "dump" => self.dump(),
             "entry" | "garbage" => self.faulty_entry(line),
-            "flush" => self.place.engine().flush().map(|()| String::new()).map_err(Into::into),
+            "flush" => self.fixture.engine().flush().map(|()| String::new()).map_err(Into::into),
             "crash" => self.reopen(true),
             "reopen" => self.reopen(false),
-            "list" => Ok(format!("{:?}", Machine::list(&*self.place.engine())?)),
+            "list" => Ok(format!("{:?}", Machine::list(&*self.fixture.engine())?)),
             name => Err(format!("no such command: {name}").into()),
         }
     }

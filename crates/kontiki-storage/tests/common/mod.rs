@@ -22,12 +22,12 @@ pub(crate) enum On {
 pub(crate) const BOTH: [On; 2] = [On::Memory, On::Rocks];
 
 /// An engine and the storage that outlives it.
-pub(crate) enum Place {
+pub(crate) enum EngineFixture {
     Memory(Arc<MemoryEngine>),
     Rocks { dir: tempfile::TempDir, engine: Option<Arc<RocksEngine>> },
 }
 
-impl Place {
+impl EngineFixture {
     pub(crate) fn new(on: On) -> Self {
         match on {
             On::Memory => Self::Memory(MemoryEngine::new()),

@@ -25,7 +25,7 @@ pub(crate) struct Append {
 }
 
 /// The sequence number of an append, and its reply.
-pub(crate) type Answer = (u64, Result<AppendReply, TransportError>);
+pub(crate) type NumberedReply = (u64, Result<AppendReply, TransportError>);
 
 /// A node's reply about one replica: `None` if the node does not have the replica, otherwise the replica's vote, if it has
 /// voted.
@@ -56,13 +56,13 @@ pub(crate) fn decode_appends(envelope: &Envelope) -> Result<Vec<Append>, Transpo
     wire.into_iter().map(|(number, address, append)| Ok(Append { number, address, request: append.with(&mut bodies)? })).collect()
 }
 
-pub(crate) fn encode_answers(answers: &[Answer]) -> Bytes {
+pub(crate) fn encode_answers(answers: &[NumberedReply]) -> Bytes {
     let wire =
         answers.iter().map(|(number, answer)| (number, answer.as_ref().map(WireAppendReply::from).map_err(ToString::to_string)));
     bytes(&wire.collect::<Vec<_>>())
 }
 
-pub(crate) fn decode_answers(payload: &[u8]) -> Result<Vec<Answer>, TransportError> {
+pub(crate) fn decode_answers(payload: &[u8]) -> Result<Vec<NumberedReply>, TransportError> {
     let wire: Vec<(u64, Result<WireAppendReply, String>)> =
         encoding::decode(payload).map_err(|error| refused("append replies", error))?;
     Ok(wire.into_iter().map(|(number, answer)| (number, answer.map(Into::into).map_err(TransportError::Unreachable))).collect())

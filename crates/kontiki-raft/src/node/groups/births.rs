@@ -29,24 +29,24 @@ use crate::replica::group::Group;
 
 /// After a split, the i-th replica in the new partition's descriptor campaigns after i times this interval, if there is no leader
 /// by then.
-const STANDS_AFTER: Duration = Duration::from_millis(150);
+const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(150);
 /// How long a partition created by a split campaigns eagerly. After that, its elections are left to Raft's own timers.
-const STANDS_FOR: Duration = Duration::from_secs(3);
+const CAMPAIGN_FOR: Duration = Duration::from_secs(3);
 /// How long a vote request or a leader's first append waits for a split to create the replica that it is addressed to. A refusal
 /// would cost the sender a whole campaign interval or a backoff.
 const VOTE_WAITS: Duration = Duration::from_millis(100);
 /// The maximum number of messages that may wait at the same time for a split to create their replica.
 const VOTES_WAITING_MAX: usize = 64;
 /// How long others wait for a split's own task to open the new replica.
-const OPENS_WITHIN: Duration = Duration::from_secs(1);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before a retry after a disk fault.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The state that a node uses to start the replicas that splits create.
 pub(super) struct Births {
     /// Reports applied splits and merges. The channel can be unbounded, because each message corresponds to a partition.
-    pub(super) tell: mpsc::UnboundedSender<Reshaped>,
-    told: Mutex<Option<mpsc::UnboundedReceiver<Reshaped>>>,
+    pub(super) reshaped_sender: mpsc::UnboundedSender<Reshaped>,
+    reshaped_receiver: Mutex<Option<mpsc::UnboundedReceiver<Reshaped>>>,
     /// Notified whenever a replica has been opened.
     pub(super) opened: watch::Sender<()>,
     /// A counter in the form of an `Arc`: it has one extra reference for each replica created by a split that is not open yet.
@@ -57,42 +57,52 @@ pub(super) struct Births {
 
 impl Births {
     pub(super) fn new() -> Self {
-        let (tell, told) = mpsc::unbounded_channel();
-        let (told, votes) = (Mutex::new(Some(told)), Semaphore::new(VOTES_WAITING_MAX));
-        Self { tell, told, opened: watch::Sender::new(()), waiting: Arc::default(), votes, times: Mutex::default() }
+        let (reshaped_sender, reshaped_receiver) = mpsc::unbounded_channel();
+        let (reshaped_receiver, votes) = (Mutex::new(Some(reshaped_receiver)), Semaphore::new(VOTES_WAITING_MAX));
+        Self {
+            reshaped_sender,
+            reshaped_receiver,
+            opened: watch::Sender::new(()),
+            waiting: Arc::default(),
+            votes,
+            times: Mutex::default(),
+        }
     }
 }
 
 impl Groups {
     /// Handles splits and merges until the groups stop. Each gets its own task, so none waits for another's flush.
     pub(crate) async fn follow_reshapes(groups: Weak<Self>, stopping: CancellationToken) {
-        let Some(mut told) = groups.upgrade().and_then(|groups| groups.births.told.lock().take()) else { return };
-        while let Some(Some(reshaped)) = stopping.run_until_cancelled(told.recv()).await {
+        let Some(mut reshaped_receiver) = groups.upgrade().and_then(|groups| groups.births.reshaped_receiver.lock().take())
+        else {
+            return;
+        };
+        while let Some(Some(reshaped)) = stopping.run_until_cancelled(reshaped_receiver.recv()).await {
             let Some(groups) = groups.upgrade() else { return };
             tokio::spawn(async move {
                 match reshaped {
-                    Reshaped::Born { child, at, is_logged, unopened } => groups.bring_up(child, at, is_logged, unopened).await,
-                    Reshaped::Absorbed(partition, replica) => groups.bury(partition, replica).await,
+                    Reshaped::Born { child, at, is_logged, unopened } => groups.start_child(child, at, is_logged, unopened).await,
+                    Reshaped::Absorbed(partition, replica) => groups.remove_absorbed(partition, replica).await,
                 }
             });
         }
     }
 
-    async fn bring_up(&self, child: PartitionId, since: Instant, is_logged: bool, unopened: Arc<()>) {
+    async fn start_child(&self, child: PartitionId, since: Instant, is_logged: bool, unopened: Arc<()>) {
         let waiting = self.births.waiting.clone();
         let group = loop {
-            match self.open_born(child, is_logged).await {
+            match self.open_child(child, is_logged).await {
                 Ok(Some(group)) => break group,
                 Ok(None) => return,
                 Err(fault) => tracing::warn!(partition = %child, %fault, "a new partition cannot be opened yet"),
             }
-            if self.stopping.run_until_cancelled(sleep(AGAIN_AFTER)).await.is_none() {
+            if self.stopping.run_until_cancelled(sleep(RETRY_AFTER)).await.is_none() {
                 return;
             }
         };
         drop((waiting, unopened));
-        let standing = timeout(STANDS_FOR, group.stand_until_led(self.has_quick_elections()));
-        if let Some(Ok(())) = self.stopping.run_until_cancelled(standing).await {
+        let campaigning = timeout(CAMPAIGN_FOR, group.campaign_until_leader_known(self.has_quick_elections()));
+        if let Some(Ok(())) = self.stopping.run_until_cancelled(campaigning).await {
             let mut times = self.births.times.lock();
             if times.len() < limits::PARTITIONS_MAX as usize {
                 times.push(since.elapsed());
@@ -119,7 +129,7 @@ impl Groups {
 
     /// Opens a replica that a split has created. Returns `None` if the replica was removed in the meantime, or if the engine has
     /// lost it, in which case the parent will replay the split and create it again.
-    async fn open_born(&self, child: PartitionId, is_logged: bool) -> Result<Option<Group>, Fault> {
+    async fn open_child(&self, child: PartitionId, is_logged: bool) -> Result<Option<Group>, Fault> {
         let _one_at_a_time = self.creating.lock(child).await;
         if self.stopping.is_cancelled() {
             return Ok(None);
@@ -143,7 +153,7 @@ impl Groups {
             return lock;
         }
         drop(lock);
-        self.await_open(partition, OPENS_WITHIN).await;
+        self.await_open(partition, OPEN_TIMEOUT).await;
         self.creating.lock(partition).await
     }
 
@@ -153,10 +163,10 @@ impl Groups {
         self.creating.lock(partition).await
     }
 
-    async fn bury(&self, partition: PartitionId, replica: ReplicaId) {
+    async fn remove_absorbed(&self, partition: PartitionId, replica: ReplicaId) {
         while let Err(fault) = self.remove(partition, replica, false).await {
             tracing::warn!(%partition, %fault, "a replica that was merged into its neighbour is not removed yet");
-            if self.stopping.run_until_cancelled(sleep(AGAIN_AFTER)).await.is_none() {
+            if self.stopping.run_until_cancelled(sleep(RETRY_AFTER)).await.is_none() {
                 return;
             }
         }
@@ -212,19 +222,19 @@ impl Group {
 
     /// Campaigns until a leader is known, after a delay that depends on this replica's position in the descriptor.
     /// Pre-votes keep these campaigns from disrupting an elected leader.
-    async fn stand_until_led(&self, has_quick_election: bool) {
+    async fn campaign_until_leader_known(&self, has_quick_election: bool) {
         let replicas = &self.descriptor().replicas;
         let turn = replicas.iter().take_while(|replica| replica.id != self.replica()).count();
-        let standing = async {
+        let campaigning = async {
             let has_voted = match replicas.first() {
                 Some(first) if has_quick_election => first.id == self.replica() || self.vote_at_birth(first.id).await,
                 _ => false,
             };
             for _ in 0..turn.max(has_voted.into()) {
-                sleep(STANDS_AFTER).await;
+                sleep(CAMPAIGN_INTERVAL).await;
             }
             while self.elect().await.is_ok() {
-                sleep(STANDS_AFTER).await;
+                sleep(CAMPAIGN_INTERVAL).await;
             }
             std::future::pending().await
         };
@@ -232,7 +242,7 @@ impl Group {
         tokio::select! {
             biased;
             Ok(_) = leadership.wait_for(Option::is_some) => {}
-            () = standing => {}
+            () = campaigning => {}
         }
     }
 }

@@ -27,14 +27,14 @@ use crate::replica::group::Group;
 use crate::snapshot::room::Room;
 
 /// The pause between two attempts. Each attempt stops and reopens replicas, or accesses the disk.
-const AGAIN_AFTER: Duration = Duration::from_secs(5);
+const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 impl Groups {
     /// Reopens the replicas that a disk fault stopped, as a restart would, and returns the reopened ones. Does nothing
     /// while reopening is impossible (the disk is still full), or if the log has failed permanently.
     pub async fn reopen_stopped(&self) -> Vec<Group> {
         let Ok(mut tried) = self.reopening.try_lock() else { return Vec::new() };
-        let is_due = tried.is_none_or(|tried: Instant| tried.elapsed() >= AGAIN_AFTER);
+        let is_due = tried.is_none_or(|tried: Instant| tried.elapsed() >= RETRY_AFTER);
         if !is_due || !self.needs_reopening() {
             return Vec::new();
         }

@@ -221,7 +221,7 @@ impl Groups {
             replicas: self.replicas.clone(),
             start: self.identity.incarnation.nonce.wrapping_add(self.identity.incarnation.starts),
             effects: self.config.effects.clone(),
-            reshaped: self.births.tell.clone(),
+            reshaped: self.births.reshaped_sender.clone(),
         });
         let from = ReplicaIdentity { identity: self.identity.clone(), partition, replica };
         let snapshots =

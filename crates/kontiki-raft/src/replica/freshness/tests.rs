@@ -104,7 +104,7 @@ async fn age_counts_from_what_a_majority_confirmed_once_that_is_applied() {
     follower.renew(LEADER, Duration::from_millis(20)).await;
     assert_eq!((leader.asked(), follower.age()), (1, None), "known, but not applied");
     applied.send_replace(10);
-    follower.renew(LEADER, YOUNG_WITHIN).await;
+    follower.renew(LEADER, REFRESH_TIMEOUT).await;
     let age = follower.age().expect("applied");
     assert!(age >= confirmed && age <= confirmed + begun.elapsed(), "{age:?}");
 }
@@ -114,7 +114,7 @@ async fn a_leader_that_does_not_know_everything_makes_no_follower_young() {
     let (_applied, watched) = watch::channel(10);
     let leader = Leader::new(None, 1);
     let follower = leader.follower(watched);
-    follower.renew(LEADER, YOUNG_WITHIN).await;
+    follower.renew(LEADER, REFRESH_TIMEOUT).await;
     assert_eq!((leader.asked(), follower.age()), (1, None));
 }
 
@@ -125,7 +125,7 @@ async fn who_comes_while_a_question_is_under_way_shares_the_next() {
     let follower = leader.follower(watched);
     let read = || {
         let follower = follower.clone();
-        tokio::spawn(async move { follower.renew(LEADER, YOUNG_WITHIN).await })
+        tokio::spawn(async move { follower.renew(LEADER, REFRESH_TIMEOUT).await })
     };
     let first = read();
     while leader.asked() == 0 {

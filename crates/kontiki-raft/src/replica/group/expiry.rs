@@ -10,7 +10,7 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 
 use super::{Group, unexpected};
 use crate::replica::claims::Claim;
-use crate::replica::leadership::SETTLED_WITHIN;
+use crate::replica::leadership::SETTLE_TIMEOUT;
 use crate::replica::lease_clock::{Comparison, LeaseTimestamp, TOLERANCE, TickInput};
 
 /// Renewals wait for the next multiple of this interval, so that they share log entries.
@@ -114,9 +114,9 @@ impl Group {
                 sleep(POLL_EVERY).await;
             }
         };
-        timeout(2 * SETTLED_WITHIN, timestamp)
+        timeout(2 * SETTLE_TIMEOUT, timestamp)
             .await
-            .map_err(|_| self.late("the leader has not applied its log", 2 * SETTLED_WITHIN))?
+            .map_err(|_| self.late("the leader has not applied its log", 2 * SETTLE_TIMEOUT))?
     }
 
     /// Replicates and applies one operation on leases or TTLs, stamped with the current value of the lease clock.

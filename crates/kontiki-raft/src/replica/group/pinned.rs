@@ -11,10 +11,10 @@ use crate::log::read_queue::ReadKind;
 use crate::replica::bypass::Bypass;
 
 /// How long an up-to-date watcher waits for the next revision. It then gets a reply with the current term and polls again.
-const NEXT_REVISION_WITHIN: Duration = Duration::from_secs(1);
+const NEXT_REVISION_TIMEOUT: Duration = Duration::from_secs(1);
 /// etcd's status reports no leader if this replica's staleness exceeds this limit. A replica that has a leader refreshes its
 /// staleness every second.
-const LED_WITHIN: Duration = Duration::from_millis(2500);
+const HAS_LEADER_STALENESS_MAX: Duration = Duration::from_millis(2500);
 
 impl Group {
     /// Replicates and applies one change to an etcd-compatible namespace. Works only on the leader. The caller must check the
@@ -49,7 +49,7 @@ impl Group {
         let reader = self.reader();
         let is_in_memory = match &query {
             Query::History(asked) if asked.is_live => {
-                let reached = self.reached(version(asked.from), NEXT_REVISION_WITHIN.min(wait / 2)).await;
+                let reached = self.reached(version(asked.from), NEXT_REVISION_TIMEOUT.min(wait / 2)).await;
                 if !reached.ok_or_else(|| self.stopped(&"it was shut down"))? && self.bypass().is_on() {
                     return Err(Bypass::refusal(self.partition()));
                 }
@@ -67,7 +67,7 @@ impl Group {
             }
         };
         if let Ok(Body::Status(status)) = &mut answer.body {
-            status.leader = self.leader().filter(|_| self.age().is_some_and(|age| age <= LED_WITHIN));
+            status.leader = self.leader().filter(|_| self.age().is_some_and(|age| age <= HAS_LEADER_STALENESS_MAX));
             status.committed_index = self.status().committed_next.saturating_sub(1).max(status.applied_index);
         }
         Ok(Answer { term: self.term(), ..answer })

@@ -17,21 +17,21 @@ const LAG_ENTRIES_MAX: u64 = 256;
 /// How long a `Seal`, which freezes a partition for a merge, waits for locks to be released. This is enough for the lock holders
 /// to finish on slow disks. New transactions wait in the meantime, so it is also short compared with the timeout of their locks
 /// in other partitions.
-const LOCKS_DRAIN_WITHIN: Duration = Duration::from_millis(200);
+const LOCK_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Group {
     /// Splits the partition and returns `Reply::Split`. Refuses while a majority lags far behind, because the new partition's
     /// keys would be unavailable until that majority has caught up.
     pub async fn split(&self, split: Split) -> Result<Reply, CallError> {
-        self.bear(split, |split, position, membership| Reshape::Split { split, position, membership }).await
+        self.propose_split(split, |split, position, membership| Reshape::Split { split, position, membership }).await
     }
 
     /// Like [`Group::split`], but the new partition holds an etcd-compatible (pinned) namespace.
     pub async fn pin(&self, split: Split) -> Result<Reply, CallError> {
-        self.bear(split, |split, position, membership| Reshape::Pin { split, position, membership }).await
+        self.propose_split(split, |split, position, membership| Reshape::Pin { split, position, membership }).await
     }
 
-    async fn bear(&self, mut split: Split, command: fn(Split, Bytes, Bytes) -> Reshape) -> Result<Reply, CallError> {
+    async fn propose_split(&self, mut split: Split, command: fn(Split, Bytes, Bytes) -> Reshape) -> Result<Reply, CallError> {
         self.leads().await?;
         let (parent, now) = (self.descriptor(), self.membership());
         split.halves(&parent)?;
@@ -70,7 +70,7 @@ impl Group {
     /// of transactions could hold locks indefinitely, so new `Prepare`s are delayed until the existing locks are released.
     async fn seal(&self, command: Reshape) -> Result<Reply, CallError> {
         let _claim = self.inner.expiry_claims.add([self.descriptor().range.clone()].into_iter().collect());
-        let until = Instant::now() + LOCKS_DRAIN_WITHIN;
+        let until = Instant::now() + LOCK_DRAIN_TIMEOUT;
         let attempt = async || {
             if !self.inner.reader.locks().is_empty() {
                 // A timeout is ignored. If locks remain, the `Seal` is rejected with that reason.

@@ -22,7 +22,7 @@ const SHORT_KEYS_MAX: usize = 64;
 /// A write that needs at most this much memory reserves none, so it does not queue behind large range deletes.
 const UNRESERVED_BYTES_MAX: usize = 64 * 1024;
 /// The minimum time allowed for a tombstone pre-scan, so that the retries of a caller with a short timeout still make progress.
-const PATIENCE_MIN: Duration = Duration::from_millis(100);
+const TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
 impl Group {
     /// Pre-scans a write's ranges for tombstones, and reserves the memory for its apply. Returns what is left of the queue
@@ -37,7 +37,7 @@ impl Group {
         if self.reader().is_short(&survey, SHORT_KEYS_MAX.min(self.disk().keys_per_survey_step())) {
             return Ok((patience, None));
         }
-        let (began, limit) = (Instant::now(), patience.map_or(Duration::MAX, |patience| patience.max(PATIENCE_MIN)));
+        let (began, limit) = (Instant::now(), patience.map_or(Duration::MAX, |patience| patience.max(TIMEOUT_MIN)));
         let late = |what| {
             let limit_ms = usize::try_from(limit.as_millis()).unwrap_or(usize::MAX);
             self.outage().unwrap_or_else(|| overloaded(what, limit_ms))
@@ -51,7 +51,7 @@ impl Group {
                 .map_err(|_| late("the time in ms that a write waits for the memory that other range deletes use"))?,
             None => None,
         };
-        Ok((patience.map(|patience| patience.saturating_sub(began.elapsed()).max(patience.min(PATIENCE_MIN))), reserved))
+        Ok((patience.map(|patience| patience.saturating_sub(began.elapsed()).max(patience.min(TIMEOUT_MIN))), reserved))
     }
 
     /// Runs the tombstone pre-scan, and returns the bytes of memory that applying the write needs. Only an etcd transaction can

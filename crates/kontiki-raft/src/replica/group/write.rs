@@ -22,14 +22,14 @@ use crate::replica::timeline::Causes;
 
 /// How long a small `Prepare` may wait in the proposal queue. This is half of the transaction coordinator's timeout for one
 /// attempt.
-const PREPARE_PATIENCE: Duration = Duration::from_secs(1);
+const PREPARE_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a `Prepare` waits for expiring keys to be deleted. This is half of the timeout of the transaction's locks in other
 /// partitions.
-const EXPIRY_PATIENCE: Duration = Duration::from_millis(limits::LOCK_PATIENCE_MS / 2);
+const EXPIRY_TIMEOUT: Duration = Duration::from_millis(limits::LOCK_PATIENCE_MS / 2);
 /// A majority that takes longer than this to answer an append counts as lost, not as slow.
 const SLOW_MAJORITY_WITHIN: Duration = Duration::from_secs(4);
 /// How long a refusal waits for a leadership check. The callers of an isolated leader lose this time in finding its successor.
-const CHECK_WITHIN: Duration = Duration::from_millis(50);
+const CHECK_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl Group {
     /// Replicates and applies one write, and returns its reply. Works only on the leader. The caller must check the limits.
@@ -77,7 +77,7 @@ impl Group {
                 }
                 check_room(&self.inner.reader.locks())?;
                 let allowance = Duration::from_secs((step.size_bytes() / limits::SLOW_LINK_BYTES_PER_SECOND) as u64);
-                patience = Some(PREPARE_PATIENCE + allowance / 2);
+                patience = Some(PREPARE_QUEUE_TIMEOUT + allowance / 2);
             }
             TxnStep::Commit(commit) | TxnStep::CommitBranches { commit, .. } | TxnStep::CommitPage(commit) => {
                 self.check_not_far_ahead(commit.vote.version)?
@@ -143,7 +143,7 @@ impl Group {
         if let TxnStep::Prepare { txn, .. } | TxnStep::PrepareBranches { txn, .. } | TxnStep::PreparePage { txn, .. } = step
             && self.inner.reader.locks().get(txn).is_none()
         {
-            blocked(None, Box::pin(self.inner.expiry_claims.outwait(step, Instant::now() + EXPIRY_PATIENCE))).await;
+            blocked(None, Box::pin(self.inner.expiry_claims.outwait(step, Instant::now() + EXPIRY_TIMEOUT))).await;
         }
     }
 
@@ -152,7 +152,7 @@ impl Group {
         // A follower answers appends only once it has stored them, but it answers a leadership check at once. So the check tells
         // a slow majority from a lost one. Its replies are recorded, and its result does not matter.
         if self.disk().hang().is_none() && self.has_working_majority() && !self.is_confirmed() {
-            let _ = timeout(CHECK_WITHIN, self.inner.read_index.wait()).await;
+            let _ = timeout(CHECK_TIMEOUT, self.inner.read_index.wait()).await;
         }
         self.outage().unwrap_or(overloaded)
     }

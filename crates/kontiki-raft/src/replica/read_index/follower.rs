@@ -21,12 +21,12 @@ use crate::base::transport::Address;
 use crate::base::type_config::AppendRequest;
 
 /// How long a follower waits for its leader's reply.
-const REPLY_WITHIN: Duration = Duration::from_millis(500);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a leader waits for a leadership check. The wait also delays the reply for all other groups in the same request.
-const CHECK_WITHIN: Duration = Duration::from_millis(250);
+const CHECK_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a follower waits for its state machine to reach the leader's read index. A quorum has those entries already, so a
 /// follower that needs longer is lagging.
-const APPLY_WITHIN: Duration = Duration::from_millis(20);
+const APPLY_TIMEOUT: Duration = Duration::from_millis(20);
 
 impl ReadIndex {
     /// On the leader: returns what a follower must apply for the reads that began before this call. Returns `None` if this
@@ -38,7 +38,7 @@ impl ReadIndex {
         // Skip the leadership check if this leader and the follower form a quorum. The leader's membership decides that, because
         // the follower's may be out of date.
         if !is_quorum(&members, self.replica, &[follower.0]) {
-            let checked = timeout(CHECK_WITHIN, self.rounds.join(self.clone()).ok()?).await;
+            let checked = timeout(CHECK_TIMEOUT, self.rounds.join(self.clone()).ok()?).await;
             if !matches!(checked, Ok(Ok(Ok(Some(_))))) {
                 return None;
             }
@@ -47,8 +47,8 @@ impl ReadIndex {
         // published.
         let committed = self.log.committed()?;
         // The follower may now apply these entries before this leader does.
-        self.acknowledged.tells(Some(committed));
-        let next = self.acknowledged.told_next();
+        self.acknowledged.note_commit_sent(Some(committed));
+        let next = self.acknowledged.sent_commit_next();
         (self.log.vote() <= Some(vote)).then_some(LeaderIndex { vote, committed, next })
     }
 
@@ -63,7 +63,7 @@ impl ReadIndex {
         let _place = self.places.try_acquire().map_err(|_| "too many reads are waiting")?;
         let address = Address { partition: self.partition, from: self.replica, to: leader };
         let reply = self.rounds.as_follower.join(node, address)?;
-        let Ok(Ok((index, leaders_rules_version))) = timeout(wait.min(REPLY_WITHIN), reply).await else {
+        let Ok(Ok((index, leaders_rules_version))) = timeout(wait.min(REPLY_TIMEOUT), reply).await else {
             return Err("the leader has sent no read index");
         };
         // The leader may have counted this replica toward its quorum, so check that this replica has not voted for a newer
@@ -77,7 +77,7 @@ impl ReadIndex {
         if *self.applied.borrow() >= index.next {
             return Ok(());
         }
-        match Box::pin(timeout(APPLY_WITHIN, self.apply_through(index))).await {
+        match Box::pin(timeout(APPLY_TIMEOUT, self.apply_through(index))).await {
             Ok(true) => Ok(()),
             Ok(false) | Err(_) => Err("this replica is behind the leader"),
         }

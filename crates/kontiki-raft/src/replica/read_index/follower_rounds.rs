@@ -3,7 +3,7 @@
 //!
 //! **Invariant:** a read gets only the reply to a request that was sent after the read began.
 //!
-//! **Invariant:** an unresponsive peer delays the reads that wait for other peers by at most [`PATIENCE`].
+//! **Invariant:** an unresponsive peer delays the reads that wait for other peers by at most [`SLOW_ROUND_AFTER`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use kontiki_types::{ClusterLevel, Level, NodeId, limits};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
-use super::rounds::{PATIENCE, Peers};
+use super::rounds::{Peers, SLOW_ROUND_AFTER};
 use crate::base::codec::batched::{self, LeaderIndex};
 use crate::base::codec::kind;
 use crate::base::transport::Address;
@@ -54,13 +54,13 @@ impl FollowerRounds {
 }
 
 async fn run(peers: Arc<Peers>, mut queue: mpsc::Receiver<(NodeId, Read)>) {
-    let (mut reads, mut late) = (Vec::new(), Box::pin(sleep(PATIENCE)));
+    let (mut reads, mut late) = (Vec::new(), Box::pin(sleep(SLOW_ROUND_AFTER)));
     while queue.recv_many(&mut reads, limits::READS_QUEUED_MAX).await > 0 {
         let mut by_leader = BTreeMap::<_, Vec<_>>::new();
         reads.drain(..).for_each(|(leader, read)| by_leader.entry(leader).or_default().push(read));
         let mut requests: FuturesUnordered<_> =
             by_leader.into_iter().map(|(leader, reads)| ask(peers.clone(), leader, reads)).collect();
-        late.as_mut().reset(Instant::now() + PATIENCE);
+        late.as_mut().reset(Instant::now() + SLOW_ROUND_AFTER);
         tokio::select! {
             biased;
             () = requests.by_ref().collect::<()>() => continue,

@@ -4,8 +4,8 @@
 //! If the fastest peer of the previous round completes a majority in every group, only that peer is contacted. The other
 //! peers are contacted only if it fails or is late.
 //!
-//! **Invariant:** an unresponsive peer or group delays the reads of other groups by at most twice [`PATIENCE`]: once before
-//! their round and once during it.
+//! **Invariant:** an unresponsive peer or group delays the reads of other groups by at most twice [`SLOW_ROUND_AFTER`]: once
+//! before their round and once during it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,9 +26,9 @@ use crate::base::identity::Identity;
 use crate::base::transport::{Address, Transport, TransportError};
 
 /// The timeout of a request to a peer. A peer that does not reply in time confirms nothing.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// A round that takes longer than this contacts all peers, and continues concurrently with the following rounds.
-pub(super) const PATIENCE: Duration = Duration::from_millis(2);
+pub(super) const SLOW_ROUND_AFTER: Duration = Duration::from_millis(2);
 /// One in this many rounds contacts all peers at once, to find the fastest.
 const RACE_EVERY: u64 = 32;
 
@@ -60,7 +60,7 @@ impl Rounds {
 }
 
 async fn run(peers: Arc<Peers>, mut queue: mpsc::Receiver<Read>) {
-    let (mut reads, mut quickest, mut late) = (Vec::new(), None, Box::pin(sleep(PATIENCE)));
+    let (mut reads, mut quickest, mut late) = (Vec::new(), None, Box::pin(sleep(SLOW_ROUND_AFTER)));
     for number in 0u64.. {
         if queue.recv_many(&mut reads, limits::READS_QUEUED_MAX).await == 0 {
             return;
@@ -70,7 +70,7 @@ async fn run(peers: Arc<Peers>, mut queue: mpsc::Receiver<Read>) {
             continue;
         }
         round.ask(quickest.filter(|peer| !number.is_multiple_of(RACE_EVERY) && round.suffices(*peer)));
-        late.as_mut().reset(round.since + PATIENCE);
+        late.as_mut().reset(round.since + SLOW_ROUND_AFTER);
         tokio::select! {
             biased;
             () = round.listen() => {}
@@ -186,7 +186,8 @@ impl Peers {
     }
 
     pub(super) async fn call(&self, to: NodeId, address: Address, kind: u32, payload: Bytes) -> Result<Bytes, TransportError> {
-        let answer = self.transport.call(to, self.identity.envelope(to, address, kind, payload, Vec::new()), ANSWER_WITHIN).await;
+        let answer =
+            self.transport.call(to, self.identity.envelope(to, address, kind, payload, Vec::new()), REQUEST_TIMEOUT).await;
         let answer = self.identity.checked(to, address, answer);
         Ok(answer.inspect_err(|error| tracing::debug!(%to, kind, %error, "no answer for linearizable reads"))?.payload)
     }

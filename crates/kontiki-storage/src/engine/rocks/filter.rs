@@ -11,7 +11,7 @@ use rocksdb::CompactionDecision;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 
-use super::pace::{Pace, Turns};
+use super::pace::{DutyCycle, Pace};
 use crate::engine::horizons::{Horizons, Sieve};
 
 const NAME: &CStr = c"kontiki.horizons";
@@ -26,7 +26,7 @@ pub(super) struct Filters {
 pub(super) struct Filter {
     sieve: Sieve,
     /// The state of this compaction's throttle, or `None` if it is not throttled.
-    turns: Option<(Turns, Arc<Pace>)>,
+    duty_cycle: Option<(DutyCycle, Arc<Pace>)>,
 }
 
 impl CompactionFilterFactory for Filters {
@@ -34,8 +34,8 @@ impl CompactionFilterFactory for Filters {
 
     fn create(&mut self, context: CompactionFilterContext) -> Filter {
         // A manual compaction is not throttled, because its caller is waiting.
-        let turns = (!context.is_manual_compaction).then(|| (Turns::begin(), Arc::clone(&self.pace)));
-        Filter { sieve: self.horizons.sieve(), turns }
+        let duty_cycle = (!context.is_manual_compaction).then(|| (DutyCycle::begin(), Arc::clone(&self.pace)));
+        Filter { sieve: self.horizons.sieve(), duty_cycle }
     }
 
     fn name(&self) -> &CStr {
@@ -45,8 +45,8 @@ impl CompactionFilterFactory for Filters {
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
-        if let Some((turns, pace)) = &mut self.turns {
-            turns.step(pace, key.len() + value.len());
+        if let Some((duty_cycle, pace)) = &mut self.duty_cycle {
+            duty_cycle.step(pace, key.len() + value.len());
         }
         if self.sieve.drops(key, value) { CompactionDecision::Remove } else { CompactionDecision::Keep }
     }

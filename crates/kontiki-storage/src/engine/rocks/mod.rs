@@ -54,8 +54,8 @@ use super::{
 
 /// How often and how many times to poll for running calls to finish before the database is closed. Compacting one part of a range
 /// takes seconds.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
-const LOOKS_MAX: u32 = 1000;
+const POLL_EVERY: Duration = Duration::from_millis(10);
+const POLLS_MAX: u32 = 1000;
 
 /// An `Engine` backed by RocksDB, with one column family and no write-ahead log.
 pub struct RocksEngine {
@@ -139,7 +139,7 @@ impl RocksEngine {
         reason = "waiting for the lock would hold up calls that begin meanwhile; this is where blocking is allowed"
     )]
     fn replace(&self, by: Result<Arc<Store>, Fault>) -> Result<(), Fault> {
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..POLLS_MAX {
             if let Some(mut store) = self.store.try_write() {
                 let before = std::mem::replace(&mut *store, by);
                 drop(store);
@@ -147,7 +147,7 @@ impl RocksEngine {
                 drop(before);
                 return Ok(());
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_EVERY);
         }
         Err(Fault::io(format!("closing the data in {}", self.path.display()), io::Error::other("it is still in use")))
     }
@@ -198,7 +198,7 @@ impl Store {
     fn flush(&self) -> Result<(), Fault> {
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        let told = self.horizons.flushing();
+        let announced = self.horizons.flushing();
         if !self.is_flushed() {
             // After a background error, RocksDB recovers only while no flush is in progress, and a rejected flush counts as
             // in progress for a second.
@@ -210,7 +210,7 @@ impl Store {
             self.db.flush_opt(&options).map_err(|error| self.fault("flushing the memtables", error))?;
         }
         self.reach_medium()?;
-        self.horizons.flushed(told);
+        self.horizons.flushed(announced);
         Ok(())
     }
 

@@ -101,12 +101,12 @@ impl Pace {
 }
 
 /// Alternates one compaction between work and sleep.
-pub(super) struct Turns {
+pub(super) struct DutyCycle {
     since: Instant,
     read_bytes: usize,
 }
 
-impl Turns {
+impl DutyCycle {
     pub(super) fn begin() -> Self {
         Self { since: Instant::now(), read_bytes: 0 }
     }
@@ -169,11 +169,11 @@ mod tests {
     fn a_compaction_rests_between_its_records() {
         let pace = Pace::default();
         pace.set(0);
-        let (since, mut turns) = (Instant::now(), Turns::begin());
+        let (since, mut duty_cycle) = (Instant::now(), DutyCycle::begin());
         for _ in 0..4 {
             let piece = Instant::now();
             while piece.elapsed() < WORK {}
-            turns.step(&pace, READ_BYTES);
+            duty_cycle.step(&pace, READ_BYTES);
         }
         assert!(since.elapsed() >= 4 * 4 * WORK);
     }

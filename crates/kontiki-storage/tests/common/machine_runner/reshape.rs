@@ -34,7 +34,7 @@ impl MachineRunner {
                 Reshape::Split { split, position: "T1-0".into(), membership: "born".into() }
             }
             ("seal", Some(partition), _) => {
-                let left = Machine::open(self.place.engine(), partition)?.ok_or("no such partition")?;
+                let left = Machine::open(self.fixture.engine(), partition)?.ok_or("no such partition")?;
                 Reshape::Seal { epoch: own, into: Route { partition, epoch: or(left.descriptor().epoch) } }
             }
             ("unseal", _, Some((_, seal))) => Reshape::Unseal { seal: Seal { index: index.unwrap_or(seal.index), ..seal } },
@@ -52,7 +52,7 @@ impl MachineRunner {
         let (machine, next_index) = match self.parked.remove(&partition) {
             Some(parked) => parked,
             None => {
-                let machine = Machine::open(self.place.engine(), partition)?.ok_or("no such partition")?;
+                let machine = Machine::open(self.fixture.engine(), partition)?.ok_or("no such partition")?;
                 let next_index = machine.applied_index() + 1;
                 (machine, next_index)
             }
@@ -77,7 +77,7 @@ impl MachineRunner {
         let mut leader = Machine::create(engine.clone(), descriptor, ReplicaId(2))?;
         leader.apply(&[Entry { index, position: b"T2", membership: None, command: Some(&command) }])?;
         let export = Machine::export(engine.view(), self.partition)?.ok_or("the leader has a state")?;
-        let mut import = Import::begin(&*self.place.engine(), export.header().clone())?;
+        let mut import = Import::begin(&*self.fixture.engine(), export.header().clone())?;
         while let Some(from) = import.next() {
             import.add(&export.chunk(from, 1000)?.ok_or("a chunk")?)?;
         }

@@ -45,7 +45,7 @@ pub(super) enum Finding {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct CutFinder {
+pub(super) struct SplitKeyFinder {
     window: Duration,
     age: Duration,
     /// A uniform reservoir sample of this window's requests (Vitter's algorithm R).
@@ -56,7 +56,7 @@ pub(super) struct CutFinder {
     finding: Option<Finding>,
 }
 
-impl CutFinder {
+impl SplitKeyFinder {
     pub(super) fn new(window: Duration) -> Self {
         Self { window, age: Duration::ZERO, samples: Vec::new(), seen: 0, before: None, finding: None }
     }
