@@ -363,6 +363,7 @@ impl NodeOptions {
     }
 
     /// Returns the user keys at which a new cluster is split into partitions.
+    #[doc(alias = "split_keys")]
     pub fn cuts(&self) -> Vec<Bytes> {
         if self.boundaries.is_empty() { even_boundaries(self.partitions) } else { self.boundaries.clone() }
     }
