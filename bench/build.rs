@@ -1,5 +1,5 @@
-//! Compiles Kontiki's public protocol, as a user of plain gRPC would, and the part of etcd's protocol that the benchmark
-//! calls. It uses protox, so `protoc` need not be installed.
+//! Compiles Kontiki's public protocol, as a user of plain gRPC would, and etcd's protocol.
+//! It uses protox, so `protoc` need not be installed.
 
 #![allow(
     clippy::disallowed_methods,
@@ -10,19 +10,17 @@ use std::error::Error;
 use std::path::PathBuf;
 
 /// The proto files to compile, and whether to generate server code too. The baseline in `floor.rs` serves etcd's protocol.
-const FILES: [(&str, bool); 3] = [("kontiki/v1/kv.proto", false), ("etcd.proto", true), ("etcd_lock.proto", false)];
+const FILES: [(&str, bool); 2] = [("kontiki/v1/kv.proto", false), ("etcd/lock.proto", true)];
 
 fn main() -> Result<(), Box<dyn Error>> {
     // Read the variable at run time, because checkouts that share a build cache may also share this compiled build script.
-    let own = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?);
-    let folders = [own.join("../proto"), own.join("proto")];
-    for folder in &folders {
-        println!("cargo::rerun-if-changed={}", folder.display());
-    }
+    let folder = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../proto");
+    println!("cargo::rerun-if-changed={}", folder.display());
     for (file, has_server) in FILES {
-        let mut compiler = protox::Compiler::new(&folders)?;
+        let mut compiler = protox::Compiler::new([&folder])?;
         compiler.include_source_info(true).include_imports(true).open_file(file)?;
-        tonic_prost_build::configure().build_server(has_server).bytes(".").compile_fds(compiler.file_descriptor_set())?;
+        let builder = tonic_prost_build::configure().build_server(has_server).generate_default_stubs(true);
+        builder.bytes(".").compile_fds(compiler.file_descriptor_set())?;
     }
     Ok(())
 }

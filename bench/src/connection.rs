@@ -23,11 +23,34 @@ pub mod kontiki_v1 {
     tonic::include_proto!("kontiki.v1");
 }
 
-/// Code generated from the part of etcd's API that is used here.
+/// Code generated from etcd's proto files.
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated; documented in the proto files")]
 pub mod etcd_v3 {
-    tonic::include_proto!("etcdserverpb");
-    tonic::include_proto!("v3lockpb");
+    pub use etcdserverpb::*;
+    pub use mvccpb::*;
+    pub use v3lockpb::*;
+
+    mod etcdserverpb {
+        tonic::include_proto!("etcdserverpb");
+    }
+    mod mvccpb {
+        tonic::include_proto!("mvccpb");
+    }
+    mod v3lockpb {
+        tonic::include_proto!("v3lockpb");
+    }
+
+    impl PutRequest {
+        pub fn new(key: bytes::Bytes, value: bytes::Bytes) -> Self {
+            Self { key, value, ..Self::default() }
+        }
+    }
+
+    impl From<request_op::Request> for RequestOp {
+        fn from(request: request_op::Request) -> Self {
+            Self { request: Some(request) }
+        }
+    }
 }
 
 use etcd_v3::kv_client::KvClient as EtcdClient;
@@ -73,7 +96,7 @@ impl Connection {
                 let request = kontiki_v1::PutRequest { key, value, ..Default::default() };
                 client.put(request).await.map(drop).map_err(refused)
             }
-            Self::Etcd(client) => client.put(etcd_v3::PutRequest { key, value, lease: 0 }).await.map(drop).map_err(refused),
+            Self::Etcd(client) => client.put(etcd_v3::PutRequest::new(key, value)).await.map(drop).map_err(refused),
         }
     }
 
@@ -87,9 +110,9 @@ impl Connection {
             }
             Self::Grpc(_) => Err("batches are written through the client library".to_owned()),
             Self::Etcd(client) => {
-                let puts = rows.map(|(key, value)| etcd_v3::PutRequest { key, value, lease: 0 });
-                let success = puts.map(|put| etcd_v3::RequestOp { request_range: None, request_put: Some(put) }).collect();
-                client.txn(etcd_v3::TxnRequest { compare: Vec::new(), success }).await.map(drop).map_err(refused)
+                let puts = rows.map(|(key, value)| etcd_v3::PutRequest::new(key, value));
+                let success = puts.map(|put| etcd_v3::request_op::Request::RequestPut(put).into()).collect();
+                client.txn(etcd_v3::TxnRequest { success, ..Default::default() }).await.map(drop).map_err(refused)
             }
         }
     }
@@ -129,7 +152,7 @@ impl Connection {
                 }
             }
             Self::Etcd(client) => {
-                let request = etcd_v3::RangeRequest { key: start, range_end: end, limit: limit.into() };
+                let request = etcd_v3::RangeRequest { key: start, range_end: end, limit: limit.into(), ..Default::default() };
                 let answer = client.range(request).await.map_err(refused)?;
                 values.extend(answer.into_inner().kvs.into_iter().map(|row| row.value));
             }

@@ -26,7 +26,7 @@ use tonic::{Request, Response, Status};
 
 use crate::Failure;
 use crate::connection::etcd_v3::kv_server::{Kv, KvServer};
-use crate::connection::etcd_v3::{KeyValue, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use crate::connection::etcd_v3::{KeyValue, PutRequest, PutResponse, RangeRequest, RangeResponse};
 
 /// The size of the file. Writing wraps around when it is full.
 const FILE_BYTES: usize = 64 * 1024 * 1024;
@@ -170,14 +170,11 @@ fn commit(
 
 #[tonic::async_trait]
 impl Kv for Leader {
-    async fn txn(&self, _: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        Err(Status::unimplemented("the floor has no transactions"))
-    }
-
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let RangeRequest { key, limit, .. } = request.into_inner();
         let rows = usize::try_from(limit).unwrap_or_default().max(1);
-        Ok(Response::new(RangeResponse { kvs: vec![KeyValue { mod_revision: 0, key, value: self.value.clone() }; rows] }))
+        let kvs = vec![KeyValue { key, value: self.value.clone(), ..Default::default() }; rows];
+        Ok(Response::new(RangeResponse { kvs, ..Default::default() }))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
@@ -186,7 +183,7 @@ impl Kv for Leader {
         let gone = "the file or both followers are gone";
         self.puts.send(put).await.map_err(|_| Status::unavailable(gone))?;
         written.await.map_err(|_| Status::unavailable(gone))?;
-        Ok(Response::new(PutResponse {}))
+        Ok(Response::new(PutResponse::default()))
     }
 }
 

@@ -13,8 +13,11 @@ use kontiki::{Bytes, Client, ClientOptions, ReadLevel, ScanOptions, WriteBatch};
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
+use crate::connection::etcd_v3::compare::{CompareTarget, TargetUnion};
 use crate::connection::etcd_v3::kv_client::KvClient;
-use crate::connection::etcd_v3::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use crate::connection::etcd_v3::request_op::Request;
+use crate::connection::etcd_v3::response_op::Response;
+use crate::connection::etcd_v3::{Compare, PutRequest, RangeRequest, TxnRequest};
 use crate::connection::{Connection, channel};
 use crate::etcd::{Etcd, EtcdServers, HOW_TO_INSTALL};
 use crate::figure::Spread;
@@ -87,16 +90,18 @@ impl Bank {
                 })
                 .await?),
             Self::Etcd(etcd) => loop {
-                let get = |key| RequestOp { request_range: Some(RangeRequest { key, ..Default::default() }), request_put: None };
+                let get = |key| Request::RequestRange(RangeRequest { key, ..Default::default() }).into();
                 let read =
-                    etcd.txn(TxnRequest { compare: vec![], success: accounts.clone().map(get).into() }).await?.into_inner();
+                    etcd.txn(TxnRequest { success: accounts.clone().map(get).into(), ..Default::default() }).await?.into_inner();
                 let mut write = TxnRequest::default();
-                for (row, amount) in read.responses.into_iter().filter_map(|one| one.response_range?.kvs.pop()).zip([-1, 1]) {
-                    write.compare.push(Compare { target: 2, key: row.key.clone(), mod_revision: Some(row.mod_revision) });
-                    write.success.push(RequestOp {
-                        request_put: Some(PutRequest { key: row.key, value: plus(&row.value, amount), lease: 0 }),
-                        request_range: None,
-                    });
+                let rows = read.responses.into_iter().filter_map(|one| match one.response? {
+                    Response::ResponseRange(mut range) => range.kvs.pop(),
+                    _ => None,
+                });
+                for (row, amount) in rows.zip([-1, 1]) {
+                    let (target, target_union) = (CompareTarget::Mod.into(), Some(TargetUnion::ModRevision(row.mod_revision)));
+                    write.compare.push(Compare { target, key: row.key.clone(), target_union, ..Default::default() });
+                    write.success.push(Request::RequestPut(PutRequest::new(row.key, plus(&row.value, amount))).into());
                 }
                 if etcd.txn(write).await?.into_inner().succeeded {
                     return Ok(());
@@ -109,7 +114,7 @@ impl Bank {
         let balances: Vec<i64> = match self.clone() {
             Self::Kontiki(client) => client.scan(ScanOptions::all()).map_ok(|row| balance(&row.value)).try_collect().await?,
             Self::Etcd(mut etcd) => {
-                let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), limit: 0 };
+                let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
                 etcd.range(all).await?.into_inner().kvs.iter().map(|row| balance(&row.value)).collect()
             }
         };

@@ -15,6 +15,7 @@ use super::Outcome;
 use super::store::Link;
 use super::writers::{stamp, stamp_of};
 use crate::connection::etcd_v3::watch_client::WatchClient;
+use crate::connection::etcd_v3::watch_request::RequestUnion;
 use crate::connection::etcd_v3::{WatchCreateRequest, WatchRequest};
 
 /// A watch stream that yields the timestamps of each message's events.
@@ -39,7 +40,11 @@ pub(super) async fn feeds(link: &Link, prefixes: Vec<String>) -> Outcome<Vec<Fee
         }
         Link::Etcd(channel) => {
             let create = |prefix: &String| WatchRequest {
-                create_request: Some(WatchCreateRequest { key: prefix.clone().into(), range_end: end_of(prefix) }),
+                request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
+                    key: prefix.clone().into(),
+                    range_end: end_of(prefix),
+                    ..Default::default()
+                })),
             };
             let requests = stream::iter(prefixes.iter().map(create).collect::<Vec<_>>()).chain(stream::pending());
             let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);

@@ -45,9 +45,9 @@ async fn grant(link: &Link, key: String, seconds: u32) -> Outcome<Granted> {
             Ok(Granted::Kontiki(lease))
         }
         Link::Etcd(channel) => {
-            let asked = LeaseGrantRequest { ttl: seconds.into() };
+            let asked = LeaseGrantRequest { ttl: seconds.into(), id: 0 };
             let lease = LeaseClient::new(channel.clone()).lease_grant(asked).await?.into_inner().id;
-            KvClient::new(channel.clone()).put(PutRequest { key: key.into(), value, lease }).await?;
+            KvClient::new(channel.clone()).put(PutRequest { lease, ..PutRequest::new(key.into(), value) }).await?;
             Ok(Granted::Etcd(lease))
         }
     }
@@ -113,8 +113,11 @@ pub(super) async fn lock(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>>
             per_second(plan, async || Ok(lock.acquire().await?.release().await?)).await?
         }
         Link::Etcd(channel) => {
-            let lease =
-                LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { ttl: SESSION_SECONDS }).await?.into_inner().id;
+            let lease = LeaseClient::new(channel.clone())
+                .lease_grant(LeaseGrantRequest { ttl: SESSION_SECONDS, id: 0 })
+                .await?
+                .into_inner()
+                .id;
             let mut locks = LockClient::new(channel);
             let turn = async || {
                 let key = locks.lock(LockRequest { name: "lock".into(), lease }).await?.into_inner().key;
