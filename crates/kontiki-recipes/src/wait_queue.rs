@@ -85,7 +85,7 @@ pub(crate) struct Candidate {
 
 impl std::fmt::Debug for Candidate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Place").field("number", &self.version.0).field("lease", &self.guard.lease).finish()
+        f.debug_struct("Candidate").field("number", &self.version.0).field("lease", &self.guard.lease).finish()
     }
 }
 
