@@ -24,6 +24,8 @@ const OPERATIONS: [Operation; 2] = [Operation::Get, Operation::Put];
 const TRACED_KEYS: u64 = 20_000;
 /// The rate at which latencies are measured, as a fraction of the peak rate.
 const LOAD_SHARE: f64 = 0.3;
+/// Twice the number of bytes that a background check reads in a second.
+const TWICE_THE_PACE: u64 = 2 << 20;
 const CONSOLE_PARTITIONS: u16 = 200;
 const CONSOLE_PAGES: [&str; 9] =
     ["overview", "nodes", "partitions", "slow", "keys", "leases", "transactions", "namespaces", "audit"];
@@ -78,8 +80,8 @@ fn start_collector(tasks: &mut JoinSet<()>, batches: Arc<AtomicU64>) -> Result<S
     Ok(url)
 }
 
-/// Compares the latency of calls during a background check with that between checks. With a period of a second, a check is always in
-/// progress, at the same pace as with the default period.
+/// Compares the latency of calls during a background check with that between checks. The period is shorter than a round
+/// takes, so a check is always in progress, at the same pace as with the default period.
 pub(super) async fn checks(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     let (mut cluster, keyspace) = filled_cluster(run).await?;
     let (library, mut figures, mut rates) = (cluster.library(), Vec::new(), Vec::new());
@@ -98,11 +100,13 @@ pub(super) async fn checks(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     for operation in OPERATIONS {
         rates.push(LOAD_SHARE * rate(&run.turn(&library, &keyspace, operation, 0).run().await?)?);
     }
+    // A much shorter period would also shorten the spans, each of which costs two log entries.
+    let period = format!("{}s", (bytes / TWICE_THE_PACE).max(1));
     // For each operation, the 99th percentiles of all turns without a check, and of those with one.
     let mut latencies: [[Vec<f64>; 2]; 2] = Default::default();
     for round in 1..=run.plan.rounds {
         for at in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
-            cluster.restart_with(run, &[FLAGS[0], FLAGS[1], "--check-period", ["off", "1s"][at]]).await?;
+            cluster.restart_with(run, &[FLAGS[0], FLAGS[1], "--check-period", ["off", &period][at]]).await?;
             page_cache::load(&cluster.tables())?;
             for ((operation, asked), latencies) in OPERATIONS.into_iter().zip(&rates).zip(&mut latencies) {
                 let turn = run.turn(&library, &keyspace, operation, 2 * round + at as u64);
