@@ -409,7 +409,7 @@ impl Groups {
         self.disk.read(ReadKind::Other, read).await
     }
 
-    /// Returns how many bytes a replica check in the background reads at a time: 256 KiB, and much less in a simulation.
+    /// Returns the unit of the pages that a replica check reads: 256 KiB, and much less in a simulation.
     pub fn check_page_bytes(&self) -> u32 {
         32 * self.disk.keys_per_survey_step().min(1 << 16) as u32
     }

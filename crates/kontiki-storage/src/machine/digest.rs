@@ -31,6 +31,17 @@ impl Export {
     /// Returns the digest of the records between two [positions](kontiki_types::check). The page ends early once `bytes_max`
     /// bytes have been read. The first page also covers the descriptor, the clock and the GC horizon.
     pub fn digest(&self, from: &[u8], to: &[u8], bytes_max: usize) -> Result<Digest, Fault> {
+        self.digest_with_progress(from, to, bytes_max, |_| {})
+    }
+
+    /// Like [`Export::digest`], but calls `progress` after each record, with the number of bytes that the digest covers so far.
+    pub fn digest_with_progress(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        bytes_max: usize,
+        mut progress: impl FnMut(u64),
+    ) -> Result<Digest, Fault> {
         let (mut checksum, mut digest) = (crc32fast::Hasher::new(), Digest::default());
         if from.is_empty() {
             let header = self.header();
@@ -42,6 +53,7 @@ impl Export {
             checksum.update(record);
             digest.records += 1;
             digest.bytes += (key.len() + record.len()) as u64;
+            progress(digest.bytes);
         })?;
         (digest.to, digest.checksum) = (to, checksum.finalize());
         Ok(digest)

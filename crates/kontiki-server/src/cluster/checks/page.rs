@@ -13,6 +13,12 @@ use crate::state::this_node::ThisNode;
 const SAVED_PREFIX: &str = "check-";
 /// The number of saved pages that a node keeps.
 const SAVED_MAX: usize = 8;
+/// The maximum size of a page in the background. Larger pages raise the 99th percentile of calls on a machine with few processors.
+pub(super) const BACKGROUND_PAGE_BYTES: u32 = 64 * 1024;
+/// The other replicas may read this many times as much as the first, because they may have compacted less.
+pub(super) const SLACK: u32 = 4;
+/// The number of bytes after which the reading thread yields the processor.
+const YIELD_EVERY_BYTES: u64 = 2 * 1024;
 /// The start of the reply of a replica whose files are intact, but hold a malformed record.
 pub(super) const MALFORMED_RECORD: &str = "a record is wrong";
 
@@ -41,7 +47,7 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
                         Err(error) => tracing::warn!(%partition, %error, "the span that differs cannot be saved"),
                     }
                 }
-                export.digest(from, to, *bytes_max as usize)
+                export.digest_with_progress(from, to, *bytes_max as usize, yielder(*bytes_max))
             };
             groups.read_blocking(read).await?
         }
@@ -60,6 +66,21 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
             }))
         }
         Err(fault) => Err(CallError::unavailable(format!("{node} cannot read its replica of {partition}: {fault}"))),
+    }
+}
+
+/// Returns a function that lets other threads run now and then, given the number of bytes read. Otherwise the scheduler would
+/// keep a client's call waiting until the whole page is read.
+///
+/// The large pages of a check on request do not yield. On a saturated machine every yield takes milliseconds, and they would time
+/// out.
+fn yielder(bytes_max: u32) -> impl FnMut(u64) {
+    let mut next = if bytes_max <= BACKGROUND_PAGE_BYTES * SLACK { YIELD_EVERY_BYTES } else { u64::MAX };
+    move |bytes| {
+        if bytes >= next {
+            std::thread::yield_now();
+            next = bytes + YIELD_EVERY_BYTES;
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use kontiki_types::check::{CheckState, CheckedSpan, Finding, PageReply, PageRequ
 use kontiki_types::{Bytes, CallError, Descriptor, Replica, Role};
 use tokio::time::{Instant, sleep};
 
-use super::page::MALFORMED_RECORD;
+use super::page::{BACKGROUND_PAGE_BYTES, MALFORMED_RECORD, SLACK};
 use super::verdict::{Verdict, compare};
 use crate::state::this_node::ThisNode;
 
@@ -23,14 +23,14 @@ use crate::state::this_node::ThisNode;
 const PAGE_WITHIN: Duration = Duration::from_secs(2);
 /// The pause between two pages in the background.
 pub(super) const PAGE_PAUSE: Duration = Duration::from_millis(60);
-/// The other replicas may read this many times as much as the first, because they may have compacted less.
-const SLACK: u32 = 4;
 
 /// How fast a check reads.
 #[derive(Clone, Copy)]
 pub(crate) struct Pace {
     /// The size of a page, as a multiple of the node's unit of 256 KiB.
     page_units: u32,
+    /// The maximum size of a page.
+    page_bytes_max: u32,
     /// The pause between two pages.
     pause: Duration,
     /// The time after which no further page is begun.
@@ -40,9 +40,15 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// About 4 MiB a second, in spans of 100 MiB. A short period has shorter spans, so that one partition cannot use it up.
+    /// About 1 MiB a second, in spans of 25 MiB. A short period has shorter spans, so that one partition cannot use it up.
     pub(super) fn in_background(period: Duration) -> Self {
-        Self { page_units: 1, pause: PAGE_PAUSE, time: (period / 8).min(Duration::from_secs(25)), page_within: PAGE_WITHIN }
+        Self {
+            page_units: 1,
+            page_bytes_max: BACKGROUND_PAGE_BYTES,
+            pause: PAGE_PAUSE,
+            time: (period / 8).min(Duration::from_secs(25)),
+            page_within: PAGE_WITHIN,
+        }
     }
 
     /// As fast as possible, for a caller that waits at most `timeout`. A page times out before the caller does, so that the
@@ -50,6 +56,7 @@ impl Pace {
     pub(crate) fn on_request(timeout: Duration) -> Self {
         Self {
             page_units: 4,
+            page_bytes_max: u32::MAX,
             pause: Duration::ZERO,
             time: (timeout / 4).min(Duration::from_millis(500)),
             page_within: (timeout / 10 * 7).min(PAGE_WITHIN),
@@ -72,7 +79,7 @@ struct Comparison<'a> {
 pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pace) -> Result<CheckedSpan, CallError> {
     let stopped = || CallError::unavailable(format!("{} has stopped", this.node()));
     let (descriptor, until) = (group.descriptor(), Instant::now() + pace.time);
-    let page_bytes = this.groups().ok_or_else(stopped)?.check_page_bytes() * pace.page_units;
+    let page_bytes = pace.page_bytes_max.min(this.groups().ok_or_else(stopped)?.check_page_bytes() * pace.page_units);
     let mut replicas: Vec<_> = descriptor.replicas.iter().filter(|replica| replica.role == Role::Voter).copied().collect();
     if replicas.is_empty() {
         return Err(CallError::unavailable(format!("all replicas of {} are being moved", descriptor.id)));
