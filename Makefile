@@ -78,10 +78,11 @@ test-quick: setup ## The unit tests of the libraries (the section [quick] of tes
 upgrade: setup ## From each released program to this one, node by node, under load, and back (builds each once; RELEASES=COMMIT for one)
 	$(CARGO) build $(LOCKED) --workspace --all-targets
 	for commit in $(RELEASES); do \
-	    released=$$(scripts/released "$$commit"); \
+	    released=$$(KEEP_BUILD=1 scripts/released "$$commit"); \
 	    $(CALM_DISK); \
 	    KONTIKI_RELEASED=$$released $(CARGO) test $(LOCKED) --workspace --test integration -- --ignored --nocapture released::upgrade released::closing; \
 	done
+	rm -rf "$${CARGO_TARGET_DIR:-target}/released/build"
 
 sim: setup ## One simulated cluster from a seed, its story and its verdict: make sim SEED=7 (ARGS="--log kontiki=debug" and more: sim run --help)
 	$(CARGO) build $(LOCKED) --workspace --all-targets # as for the tests
