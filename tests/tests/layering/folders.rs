@@ -20,7 +20,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
     ("kontiki-raft", &["upkeep", "node", "replica", "adapter", "snapshot", "log", "base"]),
     (
         "kontiki-recipes",
-        &["table", "queue", "registry", "watched", "election", "lock", "line", "live", "mirror", "tenancy", "calls"],
+        &["table", "queue", "registry", "watched", "election", "lock", "wait_queue", "live", "mirror", "lease_guard", "calls"],
     ),
     (
         "kontiki-server",
