@@ -285,7 +285,7 @@ pub trait Endpoint: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(CallError::unavailable("this node does not support replica checks"))))
     }
 
-    /// Gives the node in this process the report on a call of its embedded client that has needed several attempts.
+    /// Passes a report to the node in this process. The node's embedded client uses this after a call that needed retries.
     #[doc(hidden)]
     fn report_retries(&self, _report: CallReport) {}
 

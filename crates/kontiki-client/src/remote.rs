@@ -330,7 +330,8 @@ impl Remote {
             let until = self.deadline.unwrap_or_else(|| since + timeout);
             let in_flight = self.node.pipeline.enter();
             let mut question = question;
-            // The explanation of a call arrives in its metadata, which a call on the stream does not have.
+            // A call that asks for an explanation (timing reports) must be unary. The explanation arrives in gRPC metadata, which
+            // a call on the stream does not have.
             if in_flight.is_concurrent && !kontiki_observe::is_explaining() {
                 let context = CallContext { on_behalf: self.on_behalf.clone(), traceparent: kontiki_observe::traceparent() };
                 let bytes = question.encoded_len() + context.size_bytes();

@@ -62,8 +62,8 @@ use crate::options::ClientOptions;
 /// The number of consecutive redirects (a leader hint or a new partition map) that are followed immediately. After that, the
 /// router backs off as after a failure, because two nodes may point at each other.
 const REDIRECTS_MAX: u32 = 3;
-/// A call refreshes the partition map after every this many attempts that found no node to serve it, because the nodes' addresses
-/// may have changed.
+/// Each time this many attempts have found no node to serve a call, the call refreshes the partition map, because the nodes'
+/// addresses may have changed.
 const FAILURES_PER_REFRESH: u32 = 3;
 /// How long the router waits beyond an attempt's timeout before it abandons the attempt itself. Each data transfer restarts that
 /// timeout.
@@ -281,7 +281,8 @@ impl Router {
         let answer = call.traced(target.partition, target.node, send(time));
         match limited(call, target.endpoint.as_ref(), time, answer, applies).await {
             Ok(answer) => {
-                // A read that any replica may serve can spend whole attempts on purpose, waiting for a later write.
+                // Do not report the retries of a read that any replica may serve. Such a read may use up whole attempts on
+                // purpose, while it waits for a later write.
                 if call.last_error.is_some() && aim != Aim::Any {
                     self.report_retries(call, target, since);
                 }

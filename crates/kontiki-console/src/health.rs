@@ -38,7 +38,7 @@ pub(crate) struct Partition {
     pub(crate) boundary: Option<BoundaryReason>,
     /// When the last complete replica check started, in ms since the Unix epoch.
     pub(crate) checked_ms: Option<u64>,
-    /// What a replica check has found. If keys are hidden, its span is empty and its detail is replaced.
+    /// What a replica check has found. If keys are hidden, the finding's `span` is empty and its `detail` is a placeholder.
     pub(crate) finding: Option<Finding>,
 }
 

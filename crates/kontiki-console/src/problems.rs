@@ -13,7 +13,7 @@ use crate::text;
 
 /// The maximum number of partitions that the description of one problem lists.
 const NAMED_MAX: usize = 8;
-/// The maximum number of findings that are described in full.
+/// The maximum number of failed replica checks that are described in full.
 const FINDINGS_MAX: usize = 3;
 
 pub(crate) struct Problems(Vec<(Tone, String, String)>);
@@ -66,7 +66,8 @@ impl Problems {
         }
     }
 
-    /// Describes the first findings in full. A damaged disk can cause one in every partition, so the others are only named.
+    /// Describes the most serious findings of replica checks in full. For the others it only lists the partitions, because a
+    /// damaged disk can cause a finding in every partition.
     fn of_findings(&mut self, health: &Health) {
         let tone = |finding: &Finding| if finding.replaced.is_empty() { Tone::Critical } else { Tone::Warning };
         let mut found: Vec<_> =

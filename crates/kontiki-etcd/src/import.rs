@@ -35,8 +35,8 @@ use crate::pb::etcdserverpb::{self as pb, RangeRequest, RangeResponse, WatchResp
 const RANGE: &str = "/etcdserverpb.KV/Range";
 /// The target size of one page read from etcd. The number of key-value pairs to request is estimated from the previous page.
 const PAGE_BYTES: usize = 8 * 1024 * 1024;
-/// The start is the number of key-value pairs requested for the first page, when their sizes are unknown. The end is the maximum
-/// for any page.
+/// How many key-value pairs to request per page. The first page uses the lower bound, because the sizes of the pairs are still
+/// unknown. No page exceeds the upper bound.
 const PAGE_PAIRS: std::ops::RangeInclusive<usize> = 16..=16 * 1024;
 /// The interval at which etcd's revision and leases are polled.
 const POLL_EVERY: Duration = Duration::from_secs(1);

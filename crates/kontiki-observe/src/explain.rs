@@ -1,5 +1,5 @@
-//! Collects the reports of the calls that a future makes. While the future is polled, nodes in this process add their reports
-//! directly, and clients ask remote nodes for theirs.
+//! Builds an explanation: the timing reports of all calls that a future makes. While the future is polled, nodes in this process
+//! add their reports directly, and clients ask remote nodes for theirs.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -16,14 +16,15 @@ use tracing::Span;
 
 use crate::trace::may_trace;
 
-/// The maximum number of reports in one explanation. Of more, the slowest are kept.
+/// The maximum number of reports in one explanation. If there are more, those with the longest durations are kept.
 const REPORTS_MAX: usize = 32;
 
 type Collector = Arc<Mutex<Vec<CallReport>>>;
 
 thread_local! {
     static COLLECTOR: RefCell<Option<Collector>> = const { RefCell::new(None) };
-    /// Whether `COLLECTOR` is set. A variable without a destructor is quicker to read.
+    /// Whether `COLLECTOR` is set. This is a separate flag because a thread-local variable without a destructor is quicker to
+    /// read.
     static IS_EXPLAINING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -33,8 +34,8 @@ thread_local! {
 pub struct Explanation {
     /// How long the whole future took.
     pub took: Duration,
-    /// The reports of the nodes that worked on the calls, in the order of their arrival. Of more than 32, the slowest are kept.
-    /// A node of an older release sends none.
+    /// The reports of the nodes that worked on the calls, in the order of their arrival. If there are more than 32, those with
+    /// the longest durations are kept. A node of an older release sends none.
     pub reports: Vec<CallReport>,
 }
 
@@ -50,7 +51,7 @@ impl fmt::Display for Explanation {
 
 /// Runs `work`, and also returns where its Kontiki calls spent their time. Tasks that `work` spawns are not included.
 ///
-/// Explained calls do not share a stream with other calls, so use this for single calls and not for a whole load.
+/// The calls that `work` makes bypass the multiplexed gRPC stream, so use this for single calls, not for a whole workload.
 pub async fn explained<F: Future>(work: F) -> (F::Output, Explanation) {
     let (since, collector) = (Instant::now(), Collector::default());
     let context = Inherited { collector: Some(collector.clone()), span: Span::none() };

@@ -6,8 +6,8 @@
 //!   trace       carries the context of a trace from one process to the next
 //! ```
 //!
-//! All three keep their context in thread-local variables, which are set only while a future is polled. So no function
-//! between the caller and the code that waits needs another argument.
+//! All three modules keep their context in thread-local variables, which are set only while a future is polled. The functions
+//! between the caller and the code that waits therefore need no extra argument to pass the context along.
 //!
 //! **Invariant:** a task inherits no context unless its future is wrapped in [`inherit`].
 

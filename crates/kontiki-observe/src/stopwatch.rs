@@ -1,8 +1,8 @@
 //! Divides the duration of a call among its stages.
 //!
-//! A call is slow because it waits, and a future that waits returns `Pending`. [`waiting`] then leaves the name of its stage in
-//! a thread-local variable, where the [`Stopwatch`] further up finds it. The clock is read only when the stage changes. The
-//! processor time between two waits is therefore counted with the earlier one.
+//! A call is slow because it waits, and a future that waits returns `Pending`. [`waiting`] then leaves the name of its stage in a
+//! thread-local variable, where the [`Stopwatch`] further up the call stack finds it. The clock is read only when the stage
+//! changes. The CPU time between two waits therefore counts towards the stage of the earlier wait.
 
 use std::cell::Cell;
 use std::fmt;
@@ -68,7 +68,7 @@ impl<F: Future, M: Fn()> Future for Marked<F, M> {
     }
 }
 
-/// Counts the time for which `work` waits as `stage`. Of nested stages, the outermost counts.
+/// Attributes the time that `work` spends waiting to `stage`. If stages are nested, the outermost one gets the time.
 #[inline]
 pub fn waiting<F: Future>(stage: Stage, work: F) -> impl Future<Output = F::Output> {
     Marked { work, mark: move || STAGE.set(stage) }
@@ -95,11 +95,11 @@ pub fn blocked<F: Future>(blocker: Option<Blocker>, work: F) -> impl Future<Outp
 
 /// Times the stages of one call.
 pub struct Stopwatch {
-    /// The stage in which the call waits, and since when. `None` until its first wait.
+    /// The stage in which the call is waiting, or `None` before its first wait. `since` is when that stage began.
     stage: Option<Stage>,
     since: Instant,
     queued_at: Option<Instant>,
-    /// What most calls do not need, because they have one stage and are not traced.
+    /// State that is allocated on demand. Most calls do not need it, because they have one stage and are not traced.
     rare: Option<Box<Rare>>,
 }
 

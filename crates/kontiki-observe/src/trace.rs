@@ -1,4 +1,4 @@
-//! Continues a trace across processes, with the W3C `traceparent` header. The libraries create `tracing` spans and do not
+//! Continues a trace across processes, with the W3C `traceparent` header. Kontiki's crates create `tracing` spans and do not
 //! depend on OpenTelemetry, so the application supplies the conversion between a span and that header.
 
 use std::sync::OnceLock;
@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use tracing::level_filters::LevelFilter;
 use tracing::{Span, debug_span};
 
-/// The target of all spans of calls. They have the level `DEBUG`.
+/// The `tracing` target of all spans that Kontiki creates for calls. These spans have the level `DEBUG`.
 pub const TRACE_TARGET: &str = "kontiki::trace";
 
 static PROPAGATOR: OnceLock<Box<dyn Propagator>> = OnceLock::new();
@@ -31,7 +31,7 @@ pub fn may_trace() -> bool {
     LevelFilter::current() >= LevelFilter::DEBUG
 }
 
-/// Returns the `traceparent` to send with a call that the current span makes.
+/// Returns the `traceparent` of the current span, to be sent with an outgoing call.
 #[inline]
 pub fn traceparent() -> Option<String> {
     PROPAGATOR.get()?.traceparent(&Span::current())
@@ -39,8 +39,9 @@ pub fn traceparent() -> Option<String> {
 
 /// Returns the span of a request that has arrived from the network, with the caller's `traceparent` if it has sent one.
 ///
-/// A subscriber that samples can tell the two cases apart before the span exists: only the span of a request that its caller
-/// has sampled has the field `traceparent`. A request that its caller has decided not to sample gets no span.
+/// The span has the field `traceparent` only if the caller has sampled the request. A subscriber can therefore recognise such
+/// requests, and make its own sampling decision, before the span is created. If the caller has decided not to sample the request,
+/// there is no span.
 pub fn request_span(method: &'static str, traceparent: Option<&str>) -> Span {
     match traceparent.and_then(|header| Some((header, is_sampled(header)?))) {
         None => debug_span!(target: TRACE_TARGET, parent: None, "request", method),

@@ -26,7 +26,7 @@ const ROUNDS_TO_CHANGE: u32 = 5;
 const ROUNDS_TO_FORGET: u32 = 30;
 /// The number of rounds to wait for the first measurements after a split or merge.
 const ROUNDS_TO_AWAIT: u32 = 10;
-/// The cluster's total load counts as changed when it deviates from the smoothed total by more than that total divided by this.
+/// The cluster's total load counts as changed when it deviates from the smoothed total by more than `total / SUM_SLACK_PARTS`.
 const SUM_SLACK_PARTS: u128 = 16;
 /// The smoothed share of load to the left of a split key is updated once the measured share differs by more than this many
 /// percentage points.

@@ -4,7 +4,8 @@
 //! From `Level::FEW_PARTITIONS` on, an `Auto` limit is *adaptive*: it scales with the nodes' disks and cores. This keeps
 //! partitions few, because each additional partition makes write batches smaller and transactions more expensive. The `merges`
 //! module says how far below the limits two neighbours must be to be merged. The table lists the triggers of a split. "A node's
-//! mean" is the mean data per node, and a quarter of it replaces the half if some disk is more than half full.
+//! mean" is the mean amount of data per node. If some disk is more than half full, the threshold is a quarter of that mean
+//! instead of half.
 //!
 //! ```text
 //!   size    stored bytes above 16 GiB, or above an eighth of the smallest disk
@@ -14,8 +15,8 @@
 //!           applying takes 600 ms/s
 //! ```
 //!
-//! Any other limit is *fixed*. A fixed size limit counts only the newest versions, and a fixed load limit includes the cost of
-//! Raft log entries.
+//! A limit that is not adaptive is *fixed*. A fixed size limit counts only the newest versions, and a fixed load limit includes
+//! the cost of Raft log entries.
 //!
 //! ```text
 //!   load   0 ── merged ── counts for balancing ── may be split to even out nodes ── hot

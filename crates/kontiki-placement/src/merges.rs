@@ -47,7 +47,7 @@ fn belong_together(view: &View, left: &Descriptor, right: &Descriptor, total_us:
     let (limits, hot_us) = (of_left.limits, of_left.limits.least_hot_us);
     let is_cold = if view.has_adaptive_load() {
         // A split by load requires a second host, a cluster-wide load of at least `hot_us`, and a quarter of `hot_us` in the
-        // partition. Merge only if one of these is far from being met.
+        // partition. Merge only if the merged partition would be far from meeting at least one of these conditions.
         let keeps_its_leader = !view.has_several_hosts() || total_us <= hot_us / 2 || joint(peak_us) <= hot_us / 8;
         keeps_its_leader && joint(|class| class.peak_apply_us.max(class.apply_us)) <= APPLY_US / 2
     } else {

@@ -24,8 +24,8 @@ pub fn is_busy(usage: &Usage) -> bool {
     usage.load_us >= BUSY_US
 }
 
-/// Returns the next namespace boundary to split at. It is the first boundary that separates other namespaces in the same
-/// partition from a namespace that is large, stays busy or already contains a split.
+/// Returns the next namespace boundary to split at. A namespace needs its own partition if it is large, stays busy or already
+/// contains a split. The result is the first boundary between such a namespace and other namespaces in the same partition.
 pub fn next_cut(
     map: &PartitionMap,
     table: &Namespaces,

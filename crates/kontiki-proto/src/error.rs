@@ -38,8 +38,8 @@ const DETAIL_BYTES_MAX: usize = 3 * 1024;
 /// The maximum size of a status message in bytes. Like the details, it is sent in a header of limited size, where
 /// percent-encoding may treble its length.
 const MESSAGE_BYTES_MAX: usize = 1024;
-/// The number of bytes of a large key that are kept in the error details of a rejected atomic add. The key cannot be dropped like
-/// that of a failed condition, because the caller has no position in the request to find it by.
+/// The number of bytes of a large key that are kept in the error details of a rejected atomic add. The key of a failed condition
+/// can be dropped, because the caller finds it by the condition's index. A rejected add has no such index.
 const ADD_KEY_BYTES_MAX: usize = 2 * 1024;
 /// The retry delay in ms for an overload error that carries no delay, such as one from a proxy or HTTP/2's ENHANCE_YOUR_CALM.
 const RETRY_AFTER_MS: u64 = 100;
@@ -113,7 +113,8 @@ fn status(error: &CallError, keys: Keys) -> Status {
     }
     let mut info = pb::ErrorInfo { reason: reason.to_owned(), domain: DOMAIN.to_owned(), metadata: Default::default() };
     if let CallError::Reject(Reject::ConditionFailed { index: Reject::LEASE_INDEX, .. }) = error {
-        // Released clients expect `reason` to be that of a failed condition, so the ended lease is reported in the metadata.
+        // Clients of earlier releases expect `reason` to be that of a failed condition, so use the metadata to say that a lease
+        // has expired or been revoked.
         info.metadata.insert("cause".to_owned(), "LEASE_ENDED".to_owned());
     }
     let mut details = vec![packed(STATUS_INFO_URL, &info), packed(DETAIL_URL, &detail)];

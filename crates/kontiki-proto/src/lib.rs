@@ -26,7 +26,7 @@ pub const CALLER_METADATA: &str = "kontiki-caller-bin";
 /// `grpc-timeout`, it excludes the time on the network. A node sends progress reports to a client that sets it.
 pub const ATTEMPT_METADATA: &str = "kontiki-attempt-ms";
 
-/// The metadata key with which a request asks for an explanation. Its value does not matter.
+/// The metadata key with which a request asks for an explanation of where the call spent its time. Its value does not matter.
 pub const EXPLAIN_METADATA: &str = "kontiki-explain";
 
 /// The metadata key for the explanation in a response or an error. Its value is an encoded `v1::Explanation`.

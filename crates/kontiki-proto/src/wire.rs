@@ -198,10 +198,11 @@ impl Lists<'_> {
                     let inner = Self { parts: &self.schema.types[at], ..self };
                     usize::from(part.is_list) + inner.count_within(payload, depth.checked_sub(1).ok_or(Malformed)?)?
                 }
-                // The decoder parses a map entry whatever its wire type is, so it would see different fields than are counted
-                // here.
+                // Reject a message field that is not length-delimited. The decoder parses a map entry whatever its wire type is,
+                // so it would see different fields than are counted here.
                 (Content::Message(_), None) => return Err(Malformed),
-                // A packed list of varints. Each ends with a byte whose top bit is clear.
+                // A packed list of varints. Each varint ends with a byte whose top bit is clear, so the list must end with one
+                // too.
                 (Content::Number, Some([.., 0x80..=0xff])) => return Err(Malformed),
                 (Content::Number, Some(packed)) => packed.iter().filter(|byte| **byte < 0x80).count(),
                 (Content::Number | Content::Bytes, _) => 1,

@@ -1,5 +1,6 @@
-//! A background task that keeps the partition map of a remote client up to date. A client whose calls all succeed never learns of
-//! new members otherwise. If it had connected to a one-node cluster, it would know no other node when that node fails.
+//! A background task that keeps the partition map of a remote client up to date. Without this task, a client whose calls all
+//! succeed would never learn of new members. If such a client had connected to a one-node cluster, it would know no other node
+//! when the first one fails.
 
 use std::sync::Weak;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Passes the current trace and the request for an explanation on to a node, and fetches a node's slow calls.
+//! Sends the current trace context to a node, asks the node to explain where a call spent its time, and fetches a node's slow
+//! calls.
 
 use std::time::Duration;
 

@@ -17,8 +17,8 @@ pub(super) struct Silence {
     /// The length of silence after which the node counts as unreachable. A connection with an unanswered ping is closed
     /// after the same time.
     pub(super) lasts_max: Duration,
-    /// The value of `Activity::reads` and the time when the first unanswered call started, among the calls since the node last
-    /// sent data.
+    /// The start of the earliest call that has gone unanswered since the node last sent data: the value of `Activity::reads` at
+    /// that moment, and the time.
     first: Mutex<Option<(u64, Instant)>>,
 }
 

@@ -47,7 +47,7 @@ pub(crate) struct Call {
     before_redirect: Option<Box<CallError>>,
     /// Whether an attempt so far may have been applied.
     pub(super) may_be_applied: bool,
-    /// The name of a call that reads or writes data, and its span if it is traced.
+    /// The name of the operation, set only if the call reads or writes data. `span` is set if such a call is also traced.
     pub(super) operation: Option<&'static str>,
     pub(super) span: Option<Box<CallSpan>>,
 }
@@ -101,8 +101,8 @@ impl Call {
     }
 
     /// Records that the partition is congested: it has kept this call waiting for `waited` without accepting the write. An
-    /// attempt will then need about its whole timeout, and at least as long as that wait. The reserve is limited to half of the
-    /// call's timeout, so that the first half is always used.
+    /// attempt will then need about its whole timeout, and at least as long as that wait. That time becomes `reserve`, but at
+    /// most half of the call's timeout, so that the write can always be sent during the first half.
     pub(super) fn note_congestion(&mut self, waited: Duration, attempt_timeout: Duration) {
         let attempt = attempt_timeout.min(self.timeout / 4) + self.allowance;
         self.reserve = self.reserve.max(attempt).max(waited).min(self.timeout / 2);
@@ -114,7 +114,7 @@ impl Call {
         if self.reserve.is_zero() || self.may_be_applied || self.left() >= self.reserve {
             return Ok(());
         }
-        // A redirect does not explain why the call ends here.
+        // Report the error that preceded the latest redirects, because a redirect does not explain why the call ends here.
         self.last_error = self.before_redirect.take().or(self.last_error.take());
         if self.last_error.is_none() {
             self.note_error(CallError::unavailable("opening a session left too little time for the write"));
@@ -165,7 +165,7 @@ impl Call {
     /// Returns the error for a passed deadline. It is ambiguous if any attempt may have been applied. Otherwise the request
     /// was definitely not applied.
     pub(super) fn expired(&self) -> CallError {
-        // A sub-call's timeout is what was left of its parent's, to the nanosecond.
+        // Round up to whole ms for the message, because a sub-call's timeout is its parent's remaining time, to the nanosecond.
         let timeout = Duration::from_millis(self.timeout.as_micros().div_ceil(1000).try_into().unwrap_or(u64::MAX));
         let attempts = self.attempts;
         let reason = format!("no answer within {timeout:?}, after {attempts} attempts; the last: {}", self.last());
@@ -198,7 +198,8 @@ impl Call {
     /// leaves the outcome ambiguous.
     ///
     /// The exception is a rejection from evaluating the request itself, such as a failed condition. The partition looks up a
-    /// retry in its session table first, so it would have returned the earlier attempt's reply instead.
+    /// retry in its session table first: if an earlier attempt had been applied, the partition would have returned that attempt's
+    /// reply. Such a rejection therefore proves that no attempt was applied, and is returned unchanged.
     pub(super) fn final_error(&self, error: CallError) -> CallError {
         let answers_all = match &error {
             CallError::Reject(Reject::ConditionFailed { .. } | Reject::SessionConflict { .. }) => true,

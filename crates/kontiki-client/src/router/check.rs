@@ -13,8 +13,9 @@ use tokio::time::Instant;
 use super::{Aim, Call, Failure, Location, Router, Target};
 
 impl Router {
-    /// Checks one span of the partition that holds `key`, and returns that partition's descriptor with the result. The span begins
-    /// at the position in `resume` if that belongs to the same range, and otherwise at the start of the partition.
+    /// Checks one span of the partition that holds `key`, and returns that partition's descriptor with the result. The span
+    /// begins at the position in `resume` if the route in `resume` has the partition's id and current range epoch. Otherwise it
+    /// begins at the start of the partition.
     pub(crate) async fn check_span(
         &self,
         key: &[u8],
@@ -24,7 +25,8 @@ impl Router {
         self.await_level(Level::REPLICA_CHECKS, "replica checks", &mut call).await?;
         let place =
             |map: &PartitionMap| map.index_of(key).map_or(Location::Nowhere, |at| Location::At(at, map.partitions[at].clone()));
-        // The last attempts have little time, or go to followers. The error of the longest attempt names the replica that is missing.
+        // If the call fails as unavailable, return the error of its longest attempt, which names the missing replica. The last
+        // attempts say less, because they have little time or go to followers.
         let clearest: Arc<Mutex<Option<(Duration, CallError)>>> = Arc::default();
         let send = |target: &Target, descriptor: Descriptor, time| {
             let is_same = |route: &Route| (route.partition, route.epoch.bounds) == (descriptor.id, descriptor.epoch.bounds);

@@ -1,4 +1,4 @@
-//! The spans of a call and of its attempts, and the report on a call that has needed several attempts.
+//! Creates the tracing spans of a call and of its attempts, and reports the time that a call has spent on failed attempts.
 
 use futures::FutureExt as _;
 use kontiki_observe::{TRACE_TARGET, may_trace};
@@ -49,7 +49,7 @@ impl Call {
 
 #[cold]
 fn in_attempt<T: 'static>(call: &Span, partition: PartitionId, node: NodeId, answer: Answer<T>) -> Answer<T> {
-    // A subscriber that samples decides by the current span.
+    // Create the span inside the call's span, because a subscriber bases its sampling decision on the current span.
     let span = call.in_scope(|| debug_span!(target: TRACE_TARGET, "attempt", %partition, %node, error = tracing::field::Empty));
     let failed = span.clone();
     let note_error = move |result: &Result<T, CallError>| {
@@ -60,14 +60,14 @@ fn in_attempt<T: 'static>(call: &Span, partition: PartitionId, node: NodeId, ans
     answer.inspect(note_error).instrument(span).boxed()
 }
 
-/// Returns the name of an error's kind. Its message may contain keys.
+/// Returns the name of an error's kind. Spans and reports use it instead of the error's message, which may contain keys.
 fn kind_of(error: &CallError) -> &'static str {
     Error::from(error.clone()).kind().name()
 }
 
 impl Router {
-    /// Reports the time that a call has lost before its last attempt, which began at `since`. The node that has served that
-    /// attempt reports on the rest.
+    /// Reports the time that a call spent before its last attempt, which began at `since`. The node that served the last attempt
+    /// reports the stages of that attempt separately.
     #[cold]
     pub(super) fn report_retries(&self, call: &Call, target: &Target, since: Instant) {
         let (Some(operation), Some(error), Some((_, node))) = (call.operation, call.last_error.as_deref(), call.last_target)

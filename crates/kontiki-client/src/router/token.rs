@@ -21,8 +21,9 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Returns whether it is enough for a replica of `partition` to reach the token's version for that partition.
 ///
-/// Unknown partitions with no higher version in the token do not matter. After a split, the child's versions are above the
-/// parent's clock at the split, so a replica of the parent that has reached such a version has applied the split.
+/// A partition that is in the token but not in the map matters only if its version in the token is higher than that of
+/// `partition`. After a split, the child's versions are above the parent's clock at the split, so a replica of the parent that
+/// has reached such a version has applied the split.
 pub(super) fn suffices(token: &Token, view: &View, partition: PartitionId) -> bool {
     let (own, partitions) = (token.at(partition), &view.map.partitions);
     // Fast path: until the first split or merge, partition ids are consecutive in key order.

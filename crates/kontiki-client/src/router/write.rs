@@ -125,8 +125,9 @@ impl Router {
         let (begin, since) = (self.sessions.begin((target.partition, namespace), open), Instant::now());
         match Box::pin(tokio::time::timeout_at(call.deadline, begin)).await {
             Ok(ticket) => {
-                // Opening a session takes one commit, so the write would take as long again. A slow failure may only mean that
-                // the leader has died, which is no reason to hold back a small write.
+                // A session that is slow to open indicates congestion: opening takes one commit, so the write would take as long
+                // again. If opening was slow and failed, the leader may simply have died, so that counts as congestion only for a
+                // large write.
                 if since.elapsed() >= self.attempt_timeout / 2 && (ticket.is_ok() || !call.allowance.is_zero()) {
                     call.note_congestion(since.elapsed(), self.attempt_timeout);
                 }

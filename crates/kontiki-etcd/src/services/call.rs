@@ -135,7 +135,7 @@ impl Call {
     /// Waits until the node's memory budget has room for the response to a multi-key range read.
     pub(super) async fn reserve_list(&self, is_serializable: bool) -> Result<(), Status> {
         // Without a leader, linearizable range reads hold their memory reservations until they time out. Serializable reads must
-        // still be served, so they skip the reservation.
+        // still be served, so they skip the reservation while there is no leader.
         let is_exempt = is_serializable && self.store.leader.borrow().is_none();
         let Some(meter) = self.meter.as_ref().filter(|_| !is_exempt) else { return Ok(()) };
         timeout(SCAN_TIMEOUT, meter.reserve_list()).await.map_err(|_| too_many_requests())

@@ -57,8 +57,8 @@ impl Watcher {
         self.range.contains(&event.pair.key) && !self.asked.filters.contains(&filter.into())
     }
 
-    /// Returns whether a progress notification for revision `upto` may be sent. It may not if a client that resumes from it would
-    /// receive events from before the watcher's start revision.
+    /// Returns whether a progress notification for revision `upto` may be sent. The result is `false` if a client that resumes
+    /// from that notification would receive events from before the watcher's start revision.
     fn has_begun_at(&self, upto: Revision) -> bool {
         upto >= self.start - Revision::from(self.asked.start_revision == 0)
     }
@@ -325,8 +325,8 @@ async fn history(call: &Call, asked: History) -> Result<Result<(Revision, Vec<It
     let (store, from, has_all) = (&call.store, asked.from, Freshness::AtLeast(asked.upto));
     match store.ask(&store.client, pinned::Call::Query(Query::History(asked), has_all), None).await {
         Ok(Answer { body: Ok(Body::Events(events, reached)), .. }) => Ok(Ok((reached, by_revision(events)))),
-        // Report a revision above `from` in any case. If an import started at the compact revision, even that revision's events
-        // are unavailable.
+        // Always report a compact revision above `from`. If an import started at the compact revision, even that revision's
+        // events are unavailable.
         Ok(Answer { body: Err(Refusal::Compacted), compacted, .. }) => Ok(Err(compacted.max(from + 1))),
         _ => Err(timed_out()),
     }

@@ -2,8 +2,8 @@
 //! estimated total next to the CPU time that the processes actually used.
 
 /// The fixed cost of a Raft log entry, for the replication round trips that all its writes share. It counts only towards a
-/// non-adaptive load limit. Many entries do not justify a split, because their number falls as batches grow, and each split
-/// raises it.
+/// non-adaptive load limit. A high rate of log entries does not justify a split, because that rate falls as batches grow, and
+/// each split raises it.
 pub const ENTRY_NS: u64 = 300_000;
 /// What a write costs its leader in addition to [`write_ns`], even in the largest batches, for being logged, sent to the
 /// followers and applied. It counts only towards the adaptive load limit, in place of `ENTRY_NS`, so that a leader whose cores

@@ -1,4 +1,4 @@
-//! Reports on calls, and explanations in gRPC metadata.
+//! Converts the timing reports of calls to and from protobuf. An explanation is a list of such reports, sent in gRPC metadata.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::{EXPLANATION_METADATA, v1};
 
-/// The maximum size of an encoded explanation. Some gRPC libraries accept only 8 KiB of metadata, after encoding it in base64.
+/// The maximum size of an encoded explanation. Some gRPC libraries accept only 8 KiB of metadata, and that limit applies to the
+/// base64 form.
 const EXPLANATION_BYTES_MAX: usize = 4096;
 
 fn micros(time: Duration) -> u64 {
@@ -47,7 +48,8 @@ impl From<v1::CallReport> for CallReport {
     }
 }
 
-/// Adds an explanation to the metadata of a response. If it is too large, the quickest reports are left out.
+/// Adds an explanation to the metadata of a response. If the explanation is too large, the reports with the shortest durations
+/// are left out.
 pub fn attach_explanation(metadata: &mut MetadataMap, reports: Vec<CallReport>) {
     let mut message = v1::Explanation { reports: reports.into_iter().map(Into::into).collect() };
     while message.encoded_len() > EXPLANATION_BYTES_MAX

@@ -67,7 +67,7 @@ proptest! {
             bytes[at] = byte;
         }
         if let Ok(items) = counted(&bytes) {
-            // What was decoded before an error has taken memory too.
+            // Ignore a decoding error, but count the items that were decoded before it, because they take memory too.
             let mut call = v1::StreamCall::default();
             let _ = call.merge(bytes.as_slice());
             prop_assert!(decoded(&call) <= items, "{:?}", call);

@@ -131,7 +131,8 @@ impl Renewer {
                 Ok(_) | Err(Failure::Call(CallError::Reject(Reject::OtherCluster { .. }))) => {
                     lease.state.send_replace(LeaseState::Ended);
                 }
-                // Keep trying at the normal interval, because the permission may be restored before the lease expires.
+                // The renewal was rejected again. Keep trying at the normal interval, because a revoked permission may be
+                // restored before the lease expires.
                 Err(Failure::Call(CallError::Reject(_) | CallError::Denied(_))) if lease.was_refused.swap(true, Relaxed) => {
                     self.add(&lease, Instant::now());
                 }

@@ -144,8 +144,9 @@ impl Buffer {
         let mut conditions = reads;
         conditions.extend(required);
         // If a write has only plain puts and deletes, the cluster truncates an oversized range delete instead of rejecting the
-        // write. To get a rejection, add a range condition that always holds, because it has the same size limit. That condition
-        // counts only stored keys, so also drop the transaction's own puts that a range delete would remove.
+        // write. To get a rejection, add a range condition that always holds: the cluster rejects a condition whose range exceeds
+        // the same size limit. That condition counts only stored keys, so also drop the transaction's own puts that a range
+        // delete would remove.
         if !cleared.is_empty() && ops.iter().chain(&appends).all(|op| op.level() == Level::FIRST) {
             let last: Vec<_> = positions.values().flatten().map(|position| ops[*position].clone()).collect();
             ops.retain(|op| matches!(op, Op::DeleteRange { .. }));
