@@ -64,7 +64,7 @@ pub(crate) struct Local {
     this: ThisNode,
     /// The caller on whose behalf all calls are made.
     origin: Origin,
-    /// Whether linearizable reads are served by a follower (`local/follower.rs`). Such an endpoint gets no other calls.
+    /// Whether this endpoint serves linearizable reads as a follower (`local/follower.rs`). If so, it gets no other calls.
     on_follower: bool,
 }
 
@@ -175,7 +175,7 @@ impl Local {
         if self.origin.link.is_some() { Some(InlineShare::FREE) } else { budget.take(size_bytes().max(1)) }
     }
 
-    /// Like [`Local::serve`], for an administrative call, which is not reported however long it takes.
+    /// Like [`Local::serve`], for an administrative call. Such a call is never reported as slow, however long it takes.
     async fn bounded<T>(
         &self,
         operation: &'static str,
@@ -186,8 +186,9 @@ impl Local {
         self.serve(operation, None, within, pin!(work), late).await
     }
 
-    /// Runs `work` until it finishes, times out, or the node stops. `late` builds the error for the last two cases. A call for
-    /// the data of a `partition` is reported if it is slow, explained or traced.
+    /// Runs `work` until it finishes, times out, or the node stops. `late` builds the error for the last two cases. If
+    /// `partition` is given, the call's stages are reported when the call is slow or traced, or its caller asked for an
+    /// explanation.
     async fn serve<T>(
         &self,
         operation: &'static str,

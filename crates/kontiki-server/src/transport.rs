@@ -9,9 +9,9 @@
 //!   caller of another node ──────> Kv, Cluster   forwarded (services/relay.rs)
 //! ```
 //!
-//! Each of the four has its own channel, because data that a peer does not read fills the flow control window of the whole
-//! connection. Heartbeats and votes must not wait behind entries, and nothing may wait behind snapshots. Keep-alive pings
-//! detect a peer that has vanished silently.
+//! Each of these four kinds of traffic has its own channel, because data that a peer does not read fills the flow control window
+//! of the whole connection. Heartbeats and votes must not wait behind entries, and nothing may wait behind snapshots. Keep-alive
+//! pings detect a peer that has vanished silently.
 
 use std::collections::{HashMap, HashSet};
 use std::pin::Pin;

@@ -34,8 +34,8 @@ pub(crate) struct Shares {
     pub(crate) log_cache_bytes: usize,
     pub(crate) tail_bytes: usize,
     pub(crate) response_bytes: usize,
-    /// The memory for the keys of range deletes while they are applied. It is rarely used and only briefly, so no other share
-    /// is reduced for it.
+    /// The memory for the keys that a range delete holds while it is applied. This memory is used rarely and only briefly, so no
+    /// other share is reduced for it.
     pub(crate) range_bytes: usize,
 }
 

@@ -27,7 +27,8 @@ use crate::cluster::{audit, changes};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 
-/// The number of recent changes that are remembered to detect retries. Fewer changes than this are made while one caller waits.
+/// The number of recent changes that are remembered to detect retries. It is more than the number of changes expected between a
+/// caller's first attempt and its retry.
 const RECENT_MAX: usize = 256;
 /// How long the leader waits for a quorum to confirm its leadership.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);

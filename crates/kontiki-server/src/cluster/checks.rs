@@ -19,7 +19,7 @@ use crate::state::this_node::ThisNode;
 
 /// The polling interval of all loops.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The timeout of one span, which is several times its usual duration.
+/// The timeout for checking one span (about 25 MiB of a partition). It is several times the usual duration.
 const SPAN_WITHIN: Duration = Duration::from_secs(60);
 /// The timeout of a request to another partition's leader.
 const CALL_WITHIN: Duration = Duration::from_secs(5);
@@ -48,7 +48,8 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
     if period == Duration::MAX {
         return;
     }
-    // A node that has just started has more urgent work. For a period of a week, the delay is ten minutes.
+    // Delay the first check, because a node that has just started has more urgent work. A failed check is retried after the same
+    // delay, which is ten minutes for a period of a week.
     let delay = period / 1000;
     sleep(delay).await;
     let mut failed_at: BTreeMap<PartitionId, Instant> = BTreeMap::new();
@@ -79,8 +80,8 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
     }
 }
 
-/// Returns whether the round's progress has fallen behind the share of the period that has passed. A start far in the future comes
-/// from a wrong clock, and must not postpone the check.
+/// Returns whether the next span is due: the fraction of the period that has passed has reached the fraction of the partition
+/// that this round has checked. A start time far in the future comes from a wrong clock, and must not postpone the check.
 fn is_due(state: &CheckState, now_ms: u64, period: Duration) -> bool {
     u128::from(now_ms.abs_diff(state.started_ms)) * u128::from(ROUND_PPM) >= period.as_millis() * u128::from(state.done_ppm)
 }
@@ -105,7 +106,7 @@ async fn remove_stopped(this: &ThisNode) {
                 }
             }
         }
-        // Placement cancels a removal while the remaining replicas have no majority.
+        // Back off, because the placement driver cancels a removal as long as the remaining replicas have no majority.
         pause = next_pause(pause, has_tried);
         sleep(pause).await;
     }
@@ -113,7 +114,8 @@ async fn remove_stopped(this: &ThisNode) {
 
 /// While this node's data files are damaged, asks the leader of each of its replicas for a check, which then finds the damage.
 async fn give_up_damaged(this: &ThisNode) {
-    // The replicas that a check has already stopped. A further check would pass without them, and clear the finding.
+    // `stopped` holds the replicas that a check has already stopped. No further check is requested for them, because it would
+    // pass without them and clear the finding.
     let (mut pause, mut stopped) = (RETRY_MIN, BTreeSet::new());
     loop {
         let Some(groups) = this.groups() else { return };
@@ -137,7 +139,8 @@ async fn give_up_damaged(this: &ThisNode) {
                         Ok(())
                     }
                     Role::Joining => client.change_replicas(partition, descriptor.epoch.conf, vec![], vec![replica]).await,
-                    // A damaged leader cannot send the snapshot that its successor waits for.
+                    // Transfer the leadership, because a damaged leader cannot send the snapshot that the replacement replica
+                    // waits for.
                     Role::Leaving => match this.replica(partition).filter(Group::is_leader) {
                         Some(group) => Ok(group.hand_over(|_| true, 0).await?),
                         None => Ok(()),

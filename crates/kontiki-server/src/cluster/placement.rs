@@ -148,7 +148,8 @@ impl Driver {
                 return POLL_EVERY;
             }
             Step::ChangeReplicas { .. } => false,
-            // A leadership transfer or a split costs an election, and removing a node is permanent.
+            // Other steps must be planned in two consecutive rounds, because a leadership transfer or a split costs an election,
+            // and removing a node is permanent.
             _ => true,
         };
         if asks_twice && !wanted_before.is_some_and(|before| before.is_same_decision(&step)) {

@@ -76,7 +76,8 @@ impl Readiness {
         if self.moves && own.len() < map.partitions.len() {
             self.check_nothing_is_to_come(&map).await?;
         }
-        // A map that was read before the system partition had caught up may lack replicas.
+        // Check that the map is unchanged, because a map that was read before the system partition had caught up may lack
+        // replicas.
         let now = self.this.map_copy().current();
         if now.partitions == map.partitions { Ok(()) } else { Err("the map has just changed".to_owned()) }
     }

@@ -190,8 +190,8 @@ impl<'a> Reshaper<'a> {
         }
     }
 
-    /// Asks every node of a partition to flush its replica to disk. The replica must have the range epoch of `of`, and this merge
-    /// seal.
+    /// Asks every node of a partition to flush its replica to disk. The replica must have the range epoch of `of`, and its merge
+    /// seal must equal `seal`.
     async fn flush_all(&self, of: &Descriptor, seal: Option<Seal>) -> Result<(), CallError> {
         let flush = async |node| {
             let step = ReshapeStep::Flush { node, bounds: of.epoch.bounds, seal };

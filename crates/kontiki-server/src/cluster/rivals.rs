@@ -66,7 +66,8 @@ pub(crate) async fn watch(this: ThisNode, members: Vec<(NodeId, String)>, own: N
         let own = addr_of(&members, own);
         loop {
             let map = this.map_copy().current();
-            // With fewer nodes, either the cluster is not created yet or the restored node has not reserved the other ids.
+            // With at most one node in the map, either the cluster is not created yet or the restored node has not reserved the
+            // other ids.
             if map.nodes.len() > 1 {
                 let absent = absent(&map, own);
                 if absent.is_empty() || (!is_restored && is_written(&this.now())) {

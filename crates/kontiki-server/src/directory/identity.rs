@@ -69,7 +69,7 @@ impl Identity {
         }
         let mut found: Self = small_file::read(dir, IDENTITY_FILE, DAMAGED)?;
         if entries.iter().any(|name| name == RESTORED_FILE) {
-            // A backup may be restored on the machine of any member.
+            // Accept any node id in the options, because a backup may be restored on the machine of any member.
             found.former = Some(options.node_id);
         }
         found.check(dir.path(), options)?;
@@ -153,7 +153,7 @@ impl Identity {
         }
         let mut known: Vec<NodeId> = map.nodes.iter().map(|node| node.id).collect();
         if known.is_empty() {
-            // A node that joined knows only the members that existed at that time.
+            // The identity of a node that joined lists only the members that existed at that time, so trust the options instead.
             let all = if self.joined { options.members.clone() } else { self.members_or("") };
             known = all.into_iter().map(|(id, _)| id).collect();
         }

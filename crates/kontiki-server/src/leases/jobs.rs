@@ -107,8 +107,8 @@ pub(super) async fn compare(this: &ThisNode, group: &Group) -> Result<(), CallEr
     agreed.map(drop)
 }
 
-/// Takes leases while all their keys can be deleted by one log entry, but at least one lease. Returns the leases, and the number
-/// of further keys that the entry has room for.
+/// Takes as many leases as one log entry can delete with all their keys, but at least one lease. Returns the leases, and the
+/// number of further keys that the entry has room for.
 fn fitting(table: &Table, leases: impl Iterator<Item = LeaseId>) -> (Vec<LeaseId>, usize) {
     let (mut taken, mut room) = (Vec::new(), LEASE_KEYS_MAX);
     for lease in leases {

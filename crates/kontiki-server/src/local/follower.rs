@@ -1,4 +1,4 @@
-//! Linearizable reads on this node's followers, for callers that ask for them.
+//! Serves linearizable reads from this node's follower replicas, for callers that allow follower reads.
 //!
 //! **Invariant:** a follower serves a read only if the leader would serve it in the same way, and without delay. In every
 //! other case it returns an error, and the caller asks the leader. So a follower never advances a clock, waits for a split or

@@ -12,8 +12,8 @@ use tokio::time::timeout;
 
 use super::Local;
 
-/// The version of a scan is never older than the retention period divided by this. Advancing the clock no more often than that
-/// limits the log entries that scans cause.
+/// The version of a scan is never older than the retention period divided by this. Scans advance the clock at most once in that
+/// interval, which limits the number of log entries that they cause.
 const MOVES_PER_RETENTION: u32 = 8;
 /// How long a read waits for the clock to advance.
 const MOVE_TIMEOUT: Duration = Duration::from_millis(400);

@@ -1,4 +1,5 @@
-//! Builds the report of a call that was slow, or that is explained or traced, and names the peer, disk or lock that it waited for.
+//! Builds the timing report of a call that was slow or traced, or whose caller asked for an explanation. The report names the
+//! peer, disk or lock that the call waited for.
 
 use std::time::Duration;
 
@@ -77,7 +78,8 @@ impl Local {
         debug_span!(target: TRACE_TARGET, "serve", operation, %partition, node = %self.this.node(), stages = Empty, error = Empty)
     }
 
-    /// Gives the report of a call to its span, to its caller's explanation and, if it was slow, to the node's list.
+    /// Builds a call's report, and adds it to the call's tracing span, to the caller's explanation and, if the call was slow, to
+    /// the node's list of slow calls.
     #[cold]
     fn report(&self, call: &Ended, stopwatch: &mut Stopwatch) {
         let mut report = CallReport::new(call.operation, call.took);
@@ -96,7 +98,7 @@ impl Local {
         if let Some(span) = stopwatch.span() {
             span.record("stages", report.summary()).record("error", report.error.as_deref());
         }
-        // Waiting for a future write is what some reads are for.
+        // Some reads deliberately wait for a future write, so that wait does not count towards the slow-call threshold.
         let intended: Duration = report.stages.iter().filter(|time| time.stage == Stage::Version).map(|time| time.took).sum();
         self.publish(report, call.took.saturating_sub(intended));
     }
@@ -139,7 +141,8 @@ impl Local {
         }
     }
 
-    /// Describes a peer's network and disk as the pings have measured them, as an addition to a phrase about that peer.
+    /// Returns a clause with a peer's round-trip time and fsync latency as measured by pings, to be appended to a sentence about
+    /// that peer. It is empty if they are unknown.
     fn about(&self, peer: NodeId) -> String {
         let Some((trip, fsync)) = self.this.round_trips().of(peer) else { return String::new() };
         format!(", its round trip is {} and its fsync {}", Millis::from(trip), Millis::from(fsync))

@@ -27,8 +27,8 @@ impl Local {
         let mut own = reports::own(&self.this);
         match settings {
             Some(settings) => *self.this.reshaping().received_settings.lock() = settings,
-            // Only other callers need the reasons for the split keys. The placement driver, which sends the settings every round,
-            // has them already.
+            // Add the reasons for the split keys only if the caller sent no settings. The placement driver, which sends the
+            // settings every round, has the reasons already.
             None => reports::add_boundaries(&self.this, &mut own).await,
         }
         Ok(own)

@@ -73,8 +73,8 @@ impl Diagnostics for DiagnosticsService {
     }
 }
 
-/// Returns the span of a request to `method`. Only a request for data may start a trace. The others continue one, if they
-/// have a `traceparent`.
+/// Returns the tracing span of a request to `method`. Only a request that reads or writes data may start a new trace. Other
+/// requests get a span only if they have a `traceparent`.
 pub(super) fn span_of(method: &'static str, traceparent: Option<&str>) -> Span {
     let is_for_data = (method.starts_with("Kv/") || method == "Pinned/Call") && !matches!(method, "Kv/Step" | "Kv/Stream");
     if is_for_data || traceparent.is_some() { kontiki_observe::request_span(method, traceparent) } else { Span::none() }
@@ -85,7 +85,7 @@ pub(super) fn traceparent(headers: &HeaderMap) -> Option<&str> {
     headers.get(TRACEPARENT_METADATA)?.to_str().ok()
 }
 
-/// How much a request is told about its stages.
+/// How much detail about a request's stages its response includes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Explain {
     Nothing,

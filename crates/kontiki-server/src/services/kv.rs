@@ -83,7 +83,7 @@ impl KvService {
         Self { local: self.local.called_from(origin), client: self.client.clone() }
     }
 
-    /// Counts the result of a call. This is no `async fn`, whose future would store `work` twice.
+    /// Counts the result of a call in the metrics. It is not an `async fn`, because that future would store `work` twice.
     fn count<T>(
         &self,
         method: &'static str,

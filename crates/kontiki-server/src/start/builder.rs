@@ -138,8 +138,9 @@ impl NodeBuilder {
         self
     }
 
-    /// The time within which the replicas of each partition that this node leads are compared once, in the background. At least a
-    /// second. `Duration::MAX` leaves only [`Client::check_replicas`](kontiki_client::Client::check_replicas). Default: a week.
+    /// The period of background replica checks: the replicas of each partition that this node leads are compared once per period.
+    /// Must be at least a second. `Duration::MAX` turns background checks off, but
+    /// [`Client::check_replicas`](kontiki_client::Client::check_replicas) still works. Default: a week.
     pub fn check_period(mut self, period: Duration) -> Self {
         self.more.check_period = Some(period);
         self

@@ -177,7 +177,7 @@ impl Node {
             Ground::open(&env, &options, (&identity, &lineage, had_log), &level, dir.clone(), (&map, &peers), changed).await?;
         if !had_log {
             let (store, dir) = (identity.store, dir.clone());
-            // If the disk is full now, it may have room at the next start.
+            // A failure is not fatal. The disk may be full now, and the next start tries again.
             if let Err(error) = env.blocking(move || incarnation::note_log(dir.as_ref(), store)).await? {
                 tracing::warn!(%error, "it could not be noted that this directory has a log");
             }

@@ -121,8 +121,8 @@ impl Pool {
         hold.try_grow_to(bytes).map(|()| Some(hold))
     }
 
-    /// Reserves `bytes`, waiting until they fit or a quarter of the pool is free. It cannot wait for more, because one slow
-    /// caller may hold the rest.
+    /// Reserves `bytes` once they fit or a quarter of the pool is free, even if the pool is then over its size. It cannot wait
+    /// for more than a quarter, because one slow caller may hold the rest.
     #[cfg(any(feature = "etcd", test))]
     pub(crate) async fn reserve(self: &Arc<Self>, account: Account, bytes: usize) -> Hold {
         let mut hold = self.hold(account);

@@ -1,4 +1,4 @@
-//! Keeps the reports of a node's most recent slow calls, and logs one a second at most.
+//! Keeps the reports of a node's most recent slow calls, and logs at most one per second.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use kontiki_types::report::CallReport;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A call that takes this long is slow, unless the node is told otherwise.
+/// The default threshold: a call that takes at least this long counts as slow.
 pub(crate) const SLOW_FROM_DEFAULT: Duration = Duration::from_millis(250);
 /// How many reports are kept.
 const KEPT_MAX: usize = 128;

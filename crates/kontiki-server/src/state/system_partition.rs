@@ -38,7 +38,7 @@ pub(crate) struct Held {
 }
 
 impl Held {
-    /// Reads it from a replica of the system partition. Blocking.
+    /// Reads these parts from a replica of the system partition. Blocking.
     pub(crate) fn read(system: &MachineReader) -> Result<Self, Fault> {
         let map = Arc::new(system::read_map(system)?);
         let partitioning = Arc::new(Partitioning::read(system)?);

@@ -483,7 +483,8 @@ impl ThisNode {
         }
     }
 
-    /// Forgets the open failures of replicas that a split has since created or a merge has removed.
+    /// Forgets each recorded failure to open a replica, unless that replica `is_missing`. A split may have created the replica
+    /// since, or a merge may have removed its partition.
     pub(crate) fn forget_broken_unless(&self, is_missing: impl Fn(PartitionId) -> bool) {
         self.inner.broken.lock().retain(|partition, _| is_missing(*partition));
     }

@@ -24,7 +24,7 @@ use crate::state::this_node::ThisNode;
 /// tasks.
 const ADMITTED_BYTES_MIN: usize = 16 * 1024;
 /// A transaction of at least this size counts as large. On a slow link, sending its parts may take longer than the lock timeout,
-/// so the whole timeout of the caller's attempt applies instead.
+/// so only the timeout of the caller's attempt limits the wait for its participants' votes.
 const LARGE_BYTES_MIN: usize = 16 * 1024;
 /// The maximum running time of a coordinator. A coordinator outlives its caller, whose timeout may be unbounded.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
@@ -81,7 +81,7 @@ pub(crate) async fn commit(
     }
 }
 
-/// What a coordinator waits for. Its caller counts the time as the corresponding stage.
+/// What a coordinator is waiting for. `commit` attributes the time to the corresponding stage in the call's report.
 #[derive(Clone, Copy)]
 enum Phase {
     Preparing,

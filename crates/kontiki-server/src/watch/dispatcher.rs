@@ -146,7 +146,7 @@ impl Dispatcher {
             && let Some((namespace, start)) = key::split_internal(&start)
             && let Ok(client) = self.this.client(TICK)
         {
-            // A failed write is repeated the next time one is due.
+            // Ignore a failure, because the write is repeated the next time that the clock is due to advance.
             let (client, nothing) = (client.in_namespace(namespace), WriteBatch::moving_clock_at(start));
             tokio::spawn(async move { client.write(nothing).await.is_ok() });
         }

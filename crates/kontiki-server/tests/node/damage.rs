@@ -22,7 +22,8 @@ use crate::three::start;
 use crate::{PATIENCE, eventually, stop, three_options};
 
 const KEYS: u8 = 200;
-/// The number of the key whose block is damaged. It is far from the metadata that opening reads, and from the other partition.
+/// The number of the key whose block is damaged. The block is far from the metadata that RocksDB reads when it opens the table,
+/// and from the other partition's keys.
 const DAMAGED: u8 = 60;
 const N3: NodeId = NodeId(3);
 
@@ -99,7 +100,7 @@ async fn with_flipped_bit(options: &[NodeOptions]) -> Damaged {
     stop(nodes.pop()).await;
 
     let options = options.last().expect("a node");
-    // With a single table, no compaction is due that would find the damage when the node starts.
+    // Compact into a single table. Otherwise a compaction could be due when the node starts, and find the damage too early.
     let engine = RocksEngine::open(&options.data_dir.join("data"), RocksOptions::default()).expect("opens");
     engine.compact(b"", b"").expect("compacts");
     drop(engine);

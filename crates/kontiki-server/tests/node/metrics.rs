@@ -128,7 +128,7 @@ async fn all_metrics_hold_the_conventions_and_old_names_say_what_they_are_called
     };
     let node = Node::start(options).await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
-    // Over gRPC, so that its calls are counted, too.
+    // Connect over gRPC, so that the gRPC metrics get samples too.
     let client = kontiki_client::Client::connect([node.addr()]).await.expect("connects");
     client.put("k", "v").await.expect("written");
     client.batch_get(vec!["k".into()], ReadLevel::Linearizable).await.expect("read");

@@ -110,7 +110,7 @@ async fn a_node_whose_disk_was_slow_leads_again_though_nothing_is_written() {
     }
     leading("each node leads something", &nodes, |led| led.iter().all(|count| *count > 0)).await;
     slower_ms.store(60, Ordering::Relaxed);
-    // These writes measure its disk's latency.
+    // These writes make the slow node measure its disk's latency.
     for _ in 0..16 {
         nodes[0].client().put("k", "v").await.expect("put");
     }

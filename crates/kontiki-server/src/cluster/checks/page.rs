@@ -9,20 +9,22 @@ use kontiki_types::{CallError, Fault};
 use crate::base::env::DataDir;
 use crate::state::this_node::ThisNode;
 
-/// The start of the names of saved pages. They continue with the time, so that they sort by age.
+/// The file name prefix of saved pages. A timestamp follows it, so that the names sort by age.
 const SAVED_PREFIX: &str = "check-";
 /// The number of saved pages that a node keeps.
 const SAVED_MAX: usize = 8;
-/// The maximum size of a page in the background. Larger pages raise the 99th percentile of calls on a machine with few processors.
+/// The maximum page size of a background check. Larger pages raise the 99th percentile latency of calls on a machine with few
+/// processors.
 pub(super) const BACKGROUND_PAGE_BYTES: u32 = 64 * 1024;
-/// The other replicas may read this many times as much as the first, because they may have compacted less.
+/// The first replica's read determines where a page ends. The other replicas may read this many times as many bytes to reach that
+/// end, because they may have compacted less.
 pub(super) const SLACK: u32 = 4;
 /// The number of bytes after which the reading thread yields the processor.
 const YIELD_EVERY_BYTES: u64 = 2 * 1024;
-/// The start of the reply of a replica whose files are intact, but hold a malformed record.
+/// The prefix of the error text with which a replica replies if its files are intact but contain a malformed record.
 pub(super) const MALFORMED_RECORD: &str = "a record is wrong";
 
-/// Reads a page from the view that the replica has taken for the check.
+/// Returns the digest of one page, read from the view of the engine that the replica took when the check began.
 pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageReply, CallError> {
     let (partition, node) = (request.partition, this.node());
     let held = this.groups().zip(this.replica(partition).filter(|group| group.replica() == request.replica));
@@ -57,7 +59,8 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
         Err(fault @ (Fault::Corrupt { .. } | Fault::Format { .. })) => {
             groups.note_fault(&fault);
             tracing::error!(%partition, %fault, "a check has found damage in this node's replica");
-            // Other faults name a record, whose key must not appear in the finding's detail.
+            // Return the fault's text only for damaged files. Other faults name a record, whose key must not appear in the
+            // finding's detail.
             let is_of_files = this.engine().is_some_and(|engine| engine.is_damage(&fault));
             Ok(Err(if is_of_files {
                 fault.to_string()
@@ -69,11 +72,11 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
     }
 }
 
-/// Returns a function that lets other threads run now and then, given the number of bytes read. Otherwise the scheduler would
-/// keep a client's call waiting until the whole page is read.
+/// Returns a callback that takes the number of bytes read so far, and periodically yields the processor. Otherwise the scheduler
+/// would keep a client's call waiting until the whole page is read.
 ///
-/// The large pages of a check on request do not yield. On a saturated machine every yield takes milliseconds, and they would time
-/// out.
+/// The callback never yields for the large pages of a check that a caller has requested. On a saturated machine every yield takes
+/// milliseconds, so reading such a page would time out.
 fn yielder(bytes_max: u32) -> impl FnMut(u64) {
     let mut next = if bytes_max <= BACKGROUND_PAGE_BYTES * SLACK { YIELD_EVERY_BYTES } else { u64::MAX };
     move |bytes| {

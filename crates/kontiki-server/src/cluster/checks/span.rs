@@ -27,7 +27,7 @@ pub(super) const PAGE_PAUSE: Duration = Duration::from_millis(60);
 /// How fast a check reads.
 #[derive(Clone, Copy)]
 pub(crate) struct Pace {
-    /// The size of a page, as a multiple of the node's unit of 256 KiB.
+    /// The size of a page, as a multiple of `Groups::check_page_bytes` (256 KiB, or less in a simulation).
     page_units: u32,
     /// The maximum size of a page.
     page_bytes_max: u32,
@@ -40,7 +40,8 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// About 1 MiB a second, in spans of 25 MiB. A short period has shorter spans, so that one partition cannot use it up.
+    /// Returns the pace of a background check: about 1 MiB a second, in spans of 25 MiB. Spans are shorter if the period is
+    /// short, so that one partition cannot take up the whole period.
     pub(super) fn in_background(period: Duration) -> Self {
         Self {
             page_units: 1,
@@ -51,8 +52,9 @@ impl Pace {
         }
     }
 
-    /// As fast as possible, for a caller that waits at most `timeout`. A page times out before the caller does, so that the
-    /// error names the replica, but late enough for the caller's next attempt to get a longer timeout.
+    /// Returns the fastest pace, for a caller that waits at most `timeout`. The request for a page times out before the caller
+    /// does, so that the error can name the replica that did not answer. It still times out late enough for the caller's next
+    /// attempt to get a longer timeout.
     pub(crate) fn on_request(timeout: Duration) -> Self {
         Self {
             page_units: 4,
@@ -96,7 +98,7 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
     state.next = span.next.clone();
     state.done_ppm = match span.is_last() {
         true => ROUND_PPM,
-        // The estimate only paces the checks, so a finding must not be lost over it.
+        // If estimating the progress fails, keep the old value. It only paces the checks, and failing here would lose a finding.
         false => this.read_blocking(move || share_before(engine.as_ref(), &of, &next)).await?.unwrap_or(state.done_ppm),
     };
     if is_complete {
@@ -104,7 +106,8 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
     }
     let stops_itself = span.finding.is_some() && state.stops(group.replica());
     match group.end_check(descriptor.epoch, state).await {
-        // A leader that differs stops when it applies the entry, and so gets no reply.
+        // If the leader's own replica differs, it stops when it applies the entry that ends the check, and gets no reply. That
+        // error is expected.
         Err(error) if !(stops_itself && group.corruption().is_some()) => Err(error),
         _ => Ok(span),
     }
@@ -141,7 +144,8 @@ impl Comparison<'_> {
                 self.report(&finding, &replies, (&from, &to)).await;
                 (state.finding, span.finding) = (Some((finding.clone(), from)), Some(finding));
             } else if !self.descriptor.is_changing() {
-                // Until a stopped replica has been replaced, the remaining ones prove nothing new. Placement keeps their number odd.
+                // Clear a finding only after its stopped replicas have been replaced, because agreement among the remaining ones
+                // proves nothing new. The placement driver restores an odd number of voters, which shows that they have been.
                 let is_replaced = |finding: &Finding| finding.replaced.is_empty() || voters % 2 == 1;
                 state.finding.take_if(|(finding, at)| is_replaced(finding) && from <= *at && (to.is_empty() || *at < to));
             }
@@ -160,7 +164,8 @@ impl Comparison<'_> {
         let mut replies: Vec<Option<PageReply>> = vec![None; self.replicas.len()];
         replies[0] = Some(self.ask(self.replicas[0], (from, &Bytes::new()), self.page_bytes, false).await?);
         loop {
-            // Each repetition moves the end closer to `from`. The empty position comes last.
+            // Use the earliest end that any replica has reached, so each iteration moves the end closer to `from`. An empty
+            // position means the end of the partition.
             let ends = replies.iter().flatten().flatten().map(|digest| &digest.to);
             let to = ends.filter(|to| !to.is_empty()).min().cloned().unwrap_or_default();
             let is_final = |reply: &PageReply| reply.as_ref().ok().is_none_or(|digest| digest.to == to);

@@ -19,8 +19,8 @@ use crate::state::this_node::ThisNode;
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The interval at which the replicas are polled meanwhile.
 const POLL_EVERY: Duration = Duration::from_millis(20);
-/// The load, in µs of CPU time per second, from which a partition that is being appended to keeps the right half when it is
-/// split. Otherwise it keeps the left half.
+/// The load threshold, in µs of CPU time per second, that decides which half a partition keeps when it is split. A partition that
+/// is being appended to and has at least this load keeps the right half. Any other keeps the left half.
 const BUSY_US: u64 = 50_000;
 
 /// Splits or merges at a key. It runs in its own task, so that a cancelled caller cannot leave a partition sealed (frozen for a

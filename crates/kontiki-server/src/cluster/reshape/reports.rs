@@ -80,9 +80,9 @@ pub(crate) async fn gather(
     join_all(nodes.map(|node| client.reports_of(node, settings))).await.into_iter().flatten().flatten().collect()
 }
 
-/// Returns the partitions that must not be split or merged now, because on one of their voters the replica that holds the keys
-/// has a different range epoch than the map, has no data yet, or is sealed for a merge. If splits followed each other faster than
-/// replicas apply them, snapshots would pile up.
+/// Returns the partitions that must not be split or merged now. A partition is included if the replica that holds its keys on one
+/// of its voting nodes has a different range epoch than the map, has no data yet, or is sealed for a merge. If splits followed
+/// each other faster than replicas apply them, snapshots would pile up.
 pub(crate) fn unsettled(map: &PartitionMap, reports: &[ReplicaReport]) -> BTreeSet<PartitionId> {
     let mut unsettled = BTreeSet::new();
     for ReplicaReport { node, descriptor, has_state, seal, .. } in reports {

@@ -65,7 +65,7 @@ pub(crate) struct Answers {
 impl Answers {
     /// Starts the loop that serves `requests`.
     pub(super) fn new(service: KvService, requests: Calls) -> Self {
-        // One message is ready when the connection polls. Later responses accumulate for the next message.
+        // The channel holds one message, ready for the connection's next poll. Later responses accumulate for the next message.
         let (sender, messages) = mpsc::channel(1);
         let mut work = Work::new(service, requests, PollSender::new(sender));
         let work = tokio::spawn(unconstrained(poll_fn(move |cx| work.poll(cx))));

@@ -28,7 +28,8 @@ impl Upload {
 
     /// Records that more of a message of size `bytes` has arrived, and reserves memory for it.
     pub(crate) fn charge_stream(self: &Arc<Self>, bytes: usize) -> Result<(), CallError> {
-        // The decoder refuses a message above the limit, and its error tells the caller not to retry.
+        // Do not charge for an oversized message. The decoder refuses it with an error that, unlike `Overloaded`, tells the
+        // caller not to retry.
         if bytes <= UNCOUNTED_BYTES_MAX || bytes > MESSAGE_BYTES_MAX {
             return Ok(());
         }

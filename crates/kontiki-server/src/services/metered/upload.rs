@@ -109,7 +109,8 @@ impl Counted {
             self.announced = PREFIX_BYTES + length.get_u32() as usize;
         }
         self.received += data.len();
-        // The decoder refuses a message above the limit, and its error tells the caller not to retry.
+        // Ignore an announced length above the limit. The decoder refuses that message with an error that, unlike `Overloaded`,
+        // tells the caller not to retry.
         let announced = if self.announced > PREFIX_BYTES + MESSAGE_BYTES_MAX { 0 } else { self.announced };
         self.upload.charge(announced.max(self.received)).is_ok()
     }

@@ -22,8 +22,8 @@ use tonic::{Status, Streaming};
 use super::Sender;
 use crate::transport::{PACKED_MAX, to_status, to_wire};
 
-/// The maximum number of concurrent calls per stream. Further calls wait unread. It is several times the number of
-/// partitions on a node.
+/// The maximum number of concurrent calls per stream, which is several times the number of partitions on a node. Further calls
+/// wait unread.
 const CALLS_UNDER_WAY_MAX: usize = 16 * 1024;
 
 /// The stream of responses to one stream's calls, produced as the connection takes them.

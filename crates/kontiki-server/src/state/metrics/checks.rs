@@ -11,11 +11,12 @@ use prometheus_client::registry::Unit;
 /// The values of one scrape.
 #[derive(Debug, Default)]
 pub(super) struct CheckMetrics {
-    /// The partition of each finding, and the node of each replica that it replaces. The node is empty if no majority agrees.
+    /// A `(partition, node)` pair for each replica that is to be replaced because of a finding. A finding without a majority has
+    /// one pair with an empty node.
     findings: Vec<(String, String)>,
     /// The number of partitions with a finding.
     count: usize,
-    /// The start of the oldest of the partitions' last complete rounds, in ms since the Unix epoch.
+    /// The time since which every partition has been checked completely, in ms since the Unix epoch, or 0 if one never has.
     completed_ms: u64,
 }
 

@@ -82,8 +82,8 @@ impl PartitionMetrics {
         self.merges.get_or_create(&MergeLabels { end }).inc();
     }
 
-    /// Records how long the partitions that splits have created since the last call took to get a leader, and how many are still
-    /// waiting to be opened.
+    /// Records how long each new partition took to get a leader, for the splits since the last call. `waiting` is the number of
+    /// new partitions that have yet to be opened.
     pub(crate) fn births(&self, took: &[Duration], waiting: usize) {
         took.iter().for_each(|took| self.births.observe(took.as_secs_f64()));
         self.births_waiting.set(waiting as u64);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kontiki_types::namespace::Quotas;
 use tokio::time::Instant;
 
-/// Each node's demand is padded by an even share of the quota divided by this, so that an idle node can admit its first calls.
+/// Each node's demand is padded by `quota / nodes / RESERVE_PARTS`, so that an idle node can admit its first calls.
 const RESERVE_PARTS: f64 = 10.0;
 /// The shortest and the longest retry delay in a refusal, in seconds.
 const WAITS: (f64, f64) = (0.02, 1.0);
