@@ -162,8 +162,9 @@ impl<'a> Path<'a> {
     fn check_authority(&self, depth: usize, extensions: &Extensions, usage: Usage) -> Result<(), String> {
         let authority = self.certificates[depth];
         let is_version_1_root = authority.certificate.tbs_certificate.version == Version::V1 && authority.claims_self_signature();
-        // OpenSSL accepts a root without `basicConstraints` as an authority if it has one of these hints. That is safe if a
-        // certificate below the root is in the trusted list, because that certificate is trusted on its own.
+        // OpenSSL accepts a root without `basicConstraints` as an authority if it has `keyUsage` or an authority bit in
+        // `nsCertType`. That is safe if a certificate below the root is in the trusted list, because that certificate is trusted
+        // on its own.
         let has_hint =
             extensions.key_usage.is_some() || extensions.netscape_type.is_some_and(|bits| bits & NETSCAPE_AUTHORITY != 0);
         let is_old_root = has_hint && depth > self.first_listed && depth + 1 == self.certificates.len();

@@ -36,7 +36,7 @@ use crate::x509::Parsed;
 
 /// A certificate generated from the secret is renewed after this time.
 const RENEW_AFTER_MS: u64 = 30 * DAY_MS;
-/// After a failed configuration rebuild, the next attempt follows after this time, because the new certificate may not have been
+/// The delay before a failed rebuild of the TLS configuration is retried. A retry can succeed if the new certificate was not
 /// valid yet.
 const AGAIN_AFTER_MS: u64 = 1000;
 

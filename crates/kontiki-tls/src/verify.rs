@@ -65,8 +65,8 @@ impl Trust {
     ) -> Result<Self, Error> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let authorities: Vec<_> = trusted.iter().filter_map(|der| Parsed::from_der(der).ok()).collect();
-        // An unreadable certificate in the trusted list is harmless unless it issued another trusted authority, because its
-        // constraints on that authority would then go unchecked.
+        // An unreadable certificate in the trusted list is ignored, unless it may have issued another trusted authority. That
+        // case is an error, because the unreadable certificate's constraints on that authority would go unchecked.
         let lacks_issuer = |one: &&Parsed| !authorities.iter().any(|issuer| one.is_issued_by(issuer));
         let unreadable = trusted.iter().find_map(|der| Parsed::from_der(der).err());
         if let (Some(error), Some(below)) = (unreadable, authorities.iter().find(lacks_issuer)) {
@@ -204,8 +204,8 @@ impl Trust {
     /// Checks that the name constraints on a path allow a name that confers a role.
     ///
     /// The constraints do not restrict a name without a dot, or a type of name that they do not mention, so such a name is
-    /// accepted. However, it does not confer all rights if the authority could not have certified this node's hosts, because that
-    /// authority was then created for something other than this cluster.
+    /// accepted. The exception is a name that would confer all rights, from an authority whose constraints exclude this node's
+    /// hosts. It is rejected, because such an authority was created for something other than this cluster.
     fn check_role_name(&self, path: &Path<'_>, text: &str, gives_all_rights: bool) -> Result<(), String> {
         let name = Name::by_appearance(text);
         let is_single_label = matches!(&name, Name::Dns(name) if !name.contains('.'));

@@ -1,7 +1,7 @@
 //! Replica checks, which compare the replicas of a partition span by span (`docs/design/checks.md`).
 //!
-//! A *position* is a key of the storage engine, and is opaque outside `kontiki-storage`. The empty position is the start of the
-//! partition if a span begins there, and its end if a span ends there.
+//! A *position* is a key of the storage engine, and is opaque outside `kontiki-storage`. As the start of a span, the empty
+//! position means the start of the partition. As the end of a span, it means the end of the partition.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -16,11 +16,11 @@ pub const ROUND_PPM: u32 = 1_000_000;
 /// The log entries of a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CheckCommand {
-    /// Makes each replica keep a view of its state as of this entry. The reply is `Reply::CheckBegun`. Rejected while a replica
-    /// that differs is still waiting to be removed.
+    /// Makes each replica keep a view (an engine snapshot) of its state as of this entry. The reply is `Reply::CheckBegun`.
+    /// Rejected while a replica that an earlier check found to differ is still waiting to be removed.
     Begin,
-    /// Stores the result, and releases the views. The replicas that the finding lists as replaced stop. Rejected if another check
-    /// has begun, or if the descriptor has changed.
+    /// Stores the result, and releases the views. The replicas listed in `Finding::replaced` stop. Rejected if another check has
+    /// begun, or if the descriptor has changed.
     End {
         /// The epoch of the descriptor whose replicas were compared.
         epoch: Epoch,
@@ -43,7 +43,8 @@ pub struct CheckState {
     pub started_ms: u64,
     /// When the last complete round started, or 0 if there was none.
     pub completed_ms: u64,
-    /// The newest finding, and the position at which its span begins. It is kept until a check passes that position.
+    /// The newest finding, and the position at which its span begins. The finding is kept until its stopped replicas have been
+    /// replaced and a later check finds no problem at that position.
     pub finding: Option<(Finding, Bytes)>,
 }
 

@@ -222,8 +222,8 @@ pub enum Listing {
 }
 
 /// Returns the key by which appends to `prefix` are routed. It is the highest key that an append can create before the year 2248.
-/// Its suffix sorts below all printable text. A split between text keys with the same prefix therefore leaves it in the same
-/// partition as the appended keys.
+/// Its suffix sorts below all printable text, so a split between text keys with the same prefix leaves the routing key in the
+/// same partition as the appended keys.
 pub fn append_slot(prefix: &[u8]) -> Bytes {
     [prefix, &[0x07], &[0xff; APPENDED_BYTES - 1]].concat().into()
 }

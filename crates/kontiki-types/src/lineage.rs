@@ -15,7 +15,7 @@ use crate::partition::Incarnation;
 /// dropped.
 const STARTS_MAX: usize = 1024;
 
-/// The node starts on one data directory, from the last start that the cluster has registered to the newest.
+/// The sequence of node startups on one data directory, from the last startup that the cluster has registered to the newest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     before: Vec<Incarnation>,
@@ -66,9 +66,10 @@ impl Lineage {
         Some(Self { before: self.starts().take(at).collect(), newest: start })
     }
 
-    /// Returns whether this is an older copy of the directory whose start the cluster has registered as `known`. Returns false if
-    /// either start is unknown. Also returns false if `known` is older than all starts in this lineage, which means that the node
-    /// that reported `known` has not yet learned of the later starts.
+    /// Returns whether this lineage belongs to an outdated copy of the data directory. `known` is the start that the cluster has
+    /// registered for that directory. Returns false if `known` or this lineage's newest start is unknown. Also returns false if
+    /// `known` is older than all starts in this lineage, which means that the node that reported `known` has not yet learned of
+    /// the later starts.
     pub fn is_older_copy_of(&self, known: Incarnation) -> bool {
         if self.newest.starts == 0 || known.starts == 0 || self.newest.nonce == known.nonce {
             return false;

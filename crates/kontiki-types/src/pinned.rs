@@ -338,7 +338,7 @@ pub enum Body {
     Done,
     /// See [`TxnReply`].
     Txn(TxnReply),
-    /// Whether no compacted history is left.
+    /// True if all compacted history has now been deleted.
     Trimmed(bool),
     /// The events in order, and the revision up to which the list is complete. No revision is included only in part.
     Events(Vec<Event>, Revision),

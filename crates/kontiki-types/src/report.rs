@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::id::{NodeId, PartitionId};
 
-/// A part of a call's life in which it waits.
+/// A stage in the processing of a call, classified by what the call waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Stage {

@@ -118,8 +118,8 @@ pub enum ReshapeStep {
     Split(Split),
     /// On the leader: proposes one of the commands that make up a merge.
     Propose(Reshape),
-    /// On the leader: increments the range epoch if the current epoch equals this value. A delayed `Absorb` (merge) for that
-    /// epoch then fails.
+    /// On the leader: increments the range epoch if the partition's epoch equals the given one. A delayed `Absorb` (merge) for
+    /// the old epoch then fails.
     Fence(Epoch),
     /// On any replica: waits until the replica has state at this range epoch and, if `seal` is given, is frozen by that seal.
     /// Then flushes the node's storage engine to disk.

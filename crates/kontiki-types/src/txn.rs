@@ -367,7 +367,7 @@ pub enum Outcome {
     Rejected(Reject),
     /// Its else branch was applied.
     Otherwise(WriteReply),
-    /// No attempt up to and including this one can commit. A later attempt may.
+    /// No attempt with this number or a lower one can commit. A later attempt may.
     Aborted(u32),
     /// For a change to a pinned (etcd-compatible) namespace, the revision just before the change, or the reason why the change
     /// was refused. The reply to a retry is reconstructed from that revision.

@@ -17,29 +17,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::links::Rule;
 
-/// A kind of trouble.
+/// A kind of fault that `--nemesis` can select.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// SIGKILL of the leader, one, a minority, a majority, all
+    /// SIGKILL of the leader, one node, a minority, a majority or all nodes
     Kill,
     /// SIGSTOP for longer than an election, then SIGCONT
     Pause,
-    /// The network is cut: majority from minority, one way, a bridge, the leader alone, clients from the leader
+    /// Network partitions: majority from minority, one-way, bridged, leader isolated, or clients cut off from the leader
     Partition,
-    /// Every packet takes long
+    /// Packets are delayed
     Delay,
     /// Packets are lost
     Loss,
-    /// Links of little bandwidth
+    /// Network bandwidth is limited
     SlowLink,
-    /// A file system without room, under a node that runs or that starts
+    /// A disk is full while its node runs or starts
     DiskFull,
-    /// A disk whose writes and syncs take long
+    /// A disk whose writes and syncs are slow
     DiskSlow,
     /// A disk whose syncs, writes or reads do not return
     DiskHang,
-    /// A disk whose syncs, or all of whose writes, return errors
+    /// A disk whose syncs fail, or whose syncs and writes both fail
     DiskError,
     /// A disk that dies under a running node: every call returns an error, and what was not synced is lost
     DiskGone,
@@ -53,24 +53,24 @@ pub enum Kind {
     Restart,
     /// A node joins, another one is decommissioned
     Churn,
-    /// Leaderships are handed over, many times
+    /// Leadership is transferred repeatedly
     Transfer,
-    /// Partitions are split and merged at keys that clients use, beside all other faults
+    /// Partitions are split and merged at keys that clients use, concurrently with all other faults
     Reshape,
 }
 
 impl Kind {
-    /// Whether it is something between nodes.
+    /// Whether this is a network fault.
     fn is_of_links(self) -> bool {
         matches!(self, Self::Partition | Self::Delay | Self::Loss | Self::SlowLink)
     }
 
-    /// Whether it needs a file system of each node's own.
+    /// Whether this fault requires each node to have its own file system.
     pub fn needs_disk(self) -> bool {
         matches!(self, Self::DiskFull | Self::DiskGone | Self::PowerCut)
     }
 
-    /// Whether it is something around the nodes, which can go on while they have trouble of their own.
+    /// Whether this is an environment fault (network, clock or leader transfer), which may overlap with a node fault.
     pub fn is_around(self) -> bool {
         self.is_of_links() || matches!(self, Self::Clock | Self::Transfer)
     }
@@ -81,23 +81,23 @@ impl Kind {
     }
 }
 
-/// Which nodes.
+/// The nodes that a fault targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Whom {
     /// The node that leads the most partitions.
     Leader,
-    /// Anybody.
+    /// One random node.
     One,
-    /// As many as can be missed.
+    /// The largest minority of the nodes, but at least one node.
     Minority,
-    /// One more than that.
+    /// A majority of the nodes, or exactly half if their number is even. The remaining nodes are not a majority.
     Majority,
-    /// Everybody.
+    /// All nodes.
     All,
 }
 
-/// Calls of a disk.
+/// A class of disk system calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Calls {
@@ -109,47 +109,47 @@ pub enum Calls {
     Reads,
 }
 
-/// A shape of a cut network.
+/// The shape of a network partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Shape {
     /// A majority on one side, a minority on the other; clients reach both.
     Halves {
-        /// Whether the node that leads most is in the minority.
+        /// Whether the node that leads the most partitions is forced into the minority. Otherwise the sides are random.
         leader_in_minority: bool,
     },
-    /// The leader hears the others and is not heard, or the other way round.
+    /// Packets between the leader and the other nodes are dropped in one direction.
     OneWay {
-        /// Whether it hears.
+        /// If true, the leader's outgoing packets are dropped. If false, its incoming packets are.
         hears: bool,
     },
-    /// Two sides that only meet in one node.
+    /// Two groups of nodes cannot reach each other, but both can reach one remaining node.
     Bridge,
-    /// The leader is alone, also without clients.
+    /// The leader is cut off from all other nodes and from the clients.
     LeaderAlone,
     /// Clients do not reach the leader; the other nodes do.
     ClientsFromLeader,
 }
 
-/// One thing that goes wrong.
+/// A fault with its parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fault {
-    /// SIGKILL; started again at the end.
+    /// The nodes are killed with SIGKILL, and restarted when the fault ends.
     Kill(Whom),
-    /// SIGSTOP; SIGCONT at the end.
+    /// The nodes are paused with SIGSTOP, and resumed with SIGCONT when the fault ends.
     Pause(Whom),
     /// Links are cut.
     Partition(Shape),
-    /// Links between these nodes and everybody else have this rule. All: also between nodes and clients.
+    /// The rule applies to the links between these nodes and all other nodes and clients.
     Links(Whom, Rule),
-    /// No room, from a start on.
+    /// The disks are full. Either they are really filled and the nodes restarted, or writes fail with an injected `ENOSPC`.
     DiskFull(Whom),
-    /// Writes and syncs take this many ms longer.
+    /// Each sync is delayed by this many ms, and each write by a twentieth of that.
     DiskSlow(Whom, i64),
     /// These calls do not return.
     DiskHang(Whom, Calls),
-    /// Syncs fail; or all writes.
+    /// Syncs fail with `EIO`. If the flag is true, writes fail too.
     DiskError(Whom, bool),
     /// The disk dies, the node runs on.
     DiskGone(Whom),
@@ -157,15 +157,15 @@ pub enum Fault {
     PowerCut(Whom),
     /// The wall clock is off by this many ms.
     ClockJump(Whom, i64),
-    /// The wall clock runs faster by this many millionths.
+    /// The wall clock runs faster by this many parts per million, or slower if the number is negative.
     ClockDrift(Whom, i64),
-    /// An empty disk.
+    /// One node is killed, and restarted with an empty disk.
     Wipe,
-    /// Each in turn.
+    /// The nodes are stopped and restarted one at a time.
     RollingRestart,
-    /// One comes, one goes.
+    /// A new node joins, and then an old node is decommissioned.
     Churn,
-    /// Leaderships move to a drawn node, again and again.
+    /// The leadership of each partition is repeatedly transferred to a random replica.
     TransferStorm,
 }
 
@@ -195,7 +195,7 @@ impl fmt::Display for Shape {
     }
 }
 
-/// What kind of fault it is, in the words of the report's tables: without what is drawn anew each time.
+/// Formats the fault's name for the report's tables. Random parameters are omitted, so that similar faults share a name.
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -224,17 +224,17 @@ impl fmt::Display for Fault {
     }
 }
 
-/// A fault that was made.
+/// The record of a fault that was injected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Window {
-    /// Its kind, as in tables.
+    /// The fault's name in the report's tables.
     pub name: String,
-    /// What was drawn: on whom, how much.
+    /// A description of the chosen targets and parameters.
     pub detail: String,
-    /// Since when, us of the history.
+    /// When the injection began, in microseconds since the history began.
     pub from_us: u64,
-    /// Until when everything was as before.
+    /// When the harness finished healing the fault, or gave up.
     pub to_us: u64,
-    /// Which track: true, around the nodes.
+    /// True for an environment fault, and false for a node fault.
     pub is_around: bool,
 }

@@ -7,8 +7,8 @@
 //!   clients ─ card ─┘             drop, delay, rate     └─ card ── node 3
 //! ```
 //!
-//! A card is a TUN interface in its own network namespace. One thread reads each interface, and another thread delivers
-//! delayed packets.
+//! In the diagram and the code, a *card* is a TUN interface in its own network namespace. One thread reads each interface, and
+//! another thread delivers delayed packets.
 //!
 //! **Invariant:** a link without a rule delivers immediately, in order and without loss. Packets that are in flight when a
 //! rule changes are still delivered.

@@ -13,8 +13,8 @@
 //! and `bs/..` (sets, in which each element is a key). `b/0` to `b/9` are the registers for scans. They span two
 //! partitions, because there is a boundary at `b/5`.
 //!
-//! The history names the partition that held a key at the start, regardless of later splits and merges. These ranges are
-//! fixed for the whole run, so write outages can be measured for each.
+//! For each key, the history records the partition that held it at the start, regardless of later splits and merges. Those
+//! initial key ranges are fixed for the whole run, so write outages can be measured for each.
 //!
 //! Each epoch uses new keys, because a call with an unknown outcome slows the linearizability search for the rest of that
 //! key's history. All keys are read at the end.
@@ -43,26 +43,26 @@ use crate::operator::Operator;
 use crate::record::Record;
 use crate::witness::Testimony;
 
-/// After an error a client breathes.
+/// The pause that a caller makes after an error.
 const AFTER_ERROR: Duration = Duration::from_millis(50);
-/// How long the same keys are used, us.
+/// The length of an epoch in microseconds. Callers switch to new keys in each epoch.
 const EPOCH_US: u64 = 10_000_000;
-/// How long a client of a workload tries one call.
+/// The timeout of a workload's call, including retries.
 const PATIENCE: Duration = Duration::from_secs(4);
-/// Registers of each scan: half of them on either side of a cut.
+/// The number of registers that a scan covers. Half of them lie on each side of a partition boundary.
 const SCANNED: u64 = 10;
 
 /// A workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// Get, put, delete, compare-and-set on few keys, and plain gRPC gets that reach followers: linearizable
+    /// Get, put, delete and compare-and-set on a few keys, and plain gRPC gets that reach followers: all are linearizable
     Register,
-    /// Many add to the same counters: no update is lost
+    /// Many callers increment the same counters: no update is lost
     Counter,
-    /// Counters of one client each, which never reads: every retry is applied once
+    /// Each counter has one writer, which never reads it: a retried increment is applied exactly once
     Exact,
-    /// Every acknowledged element is there
+    /// Callers add elements to sets: every acknowledged element is present
     Set,
     /// Scans over two partitions show one version
     Scan,
@@ -70,22 +70,22 @@ pub enum Kind {
     Session,
     /// Lists, accounts and write skew over several partitions: strictly serializable
     Txn,
-    /// Three watchers of all keys, beside the callers: every write once, and a copy equals a scan
+    /// Three extra clients watch all keys: each write arrives once, and each watcher's copy of the data matches a scan
     Watch,
-    /// Three holders of leased and timed keys, beside the callers: these end, and never early
+    /// Three extra clients write keys with leases and TTLs: the keys expire, and never early
     Lease,
-    /// Three candidates for a lock, beside the callers, that are paused: no guarded write of an earlier holder
+    /// Three extra clients compete for a lock and are sometimes paused: no guarded write succeeds after one by a later holder
     Lock,
-    /// Three tenants, beside the callers, whose namespaces come and go: each holds its own writes and no others
+    /// Three extra clients create and delete namespaces: each namespace holds its own writes and no others
     Namespace,
-    /// Three clients of etcd, beside the callers: compare-and-swap loses no update, and a watch misses none
+    /// Three extra clients use the etcd API: compare-and-swap loses no update, and a watch misses none
     Etcd,
-    /// Full and incremental backups, beside the callers: each restores to what the cluster held at its version
+    /// An extra client makes full and incremental backups: each restores the cluster's data as of the backup's version
     Backup,
 }
 
 impl Kind {
-    /// Whether it is made of witnesses, and not of callers.
+    /// Whether this workload is run by witnesses (self-checking clients) rather than by callers that record the history.
     fn is_witness(self) -> bool {
         matches!(self, Self::Watch | Self::Lease | Self::Lock | Self::Namespace | Self::Etcd | Self::Backup)
     }
@@ -99,15 +99,15 @@ impl Kind {
 /// The load of a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Load {
-    /// Workloads: callers take them in turn, but for those of witnesses.
+    /// The selected workloads. Those that witnesses do not run are assigned to the callers round-robin.
     pub kinds: Vec<Kind>,
-    /// Callers.
+    /// The number of callers.
     pub callers: u64,
-    /// Calls per second, of all of them together.
+    /// The total number of calls per second, over all callers.
     pub rate: u64,
-    /// Objects of each kind, in each partition and epoch.
+    /// The number of objects of each kind (registers, counters, sets and lists) per partition and epoch.
     pub keys: u64,
-    /// Partitions.
+    /// The initial number of user partitions.
     pub partitions: u64,
 }
 
@@ -117,7 +117,7 @@ impl Load {
         (0..self.partitions).map(|at| (b'a' + at as u8) as char).collect()
     }
 
-    /// Keys at which the partitions are cut.
+    /// Returns the initial partition boundaries.
     pub fn cuts(&self) -> Vec<String> {
         self.letters().iter().skip(1).map(|letter| format!("{letter}/{}", SCANNED / 2)).collect()
     }
@@ -127,7 +127,8 @@ impl Load {
         2 + self.cuts().iter().filter(|cut| cut.as_str() <= key).count() as u64
     }
 
-    /// A key that callers use at this time, or one in the middle of a set or of the accounts.
+    /// Returns a random split key among the data in use at `now_us`. It is either a key that callers use, or a key that falls
+    /// between related keys, such as the elements of a set or the accounts of the transaction workload.
     pub fn used_key(&self, now_us: u64, dice: &mut Dice) -> String {
         let (letter, epoch, number) = (*dice.pick(&self.letters()), now_us / EPOCH_US, dice.below(self.keys));
         match *dice.pick(&['r', 'c', 'l', 's', 'a', 'd', 'e', '/']) {
@@ -158,7 +159,7 @@ struct Scene {
 }
 
 impl Clients {
-    /// Starts them, spread over the machines of clients.
+    /// Starts the callers, spread over the client machines.
     ///
     /// # Errors
     /// If a client cannot connect.
@@ -206,15 +207,15 @@ impl Clients {
         Ok(Self { scene, running })
     }
 
-    /// Reports how many reads followers have served so far, if the run has readers for them.
+    /// Reports how many reads followers have served so far. Returns `None` if the readers in `followers` have sent no get.
     pub async fn follower_reads(&self, operator: &Operator) -> Option<Testimony> {
         self.scene.tally.testimony(operator).await
     }
 
-    /// Lets them end what they do. What those do that do not, in time, stays unknown.
+    /// Asks the callers to stop, and waits for them. A call that does not return in time keeps an unknown outcome.
     ///
     /// # Errors
-    /// A caller that panicked, or that did not end.
+    /// If a caller panicked, or did not stop in time.
     pub async fn stop(mut self, within: Duration) -> Result<(), String> {
         self.scene.stopping.store(true, Ordering::Relaxed);
         let all = async {
@@ -245,7 +246,7 @@ struct Caller {
     client: Client,
     scene: Arc<Scene>,
     dice: Dice,
-    /// Values are numbered, so that no two writes write the same.
+    /// The number of values generated so far. It makes each written value unique.
     values: u64,
 }
 

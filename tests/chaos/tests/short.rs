@@ -97,8 +97,8 @@ fn a_short_run_finds_nothing_wrong_and_leaves_a_report() {
 #[test]
 fn without_a_room_networks_are_cut_all_the_same() {
     let folder = tempfile::tempdir().expect("a folder");
-    // Clients that are cut off from the leader cannot write until they drop its connection, after which another node
-    // forwards their calls. The test therefore detects both a cut that has no effect and one that blocks writes until it is
+    // Clients that are cut off from the leader cannot write until they drop their connection to it, after which another node
+    // forwards their calls. The test can therefore fail in two ways: if the cut has no effect, or if it blocks writes until it is
     // healed.
     let begins_with = |seed: &u64| {
         let first = Plan::of(*seed, &[Kind::Partition], true).and_then(|mut plan| plan.next());

@@ -67,7 +67,7 @@ impl Default for Mortal {
 pub struct Sight {
     /// The time from the call to the response.
     pub during_us: Range<u64>,
-    /// The keys that were found, each with whether its value comes from a put that made it permanent.
+    /// The keys that were found. A key's flag is true if its value comes from a later put without an expiry.
     pub keys: BTreeMap<String, bool>,
 }
 
@@ -171,8 +171,8 @@ impl Ends {
                 excused_us += self.unserved_us(&life.at, &span) + GUEST_US;
             }
             if fault_us.is_some() {
-                // A replica that forgot in the fault how long the TTL had run may become leader much later, so allow for a second
-                // TTL.
+                // A fault can make a replica forget how long the TTL had run. That replica may become leader much later and
+                // restart the countdown, so allow for a second TTL.
                 excused_us += lasts_us + RECOVERY_US;
             }
             if span.start + excused_us < seen_us {
@@ -183,7 +183,8 @@ impl Ends {
         Ok(())
     }
 
-    /// Returns how much of a span the polling reads do not prove to have counted toward TTLs in the key's partition.
+    /// Returns the time within `span` during which the lease clock of the key's partition may have been stopped, because the
+    /// polling reads do not prove that the partition had a leader. Adds `HANDED_OVER_US` for each handover.
     fn unserved_us(&self, key: &str, span: &Range<u64>) -> u64 {
         let served = |two: &[Sight]| {
             let both = two[0].during_us.start..two[1].during_us.end;

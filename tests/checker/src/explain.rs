@@ -124,7 +124,8 @@ pub fn may_drop(dropped: &[&Operation], kept: &[&Operation]) -> bool {
     }
     let seen = Seen::by(kept);
     dropped.iter().all(|write| match &write.call {
-        // Any write may have made a condition fail, or created a version that a condition expected.
+        // Keep every write if a kept condition failed or expected a version of unknown origin, because any write may be the
+        // cause.
         _ if write.written().is_some() && (seen.refused || seen.version_from_elsewhere) => false,
         Call::Delete => !seen.absent,
         Call::Put { value } | Call::Cas { value, .. } | Call::CasVersion { value, .. } => {

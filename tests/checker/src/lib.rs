@@ -17,9 +17,10 @@
 //! ```
 //!
 //! The end-to-end tests have their own checks (`tests/src/checks.rs`), which rely on versions and the final state. `linear` needs
-//! neither, and finds the same violations as their `registers`, `counters`, `unfailed` and `claims` checks. For that, the history
-//! must include the final state as reads, and conditional writes as compare-and-swaps. `tests/histories/finals.txt` contains each
-//! invalid record that those checks reject. Their `ordered` check, for the order of a scan's rows, has no counterpart here.
+//! neither, and finds the same violations as their `registers`, `counters`, `unfailed` and `claims` checks, provided that the
+//! history includes the final state as reads, and conditional writes as compare-and-swaps. `tests/histories/finals.txt` contains
+//! each invalid record that those checks reject. The end-to-end check `ordered`, for the order of a scan's rows, has no
+//! counterpart here.
 //!
 //! **Invariant:** this crate uses no other Kontiki crate, so that it cannot share a bug with the code that it checks.
 //!

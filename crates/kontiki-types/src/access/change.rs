@@ -130,8 +130,8 @@ impl AccessChange {
             }
             Self::Revoke { user, grants } => {
                 let held = &mut existing(&mut rules, user)?.grants;
-                // Reporting success would mislead the administrator into thinking that these keys are now excluded from a wider
-                // grant.
+                // Revoking a grant that the user does not hold is an error. Success would mislead the administrator into thinking
+                // that the grant's keys are now excluded from a wider grant.
                 if let Some(grant) = grants.iter().find(|grant| !held.contains(grant)) {
                     return Err(Reject::invalid(format!(
                         "{user} has no grant {grant}; revoke a grant exactly as `kontiki user list` shows it"

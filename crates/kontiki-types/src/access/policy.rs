@@ -201,7 +201,8 @@ impl Policy {
         let bound = &self.rules.head.node_keys;
         let is_another = match caller {
             Caller::Node { store: Some(certified), .. } => *certified != store,
-            // A public key that belongs to no member comes from a renewed certificate, which the cluster is about to register.
+            // Accept a public key that belongs to no member. It comes from a renewed certificate, which the cluster is about to
+            // register.
             Caller::Node { store: None, key } => {
                 bound.get(&node).is_some_and(|own| !own.contains(key))
                     && bound.values().any(|keys| keys.contains(key))

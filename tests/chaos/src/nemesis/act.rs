@@ -40,7 +40,7 @@ pub struct Going {
 }
 
 impl Going {
-    /// The nodes whose disks return errors, or have died.
+    /// The nodes whose disks are full, return errors, or have died.
     pub fn broken_disks(&self) -> &[u64] {
         let breaks = matches!(self.fault, Fault::DiskFull(_) | Fault::DiskError(..) | Fault::DiskGone(_));
         if breaks { &self.victims } else { &[] }

@@ -1,6 +1,6 @@
 //! Register readers that send a linearizable `Kv.Get` over plain gRPC to a random node. That node serves the get from its own
-//! replica even if it is a follower. They bypass `Client`, which hardly ever picks a follower when it is remote. The gets are
-//! part of the history.
+//! replica even if it is a follower. The readers bypass `Client`, because a remote client hardly ever picks a follower. The gets
+//! are part of the history.
 //!
 //! A response does not prove that a follower served it, so the nodes' metrics are sampled for that.
 

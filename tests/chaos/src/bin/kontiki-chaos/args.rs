@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Parser, Subcommand, ValueEnum};
 use kontiki_chaos::{nemesis, workload};
 
-/// Breaks real clusters, and judges what their clients saw
+/// Injects faults into real clusters, and checks what their clients observed
 #[derive(Debug, Parser)]
 #[command(version)]
 pub struct Args {
@@ -17,45 +17,45 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Start a cluster, break it, judge it, write a report
+    /// Start a cluster, inject faults, check the history, and write a report
     Run {
         #[command(flatten)]
         faults: FaultArgs,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Measure how long writes stall after the leader was killed, paused or cut off, each --times times on a healthy cluster
+    /// Measure how long writes stall when the leader of a healthy cluster is killed, paused or cut off
     Gaps {
-        /// How often each
+        /// How many times each kind of leader failure is injected
         #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=1000), value_name = "N")]
         times: u64,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Judge a run again from its record, and write its report anew
+    /// Check the recorded history of a run again, and rewrite its report
     Judge {
-        /// The folder of its report
+        /// The run's report directory
         folder: PathBuf,
     },
-    /// List the nemeses and the workloads
+    /// List the nemeses (kinds of fault) and the workloads
     Kinds,
 }
 
-/// What is broken, and for how long
+/// Which faults are injected, and for how long
 #[derive(Debug, clap::Args)]
 pub struct FaultArgs {
-    /// How long faults come and go: 60s, 10m
+    /// How long to keep injecting faults, such as 60s or 10m
     #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
     pub time: Duration,
-    /// What goes wrong; `all` for everything that this machine allows, `none` for nothing
+    /// The kinds of fault to inject; `all` for every kind that this machine supports, `none` for no faults
     #[arg(long, value_delimiter = ',', default_value = "all", value_name = "KIND")]
     pub nemesis: Vec<String>,
 }
 
-/// What is started, and what its clients do
+/// The settings of the cluster and its clients
 #[derive(Debug, clap::Args)]
 pub struct ClusterArgs {
-    /// What clients do
+    /// The workloads that the clients run
     #[arg(
         long,
         value_delimiter = ',',
@@ -63,7 +63,7 @@ pub struct ClusterArgs {
         value_name = "KIND"
     )]
     pub workload: Vec<workload::Kind>,
-    /// Decides what is drawn; without it, a new one
+    /// The seed for random choices; by default, a new seed
     #[arg(long, value_name = "N")]
     pub seed: Option<u64>,
     /// Nodes of the cluster
@@ -72,16 +72,16 @@ pub struct ClusterArgs {
     /// Partitions of the key space
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=26), value_name = "N")]
     pub partitions: u64,
-    /// Callers: each makes one call at a time
+    /// The number of concurrent callers, each of which makes one call at a time
     #[arg(long, default_value_t = 21, value_parser = clap::value_parser!(u64).range(1..=1000), value_name = "N")]
     pub callers: u64,
-    /// Machines from which they call
+    /// The number of client machines on which the callers run
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=20), value_name = "N")]
     pub client_machines: u64,
-    /// Calls per second, of all together
+    /// The total number of calls per second, over all callers
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=100_000), value_name = "N")]
     pub rate: u64,
-    /// Objects of each kind, in each partition and epoch of ten seconds
+    /// The number of registers, counters, sets and lists in use per partition; callers switch to new ones every ten seconds
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=10_000), value_name = "N")]
     pub keys: u64,
     /// Size of each node's disk
@@ -90,19 +90,20 @@ pub struct ClusterArgs {
     /// Where the report goes; without it, target/chaos/seed-N
     #[arg(long, value_name = "DIR")]
     pub report: Option<PathBuf>,
-    /// The `kontiki` program; without it, the one that was built beside this
+    /// The `kontiki` executable; by default, the one in the same directory as `kontiki-chaos`
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
-    /// As on a computer without namespaces: nodes on loopback, a proxy before each, and no disks of their own
+    /// Run without Linux namespaces: each node runs on loopback behind a proxy, and has no file system of its own
     #[arg(long)]
     pub no_room: bool,
-    /// Set by the program itself
+    /// Set by the harness when it runs itself again inside the sandbox
     #[arg(long, hide = true)]
     pub inside: bool,
 }
 
 impl FaultArgs {
-    /// The nemeses, as far as the machine allows them; those that were asked for by name and are not possible are an error.
+    /// Returns the selected kinds of fault. `disks` says whether each node has its own file system. `all` skips the kinds that
+    /// this machine does not support, but selecting such a kind by name is an error.
     pub fn nemeses(&self, disks: bool) -> Result<Vec<nemesis::Kind>, String> {
         let possible = |kind: &nemesis::Kind| disks || !kind.needs_disk();
         let mut chosen = Vec::new();
@@ -140,7 +141,7 @@ fn duration(typed: &str) -> Result<Duration, String> {
     if number == 0 { Err("give a time above 0".to_owned()) } else { Ok(Duration::from_secs(number * scale)) }
 }
 
-/// Prints what can be chosen.
+/// Prints the available nemeses and workloads.
 pub fn print_kinds() {
     fn list<T: ValueEnum>(what: &str) {
         println!("{what}:");

@@ -38,7 +38,7 @@ pub async fn run(args: &ClusterArgs, task: &Task, missing: Vec<String>) -> Resul
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(1, |now| now.as_millis() as u64 % 1_000_000)
     });
     let report = args.report.clone().unwrap_or_else(|| PathBuf::from(format!("target/chaos/seed-{seed}")));
-    // Logs of an earlier run would be mistaken for this run's.
+    // Remove the logs of an earlier run, because they would be mistaken for this run's.
     if report.join("logs").exists() {
         std::fs::remove_dir_all(report.join("logs")).map_err(text)?;
     }
